@@ -462,7 +462,7 @@ class WentBack(Event):
     step: int
     """The last committed one."""
     to: int
-    """The step of the checkpoint from which they resume."""
+    """The step of the checkpoint from which they resume; 0 if they begin as the script does."""
     epoch: int
     """Number of the last view of the workers that end."""
     message: str

@@ -174,6 +174,38 @@ def test_a_device_stays_barred_when_its_agent_is_started_anew(job: TrainJob):
 
 
 @slow
+@pytest.mark.parametrize("settings", [[], ["--checkpoint.every_steps=2", "--checkpoint.resume=auto"]])
+def test_a_fault_from_the_first_step_on_is_healed_by_a_new_start(settings, job: TrainJob):
+    shown = train(job, [wrong(0, 1)], *settings)
+    check_healed(job, shown)
+    assert [event.to for event in job.history().went_back] == [0]
+    assert "step 1 was the first wrong one; all steps are right now" in shown
+
+
+@slow
+def test_a_script_that_begins_otherwise_the_second_time_proves_nothing(job: TrainJob):
+    shown = train(job, [wrong(0, 1)], HABIT="unseeded")
+    assert "has begun with other weights" in shown
+    assert build_report(job.history()).failures == ("doubtful from step 1",)
+
+
+@slow
+@pytest.mark.parametrize(("rank", "workers"), [(0, (2, 2)), (3, (2, 2)), (2, (2, 1)), (0, (1, 2))])
+def test_all_nodes_go_back(rank, workers, job: TrainJob):
+    """Also when the faulty worker was the only one of its node, which may lead the job."""
+    settings = ["--elasticity.recheck=0.3", "--checkpoint.every_steps=2"]
+    first = start(job, [wrong(rank, 15)], *settings, workers=workers[0], nodes="2")
+    job.wait("node")
+    second = start(job, [wrong(rank, 15)], *settings, workers=workers[1], nodes="2")
+    statuses = [job.ended(agent, timeout_s=60) for agent in (first, second)]
+    shown = job.output(first) + job.output(second)
+    assert "step 15 was the first wrong one; all steps are right now" in shown, job.story()
+    check_healed(job, shown, workers_left=sum(workers) - 1)
+    assert findings(job) == [("processor", "gradients", rank)]
+    assert statuses == [0, 0]
+
+
+@slow
 def test_without_a_checkpoint_the_steps_before_are_doubtful(job: TrainJob):
     shown = train(job, [wrong(2, 10)], EACH_STEP)
     assert bits(shown) == expected_bits()  # but nobody can know that

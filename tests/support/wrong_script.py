@@ -43,6 +43,8 @@ torch.manual_seed(0)
 inputs = torch.randn(512, 16)
 data = TensorDataset(inputs, (inputs @ torch.randn(16, 4)).argmax(1))
 loader = DataLoader(data, batch_size=8, shuffle=True, num_workers=int(os.environ.get("LOADERS", "0")))
+if HABIT == "unseeded":
+    torch.seed()
 model = nn.Sequential(nn.Linear(16, 48), nn.ReLU(), nn.Dropout(0.1), nn.Linear(48, 48), nn.ReLU(), nn.Linear(48, 4))
 losses = []
 best = float("inf")

@@ -3,6 +3,8 @@
 The script's own state must go back, too: its counters, schedulers and hooks. A resumed run has that right, as it lives
 through the journal of its checkpoint. So all workers end, their agents start them again, and these resume. A file in
 the run folder tells them from where, until they have committed a step.
+
+Early in a run they may need no checkpoint: the script's start makes the state of step 0 again, which its digest proves.
 """
 
 import base64
@@ -31,6 +33,8 @@ from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.damage import report_damage
 
 UNKNOWN = 0
+START = "start"  # in place of the path of a checkpoint
+UNSAVED_STEPS_MAX = 4096  # whose digests are kept in a run without checkpoints
 
 
 class StepDigests:
@@ -61,7 +65,7 @@ class Request:
     """What the workers that end tell those that are started in their place."""
 
     search: Search
-    checkpoint: str
+    checkpoint: str  # empty for the script's start
     old_workers: Sequence[str]  # the ids of those that end
     num_workers: int  # that are started
     expelled_in: int  # the step in which the faulty worker was found
@@ -94,22 +98,32 @@ class GoingBack:
         return self.digests.get(step) not in (UNKNOWN, digest)
 
     def record(self, step: int, digest: int) -> None:
-        if self._member.checkpoints.are_on:
+        if self._member.checkpoints.are_on or step <= UNSAVED_STEPS_MAX:
             self.digests.put(step, digest)
 
+    def note_start(self, digest: int | None) -> None:
+        """The training begins with a state of this digest; None if another start of the script would not make it."""
+        if self.search is None and digest is not None:
+            self.digests.put(0, digest)
+        elif self.search is not None and self.search.origin == 0:
+            self.search = replace(self.search, has_other_start=digest != self.digests.get(0))
+
     def older_checkpoint(self, search: Search, distance: int = 0) -> str:
-        """The path of the undamaged checkpoint for the next try; empty if there is none. One worker asks for all."""
+        """The path of the undamaged checkpoint for the next try, or `START`; empty for none. One worker asks."""
         checkpoints = self._member.checkpoints
         if self._path is None or checkpoints.folder is None or self._member.client.fileno() is None:
             return ""
         paths = [*folders.list_checkpoints(checkpoints.folder, checkpoints.run)]
         if checkpoints.origin is not None and (checkpoints.origin / folders.MANIFEST_FILE).is_file():
             paths.append(checkpoints.origin)
-        by_step = {_step_of(path): path for path in paths if folders.run_of(path) is not None}
+        by_step = {_step_of(path): str(path) for path in paths if folders.run_of(path) is not None}
+        knows_all_steps = self.digests.get(0) != UNKNOWN and (checkpoints.are_on or search.last <= UNSAVED_STEPS_MAX)
+        if knows_all_steps and search.is_worth_starting_over(distance, self._member.config.checkpoint.every_steps):
+            by_step[0] = START
         while (step := search.next_origin(by_step, distance)) is not None:
             path = by_step.pop(step)
-            if not report_damage(path):
-                return str(path)
+            if path == START or not report_damage(Path(path)):
+                return path
         return ""
 
     def conclude(self, search: Search, first_wrong: int | None, *, speaks: bool) -> None:
@@ -119,18 +133,20 @@ class GoingBack:
             return
         is_proved = search.proves_origin(first_wrong)
         doubtful_from = None if is_proved else search.joined + 1
-        if search.origin == search.last:
-            outcome = "the steps before can't be computed again"
-        elif first_wrong is None:
-            outcome = f"steps {search.origin + 1} to {search.last} were right"
-        else:
-            outcome = f"step {first_wrong} was the first wrong one"
-        if is_proved:
-            message = f"{outcome}; all steps are right now"
+        if search.has_other_start:
+            doubtful_from = 1
+            message = (
+                "the script has begun with other weights, seeds or steps than the first time, so no step can be "
+                "compared. If it draws them at random, this new run is right; if it reads them from files that the "
+                "old steps have written, all steps are doubtful"
+            )
+        elif is_proved:
+            message = f"{_outcome_of(search, first_wrong)}; all steps are right now"
         else:
             message = (
-                f"{outcome}; steps {doubtful_from} to {search.origin} are doubtful, as there is no older checkpoint to "
-                "go back to. To be sure of them, repeat the run, and compare both with `elaswave verify`"
+                f"{_outcome_of(search, first_wrong)}; steps {doubtful_from} to {search.origin} are doubtful, as there "
+                "is no older checkpoint to go back to. To be sure of them, repeat the run, and compare both with "
+                "`elaswave verify`"
             )
         self._member.recorder.emit(Reviewed, message=message, first_wrong=first_wrong, doubtful_from=doubtful_from)
         tell_user(message)
@@ -141,11 +157,11 @@ class GoingBack:
         """Write the request for the next try; each worker does, as any may be lost."""
         member = self._member
         assert self._path is not None
-        origin = _step_of(folders.parse_path(checkpoint))
+        origin = 0 if checkpoint == START else _step_of(folders.parse_path(checkpoint))
         self.search = replace(search, origin=origin)
         request = Request(
             search=self.search,
-            checkpoint=checkpoint,
+            checkpoint="" if checkpoint == START else checkpoint,
             old_workers=[*member.world().members],
             num_workers=num_workers,
             expelled_in=expelled_in,
@@ -204,6 +220,14 @@ class GoingBack:
         if self.request is not None and self._path is not None:
             self.request = None
             self._path.unlink(missing_ok=True)
+
+
+def _outcome_of(search: Search, first_wrong: int | None) -> str:
+    if search.origin == search.last:
+        return "the steps before can't be computed again"
+    if first_wrong is None:
+        return f"steps {search.origin + 1} to {search.last} were right"
+    return f"step {first_wrong} was the first wrong one"
 
 
 def _step_of(checkpoint: Path) -> int:

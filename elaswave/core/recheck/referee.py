@@ -5,7 +5,7 @@ once they have agreed that none was lost meanwhile.
 """
 
 import socket
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Protocol
@@ -126,8 +126,10 @@ class Referee:
         is_forced = step in self.docket.forced_steps
         return schedule.checks_of(seed, step, num_batches, num_workers, share, is_forced=is_forced)
 
-    def begin_training(self) -> None:
-        """This worker begins with the state, and so may others."""
+    def begin_training(self, digest_state: Callable[[], int] | None) -> None:
+        """This worker begins with the state, and so may others; `digest_state` is None if fewer couldn't make it."""
+        is_repeatable = self.share > 0 and self._member.step == 0 and self._member.checkpoints.origin is None
+        self.going_back.note_start(digest_state() if digest_state and is_repeatable else None)
         self.docket = replace(self.docket, forced_steps=[self._member.step + FIRST_CHECK_AFTER])
         self._note_own_start(is_late=False)
 
@@ -281,6 +283,8 @@ class Referee:
         if search is None:
             self.going_back.record(step, digest)
             return None
+        if search.has_other_start:
+            return replace(self.set_inquiry(workers, None), search=search)
         first_wrong = step if self.going_back.differs(step, digest) else None
         if step <= search.origin or (first_wrong is None and step < search.last):
             return None

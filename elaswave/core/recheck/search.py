@@ -16,17 +16,27 @@ class Search:
     """Attributes:
     joined: the last step without any result of the faulty worker.
     last: the last step that was committed before it was found.
-    origin: the step of the checkpoint behind which the steps are repeated; `last` before the first try.
+    origin: the step of the checkpoint behind which the steps are repeated, 0 for the script's start; `last` before the
+        first try.
+    has_other_start: the script was started again for that, and has not begun as before.
     """
 
     joined: int
     last: int
     origin: int
+    has_other_start: bool = False
+
+    def _reach(self, distance: int) -> int:
+        return max(distance, 2 * (self.last - self.origin))
+
+    def is_worth_starting_over(self, distance: int, steps_between_checkpoints: int) -> bool:
+        """Whether the start is near enough for the next try: nobody wants a long run repeated unasked."""
+        return self.last <= 2 * self._reach(distance) + steps_between_checkpoints
 
     def next_origin(self, checkpoints: Collection[int], distance: int = 0) -> int | None:
         """The checkpoint for the next try: `distance` steps back, or twice as far as before; None if none is older."""
         older = [step for step in checkpoints if step < self.origin]
-        wanted = max(self.joined, self.last - max(distance, 2 * (self.last - self.origin)))
+        wanted = max(self.joined, self.last - self._reach(distance))
         return max((step for step in older if step <= wanted), default=min(older, default=None))
 
     def proves_origin(self, first_wrong: int | None) -> bool:
@@ -35,6 +45,8 @@ class Search:
         An older fault with n wrong results has all of them in the second half with the probability 2**-n. If no step
         differs, the fault is rarer than these steps, and nothing is known of earlier ones.
         """
+        if self.has_other_start:
+            return False
         if self.origin <= self.joined:
             return True
         return first_wrong is not None and 2 * first_wrong > self.origin + self.last + 1

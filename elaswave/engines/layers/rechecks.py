@@ -76,7 +76,7 @@ class LayersRechecks:
         counts = [count for (count,) in gather_rows(world, [self._num_rulings])]
         source = counts.index(max(counts))
         if counts[source] < 0:
-            self.referee.begin_training()
+            self.referee.begin_training(None)
         else:
             if min(counts) < 0:
                 self.referee.note_newcomers()

@@ -422,7 +422,7 @@ class Loop:
         elif is_new_loop:
             self._begin_new_loop(position)
         if self.is_founder:
-            self.rechecks.referee.begin_training()
+            self.rechecks.begin_training()
         self.engine.enter_loop(is_first_step=is_new_loop or self.checkpoint_state is not None)
 
     def _begin_new_loop(self, position: Position | None) -> None:

@@ -84,6 +84,15 @@ class Rechecks:
         turn = self._loop.assignment.even_share(num_batches).start
         return self._checks_of(step, num_batches).batches[turn : turn + 1]
 
+    def begin_training(self) -> None:
+        """This worker begins with the state. A sharded one would lack rows if fewer workers started the script."""
+        loop = self._loop
+
+        def digest_state() -> int:
+            return combine([loop.engine.digest_weights().total, loop.seed])
+
+        self.referee.begin_training(digest_state if loop.engine.computes_alone else None)
+
     def begin_pass(self, step: int, num_batches: int, *, is_first: bool) -> None:
         if is_first:
             self.num_compared = 0
