@@ -97,7 +97,7 @@ class Elasticity(Section):
     gives them those that differ, `name` only names these, `off` leaves out the steps and the comparison."""
     recheck: Annotated[float, Field(ge=0, le=1, repr=False)] = 0.01
     """Share of the batches that a second worker computes, too, to find [wrong results](wrong_results.md); 0: none.
-    Unless you set it, it holds only for loops on CPUs, with several workers and exact sums."""
+    Unless you set it, it holds only on CPUs, with several workers and exact sums."""
     bind: str = "127.0.0.1"
     """Address on which this node listens."""
     monitor: Annotated[str, Field(pattern=r"^(\S+:\d{1,5})?$")] = ""

@@ -181,7 +181,7 @@ class Wrong(Fault):
 
     what: Literal["wrong"] = "wrong"
     operations: Operations = Operations.PRODUCTS
-    """`products` (of matrices) or `optimizer` (the steps of torch's optimizers)."""
+    """`products` (of matrices) or `optimizer` (the new weights of a step)."""
     values: float = Field(default=0.01, gt=0, le=0.2)
     """Share of the results that are an eighth too large; their last bits decide which, so the same ones each time."""
     rate: float = Field(default=1.0, gt=0, le=1)

@@ -6,9 +6,14 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import partial
 from typing import TYPE_CHECKING, Any
+from unittest.mock import patch
 
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
+
+from elaswave.base.device import ShardSlot
+from elaswave.state.zero.optimizer import ShardedOptimizer
+from elaswave.state.zero.schema import MASTER
 
 if TYPE_CHECKING:
     from elaswave.faults.kinds import Wrong
@@ -33,6 +38,7 @@ def set_faults(device: torch.device, faults: Sequence["Wrong"]) -> None:
             hook: Any = register_optimizer_step_post_hook(partial(_after_optimizer, spoil))
             hook.hooks_dict_ref().move_to_end(hook.id, last=False)  # no other hook sees the right results
             _installed.callback(hook.remove)
+            _replace_step_of_shards(spoil)
         else:
             _replace_products(device, spoil)
 
@@ -48,6 +54,18 @@ def _replace_products(device: torch.device, spoil: Callable[[torch.Tensor], None
     with warnings.catch_warnings(action="ignore"):  # that a kernel is overridden
         for name in PRODUCTS:
             library.impl(name, partial(product, name), torch._C._dispatch_key_for_device(device.type))
+
+
+def _replace_step_of_shards(spoil: Callable[[torch.Tensor], None]) -> None:
+    """Layers have an AdamW of their own, which calls no hook."""
+    right_step = ShardedOptimizer.step
+
+    def step(*arguments: Any) -> ShardSlot:
+        slot = right_step(*arguments)
+        spoil(slot.tensors[MASTER])
+        return slot
+
+    _installed.enter_context(patch.object(ShardedOptimizer, "step", step))
 
 
 def _after_optimizer(spoil: Callable[[torch.Tensor], None], optimizer: torch.optim.Optimizer, *_: object) -> None:

@@ -298,20 +298,77 @@ def test_a_batch_that_does_not_repeat_on_one_worker_ends_no_job(job: TrainJob):
     check_healed(job, shown, workers_left=3)
 
 
-@slow
-@pytest.mark.parametrize(("workers", "stages"), [(3, 1), (6, 2)])
-def test_a_job_of_layers_names_the_worker_and_goes_back(workers, stages, job: TrainJob, tmp_path):
-    settings = ["--training.steps=24", f"--parallelism.stages={stages}", "--checkpoint.every_steps=2"]
-    healthy = TrainJob(tmp_path / "healthy")
-    with closing(healthy):
-        healthy.hurry()
-        assert healthy.ended(healthy.torchrun(stages, command=healthy.command(*settings))) == 0, healthy.story()
+def train_layers(job: TrainJob, workers: int, *settings: str, fault: str = "", status: int = 0, **environment: str):
     job.hurry()
-    scenario = job.folder / "faults.toml"
-    scenario.write_text('[[fault]]\nwhat = "wrong"\nranks = [1]\nstep = 15\n')
-    command = job.command(*settings, EACH_STEP)
-    agent = job.torchrun(workers, command=command, environment={"ELASWAVE_FAULTS": str(scenario)})
-    assert job.ended(agent, timeout_s=90) == 0, job.story()
-    assert findings(job) == [("processor", "gradients", 1)]
+    if fault:
+        environment["ELASWAVE_FAULTS"] = str(job.folder / "faults.toml")
+        (job.folder / "faults.toml").write_text(f'[[fault]]\nwhat = "wrong"\nranks = [1]\n{fault}\n')
+    command = job.command("--training.steps=24", *settings)
+    if "HABIT" in environment:
+        command[:2] = [str(ROOT / "tests/support/wrong_layers.py")]
+    agent = job.torchrun(workers, command=command, environment=environment)
+    assert job.ended(agent, timeout_s=120) == status, job.story()
+    return job.output(agent)
+
+
+@pytest.fixture(scope="module")
+def healthy_layers(tmp_path_factory: pytest.TempPathFactory) -> dict[int, str]:
+    with closing(TrainJob(tmp_path_factory.mktemp("healthy"))) as job:
+        train_layers(job, 1)
+        return digests(job.run_folder)
+
+
+SAVES = "--checkpoint.every_steps=2"
+HOLDERS_STEP = "--snapshot.mode=gradient"
+
+
+@slow
+@pytest.mark.parametrize(
+    ("workers", "settings", "fault", "what", "first_wrong"),
+    [
+        (3, [], "step = 1", "gradients", 1),
+        (6, [SAVES, EACH_STEP, "--parallelism.stages=2"], "step = 15", "gradients", None),
+        (3, [SAVES, HOLDERS_STEP], 'step = 14\noperations = "optimizer"', "weights", 14),
+    ],
+)
+def test_a_job_of_layers_names_the_worker_and_goes_back(
+    workers, settings, fault, what, first_wrong, job: TrainJob, healthy_layers
+):
+    train_layers(job, workers, *settings, fault=fault)
+    assert findings(job) == [("processor", what, 1)]
     assert job.history().went_back
-    assert digests(job.run_folder) == digests(healthy.run_folder)
+    assert job.history().run.first_wrong_step == first_wrong
+    assert digests(job.run_folder) == healthy_layers
+    assert violations(check(job.run_folder)) == []
+
+
+@slow
+def test_layers_that_cannot_go_back_go_on_with_the_state_of_the_holders(job: TrainJob):
+    settings = HOLDERS_STEP, "--snapshot.scrub_steps=1", "--elasticity.recheck=0.001"
+    train_layers(job, 3, *settings, fault='step = 20\noperations = "optimizer"')
+    assert findings(job) == [("processor", "weights", 1)]
+    assert build_report(job.history()).failures == ("doubtful from step 1",)
+    assert len([commit for commit in job.history().commits if commit.step == 24]) == 2
+
+
+@slow
+def test_a_worker_of_layers_whose_sums_are_wrong_leaves(job: TrainJob, healthy_layers):
+    train_layers(job, 3, EACH_STEP, HABIT="sums")
+    assert findings(job) == [("once", "sums", 1)] * 5 + [("processor", "sums", 1)]
+    assert digests(job.run_folder) == healthy_layers
+
+
+@slow
+def test_a_single_pipeline_finds_what_comes_and_goes_and_ends_the_third_time(job: TrainJob):
+    shown = train_layers(job, 2, EACH_STEP, "--parallelism.stages=2", status=1, HABIT="hiccups")
+    assert [cause for cause, *_ in findings(job)] == ["once", "once", "undecided"]
+    assert re.search(r"rank 0 \(.*\) or rank 1 \(", shown)
+
+
+@slow
+def test_a_worker_of_layers_is_killed_in_a_check(job: TrainJob, healthy_layers):
+    train_layers(job, 4, EACH_STEP, "--parallelism.stages=2", HABIT="dies")
+    assert len(job.history().deaths) == 1
+    assert findings(job) == []
+    assert digests(job.run_folder) == healthy_layers
+    assert violations(check(job.run_folder)) == []

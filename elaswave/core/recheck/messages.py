@@ -47,7 +47,7 @@ class Profile:
 
 
 def describe(finding: Finding, suspects: Sequence[Profile], others: Sequence[Profile]) -> str:
-    who = ", ".join(map(str, suspects))
+    who = (" or " if finding.verdict.cause is Cause.ONCE else ", ").join(map(str, suspects))
     what = _result_of(finding)
     where = f", first in {finding.operation}" if finding.operation else ""
     where += f" at {finding.place}" if finding.place else ""

@@ -19,7 +19,16 @@ from elaswave.core.recheck.machine import describe_machine
 from elaswave.core.recheck.messages import Finding, Profile, Subject, describe, describe_second_fault, tell_user
 from elaswave.core.recheck.operations import Difference, OperationLog
 from elaswave.core.recheck.search import Search, first_distance
-from elaswave.core.recheck.verdict import Cause, Divergence, Strikes, Testimony, judge, reference_of, speaker_of
+from elaswave.core.recheck.verdict import (
+    Cause,
+    Divergence,
+    Strikes,
+    Testimony,
+    judge,
+    reference_of,
+    speaker_of,
+    with_teammates,
+)
 from elaswave.errors import CorruptState, Differs, Faulty, PeerLost
 from elaswave.links.group import Group
 from elaswave.run.event_fields import Wrong
@@ -180,18 +189,18 @@ class Referee:
         reference = reference_of([team[0] for team in teams.values()])
         witnesses = next(team for team in teams.values() if team[0] is reference)
         differences = self._compare_operations(workers, evidence, [witness.worker_id for witness in witnesses])
-        testimonies = [
-            speaker_of([replace(known, divergence=differences[known.worker_id].divergence) for known in team])
+        compared_teams = [
+            [replace(known, divergence=differences[known.worker_id].divergence) for known in team]
             for team in teams.values()
         ]
-        verdict = judge(testimonies, self.docket.strikes)
+        verdict = judge([*map(speaker_of, compared_teams)], self.docket.strikes)
         if verdict is None:
             return None
         candidates = [*(differences[suspect] for suspect in verdict.suspects), *differences.values()]
         first = next((difference for difference in candidates if difference.operation), candidates[0])
         step = self._member.step + 1
         return Finding(
-            verdict=verdict,
+            verdict=with_teammates(verdict, compared_teams),
             subject=Subject.GRADIENTS,
             step=step,
             batch=batch,

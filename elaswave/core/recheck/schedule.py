@@ -32,13 +32,21 @@ def chance_of_check(share: float, num_batches: int, num_workers: int) -> float:
     return min(1.0, share * num_batches / min(num_workers, num_batches))
 
 
+def is_drawn(seed: int, step: int, chance: float) -> bool:
+    """A step that is drawn with some chance is drawn with any larger one, too."""
+    return _draw(seed, step) / DRAWS < chance
+
+
+def drawn_batch(seed: int, step: int, num_batches: int) -> int:
+    return _draw(seed, step, 1) % num_batches
+
+
 def checks_of(seed: int, step: int, num_batches: int, num_workers: int, share: float, *, is_forced: bool) -> Checks:
     """Every pair of workers comes up sooner or later; only a worker that computes all batches checks itself.
 
     In a step that `is_forced` each worker checks the next one. So an old worker checks some new one in any case.
     """
-    draw = _draw(seed, step) / DRAWS
-    if not is_forced and draw >= chance_of_check(share, num_batches, num_workers):
+    if not is_forced and not is_drawn(seed, step, chance_of_check(share, num_batches, num_workers)):
         return NO_CHECKS
     num_owners = min(num_workers, num_batches)
     distance = 1 if is_forced else 1 + _draw(seed, step, 0) % max(1, num_owners - 1)
@@ -47,7 +55,7 @@ def checks_of(seed: int, step: int, num_batches: int, num_workers: int, share: f
         owner = (turn + distance) % num_owners
         owned = range(owner, num_batches, num_workers)
         batches.append(owned[_draw(seed, step, 1, owner) % len(owned)])
-    return Checks(batches=tuple(batches), audits_sums=draw < share)
+    return Checks(batches=tuple(batches), audits_sums=is_drawn(seed, step, share))
 
 
 def _draw(seed: int, *place: int) -> int:

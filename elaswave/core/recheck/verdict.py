@@ -104,6 +104,17 @@ def speaker_of(team: Sequence[Testimony]) -> Testimony:
     return next((testimony for testimony in team if testimony.divergence is Divergence.RESULT), team[0])
 
 
+def with_teammates(verdict: Verdict, teams: Collection[Sequence[Testimony]]) -> Verdict:
+    """Where no operation tells which member of a suspected team is at fault, users must test them all."""
+    if verdict.cause not in (Cause.ONCE, Cause.UNDECIDED):
+        return verdict
+    teammates = {
+        team[0].worker_id: _ids(team) for team in teams if speaker_of(team).divergence is not Divergence.RESULT
+    }
+    suspects = [worker_id for suspect in verdict.suspects for worker_id in teammates.get(suspect, (suspect,))]
+    return Verdict(verdict.cause, tuple(suspects))
+
+
 def judge(testimonies: Sequence[Testimony], strikes: Strikes) -> Verdict | None:
     """None if all agree, as the worker with the other result has been lost since."""
     reference = reference_of(testimonies)
@@ -176,6 +187,26 @@ def outvoted(digests: Sequence[str]) -> int | None:
     if len(votes) != 2 or votes[0][1] < 2 or votes[1][1] != 1:
         return None
     return digests.index(votes[1][0])
+
+
+def outvoted_owner(
+    announced: Sequence[int], copies: Sequence[Mapping[int, int]], conditions: Sequence[str]
+) -> tuple[int, int] | None:
+    """The one worker whose holders, two or more, agree on another digest of its shard; and that digest.
+
+    Args:
+        announced: by each worker, for its own shard.
+        copies: of each worker, the digests of its copies by owner.
+        conditions: of each worker, all that gives other bits without any fault.
+    """
+    outvoted_owners = list[tuple[int, int]]()
+    for owner, digest in enumerate(announced):
+        holders = [holder for holder, held in enumerate(copies) if owner in held]
+        digests = {copies[holder][owner] for holder in holders}
+        are_alike = all(conditions[holder] == conditions[owner] for holder in holders)
+        if len(holders) > 1 and len(digests) == 1 and digest not in digests and are_alike:
+            outvoted_owners.append((owner, digests.pop()))
+    return outvoted_owners[0] if len(outvoted_owners) == 1 else None
 
 
 def wrong_shares(parts: Sequence[Sequence[int]], totals: Sequence[int]) -> list[int]:

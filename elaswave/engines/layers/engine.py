@@ -287,7 +287,7 @@ class LayersEngine(Engine):
                 if not restored.is_intact:
                     member.world().barrier()
                 resume(self, restored)
-                self.rechecks.after_recovery()
+                self.rechecks.after_recovery(restored.digest)
                 if digests is not None and combine(digests) == restored.digest:  # else the next vote finds the damage
                     self.state.check_arrived(restored.version, digests)
                 self.pacing.plan_clocks(self.plan, member.index)

@@ -1,30 +1,41 @@
 """The checks for wrong results in a job of layers; `core.recheck` has the rules.
 
 Before a drawn step, several teams compute the same micro-batch, while the sums are still empty: so it needs no further
-memory. A team is a path through all stages.
+memory. A team is a path through all stages; the only one computes the micro-batch twice. Digests are linear, so those
+of a team's members add up to the same, however the team divides the layers.
 
-Digests are linear, so those of a team's members add up to the same, however the team divides the layers.
+Holders of copies that repeat the optimizer's step check its owner: a wrong step stays in the owner's state, so the next
+comparison of the copies shows it.
 """
 
-from collections.abc import Sequence
-from contextlib import nullcontext
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
+from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
-from elaswave.core.carrier import gather_json, gather_rows
+from elaswave.config import SnapshotMode
+from elaswave.core.carrier import gather_json
 from elaswave.core.member import Member
+from elaswave.core.recheck.machine import describe_machine
+from elaswave.core.recheck.messages import Finding, Subject
 from elaswave.core.recheck.operations import OperationLog
 from elaswave.core.recheck.referee import Evidence, Referee, Ruling
-from elaswave.core.recheck.schedule import chance_of_check
+from elaswave.core.recheck.schedule import chance_of_check, drawn_batch, is_drawn
+from elaswave.core.recheck.verdict import Cause, Verdict, judge_unproved, outvoted_owner, wrong_shares
 from elaswave.engines.layers.pipeline.executor import Executor
 from elaswave.engines.layers.planner.plan import Task
 from elaswave.links.group import Group
 from elaswave.run.event_fields import RecheckFields
+from elaswave.run.events import StepPart
 from elaswave.state import states
+from elaswave.state.numerics.audit import SumAudit
 from elaswave.state.numerics.digests import combine, digest_of_all
 
 if TYPE_CHECKING:
     from elaswave.engines.layers.engine import LayersEngine
+
+NEWCOMER = -1  # in place of the version of the rulings, in a worker that has not taken part yet
 
 
 class AllMembers:
@@ -45,7 +56,6 @@ class AllMembers:
 
 class LayersRechecks:
     """Attributes:
-    is_on: only if `elasticity.recheck` is set, as a check drains the pipeline.
     num_compared: micro-batches that were compared before the present step.
     """
 
@@ -54,10 +64,16 @@ class LayersRechecks:
         self._member = engine.member
         self._members = AllMembers(engine.member)
         self.referee = Referee(engine.member)
-        self.is_on = self.referee.is_asked_for and self.referee.share > 0 and engine.member.is_exact
         self.num_compared = 0
-        self._num_rulings = -1  # that this worker knows of; -1 before it has taken part
+        self._version = NEWCOMER  # of the rulings that this worker knows; it grows with each change
+        self._standings: Sequence[Any] = ()  # of all members, in a recovery
         self._last_digest: int | None = None  # of the state, if no recovery has followed its commit
+        self._audits_sums = False
+
+    @cached_property
+    def is_on(self) -> bool:
+        """It stays on when a ruling stops the checks, so that new workers learn of that."""
+        return self._member.is_exact and self.referee.share > 0
 
     def note_commit(self, digest: int) -> None:
         self.referee.going_back.note_commit()
@@ -67,25 +83,41 @@ class LayersRechecks:
     def event_fields(self) -> RecheckFields:
         return {"rechecked": self.num_compared} if self.num_compared else {}
 
-    def after_recovery(self) -> None:
-        """Members may keep sums of the open step, so it isn't checked. All learn the newest rulings."""
+    # -- a recovery --------------------------------------------------------------------------------------------
+
+    def standing(self) -> list[Any]:
+        """It travels with the survey, so that a loss costs no further message."""
+        return [self._version, self.referee.standing()]
+
+    def note_standings(self, standings: Sequence[Any]) -> None:
+        self._standings = standings
+
+    def after_recovery(self, digest: int) -> None:
+        """All learn the newest rulings. Members may keep sums of the open step, so it isn't checked.
+
+        `digest`: of the restored state.
+        """
         self._last_digest = None
+        self._audits_sums = False
         if not self.is_on:
             return
-        world = self._member.world()
-        counts = [count for (count,) in gather_rows(world, [self._num_rulings])]
-        source = counts.index(max(counts))
-        if counts[source] < 0:
-            self.referee.begin_training(None)
+        referee = self.referee
+        versions = [version for version, _ in self._standings]
+        newest = max(versions)
+        source = versions.index(newest)
+        if newest == NEWCOMER:
+            referee.begin_training(lambda: digest)
         else:
-            if min(counts) < 0:
-                self.referee.note_newcomers()
-            state = states.broadcast(world, self.referee.state() if world.rank == source else None, source)
-            if self._num_rulings < 0:
-                self.referee.join(state, is_late=True)
-            else:
-                self.referee.adopt(state[0])
-        self._num_rulings = max(0, counts[source])
+            referee.adopt(self._standings[source][1])
+        if min(versions) == NEWCOMER != newest:
+            world = self._member.world()
+            state = states.broadcast(world, referee.state() if world.rank == source else None, source)
+            if self._version == NEWCOMER:
+                referee.join(state, is_late=True)
+            referee.note_newcomers()
+        self._version = newest + 1
+
+    # -- batches -----------------------------------------------------------------------------------------------
 
     def before_step(self) -> None:
         """Leaves the sums empty; raises as `Referee.enforce` does."""
@@ -93,38 +125,54 @@ class LayersRechecks:
         self._last_digest = None
         if digest is None or not self.is_on:
             return
-        ruling = self.referee.rule_on_weights(self._members, digest) or self._check()
+        member = self._member
+        self._enforce(self.referee.rule_on_weights(self._members, digest) or self._check_batch())
+        is_shared = any(len(bucket.members) > 1 for bucket in self._engine.plan.buckets)
+        self._audits_sums = is_shared and is_drawn(member.config.training.seed, member.step + 1, self.referee.share)
+
+    def _enforce(self, ruling: Ruling | None) -> None:
         if ruling is not None:
             self._member.world().barrier()
-            self._num_rulings += 1
+            self._version += 1
             self.referee.enforce(self._members, ruling)
 
-    def _check(self) -> Ruling | None:
+    def _check_batch(self) -> Ruling | None:
         member = self._member
         referee = self.referee
-        tasks = self._task_of_each_team()
-        num_batches = member.config.micro_batches
-        checks = referee.checks_of(member.config.training.seed, member.step + 1, num_batches, len(tasks))
-        if not checks.batches or len(tasks) < 2:
+        seed = member.config.training.seed
+        step = member.step + 1
+        if not referee.share or (member.size == 1 and not referee.is_asked_for):
             return None
-        number = checks.batches[0]
+        is_forced = step in referee.docket.forced_steps
+        num_batches = member.config.micro_batches
+        if not (is_forced or is_drawn(seed, step, referee.share * num_batches)):  # spares most steps what follows
+            return None
+        tasks = self._task_of_each_team()
+        num_rounds = 2 if len(tasks) == 1 else 1
+        depth = max(len({leg.member for leg in task.legs}) for task in tasks)
+        # One micro-batch takes as long as `depth` of them in a full pipeline, and `share` is to bound the time.
+        chance = chance_of_check(referee.share / (depth * num_rounds), num_batches, len(tasks))
+        if not (is_forced or is_drawn(seed, step, chance)):
+            return None
+        number = drawn_batch(seed, step, num_batches)
         tasks = [replace(task, micro_batch=number) for task in tasks]
-        first_digests = self._compute(tasks)
-        if len(set(first_digests)) == 1:
+        rounds = [self._compute(tasks) for _ in range(num_rounds)]
+        if len({digest for digests in rounds for digest in digests}) == 1:
             self.num_compared = len(tasks)
             return None
+        finding = self._hold_inquiry(tasks, rounds)
+        return None if finding is None else referee.rule_on(self._members, finding, chance, steps_repeat=True)
+
+    def _hold_inquiry(self, tasks: Sequence[Task], earlier_rounds: Sequence[Sequence[int]]) -> Finding | None:
         log = OperationLog()
-        rounds = [first_digests, self._compute(tasks), self._compute(tasks), self._compute(tasks, log)]
+        rounds = [self._compute(tasks), self._compute(tasks), self._compute(tasks, log)]
         evidence = None
         if (team := self._own_team(tasks)) is not None:
-            earlier, *repeated, logged = (digests[team] for digests in rounds)
-            evidence = Evidence(earlier=[earlier], repeated=repeated, log=log, logged=logged, team=str(team))
+            earlier = [digests[team] for digests in earlier_rounds]
+            *repeated, logged = (digests[team] for digests in rounds)
+            evidence = Evidence(earlier=earlier, repeated=repeated, log=log, logged=logged, team=str(team))
         is_shared = team is not None and len(tasks[team].legs) > 1
-        finding = referee.hold_inquiry(self._members, number, evidence, needs_proof=is_shared)
-        if finding is None:
-            return None
-        chance = chance_of_check(referee.share, num_batches, len(tasks))
-        return referee.rule_on(self._members, finding, chance, steps_repeat=True)
+        return self.referee.hold_inquiry(self._members, tasks[0].micro_batch, evidence, needs_proof=is_shared)
 
     def _task_of_each_team(self) -> list[Task]:
         """Tasks that share no member; each step begins with another one, so that every member has its turn."""
@@ -155,7 +203,8 @@ class LayersRechecks:
         member = self._member
         stage = engine.stage
         gradients = stage.gradients
-        executor = Executor(stage, member.world(), member.step + 1, member.part, engine.poll)
+        stage.meter.begin(is_whole_step=False)  # a stage that waits for a single micro-batch is not slow
+        executor = Executor(stage, member.world(), member.step + 1, self._unrecorded_part, engine.poll)
         try:
             with log.recording() if log else nullcontext():
                 executor.run(engine.operations_for((task,)))
@@ -163,8 +212,67 @@ class LayersRechecks:
             for key, accumulator in gradients.sums.items():
                 for unit in key:
                     span = gradients.buckets.of_unit(unit)
-                    by_unit[str(unit)] = accumulator.source[span.start : span.stop].long()
+                    by_unit[str(unit)] = accumulator.source[span.start : span.stop]
             return digest_of_all(by_unit, member.mesh.read)
         finally:
             stage.drop_passes()
             engine.open_step.begin(stage)
+
+    @contextmanager
+    def _unrecorded_part(self, part: StepPart, **_: Any) -> Iterator[None]:
+        """The node hears of progress; but a check is no part of the step that is timed, traced and hit by faults."""
+        self._member.liveness.note_point(self._member.step, part)
+        yield
+
+    # -- sums --------------------------------------------------------------------------------------------------
+
+    def new_audit(self) -> SumAudit | None:
+        """For a reduction of the present step, if that is audited; its workers are all members."""
+        is_audited = self._audits_sums and self.referee.share > 0
+        return SumAudit(self._member.size, self._member.mesh.read) if is_audited else None
+
+    def rejects_sums(self, audit: SumAudit | None) -> bool:
+        """Whether the reduction must be done again; raises as `Referee.enforce` does."""
+        if audit is None:
+            return False
+        members = self._members
+        parts, totals = zip(*members.gather("compares its sums", audit.digests()), strict=True)
+        suspects = [members.ids[index] for index in wrong_shares(parts, totals)]
+        if not suspects:
+            return False
+        verdict = judge_unproved(suspects, self.referee.docket.strikes, len(members.ids))
+        finding = Finding(verdict=verdict, subject=Subject.SUMS, step=self._member.step + 1)
+        self._enforce(self.referee.rule_on(members, finding, self.referee.share, steps_repeat=True))
+        return True
+
+    # -- weights -----------------------------------------------------------------------------------------------
+
+    def review_copies(self) -> None:
+        """Some copies differ from what their owners have announced; raises as `Referee.enforce` does.
+
+        If an owner is outvoted and leaves, the recovery that follows takes the state of its holders for the right one.
+        """
+        member = self._member
+        snapshot = member.config.snapshot
+        if not (self.is_on and self.referee.share and snapshot.mode is SnapshotMode.GRADIENT):
+            return
+        engine = self._engine
+        shards = engine.shards
+        step = member.step
+        assert engine.optimizer is not None
+        own_copies = [shard for shard, copy in shards.pool.copies.items() if step in copy.versions]
+        own_digests = [(shard, shards.digest(shard, step)) for shard in own_copies]
+        conditions = repr([describe_machine(member.device), engine.optimizer.rates(step)])
+        digests_of_copies, all_conditions = zip(*gather_json(member.world(), [own_digests, conditions]), strict=True)
+        announced = [*shards.digests[step]]
+        outvoted = outvoted_owner(announced, [*map(dict, digests_of_copies)], all_conditions)
+        if outvoted is None:
+            return
+        owner, right_digest = outvoted
+        announced[owner] = right_digest
+        verdict = Verdict(Cause.PROCESSOR, (shards.owners[owner],))
+        finding = Finding(verdict=verdict, subject=Subject.WEIGHTS, step=step, parameter="its shard")
+        chance = 1 / (snapshot.scrub_steps + 1)  # never 1, as the wrong step has been committed
+        ruling = self.referee.rule_on(self._members, finding, chance, steps_repeat=True)
+        shards.record_digests(step, announced)
+        self._enforce(ruling)

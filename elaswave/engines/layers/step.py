@@ -32,10 +32,11 @@ from elaswave.engines.layers.vote import (
 )
 from elaswave.links.device_group import block_elements
 from elaswave.links.group import Group
-from elaswave.links.spans import Messages, blocks, spread
+from elaswave.links.spans import Messages, Spans, blocks, spread
 from elaswave.run import event_fields
 from elaswave.run.event_fields import Commit
 from elaswave.run.events import StepPart
+from elaswave.state.numerics.audit import SumAudit
 from elaswave.state.numerics.digests import Digests
 from elaswave.state.numerics.flat_sums import to_float
 from elaswave.state.numerics.norm import clip_scale, limbs_of, norm_from_limbs, square_sums
@@ -203,13 +204,19 @@ class _UpdateExchange:
 
 def _reduce_and_vote(engine: "LayersEngine") -> tuple[torch.Tensor, Vote]:
     with engine.member.part(StepPart.REDUCE):
-        work = partial(_reduce_shard, engine, engine.migration.take_sums())
-        gradient = engine.member.carrier.carry(engine.member.world(), _groups(engine), engine.stage.device, work)
+        work = partial(_reduce_audited, engine, engine.migration.take_sums())
+        carry = partial(engine.member.carrier.carry, engine.member.world(), _groups(engine), engine.stage.device, work)
+        gradient, audit = carry()
+        while engine.rechecks.rejects_sums(audit):
+            del gradient  # the next try needs its memory
+            gradient, audit = carry()
     engine.migration.finish()
     engine.shards.pool.finish()
     engine.saver.await_arrival(engine.member.mesh.await_device)
     with engine.member.part(StepPart.VOTE):
         vote = _vote(engine, gradient)
+        if vote.damaged_copies:
+            engine.rechecks.review_copies()
         engine.state.check_vote(engine.member.step, vote)
     return gradient, vote
 
@@ -222,7 +229,17 @@ def _norm_and_scale(vote: Vote, clip_norm: float, exponent: int, *, sums_squares
     return norm, clip_scale(norm, clip_norm) * vote.correction
 
 
-def _reduce_shard(engine: "LayersEngine", other_sums: torch.Tensor | None, via: Via) -> torch.Tensor:
+def _reduce_audited(
+    engine: "LayersEngine", other_sums: torch.Tensor | None, via: Via
+) -> tuple[torch.Tensor, SumAudit | None]:
+    """Each try has an audit of its own, in the few steps that have any."""
+    audit = engine.rechecks.new_audit()
+    return _reduce_shard(engine, other_sums, via, audit), audit
+
+
+def _reduce_shard(
+    engine: "LayersEngine", other_sums: torch.Tensor | None, via: Via, audit: SumAudit | None
+) -> torch.Tensor:
     """This member's shard of the summed gradient, flat: float32, or fixed-point sums if it is the only contributor.
 
     `other_sums`: what members have computed for it that no longer hold its layers.
@@ -245,13 +262,18 @@ def _reduce_shard(engine: "LayersEngine", other_sums: torch.Tensor | None, via: 
         all_blocks = blocks(shards.layout.spans(number), block_size)
         own_blocks = [ranges for (ranges,) in blocks([pieces[number]], block_size)]
         own_blocks += [()] * (len(all_blocks) - len(own_blocks))
-        with via(group).reducing(gradients.sums[key].source, all_blocks) as reduce_next:
-            for ranges in own_blocks:
+        addends = gradients.sums[key].source
+        if audit is not None:
+            _audit_parts(audit, addends, shards.layout.spans(number), engine.plan.buckets[number].members)
+        with via(group).reducing(addends, all_blocks) as reduce_next:
+            for ranges, block in zip(own_blocks, all_blocks, strict=True):
                 if is_float:
                     sums = select_ranges(shard, ranges)
                 else:
                     sums = torch.empty(num_elements(ranges), dtype=gradients.dtype, device=device)
                 reduce_next(sums)
+                if audit is not None:
+                    audit.add_total([(start, stop) for start, stop in block[group.rank]], sums)
                 if other_sums is not None:
                     sums += copy_to_device(select_ranges(other_sums, ranges), device)
                 if is_float:
@@ -259,6 +281,12 @@ def _reduce_shard(engine: "LayersEngine", other_sums: torch.Tensor | None, via: 
                 else:
                     to_float(sums, ranges, shard, shard_scales or [(0, len(shard), 0)])
     return shard
+
+
+def _audit_parts(audit: SumAudit, addends: torch.Tensor, spans: Spans, receivers: Sequence[int]) -> None:
+    for receiver, ranges in zip(receivers, spans, strict=True):
+        for start, stop in ranges:
+            audit.add_part(receiver, [(start, stop)], addends[start:stop])
 
 
 def _vote(engine: "LayersEngine", gradient: torch.Tensor) -> Vote:

@@ -146,6 +146,7 @@ def gather_survey(engine: "LayersEngine", layout_number: int, damaged: set[Shard
     rows: list[dict[str, Any]] = gather_json(engine.member.world(), _own_report(engine, layout_number, damaged))
     engine.member.has_committed_step = engine.member.has_committed_step or any(row["began"] for row in rows)
     engine.governor.set_offers([row["clocks"] for row in rows])
+    engine.rechecks.note_standings([row["checks"] for row in rows])
     check_agreement([row["rank"] for row in rows], [row["same"] for row in rows])
     if denormals := next((row["same"][DENORMALS_KEY] for row in rows if DENORMALS_KEY in row["same"]), None):
         choose_denormals(engine.member, Denormals(denormals))
@@ -241,6 +242,7 @@ def _own_report(engine: "LayersEngine", layout_number: int, damaged: set[ShardOf
         and engine.state.shards.is_complete(engine.member.step)
         and not engine.stage.gradients.summed_layers,
         "clocks": engine.governor.offer(),
+        "checks": engine.rechecks.standing(),
         "scalars": {
             str(offer.version): shards.state(offer.shard, offer.version).scalars
             for shards in engine.state.kept_shards()

@@ -84,6 +84,20 @@ def test_only_a_single_worker_is_outvoted():
     assert [*map(verdict.outvoted, votes)] == [1, None, None, None, None]
 
 
+def test_only_two_holders_that_agree_and_are_like_it_outvote_an_owner():
+    def outvoted(announced, conditions="aaa", wrong_copies=({}, {}, {}), holders=2):
+        copies = [{(holder + step + 1) % 3: 7 for step in range(holders)} | wrong_copies[holder] for holder in range(3)]
+        return verdict.outvoted_owner(announced, copies, conditions)
+
+    assert outvoted([7, 9, 7]) == (1, 7)
+    assert outvoted([7, 9, 7], wrong_copies=({}, {0: 1, 2: 2}, {})) == (1, 7)  # it steps its copies wrongly, too
+    assert outvoted([7, 7, 7], wrong_copies=({1: 9}, {}, {})) is None  # a flipped bit
+    assert outvoted([7, 9, 7], wrong_copies=({1: 8}, {}, {})) is None
+    assert outvoted([7, 9, 7], holders=1) is None
+    assert outvoted([7, 9, 7], "aba") is None
+    assert outvoted([8, 9, 7]) is None  # rather the optimizer
+
+
 def test_digests_of_the_parts_of_sums_name_the_share_that_is_wrong():
     parts = torch.randint(-(2**62), 2**62, (3, 3, 70_001))  # by worker and share
     totals = parts.sum(0)
