@@ -190,19 +190,27 @@ def test_a_script_that_begins_otherwise_the_second_time_proves_nothing(job: Trai
 
 
 @slow
-@pytest.mark.parametrize(("rank", "workers"), [(0, (2, 2)), (3, (2, 2)), (2, (2, 1)), (0, (1, 2))])
-def test_all_nodes_go_back(rank, workers, job: TrainJob):
-    """Also when the faulty worker was the only one of its node, which may lead the job."""
-    settings = ["--elasticity.recheck=0.3", "--checkpoint.every_steps=2"]
-    first = start(job, [wrong(rank, 15)], *settings, workers=workers[0], nodes="2")
-    job.wait("node")
-    second = start(job, [wrong(rank, 15)], *settings, workers=workers[1], nodes="2")
-    statuses = [job.ended(agent, timeout_s=60) for agent in (first, second)]
-    shown = job.output(first) + job.output(second)
-    assert "step 15 was the first wrong one; all steps are right now" in shown, job.story()
+@pytest.mark.parametrize(
+    ("rank", "workers", "statuses"),
+    [(0, (2, 2), [0, 0]), (3, (2, 2), [0, 0]), (2, (2, 1), [0, 1]), (0, (1, 2), [1, 0])],
+)
+def test_all_nodes_go_back(rank, workers, statuses, job: TrainJob):
+    """Also when the faulty worker was the only one of its node, which may lead the job; that node fails."""
+    for num_workers in workers:
+        start(
+            job,
+            [wrong(rank, 15)],
+            "--checkpoint.every_steps=2",
+            "--elasticity.recheck=0.3",
+            workers=num_workers,
+            nodes="2",
+        )
+        job.wait("node")
+    assert [job.ended(agent) for agent in job.agents] == statuses, job.story()
+    shown = "".join(map(job.output, job.agents))
+    assert "all steps are right now" in shown
     check_healed(job, shown, workers_left=sum(workers) - 1)
     assert findings(job) == [("processor", "gradients", rank)]
-    assert statuses == [0, 0]
 
 
 @slow

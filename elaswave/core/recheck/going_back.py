@@ -20,13 +20,12 @@ from typing import NoReturn
 from elaswave.base.clock import Deadline
 from elaswave.base.files import write_file
 from elaswave.base.topology import View
-from elaswave.core.ending import note_departure
 from elaswave.core.member import Member
 from elaswave.core.recheck.messages import tell_user
 from elaswave.core.recheck.search import Search
 from elaswave.errors import DeadlineExceeded
 from elaswave.launch.bootstrap import EXIT_GOES_BACK
-from elaswave.run.event_fields import Reviewed, WentBack
+from elaswave.run.event_fields import Left, Reviewed, WentBack
 from elaswave.run.events import GOES_BACK
 from elaswave.run.run_folder import GOING_BACK_FILE
 from elaswave.state.checkpoint import folders
@@ -187,8 +186,10 @@ class GoingBack:
             self._end_process()
 
     def _end_process(self) -> NoReturn:
-        self._member.client.depart()
-        note_departure(self._member, GOES_BACK)
+        member = self._member
+        member.client.depart()
+        member.has_left = True
+        member.recorder.emit(Left, step=member.step, reason=GOES_BACK)
         sys.exit(EXIT_GOES_BACK)
 
     # -- the workers that are started for them -----------------------------------------------------------------

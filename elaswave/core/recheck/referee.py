@@ -343,7 +343,7 @@ class Referee:
         if finding is not None and member.client.worker_id in leaving:
             if finding.verdict.cause is Cause.PROCESSOR:
                 bar_device(member)
-                raise Faulty(f"has computed wrong {finding.subject} in step {finding.step}")
+                raise Faulty(f"the worker's processor has computed wrong {finding.subject} in step {finding.step}")
             raise Differs(f"has other {finding.subject} than the others in step {finding.step}")
         if finding is not None and finding.subject is Subject.WEIGHTS and speaks and workers.ids[0] in leaving:
             member.checkpoints.remove_after(finding.step - 1)  # the first worker has written its wrong weights

@@ -168,8 +168,8 @@ class LocalWorkers:
         elif exit_code == EXIT_REFUSED and rank.is_replacement and not rank.has_joined and service.error is None:
             log.warning("elaswave: %s is not replaced any more: %s", _describe(rank), report.error)
         elif exit_code == EXIT_DIFFERS:
-            who = "its processor" if report.is_faulty else "the new worker"
-            log.warning("elaswave: %s is not replaced any more, as %s %s", _describe(rank), who, report.error)
+            why = report.error if report.is_faulty else f"the new worker {report.error}"
+            log.warning("elaswave: %s is not replaced any more, as %s", _describe(rank), why)
 
     def _report_to_primary(self, rank: Rank, exit_code: int, report: ExitReport | None) -> None:
         """Report a worker's failure, but only one that could happen to the members as well."""
