@@ -6,7 +6,7 @@ from itertools import product
 import pytest
 
 from elaswave.core.recheck import verdict
-from elaswave.core.recheck.schedule import chance_of_check, checks_of
+from elaswave.core.recheck.schedule import chance_of_check, checks_of, drawn_batch
 from elaswave.core.recheck.search import CHECKS_UNTIL_FOUND, Search, first_distance
 from elaswave.core.recheck.verdict import Cause, Divergence, Verdict, judge_unproved, strikes_until_faulty
 
@@ -40,6 +40,12 @@ def test_which_batch_is_checked_is_drawn_for_each_owner_by_itself():
     assert drawn == {tuple(sorted(pair)) for pair in product((0, 2), (1, 3))}
 
 
+def test_where_one_batch_is_checked_each_comes_up_in_an_order_that_goes_by_the_seed():
+    first, second = ([drawn_batch(seed, step, 4) for step in range(40)] for seed in (0, 1))
+    assert set(first) == {0, 1, 2, 3}
+    assert first != second
+
+
 def test_the_first_batch_with_two_results_is_disputed():
     results = [{"10": [1], "2": [5], "9": [3], "0": [8]}, {"10": [2], "2": [5], "9": [4]}]
     assert verdict.disputed_batch(results) == 9
@@ -56,6 +62,15 @@ def test_a_team_is_represented_by_the_worker_whose_operation_went_wrong():
     faulty = a_testimony("c", 1, 1, divergence=Divergence.RESULT)
     assert verdict.speaker_of([first, second, faulty]) is faulty
     assert verdict.speaker_of([first, second]) is first
+
+
+def test_a_whole_team_is_suspected_unless_an_operation_names_one_member_or_a_worker_would_have_to_leave():
+    unproved = [a_testimony("a", 1), a_testimony("b", 1)]
+    proved = [a_testimony("c", 1, divergence=Divergence.RESULT), a_testimony("d", 1)]
+    teams = [unproved, proved]
+    for cause in (Cause.ONCE, Cause.UNDECIDED):
+        assert verdict.with_teammates(Verdict(cause, ("a", "c")), teams) == Verdict(cause, ("a", "b", "c"))
+    assert verdict.with_teammates(Verdict(Cause.PROCESSOR, ("a",)), teams).suspects == ("a",)
 
 
 def test_a_verdict_needs_no_more_than_one_repetition():
@@ -93,3 +108,13 @@ def test_the_checkpoint_at_which_the_faulty_worker_has_joined_is_right():
 
 def test_without_a_checkpoint_that_is_old_enough_the_oldest_is_tried():
     assert Search(joined=0, last=100, origin=100).next_origin([80, 90], distance=50) == 80
+
+
+def test_a_start_that_has_gone_otherwise_proves_nothing():
+    assert not Search(joined=0, last=100, origin=0, has_other_start=True).proves_origin(99)
+
+
+@pytest.mark.parametrize(("last", "is_worth"), [(100, True), (101, False)])
+def test_a_run_starts_over_only_if_its_start_is_near(last, is_worth):
+    search = Search(joined=0, last=last, origin=last)
+    assert search.is_worth_starting_over(distance=40, steps_between_checkpoints=20) == is_worth
