@@ -117,9 +117,8 @@ def sharded(job: JobSize, *, nccl: bool) -> Cost:
     # bytes for each parameter: the gradient is packed; AdamW and digests for all rows; the own rows are packed
     scan_s = _scan_s(job, 8 + (28 + 12) * (1 + copies) + 24) / job.workers
     update_s = copied_bytes / (_to_neighbours(job, copies) if nccl else host_rate) + scan_s + SHARDED_VOTES_S
-    step_s = (
-        max(batches_s, (1 + copies) * rows_bytes / job.pcie) + update_s
-    )  # the copy to the host is behind the batches
+    to_host_s = (1 + copies) * rows_bytes / job.pcie  # hidden behind the batches
+    step_s = max(batches_s, to_host_s) + update_s
     return Cost(
         device_bytes=(16 + width) * local_parameters
         + (1 + copies) * rows_bytes
@@ -136,9 +135,8 @@ def sharded(job: JobSize, *, nccl: bool) -> Cost:
 def _sharded_batches_s(job: JobSize, width: int, nccl: bool) -> float:
     """Computing, summing and exchanging the batches of a step, with sums of `width` bytes."""
     rounded_width = width if job.is_exact or job.is_compact else 0
-    compute_s = _compute_s(job) + _scan_s(
-        job, rounded_width * job.batches + 3 * rounded_width * (job.batches - 1) / job.workers
-    )
+    scanned_width = rounded_width * job.batches + 3 * rounded_width * (job.batches - 1) / job.workers
+    compute_s = _compute_s(job) + _scan_s(job, scanned_width)
     if not nccl:  # the host waits for each exchange
         return compute_s + job.batches * (2 * _exchange_s(job, 2, nccl) + _exchange_s(job, width, nccl, sums=True))
     rate = _between_devices(job)

@@ -217,14 +217,19 @@ def divide_unevenly(
             division = _make_division(
                 parallel, costs, teams, shares, [kind] * len(teams), NO_MEMORY_LIMIT, weights, speeds
             )
-            all_stages_have_layers = [list(map(bool, team)) for team in teams] == [
-                list(map(bool, layers)) for layers in division.layers
-            ]
-            if all_stages_have_layers and all(map(memory_limit.holds, division.layers)) and division not in candidates:
+            fits_memory = all(map(memory_limit.holds, division.layers))
+            if _gives_layers_to_all(division) and fits_memory and division not in candidates:
                 candidates.append(division)
     return min(
         candidates, key=lambda candidate: _step_end(parallel, costs, candidate.teams, candidate.tasks, speeds, message)
     )
+
+
+def _gives_layers_to_all(division: Division) -> bool:
+    """Whether exactly the stages that have members have layers."""
+    has_members = [bool(members) for team in division.teams for members in team]
+    has_layers = [bool(layers) for team_layers in division.layers for layers in team_layers]
+    return has_members == has_layers
 
 
 def step_time(plan: Plan, parallel: Parallelism, costs: Sequence[float], slowdowns: Mapping[str, float]) -> float:
