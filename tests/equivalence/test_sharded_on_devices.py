@@ -2,6 +2,7 @@
 
 import json
 import re
+from collections import Counter
 from functools import cache
 from pathlib import Path
 
@@ -73,6 +74,13 @@ def test_a_loss_at_any_moment_changes_no_bit(grid, settings, mishaps, job: Train
     assert RESULT.findall(output) == alone(13, *numerics) != [], job.story()
     assert steps_told("copies mended", output) <= CHANGED_BY_HAND
     assert violations(check(job.run_folder)) == []
+
+
+@pytest.mark.slow
+def test_a_step_that_is_offered_again_counts_before_a_new_worker_joins(job: TrainJob, tmp_path: Path):
+    run(job, tmp_path, 3, ["shards"], 9, "6:optimizer:1", WORKERS="3", ELASWAVE_SPARES="1")
+    workers_by_step = Counter(commit.step for commit in job.history().commits)
+    assert (workers_by_step[6], workers_by_step[9]) == (2, 3)
 
 
 @pytest.mark.slow

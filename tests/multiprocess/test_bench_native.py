@@ -25,7 +25,8 @@ def test_a_sharded_model_is_recorded_down_to_its_exchanges(capsys: pytest.Captur
     assert plain["exchanged_gb"] * 1e9 == pytest.approx(gathered + 4 * parameters, rel=1e-3)
     to_neighbours = 2 * 4 * parameters / 4
     assert exact["exchanged_gb"] * 1e9 == pytest.approx(gathered + 8 * parameters + to_neighbours, rel=1e-3)
-    assert plain["agreements"] == 0 < exact["agreements"] < 8
+    assert (plain["agreements"], exact["agreements"]) == (0, 4)
+    assert exact["launches"] - plain["launches"] <= 250
     assert result["ratios"]["tiny on 4: exact / FSDP2"] > 1
     assert any("Modelled" in note for note in result["notes"])
 
@@ -35,6 +36,13 @@ def test_a_whole_model_sends_half_as_much_again_as_ddp_if_its_sums_are_exact(cap
     result = bench(capsys, "--model 1B --whole --batches 2")
     ddp, exact, fast = (figures(result, f"1B on 8: {name}")["exchanged_gb"] for name in ("DDP", "exact", "fast"))
     assert (exact, fast) == pytest.approx((1.5 * ddp, ddp), rel=0.01)
+
+
+@pytest.mark.slow
+def test_7b_on_8_workers_meets_its_goals(capsys: pytest.CaptureFixture[str]):
+    """Of the usual jobs, this one has the least computing to hide anything behind."""
+    job = "--model 7B --workers 8 --batches 4 --batch-size 1 --sequence-length 4096 --recompute none"
+    assert [target["met"] for target in bench(capsys, f"{job} --numerics exact fast")["targets"]] == [True, True]
 
 
 @pytest.mark.slow

@@ -77,6 +77,7 @@ class ShardedEngine(LoopEngine):
         )
         self._keep_calls: list[tuple[Any, int | None]] = []
         self._first_step = 0  # of this worker in the present loop
+        self._num_repeats = 0  # how often the next step has been offered in vain
 
         # until the job has begun, the rows of a spare must be the right ones
         member.client.wait_for_local_rank(until=lambda: has_begun(member.run_folder))
@@ -294,9 +295,11 @@ class ShardedEngine(LoopEngine):
                 if was_left:  # the script has left its loop, and won't take the step again
                     raise self.rows.save_stranded()
                 loop.script.end_step(is_offered_again=True)
+                self._num_repeats += 1
                 return None
             loop.present_step = step  # other members had all copies, so it counts after all
         loop.script.end_step(is_offered_again=False)
+        self._num_repeats = 0
         return loop.close_step()
 
     def _copy_new_rows(self, step: Step) -> None:
@@ -414,6 +417,11 @@ class ShardedEngine(LoopEngine):
             loop.present_step._begin_anew(self.gradients.open())
             loop.rechecks.skip_drawn_checks(loop.present_step.number)
         return not loop.step_is_abandoned
+
+    @property
+    def is_hurried(self) -> bool:
+        """Only once for a step: if it keeps losing workers, they must be replaced."""
+        return self._num_repeats == 1
 
     @property
     def state_outlives_loss(self) -> bool:

@@ -9,6 +9,7 @@ import os
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import lru_cache
+from itertools import dropwhile
 from typing import Any, cast
 
 import torch
@@ -21,7 +22,7 @@ from torch.distributed.fsdp import FSDPModule
 from torch.distributed.fsdp._fully_shard._fsdp_api import AllGather, ReduceScatter
 from torch.distributed.fsdp._fully_shard._fsdp_common import FSDPMeshInfo
 from torch.distributed.fsdp._fully_shard._fsdp_param_group import FSDPParamGroup
-from torch.distributed.tensor import DTensor, Replicate, Shard
+from torch.distributed.tensor import DTensor, Placement, Replicate, Shard
 from torch.distributed.tensor._dtensor_spec import DTensorSpec, TensorMeta
 from torch.distributed.tensor.debug import _clear_sharding_prop_cache
 from torch.distributed.tensor.placement_types import _StridedShard
@@ -91,15 +92,17 @@ def own_rows(tensor: torch.Tensor) -> torch.Tensor:
 
 def leaf_of(tensor: torch.Tensor, partners: int) -> ShardedLeaf:
     """How a tensor is cut that belongs to a sharded model."""
-    placements = [*cast(DTensor, tensor).placements]
-    while placements and placements[0] == Replicate():
-        placements.pop(0)
-    rows, *more = placements or [None]
+    return _leaf(tuple(cast(DTensor, tensor).placements), tensor.shape, tensor.dtype, partners)
+
+
+@lru_cache(maxsize=1 << 10)
+def _leaf(placements: tuple[Placement, ...], shape: torch.Size, dtype: torch.dtype, partners: int) -> ShardedLeaf:
+    rows, *more = [*dropwhile(lambda placement: placement == Replicate(), placements)] or [None]
     if not isinstance(rows, Shard | _StridedShard) or rows.dim or len(more) > 1:
         why = "is a DTensor that isn't cut by rows; keep its full_tensor()"
-        raise ConfigError("job.keep", str(tuple(cast(DTensor, tensor).placements)), why)
+        raise ConfigError("job.keep", str(placements), why)
     along = None if not more else more[0].dim if isinstance(more[0], Shard) else WHOLE
-    return ShardedLeaf(tuple(tensor.shape), tensor.dtype, partners, along)
+    return ShardedLeaf(tuple(shape), dtype, partners, along)
 
 
 def part_of(whole: torch.Tensor, like: DTensor) -> torch.Tensor:

@@ -138,11 +138,15 @@ class Boundaries:
         if workers.loop_index:
             activity += f" in training loop {workers.loop_index + 1}"
         changed_values = loop.script.main_values.report()
-        own_report = [loop.admission.are_all_ready(), loop.main_id == workers.own_id and changed_values]
+        is_hurried = loop.engine.is_hurried
+        are_ready = not is_hurried and loop.admission.are_all_ready()
+        own_report = [is_hurried, are_ready, loop.main_id == workers.own_id and changed_values]
         reports = exchange_reports(self._member, workers.group, own_report, partial(workers.gather, activity))
-        _, values_of_main = reports[workers.ids.index(loop.main_id)]
-        loop.script.main_values.learn(values_of_main)
-        return all(are_ready for are_ready, _ in reports)
+        hurried, ready, values = zip(*reports, strict=True)
+        loop.script.main_values.learn(values[workers.ids.index(loop.main_id)])
+        if any(hurried):
+            self._member.agreed_epoch = self._member.entered_epoch
+        return all(ready)
 
     def _change_members(self, are_new_members_ready: bool) -> bool:
         """Make one change; true if none was to be made, and all agree on that."""

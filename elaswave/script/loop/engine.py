@@ -189,6 +189,11 @@ class LoopEngine(Engine):
         return True
 
     @property
+    def is_hurried(self) -> bool:
+        """Whether the next step is offered again after a loss; new members then wait until it counts."""
+        return False
+
+    @property
     def state_outlives_loss(self) -> bool:
         return True
 

@@ -52,7 +52,7 @@ def test_a_sharded_step_takes_little_longer_than_fsdp2_while_it_hides_the_copy_t
     job = JobSize(model_parameters=7e9)
     kinds = [job, replace(job, is_exact=False, is_compact=True), replace(job, is_exact=False)]
     ratios = [sharded(kind, nccl=True).step_s / fsdp(job).step_s for kind in kinds]
-    assert ratios == pytest.approx([1.09, 1.055, 1.033], abs=0.01)
+    assert ratios == pytest.approx([1.08, 1.05, 1.033], abs=0.01)
     assert sharded(replace(job, tokens=1024, batches=1), nccl=True).step_s > 3 * 12 * 7e9 / 8 / job.pcie
 
 

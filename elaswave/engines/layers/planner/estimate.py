@@ -135,7 +135,7 @@ def sharded(job: JobSize, *, nccl: bool) -> Cost:
 def _sharded_batches_s(job: JobSize, width: int, nccl: bool) -> float:
     """Computing, summing and exchanging the batches of a step, with sums of `width` bytes."""
     rounded_width = width if job.is_exact or job.is_compact else 0
-    scanned_width = rounded_width * job.batches + 3 * rounded_width * (job.batches - 1) / job.workers
+    scanned_width = rounded_width * job.batches + rounded_width * (job.batches - 1) / job.workers
     compute_s = _compute_s(job) + _scan_s(job, scanned_width)
     if not nccl:  # the host waits for each exchange
         return compute_s + job.batches * (2 * _exchange_s(job, 2, nccl) + _exchange_s(job, width, nccl, sums=True))
