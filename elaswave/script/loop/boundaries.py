@@ -144,6 +144,7 @@ class Boundaries:
         reports = exchange_reports(self._member, workers.group, own_report, partial(workers.gather, activity))
         hurried, ready, values = zip(*reports, strict=True)
         loop.script.main_values.learn(values[workers.ids.index(loop.main_id)])
+        loop.rechecks.is_hurried = any(hurried)
         if any(hurried):
             self._member.agreed_epoch = self._member.entered_epoch
         return all(ready)

@@ -39,6 +39,7 @@ class Rechecks:
     """Attributes:
     pending: what this worker has still to compute before its own batches.
     num_compared: batches of the present step whose results were compared.
+    is_hurried: the present step is offered again after a loss, as all workers know.
     """
 
     def __init__(self, loop: "Loop") -> None:
@@ -46,6 +47,7 @@ class Rechecks:
         self.referee = Referee(loop.member)
         self.pending: list[Recheck] = []
         self.num_compared = 0
+        self.is_hurried = False
         self._checks = NO_CHECKS
         self._num_batches = 1  # of the last pass
         self._results: dict[int, list[Digests]] = {}  # by batch
@@ -98,7 +100,10 @@ class Rechecks:
             self.num_compared = 0
         if self.referee.docket.inquiry is not None:  # of a step that was abandoned
             self.referee.docket = replace(self.referee.docket, inquiry=None)
+            self.is_hurried = False
         self.begin_anew(step, num_batches)
+        if self.is_hurried:
+            self.skip_drawn_checks(step)
 
     def begin_anew(self, step: int, num_batches: int) -> None:
         self._results = {}
