@@ -7,7 +7,6 @@ from pathlib import Path
 from statistics import fmean
 
 from elaswave.config import Elasticity
-from elaswave.core.recheck.schedule import chance_of_check
 from elaswave.errors import BenchError
 from elaswave.lab.bench.miniature import MiniJob, Starter
 from elaswave.lab.bench.result import PROGRESS, Measured, Target, at_least, at_most
@@ -30,6 +29,14 @@ FAULTS = {
     "products, 1 operation in 10": "rate = 0.1",
     "optimizer, 1 value in 1,000": 'operations = "optimizer"\nvalues = 0.001',
 }
+LAYOUTS = {"layers, 3 replicas": 1, "layers, 3 stages": WORKERS}  # the number of stages
+LAYERS = f"""
+model = {{ layers = 3, width = 64, heads = 2, sequence_length = 64 }}
+training = {{ train_batch_size = {2 * BATCHES}, micro_batch_size = 2 }}
+planner = {{ relieve = false }}
+elasticity = {{ recheck = {SHARE_OF_HEALTHY} }}
+run = {{ detailed_steps = 0 }}
+"""
 RIVAL = (
     "lm-resiliency 0.2.0 has located 344 of 344 injected faults on GPUs, for under 1 % of a step, and restarts all "
     "processes (github.com/LMResiliency/lm-resiliency at 49e4b3f: README.md, docs/validation.md)"
@@ -66,8 +73,8 @@ class Findings:
             targets.append(at_least("share of the faulty processors that were found and left out", fmean(results), 1))
         if self.healthy:
             targets.append(at_most("false alarms", self.healthy["false_alarms"], 0))
-        if "usual model" in self.costs:
-            targets.append(at_most("cost of the checks, as a share of a step", self.costs["usual model"], COST_MAX))
+        for model, cost in self.costs.items():
+            targets.append(at_most(f"cost of the checks, {model}, as a share of a step", cost, COST_MAX))
         return targets
 
 
@@ -95,6 +102,11 @@ def run_healthy(starter: Starter, folder: Path, steps: int, findings: Findings) 
 
 def measure_cost(starter: Starter, folder: Path, steps: int, findings: Findings) -> None:
     findings.costs["usual model"] = _cost_of_checks(_train(starter, folder / "cost", USUAL, steps))
+    for name, stages in LAYOUTS.items():
+        PROGRESS.tell(f"{steps} healthy steps of {name}")
+        settings = [f"--parallelism.stages={stages}", f"--training.steps={steps}"]
+        with MiniJob(starter, folder / f"cost-{stages}", workers=WORKERS, config=LAYERS, overrides=settings) as job:
+            findings.costs[name] = _cost_of_checks(job.wait(TIMEOUT_S))
 
 
 def _train(starter: Starter, folder: Path, sizes: tuple[int, int], steps: int) -> History:
@@ -116,12 +128,17 @@ def _words(sizes: tuple[int, int], steps: int, setting: str) -> list[str]:
 
 
 def _cost_of_checks(history: History) -> float:
-    """What checked steps take beyond their unchecked neighbours, times their share at the default."""
-    commits = [commit for commit in history.commits if commit.rank == 0 and commit.step.bit_count() > 1]
-    pairs = [sorted(pair, key=lambda commit: commit.rechecked) for pair in pairwise(commits)]
-    pairs = [[plain, checked] for plain, checked in pairs if checked.rechecked and not plain.rechecked]
+    """What checked steps take beyond unchecked neighbours, from commit to commit, times their share by default."""
+    commits = [commit for commit in history.commits if commit.rank == 0]
+    steps = [
+        (bool(commit.rechecked), commit.t - before.t)
+        for before, commit in pairwise(commits)
+        if commit.step.bit_count() > 1  # the others compute a batch twice in any case
+    ]
+    pairs = [sorted(pair) for pair in pairwise(steps) if pair[0][0] != pair[1][0]]
     if not pairs:
         raise BenchError("too few steps to compare checked ones with others")
-    plain_s = sum(plain.step_s or 0.0 for plain, _ in pairs)
-    checked_s = sum(checked.step_s or 0.0 for _, checked in pairs)
-    return (checked_s / plain_s - 1) * chance_of_check(Elasticity().recheck, BATCHES, WORKERS)
+    plain_s = sum(seconds for (_, seconds), _ in pairs)
+    checked_s = sum(seconds for _, (_, seconds) in pairs)
+    share_by_default = fmean(is_checked for is_checked, _ in steps) * Elasticity().recheck / SHARE_OF_HEALTHY
+    return (checked_s / plain_s - 1) * share_by_default
