@@ -147,7 +147,7 @@ def is_left_by_choice(frame: FrameType | None) -> bool:
 def errors_end_worker(member: Member) -> Iterator[None]:
     """Within this, errors end the worker right here, as Python drops those that are raised while it closes a loop.
 
-    A process without a launcher finds the error in `broken`.
+    A process without a launcher finds the error in `error_at_loop_exit`.
     """
     try:
         yield

@@ -12,7 +12,7 @@ EXPORTS = {
     "checkpoint.tensors": "CheckpointPart Span pieces read_buffers read_into write",
     "max_norm": "NormLimit changed_rows limit_of renormalize renormalize_in_shard",
     "numerics.audit": "SumAudit SumDigests",
-    "numerics.collectives": "Collectives",
+    "numerics.collectives": "CollectiveGroup",
     "numerics.digests": "Digests combine digest digest_of_all first_difference flat impression start_digest_of_all",
     "numerics.flat_sums": "Accumulator MagnitudeReader add_exactly convert_all divisor_on dtype_of_sums to_float",
     "numerics.norm": "LIMBS clip_scale learning_rate limbs_of norm_from_limbs rate_at square_sums",

@@ -33,7 +33,7 @@ class Finding:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Profile:
+class WorkerProfile:
     """A worker, for people; `joined`: the last step that was committed without it."""
 
     rank: int
@@ -46,7 +46,7 @@ class Profile:
         return f"rank {self.rank} (host {self.host}, {self.device})"
 
 
-def describe(finding: Finding, suspects: Sequence[Profile], others: Sequence[Profile]) -> str:
+def describe(finding: Finding, suspects: Sequence[WorkerProfile], others: Sequence[WorkerProfile]) -> str:
     who = (" or " if finding.verdict.cause is Cause.ONCE else ", ").join(map(str, suspects))
     what = _result_of(finding)
     where = f", first in {finding.operation}" if finding.operation else ""
@@ -100,7 +100,7 @@ def describe_failed_burn_in(rank: int, host: str, num_agreeing: int) -> str:
     )
 
 
-def describe_second_fault(finding: Finding, suspect: Profile, first_step: int) -> str:
+def describe_second_fault(finding: Finding, suspect: WorkerProfile, first_step: int) -> str:
     return (
         f"{suspect} has computed wrong {_result_of(finding)}, and another worker had to leave in step {first_step}. So "
         "the cause is rather a library, or a script that does something else on one worker, than a processor; "

@@ -16,7 +16,7 @@ from elaswave.core.recheck import schedule
 from elaswave.core.recheck.entry import are_checks_on, bar_device
 from elaswave.core.recheck.going_back import GoingBack, StepDigests
 from elaswave.core.recheck.machine import describe_machine
-from elaswave.core.recheck.messages import Finding, Profile, Subject, describe, describe_second_fault, tell_user
+from elaswave.core.recheck.messages import Finding, Subject, WorkerProfile, describe, describe_second_fault, tell_user
 from elaswave.core.recheck.operations import Difference, OperationLog
 from elaswave.core.recheck.search import Search, first_distance
 from elaswave.core.recheck.verdict import (
@@ -97,7 +97,7 @@ class Ruling:
     docket: Docket
     speaker: str
     finding: Finding | None = None
-    suspect: Profile | None = None
+    suspect: WorkerProfile | None = None
     message: str = ""
     ends_job: bool = False
     search: Search | None = None
@@ -111,7 +111,7 @@ class Referee:
         self.going_back = GoingBack(member)
         request = self.going_back.request
         self.docket = Docket(expelled_in=request.expelled_in if request else 0)
-        self._joined = 0  # the last step that was committed without this worker
+        self._joined_after = 0  # the last step that was committed without this worker
         self._is_late = False
 
     # -- what is checked ---------------------------------------------------------------------------------------
@@ -147,24 +147,24 @@ class Referee:
         forced_steps = [step for step in self.docket.forced_steps if step >= first_step + NEW_STEPS]
         self.docket = replace(self.docket, forced_steps=[*range(first_step, first_step + NEW_STEPS), *forced_steps])
 
-    def standing(self) -> list[Any]:
+    def rulings_so_far(self) -> list[Any]:
         """What rulings have changed, for workers that a loss has interrupted before they could enforce one."""
         search = self.going_back.search
         return [asdict(self.docket), search and asdict(search)]
 
-    def adopt(self, standing: Sequence[Any]) -> None:
-        docket, search = standing
+    def adopt_rulings(self, rulings: Sequence[Any]) -> None:
+        docket, search = rulings
         self.docket = Docket(**docket)
         self.going_back.search = search and Search(**search)
 
     def state(self) -> list[Any]:
         """For a new worker."""
-        return [self.standing(), self.going_back.digests.as_json()]
+        return [self.rulings_so_far(), self.going_back.digests.as_json()]
 
     def join(self, state: Sequence[Any], *, is_late: bool) -> None:
         """This worker has got the state; `is_late`: the others have trained without it."""
-        standing, digests = state
-        self.adopt(standing)
+        rulings, digests = state
+        self.adopt_rulings(rulings)
         self.going_back.digests = StepDigests(*digests)
         self._note_own_start(is_late=is_late)
 
@@ -172,7 +172,9 @@ class Referee:
         self._is_late = is_late
         self._member.checkpoints.keep_older(is_on=self.share > 0 and self._member.client.fileno() is not None)
         search = self.going_back.search
-        self._joined = search.joined if search and not is_late else self._member.step  # the devices were there before
+        self._joined_after = (
+            search.joined if search and not is_late else self._member.step
+        )  # the devices were there before
 
     # -- an inquiry --------------------------------------------------------------------------------------------
 
@@ -190,7 +192,7 @@ class Referee:
         witnesses = next(team for team in teams.values() if team[0] is reference)
         differences = self._compare_operations(workers, evidence, [witness.worker_id for witness in witnesses])
         compared_teams = [
-            [replace(known, divergence=differences[known.worker_id].divergence) for known in team]
+            [replace(testimony, divergence=differences[testimony.worker_id].divergence) for testimony in team]
             for team in teams.values()
         ]
         verdict = judge([*map(speaker_of, compared_teams)], self.docket.strikes)
@@ -232,8 +234,8 @@ class Referee:
         return Testimony(
             worker_id=member.client.worker_id,
             needs_proof=needs_proof,
-            seniority=self._joined + 1 if self._is_late else 0,
-            is_new=self._is_late and member.step < self._joined + NEW_STEPS,
+            seniority=self._joined_after + 1 if self._is_late else 0,
+            is_new=self._is_late and member.step < self._joined_after + NEW_STEPS,
             machine=describe_machine(member.device),
             earlier=evidence.earlier,
             repeated=evidence.repeated,
@@ -267,7 +269,7 @@ class Referee:
     def _describe(self, workers: Workers, finding: Finding) -> Ruling:
         verdict = finding.verdict
         rows = workers.gather("has found a wrong result", asdict(self._own_profile()))
-        others = {worker_id: Profile(**row) for worker_id, row in zip(workers.ids, rows, strict=True)}
+        others = {worker_id: WorkerProfile(**row) for worker_id, row in zip(workers.ids, rows, strict=True)}
         suspects = [others.pop(worker_id) for worker_id in verdict.suspects]
         expelled_in = self.docket.expelled_in
         is_second = verdict.cause is Cause.PROCESSOR and expelled_in > 0 and finding.step < expelled_in + FAULTS_APART
@@ -277,7 +279,7 @@ class Referee:
             message = describe(finding, suspects, [*others.values()])
         return Ruling(
             epoch=self._member.entered_epoch,
-            docket=_after(self.docket, finding),
+            docket=_docket_after(self.docket, finding),
             speaker=next(iter(others), workers.ids[0]),
             finding=finding,
             suspect=suspects[0],
@@ -307,14 +309,14 @@ class Referee:
         own_choice = self.going_back.older_checkpoint(search, distance) if speaks else ""
         return workers.gather("looks for an older checkpoint", own_choice)[workers.ids.index(speaker)]
 
-    def _own_profile(self) -> Profile:
+    def _own_profile(self) -> WorkerProfile:
         member = self._member
-        return Profile(
+        return WorkerProfile(
             rank=member.rank,
             host=socket.gethostname(),
             device=", ".join(filter(None, (str(member.device), device.serial(member.device)))),
             machine=describe_machine(member.device),
-            joined=self._joined,
+            joined=self._joined_after,
         )
 
     # -- and enforce it ----------------------------------------------------------------------------------------
@@ -380,7 +382,7 @@ class Referee:
             tell_user(ruling.message)
 
 
-def _after(docket: Docket, finding: Finding) -> Docket:
+def _docket_after(docket: Docket, finding: Finding) -> Docket:
     suspect = finding.verdict.suspects[0]
     strikes = {
         worker_id: steps for worker_id, steps in docket.strikes.items() if worker_id not in finding.verdict.suspects

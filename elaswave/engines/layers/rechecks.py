@@ -87,7 +87,7 @@ class LayersRechecks:
 
     def standing(self) -> list[Any]:
         """It travels with the survey, so that a loss costs no further message."""
-        return [self._version, self.referee.standing()]
+        return [self._version, self.referee.rulings_so_far()]
 
     def note_standings(self, standings: Sequence[Any]) -> None:
         self._standings = standings
@@ -108,7 +108,7 @@ class LayersRechecks:
         if newest == NEWCOMER:
             referee.begin_training(lambda: digest)
         else:
-            referee.adopt(self._standings[source][1])
+            referee.adopt_rulings(self._standings[source][1])
         if min(versions) == NEWCOMER != newest:
             world = self._member.world()
             state = states.broadcast(world, referee.state() if world.rank == source else None, source)

@@ -21,7 +21,7 @@ from elaswave.core.joining import SoloClient
 from elaswave.core.member import Member
 from elaswave.engines.sharded import torch_fsdp, torch_patches
 from elaswave.engines.sharded.checkpoints import RowSaver
-from elaswave.engines.sharded.grid import ALL, ALONG, Grid, complete, fitted
+from elaswave.engines.sharded.grid import ALL, ALONG, Grid, fit_grid, have_partners
 from elaswave.engines.sharded.guards import UnkeptTensors
 from elaswave.engines.sharded.kept import RoundAssignment, ShardedGradients, ShardedKept
 from elaswave.engines.sharded.neighbours import Neighbours
@@ -41,7 +41,7 @@ from elaswave.script.loop.state import script_state_of
 from elaswave.script.loop.step import Step
 from elaswave.script.optimizer_trials import steps_by_row
 from elaswave.state import states
-from elaswave.state.numerics.collectives import Collectives
+from elaswave.state.numerics.collectives import CollectiveGroup
 from elaswave.state.numerics.digests import Digests
 
 Result = TypeVar("Result")
@@ -51,9 +51,9 @@ class ShardedEngine(LoopEngine):
     """Each worker has some rows of every sharded tensor, and copies of the rows of its neighbours.
 
     Attributes:
-        grid: how the members share the model now; `wished_grid`: as the script has sharded it.
+        grid: how the members share the model now; `script_grid`: as the script has sharded it.
         has_begun: the first loop has begun, so there are others.
-        is_lost: a member was lost, and what the script computes now is worthless.
+        has_lost_member: a member was lost, and what the script computes now is worthless.
     """
 
     computes_alone = False
@@ -62,16 +62,19 @@ class ShardedEngine(LoopEngine):
         self.kept = ShardedKept()
         super().__init__(member, self.kept)
         loop = self.loop
-        self.grid = self.wished_grid = Grid()
+        self.grid = Grid()
+        self.script_grid = Grid()
         self.has_begun = False
-        self.is_lost = False
+        self.has_lost_member = False
         self.rows = CommittedRows(self)
         self.neighbours = Neighbours(self)
         self.whole_tensors = WholeTensors(self, self.kept)
         self.unkept = UnkeptTensors(self.kept, lambda: loop.is_in_step and self.is_live)
         self.meshes = torch_fsdp.Meshes()
-        self.gradients = loop.gradients = ShardedGradients(self, lambda: self.kept.units)
-        self.rounds = loop.assignment = RoundAssignment(loop.workers)
+        self.gradients = ShardedGradients(self, lambda: self.kept.units)
+        self.rounds = RoundAssignment(loop.workers)
+        loop.gradients = self.gradients
+        loop.assignment = self.rounds
         loop.saver = RowSaver(
             member, self.kept, self.rows.committed, lambda: script_state_of(loop), lambda: loop.weights_digest
         )
@@ -205,7 +208,7 @@ class ShardedEngine(LoopEngine):
         grid = torch_fsdp.grid_of(kept.units)
         self.meshes.learn(meshes, kept.units, grid)
         if not self.has_begun:
-            self.wished_grid = grid
+            self.script_grid = grid
         for module, unit in kept.units:
             if id(unit) not in known_units:
                 self._take_over(module, unit)
@@ -228,7 +231,7 @@ class ShardedEngine(LoopEngine):
         self.has_begun = True
         self._first_step = self.member.step + 1
         if is_first_step:
-            self.loop.workers.run_together(self.rows.hold)
+            self.loop.workers.run_together(self.rows.copy_state)
 
     def before_step(self, step: Step) -> None:
         self.has_begun = True  # also in a replay, where torch's process group answers alone
@@ -253,7 +256,7 @@ class ShardedEngine(LoopEngine):
     def after_batch(self) -> None:
         if self.gradients.sharded_sums is not None:
             self.gradients.sharded_sums.batch_gradients.end_batch()
-        if self.is_lost:
+        if self.has_lost_member:
             raise PeerLost(self.member.newest_epoch())
 
     def confirm_results(self) -> None:
@@ -273,7 +276,7 @@ class ShardedEngine(LoopEngine):
         self.kept.reshard()
 
     def before_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
-        callbacks = self.exchange(lambda: self.neighbours.join_step(optimizer)) if self.loop.is_in_step else None
+        callbacks = self.communicate(lambda: self.neighbours.join_step(optimizer)) if self.loop.is_in_step else None
         self.kept.by_row.begin(optimizer, callbacks)
 
     def agree_on_step(self) -> StepResult | None:
@@ -308,7 +311,7 @@ class ShardedEngine(LoopEngine):
         weights = self.kept.start_digest(self.member.mesh.read) if loop.compares_weights(step.number) else None
         loop.next_batch = step.epoch, step.batches.stop
         self.member.step = step.number
-        self.rows.hold(f"has ended step {step.number}", weights)
+        self.rows.copy_state(f"has ended step {step.number}", weights)
 
     def _recover_behind_step(self) -> None:
         loop = self.loop
@@ -331,13 +334,20 @@ class ShardedEngine(LoopEngine):
     @property
     def is_live(self) -> bool:
         """Whether the others compute the same now."""
-        return self.has_begun and not self.is_lost and not self.loop.is_catching_up and not self.member.has_finished
+        return (
+            self.has_begun
+            and not self.has_lost_member
+            and not self.loop.is_catching_up
+            and not self.member.has_finished
+        )
 
     def group_along(self, axes: str) -> Group:
         has_all = self.grid.stride(axes)[0] == self.grid.size
         return self.loop.workers.group if has_all else self.member.mesh.group(axes)
 
-    def carry(self, device: torch.device, work: Callable[[Collectives], object], axes: str = "replicas shards") -> bool:
+    def carry(
+        self, device: torch.device, work: Callable[[CollectiveGroup], object], axes: str = "replicas shards"
+    ) -> bool:
         """Run an operation that all workers do, each with those along some axes; false if that is in vain.
 
         In a loop over batches it is only queued in the present stream; the vote behind that loop tells if it worked.
@@ -350,7 +360,7 @@ class ShardedEngine(LoopEngine):
             transport(self.loop.workers.group, self._carried_groups(), device, lambda via: work(via(group)))
 
         self.check_not_ended("its forward")
-        self.exchange(run)
+        self.communicate(run)
         return self.is_live
 
     def shift(self, device: torch.device, sends: Messages, receives: Messages) -> None:
@@ -364,7 +374,7 @@ class ShardedEngine(LoopEngine):
     def _carried_groups(self) -> list[Group]:
         return [self.group_along(axes) for axes in ("shards", "replicas shards", ALL)]
 
-    def exchange(self, work: Callable[[], Result]) -> Result | None:
+    def communicate(self, work: Callable[[], Result]) -> Result | None:
         """Communicate on behalf of the script, which must not see a loss; None if the others can't answer."""
         if self.is_live:
             try:
@@ -373,10 +383,10 @@ class ShardedEngine(LoopEngine):
                 self.note_loss()
         return None
 
-    def meet(self, activity: str) -> None:
+    def check_all_do(self, activity: str) -> None:
         """Outside of loops over batches, check that all workers have come to something that needs them all."""
         if not self.rounds.all_batches:
-            self.exchange(lambda: self.loop.workers.gather(activity, None))
+            self.communicate(lambda: self.loop.workers.gather(activity, None))
 
     def check_not_ended(self, what: str) -> None:
         if self.member.has_finished and self.grid.size > 1:
@@ -387,7 +397,7 @@ class ShardedEngine(LoopEngine):
 
     def note_loss(self) -> None:
         """A member was lost while the script computes; raises LaunchError if that can't be repeated."""
-        self.is_lost = True
+        self.has_lost_member = True
         if not (self.abandon_step() or self.rounds.all_batches or self.whole_tensors.repeats):
             self.rows.is_stranded = True
             self.loop.workers.recover()
@@ -419,7 +429,7 @@ class ShardedEngine(LoopEngine):
         return not loop.step_is_abandoned
 
     @property
-    def is_hurried(self) -> bool:
+    def is_repeating_step(self) -> bool:
         """Only once for a step: if it keeps losing workers, they must be replaced."""
         return self._num_repeats == 1
 
@@ -428,10 +438,10 @@ class ShardedEngine(LoopEngine):
         return self.rows.have_copies
 
     def layout(self) -> list[int]:
-        return [self.wished_grid.replicas, self.wished_grid.shards, self.wished_grid.partners]
+        return [self.script_grid.replicas, self.script_grid.shards, self.script_grid.partners]
 
     def adopt_layout(self, layout: Any) -> None:
-        self.wished_grid = Grid(*layout)
+        self.script_grid = Grid(*layout)
 
     def founders(self, worker_ids: tuple[str, ...]) -> tuple[str, ...]:
         return worker_ids
@@ -440,16 +450,19 @@ class ShardedEngine(LoopEngine):
         """Those whose tensor-parallel partners are there, too."""
         view = self.member.view
         ranks = [(view and view.rank_of(worker_id)) or 0 for worker_id in worker_ids]
-        return [*compress(worker_ids, complete(ranks, self.wished_grid.partners))]
+        return [*compress(worker_ids, have_partners(ranks, self.script_grid.partners))]
 
     def subgroups(self, worker_ids: tuple[str, ...]) -> dict[str, GroupSpec]:
         if len(self.able_to_compute(worker_ids)) < len(worker_ids):
             return {}  # these members won't compute
-        grid = self.grid = self.kept.grid = fitted(self.wished_grid, len(worker_ids))
-        rank = self.kept.rank = worker_ids.index(self.loop.workers.own_id)
+        grid = fit_grid(self.script_grid, len(worker_ids))
+        rank = worker_ids.index(self.loop.workers.own_id)
+        self.grid = grid
+        self.kept.grid = grid
+        self.kept.rank = rank
         self.rounds.partners = grid.partners
         needed = () if grid.shards == grid.size else [axes for axes in ALONG if axes != ALL]
-        return {axes: GroupSpec(tuple(worker_ids[peer] for peer in grid.along(axes, rank))) for axes in needed}
+        return {axes: GroupSpec(tuple(worker_ids[peer] for peer in grid.ranks_along(axes, rank))) for axes in needed}
 
     def redistribute_state(self, *, is_new_view: bool) -> None:
         if not is_new_view:

@@ -31,21 +31,23 @@ class Grid:
     def num_parts(self) -> int:
         return self.shards * self.partners
 
-    def place(self, rank: int) -> tuple[int, int, int]:
+    def coordinates(self, rank: int) -> tuple[int, int, int]:
         """Numbers of the replica, the shard and the partner."""
         unit, partner = divmod(rank, self.partners)
         return unit // self.shards, unit % self.shards, partner
 
-    def part(self, rank: int) -> int:
+    def part_of(self, rank: int) -> int:
         """Number of the part of the state that a worker has."""
         return rank % self.num_parts
 
-    def along(self, axes: str, rank: int) -> tuple[int, ...]:
+    def ranks_along(self, axes: str, rank: int) -> tuple[int, ...]:
         """The ranks of those that differ from a worker only along some axes."""
         fixed = [number for number, axis in enumerate(AXES) if axis not in axes.split()]
-        coordinates = self.place(rank)
+        coordinates = self.coordinates(rank)
         return tuple(
-            peer for peer in range(self.size) if all(self.place(peer)[axis] == coordinates[axis] for axis in fixed)
+            peer
+            for peer in range(self.size)
+            if all(self.coordinates(peer)[axis] == coordinates[axis] for axis in fixed)
         )
 
     def stride(self, axes: str) -> tuple[int, int]:
@@ -54,11 +56,11 @@ class Grid:
         chosen = axes.split()
         size = 1
         distance = 1
-        for axis, here in zip(reversed(AXES), reversed(sizes), strict=True):
+        for axis, axis_size in zip(reversed(AXES), reversed(sizes), strict=True):
             if axis in chosen:
-                size *= here
+                size *= axis_size
             elif size == 1 and not any(later_axis in chosen for later_axis in AXES[AXES.index(axis) :]):
-                distance *= here
+                distance *= axis_size
         return size, distance
 
     def axes_of(self, size: int, distance: int) -> str:
@@ -67,7 +69,7 @@ class Grid:
 
 
 @lru_cache(maxsize=16)
-def fitted(wanted: Grid, workers: int) -> Grid:
+def fit_grid(wanted: Grid, workers: int) -> Grid:
     """The grid for another number of workers: no part is larger than wanted, if possible, and nobody is left over."""
     units = workers // wanted.partners
     least = units if wanted.replicas == 1 else min(wanted.shards, units)
@@ -75,7 +77,7 @@ def fitted(wanted: Grid, workers: int) -> Grid:
     return replace(wanted, replicas=units // shards, shards=shards)
 
 
-def complete(ranks: Sequence[int], partners: int) -> list[bool]:
+def have_partners(ranks: Sequence[int], partners: int) -> list[bool]:
     """Whether all tensor-parallel partners of each worker are among them, too."""
     units = [rank // partners for rank in ranks]
     return [units.count(unit) == partners for unit in units]

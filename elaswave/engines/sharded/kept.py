@@ -9,8 +9,8 @@ from torch import nn
 
 from elaswave.base.device import PendingRead, Read, fetch_all
 from elaswave.engines.sharded.grid import Grid
-from elaswave.engines.sharded.optimizers import ByRow
-from elaswave.engines.sharded.sums import BothSums, ShardedSums
+from elaswave.engines.sharded.optimizers import RowwiseSteps
+from elaswave.engines.sharded.sums import MixedSums, ShardedSums
 from elaswave.engines.sharded.torch_fsdp import Unit, leaf_of, own_rows, rows_of
 from elaswave.script.kept import Kept, is_sharded
 from elaswave.script.loop.assignment import BatchAssignment
@@ -36,22 +36,23 @@ class RoundAssignment(BatchAssignment):
 
     def own_batches(self) -> Iterator[bool]:
         own_numbers = self.even_share(len(self.all_batches))
-        rounds = -(-len(self.all_batches) // (len(self._workers.ids) // self.partners))
+        num_teams = len(self._workers.ids) // self.partners
+        rounds = math.ceil(len(self.all_batches) / num_teams)
         for number in range(rounds):
             self.adds_gradients = number < len(own_numbers)
-            self.counts = self.adds_gradients and self._number() % self.partners == 0
-            self.current = own_numbers[number] if self.adds_gradients else own_numbers[-1] if own_numbers else 0
+            self.counts = self.adds_gradients and self._own_index() % self.partners == 0
+            self.current = own_numbers[number] if self.adds_gradients else max(own_numbers, default=0)
             yield number + 1 == rounds
 
     def repeat(self, number: int) -> None:
         super().repeat(number)
         self.adds_gradients = False
 
-    def _number(self) -> int:
+    def _own_index(self) -> int:
         return self._workers.ids.index(self._workers.own_id)
 
     def even_share(self, batches: int) -> range:
-        return range(self._number() // self.partners, batches, len(self._workers.ids) // self.partners)
+        return range(self._own_index() // self.partners, batches, len(self._workers.ids) // self.partners)
 
     def redistribute(self, reports: Mapping[str, Any]) -> None:
         self.done = {}  # their gradients are gone with the rows of the lost worker
@@ -67,7 +68,7 @@ class ShardedKept(Kept):
 
     def __init__(self) -> None:
         super().__init__()
-        self.by_row = ByRow()
+        self.by_row = RowwiseSteps()
 
     def reshard(self) -> None:
         for module, _ in self.units:  # without gradients, FSDP2 leaves the last unit gathered
@@ -80,7 +81,7 @@ class ShardedKept(Kept):
     def _load_object(self, kept_object: Any, state: Any) -> None:
         if not isinstance(kept_object, torch.optim.Optimizer):
             return super()._load_object(kept_object, state)
-        with self.by_row.of(kept_object):
+        with self.by_row.shown_to(kept_object):
             return super()._load_object(
                 kept_object, states.copy_state(state, lambda tensor: own_rows(tensor) if is_sharded(tensor) else tensor)
             )
@@ -97,27 +98,27 @@ class ShardedKept(Kept):
         if not is_sharded(tensor):
             return False
         parameters = (part.sharded_param for _, unit in self.units for part in unit.fsdp_params)
-        place = tensor.placements, tensor.device_mesh
-        return any((parameter.placements, parameter.device_mesh) == place for parameter in parameters)
+        sharding = tensor.placements, tensor.device_mesh
+        return any((parameter.placements, parameter.device_mesh) == sharding for parameter in parameters)
 
     @property
     def is_first_replica(self) -> bool:
         """Whether no worker before this one has the same part of the state."""
-        return not self.grid.place(self.rank)[0]
+        return not self.grid.coordinates(self.rank)[0]
 
-    def counts(self, tensor: torch.Tensor) -> bool:
+    def speaks_for(self, tensor: torch.Tensor) -> bool:
         """Whether this worker speaks for its part of a tensor: no one before it has the same."""
         if not is_sharded(tensor):
             return self.rank == 0
-        partner = self.grid.place(self.rank)[2]
+        partner = self.grid.coordinates(self.rank)[2]
         return self.is_first_replica and (not partner or leaf_of(tensor, self.grid.partners).is_divided)
 
     def start_digest(self, read: Read = fetch_all) -> Digests:
         """Its `total` is this worker's part of the digest of all weights."""
         digests = Digests(read)
-        _, index, partner = self.grid.place(self.rank)
+        _, index, partner = self.grid.coordinates(self.rank)
         for name, parameter in self._module_parameters().items():
-            if not self.counts(parameter):
+            if not self.speaks_for(parameter):
                 continue
             if not is_sharded(parameter):
                 digests.add(name, None, {name: flat(parameter).float()})
@@ -155,7 +156,7 @@ class ShardedGradients(Gradients):
             engine.batch_weight,
             lambda: engine.loop.rechecks.wants_audit,
         )
-        return cast(Sums, BothSums(super()._make_sums(parameters[:size], exponents[:size]), self.sharded_sums))
+        return cast(Sums, MixedSums(super()._make_sums(parameters[:size], exponents[:size]), self.sharded_sums))
 
     def restart(self, *, proven: bool) -> None:
         """Forget an interrupted comparison; all workers must know alike whether there will be another."""

@@ -125,7 +125,7 @@ class Neighbours:
             grid = self._engine.grid
             self._note_tensors(tensors)
             self._routes = committed.routes
-            shards = {owner: committed.shards[grid.part(owner)].clone() for owner in self._owners()}
+            shards = {owner: committed.shards[grid.part_of(owner)].clone() for owner in self._owners()}
             self._copies = {owner: ShardRows(shard, committed.leaves, grid, owner) for owner, shard in shards.items()}
         return True
 
@@ -167,7 +167,7 @@ class Neighbours:
 
     def step_digests(self) -> list[StepDigests]:
         """Of the optimizer steps that were checked since the last commit."""
-        part_of = self._engine.grid.part
+        part_of = self._engine.grid.part_of
         step_digests = list[StepDigests]()
         for call, (owners, digests) in enumerate(self._verified):
             results = defaultdict(int, digests.results())  # a worker may have no rows
@@ -193,7 +193,7 @@ class Neighbours:
             self._copies = {owner: ShardRows.empty(state.leaves, grid, owner, device) for owner in self._owners()}
         self.are_current = False
         self._note_tensors(state.tensors)
-        return ArrivingShards({grid.part(rank): shard for rank, shard in self._shards().items()})
+        return ArrivingShards({grid.part_of(rank): shard for rank, shard in self._shards().items()})
 
     def _owners(self) -> list[int]:
         return [route.owner for route in self._routes if route.holder == self._rank]
@@ -239,7 +239,7 @@ class Neighbours:
         """Queue the sending of all that differs in any copy; false if nothing does."""
         grid = self._engine.grid
         cut_as = layout(self._leaves, grid)
-        stale = stale_ranges(reports, self._routes, [cut_as.size(grid.part(rank)) for rank in range(grid.size)])
+        stale = stale_ranges(reports, self._routes, [cut_as.size(grid.part_of(rank)) for rank in range(grid.size)])
         if not stale:
             return False
         shards = self._shards()
@@ -258,8 +258,8 @@ class Neighbours:
         checkpoints = self._engine.member.checkpoints
         assert self._pinned is not None
         if checkpoints.is_writing:
-            self._pinned.set_aside(grid.part(self._rank), checkpoints.started_step)
-        self._pinned.start_copy(shards, {grid.part(owner): len(shard) for owner, shard in self._shards().items()})
+            self._pinned.set_aside(grid.part_of(self._rank), checkpoints.started_step)
+        self._pinned.start_copy(shards, {grid.part_of(owner): len(shard) for owner, shard in self._shards().items()})
         self._own_shard = None
         self._are_filled = True
         self.are_current = True

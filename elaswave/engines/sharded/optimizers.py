@@ -23,11 +23,11 @@ class StepCallbacks(NamedTuple):
     on_use: Callable[[], None] | None = None  # if the script uses one of these meanwhile, or its gradient
 
 
-class ByRow:
+class RowwiseSteps:
     """Lets optimizers see plain parameters with this worker's rows, from `begin` to the end of their step."""
 
     def __init__(self) -> None:
-        self._open = list[tuple[list[tuple[nn.Parameter, nn.Parameter]], StepCallbacks]]()
+        self._open_steps = list[tuple[list[tuple[nn.Parameter, nn.Parameter]], StepCallbacks]]()
         self._hook = register_optimizer_step_post_hook(self._end)
 
     def close(self) -> None:
@@ -49,10 +49,10 @@ class ByRow:
         if callbacks.on_use is not None:
             for tensor in _sharded_tensors(pairs):
                 watch(tensor, callbacks.on_use)
-        self._open.append((pairs, callbacks))
+        self._open_steps.append((pairs, callbacks))
 
     @contextmanager
-    def of(self, optimizer: torch.optim.Optimizer) -> Iterator[None]:
+    def shown_to(self, optimizer: torch.optim.Optimizer) -> Iterator[None]:
         """In this context the optimizer sees them, too."""
         self.begin(optimizer)
         try:
@@ -61,9 +61,9 @@ class ByRow:
             self._end(optimizer)
 
     def _end(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
-        if not self._open:
+        if not self._open_steps:
             return
-        pairs, (at_end, on_use) = self._open.pop()  # none within a step that another one calls
+        pairs, (at_end, on_use) = self._open_steps.pop()  # none within a step that another one calls
         if on_use is not None:
             for tensor in _sharded_tensors(pairs):
                 unwatch(tensor)

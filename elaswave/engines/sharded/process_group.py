@@ -84,7 +84,7 @@ class JobGroup(ElasticProcessGroup):
         grid = self._engine.grid
         rank = self.getRank()
         axes = next(
-            (axes for axes in ("", *ALONG) if grid.size > rank and grid.along(axes, rank) == tuple(ranks)), None
+            (axes for axes in ("", *ALONG) if grid.size > rank and grid.ranks_along(axes, rank) == tuple(ranks)), None
         )
         return JobGroup(self._engine, ranks.index(rank), len(ranks), axes)
 

@@ -101,7 +101,7 @@ class CommittedRows:
 
     # -- after a step ------------------------------------------------------------------------------------------
 
-    def hold(self, activity: str = "begins its steps", weights: Digests | None = None) -> None:
+    def copy_state(self, activity: str = "begins its steps", weights: Digests | None = None) -> None:
         """Copy the state after the last step, here and on neighbours; all members with the state call this.
 
         `activity`: where they are in their scripts; `weights`: has this worker's part of the digest of all weights.
@@ -109,15 +109,15 @@ class CommittedRows:
         state = self.present_state()
         weights = weights or Digests()
         cut = self._committed.cut if self._committed else 0
-        if state.device == CPU or not self._hold_on_devices(state, cut, activity, weights):
+        if state.device == CPU or not self._copy_on_devices(state, cut, activity, weights):
             reports = self._gather_reports(activity, {"steps": self._engine.neighbours.step_digests()}, weights)
             self._engine.neighbours.forget()
             weights_digest = combine(report["weights"] for report in reports)
-            self._hold_on_hosts(state.unsharded, packed(state.tensors), state.leaves, cut, weights_digest)
+            self._copy_on_hosts(state.unsharded, packed(state.tensors), state.leaves, cut, weights_digest)
         self._versions = [(tensor, tensor._version) for tensor in state.tensors]
         self._engine.whole_tensors.receivers.clear()
 
-    def _hold_on_hosts(
+    def _copy_on_hosts(
         self, unsharded: Any, own_shard: torch.Tensor, leaves: tuple[ShardedLeaf, ...], cut: int, weights_digest: int
     ) -> None:
         """A state counts when all have their copies: then some member passes the barrier."""
@@ -128,7 +128,7 @@ class CommittedRows:
         group.barrier()
         self._commit(self._arriving, weights_digest)
 
-    def _hold_on_devices(self, state: SplitState, cut: int, activity: str, weights: Digests) -> bool:
+    def _copy_on_devices(self, state: SplitState, cut: int, activity: str, weights: Digests) -> bool:
         """A state counts when some member has learnt that all copies have their owners' digests; false if never."""
         engine = self._engine
         neighbours = engine.neighbours
@@ -164,7 +164,7 @@ class CommittedRows:
             step=self._member.step,
             cut=cut,
             layout=layout(leaves, grid),
-            own_part=grid.part(self._loop.workers.group.rank),
+            own_part=grid.part_of(self._loop.workers.group.rank),
             unsharded=unsharded,
             leaves=leaves,
             shards=shards,
@@ -194,7 +194,7 @@ class CommittedRows:
         if (partners := leaves[0].partners) != grid.partners:
             why = f"has layers that are divided by {partners}; use as many partners, or its weights: elaswave export"
             raise ConfigError("checkpoint.resume", str(folder), why)
-        own_part = grid.part(self._loop.workers.group.rank)
+        own_part = grid.part_of(self._loop.workers.group.rank)
         self._load(stored, leaves, read_rows(folder, layout(leaves, grid), own_part))
 
     def _load(self, unsharded: Mapping[str, Any], leaves: tuple[ShardedLeaf, ...], shard: torch.Tensor) -> None:
@@ -213,7 +213,7 @@ class CommittedRows:
         """Restore the newest state that the members have together, cut for their present number."""
         loop = self._loop
         self._engine.neighbours.forget()
-        self._part_from_partners()
+        self._leave_without_partners()
         if self._committed is None and loop.is_founder:
             self._committed = self._as_script_made_it()
         own_state = self.present_state()
@@ -228,7 +228,7 @@ class CommittedRows:
         self._member.step = decision.version
         newest_cut = max(cut for report in reports for _, cut, *_ in report["has"])
         try:
-            self._hold_on_hosts(unsharded, own_shard, leaves, max(0, newest_cut + 1), weights_digest)
+            self._copy_on_hosts(unsharded, own_shard, leaves, max(0, newest_cut + 1), weights_digest)
         except PeerLost:
             self._member.step = step_before
             raise
@@ -239,9 +239,10 @@ class CommittedRows:
         if step_goes_on or (is_outside_steps and step_before == decision.version):
             unsharded = own_state.unsharded
         self._install(unsharded, own_state)
-        loop.step_is_abandoned = self.is_restored = self.is_within_batches and not step_goes_on
+        self.is_restored = self.is_within_batches and not step_goes_on
+        loop.step_is_abandoned = self.is_restored
 
-    def _part_from_partners(self) -> None:
+    def _leave_without_partners(self) -> None:
         """A worker whose tensor-parallel partner is lost makes room for a new one; the others wait until it is gone."""
         workers = self._loop.workers
         member = self._member
@@ -275,7 +276,7 @@ class CommittedRows:
         """The state with which the job begins, as it is on this worker."""
         grid = torch_fsdp.grid_of(self._engine.kept.units)
         unsharded, tensors, leaves = split_state(state_of(self._loop), grid.partners)
-        own_part = grid.part(dist.get_rank())
+        own_part = grid.part_of(dist.get_rank())
         shards = {own_part: packed(tensors)}
         if self._loop.rechecks.referee.going_back.request is not None:
             # The rows of the worker that was left out are missing, and the checkpoint replaces all in any case.
@@ -340,9 +341,9 @@ class CommittedRows:
         leaves = snapshot.leaves if snapshot and unsharded is snapshot.unsharded else marked_leaves(unsharded)
         old_layout = layout(leaves, Grid(1, len(decision.holders) // grid.partners, grid.partners))
         new_layout = layout(leaves, grid)
-        own_part = grid.part(group.rank)
+        own_part = grid.part_of(group.rank)
         own_shard = torch.empty(new_layout.size(own_part), dtype=torch.uint8)
-        wanted = {worker_id: new_layout.ranges(grid.part(rank)) for rank, worker_id in enumerate(workers.ids)}
+        wanted = {worker_id: new_layout.ranges(grid.part_of(rank)) for rank, worker_id in enumerate(workers.ids)}
         old_shards = snapshot.shards if snapshot else {}
         sources = {part: Part(ranges=old_layout.ranges(part), tensors={"": data}) for part, data in old_shards.items()}
         target = Part(ranges=new_layout.ranges(own_part), tensors={"": own_shard})
@@ -377,7 +378,7 @@ class CommittedRows:
         self._tensor_specs = torch_fsdp.kinds_of(engine.kept.units)
         self.cut_for = self._loop.workers.ids
         self._loop.step_is_abandoned = False
-        engine.is_lost = False
+        engine.has_lost_member = False
         engine.gradients.restart(proven=snapshot.step > 0)
         self._load(unsharded, snapshot.leaves, snapshot.shards[snapshot.own_part])
         new_tensors = self.present_state().tensors

@@ -87,7 +87,7 @@ def layout(leaves: tuple[ShardedLeaf, ...], grid: Grid) -> Layout:
     matrices = [(leaf.partner_shape[0], leaf.row_bytes) for leaf in leaves]
     shards = []
     for part in range(grid.num_parts):
-        _, index, partner = grid.place(part)
+        _, index, partner = grid.coordinates(part)
         ranges = []
         for (num_rows, row_bytes), at in zip(matrices, offsets[partner :: grid.partners], strict=False):
             rows = rows_of(num_rows, grid.shards, index)
@@ -122,7 +122,7 @@ def packed_on_device(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
 
 
 def _shapes_of_rows(leaves: Sequence[ShardedLeaf], grid: Grid, rank: int) -> list[tuple[int, ...]]:
-    index = grid.place(rank)[1]
+    index = grid.coordinates(rank)[1]
     return [
         (len(rows_of(shape[0], grid.shards, index)), *shape[1:]) for shape in (leaf.partner_shape for leaf in leaves)
     ]
@@ -227,7 +227,9 @@ def holders(domains: Sequence[str], copies: int, grid: Grid) -> list[tuple[int, 
 
     `domains`: of each worker.
     """
-    shard_numbers = [grid.place(rank)[1] for rank in range(0, grid.size, grid.partners)] if grid.replicas > 1 else None
+    shard_numbers = (
+        [grid.coordinates(rank)[1] for rank in range(0, grid.size, grid.partners)] if grid.replicas > 1 else None
+    )
     units = ring.holders(domains[:: grid.partners], max(0, copies + 1 - grid.replicas), shard_numbers)
     return [
         tuple(unit * grid.partners + rank % grid.partners for unit in units[rank // grid.partners])
@@ -245,12 +247,12 @@ class CopyRoute(NamedTuple):
 @lru_cache(maxsize=4)
 def copy_routes(domains: tuple[str, ...], copies: int, grid: Grid) -> tuple[CopyRoute, ...]:
     """All copies, see `holders`; nobody gets a shard that it has already, as that of a replica."""
-    present = {(rank, grid.part(rank)) for rank in range(grid.size)}
+    present = {(rank, grid.part_of(rank)) for rank in range(grid.size)}
     routes = list[CopyRoute]()
     for owner, its_holders in enumerate(holders(domains, copies, grid)):
         for holder in its_holders:
-            if (holder, grid.part(owner)) not in present:
-                present.add((holder, grid.part(owner)))
+            if (holder, grid.part_of(owner)) not in present:
+                present.add((holder, grid.part_of(owner)))
                 routes.append(CopyRoute(owner, holder))
     return tuple(routes)
 
@@ -260,8 +262,8 @@ def copy_to_neighbours(
 ) -> dict[int, torch.Tensor]:
     """Exchange copies of shards on the host; returns all that this worker has."""
     owners = [owner for owner, holder in routes if holder == group.rank]
-    copies = {owner: torch.empty(layout.size(grid.part(owner)), dtype=torch.uint8) for owner in owners}
-    shards = {grid.part(owner): shard for owner, shard in ({group.rank: own_shard} | copies).items()}
+    copies = {owner: torch.empty(layout.size(grid.part_of(owner)), dtype=torch.uint8) for owner in owners}
+    shards = {grid.part_of(owner): shard for owner, shard in ({group.rank: own_shard} | copies).items()}
     with group.exposing([own_shard]) as exposed:
         if exposed is not None:
             for owner, copy in copies.items():

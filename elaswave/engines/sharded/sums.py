@@ -21,7 +21,7 @@ from elaswave.engines.sharded.guards import BatchGradients
 from elaswave.engines.sharded.torch_fsdp import ReduceScatter, Unit, own_rows
 from elaswave.errors import ConfigError
 from elaswave.state.numerics.audit import SumAudit, SumDigests
-from elaswave.state.numerics.collectives import Collectives
+from elaswave.state.numerics.collectives import CollectiveGroup
 from elaswave.state.numerics.digests import Digests, combine
 from elaswave.state.numerics.flat_sums import MagnitudeReader, add_exactly, convert_all, divisor_on, dtype_of_sums
 from elaswave.state.numerics.scales import Scaled
@@ -60,7 +60,7 @@ class ShardedSums(Scaled):
         numerics: Numerics,
         parts: Sequence[Any],
         exponents: Sequence[int],
-        carry: Callable[[torch.device, Callable[[Collectives], None]], object],
+        carry: Callable[[torch.device, Callable[[CollectiveGroup], None]], object],
         weight: Callable[[], float | None],
         is_audited: Callable[[], bool],
     ) -> None:
@@ -74,7 +74,7 @@ class ShardedSums(Scaled):
         self._numerics = numerics
         self._is_exact = numerics is not Numerics.FAST
         self._is_compact = numerics is Numerics.COMPACT
-        self._magnitudes = MagnitudeReader(self._note)
+        self._magnitudes = MagnitudeReader(self._note_magnitude)
         for part in parts:  # otherwise a parameter that was frozen is unfrozen only when it is gathered next
             part._unsharded_param.requires_grad_(True)
         self._hooks = [
@@ -140,7 +140,7 @@ class ShardedSums(Scaled):
             rows = self._weighted(rows, weight)
         results = list[UnitSums]()
 
-        def reduce(workers: Collectives) -> None:
+        def reduce(workers: CollectiveGroup) -> None:
             results.append(self._summed(workers, rows, columns, counts=weight is not None))
 
         if self._carry(rows.device, reduce):
@@ -177,7 +177,7 @@ class ShardedSums(Scaled):
         self._totals = sums | self._totals
 
     def _summed(
-        self, workers: Collectives, rows: torch.Tensor, columns: Sequence[Columns], *, counts: bool
+        self, workers: CollectiveGroup, rows: torch.Tensor, columns: Sequence[Columns], *, counts: bool
     ) -> UnitSums:
         """Sum over all workers that have the same layers.
 
@@ -237,7 +237,7 @@ class ShardedSums(Scaled):
         return fixed
 
     def _summed_from_memory(
-        self, workers: Collectives, rows: torch.Tensor | None, shape: torch.Size, columns: Sequence[Columns]
+        self, workers: CollectiveGroup, rows: torch.Tensor | None, shape: torch.Size, columns: Sequence[Columns]
     ) -> torch.Tensor | None:
         """Read this worker's rows from the memory of the others; None where they don't allow that."""
         num_shards, size = shape
@@ -270,10 +270,10 @@ class ShardedSums(Scaled):
 
     # -- when all batches are computed -------------------------------------------------------------------------
 
-    def reduce(self, workers: Collectives, weight: float) -> None:
+    def reduce(self, workers: CollectiveGroup, weight: float) -> None:
         self._divisor = weight
 
-    def reduce_audited(self, workers: Collectives, weight: float) -> SumDigests | None:
+    def reduce_audited(self, workers: CollectiveGroup, weight: float) -> SumDigests | None:
         """Of all reductions in the batches, which leave out the other tensor-parallel partners among the `workers`."""
         self.reduce(workers, weight)
         if self._audit is None:
@@ -313,7 +313,7 @@ class ShardedSums(Scaled):
         return digests
 
 
-class BothSums:
+class MixedSums:
     """Sums of parameters that every worker has, followed by those of sharded ones; the same methods as `Sums`."""
 
     def __init__(self, whole: Sums, sharded: ShardedSums) -> None:
@@ -355,12 +355,12 @@ class BothSums:
         for sums, magnitudes in self._parts(largest):
             sums.rescale(magnitudes)
 
-    def reduce(self, workers: Collectives, weight: float) -> None:
+    def reduce(self, workers: CollectiveGroup, weight: float) -> None:
         for sums in self._both:
             if sums.parameters:
                 sums.reduce(workers, weight)
 
-    def reduce_audited(self, workers: Collectives, weight: float) -> SumDigests | None:
+    def reduce_audited(self, workers: CollectiveGroup, weight: float) -> SumDigests | None:
         results = [sums.reduce_audited(workers, weight) for sums in self._both if sums.parameters]
         audits = [digests for digests in results if digests is not None]
         if not audits:

@@ -248,7 +248,9 @@ class Meshes:
 
     def renew(self, grid: Grid, rank: int) -> None:
         """Let all meshes contain the present members."""
-        groups = {axes: cast(dist.ProcessGroup, dist.new_group([*grid.along(axes, rank)])) for axes in ("", *ALONG)}
+        groups = {
+            axes: cast(dist.ProcessGroup, dist.new_group([*grid.ranks_along(axes, rank)])) for axes in ("", *ALONG)
+        }
         ranks = torch.arange(grid.size, dtype=torch.int)
         for mesh, axes in self._known:
             flat = mesh._flatten_mapping

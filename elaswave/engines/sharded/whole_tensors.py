@@ -41,7 +41,7 @@ class Gather(AllGather):
         self, output_tensor: torch.Tensor, input_tensor: torch.Tensor, group: dist.ProcessGroup, async_op: bool = False
     ) -> None:
         device = output_tensor.device
-        self._engine.meet(f"uses the sharded module {self._name} outside of job.share")
+        self._engine.check_all_do(f"uses the sharded module {self._name} outside of job.share")
         done = self._engine.carry(device, lambda group: group.all_gather(input_tensor, output_tensor), "shards")
         if not done:
             output_tensor.zero_()  # finite, so that the script's code can go on with it
@@ -102,7 +102,9 @@ class WholeTensors:
             return [shorten(numbers.numpy()) for numbers in on_host.split(sizes)]
 
         def work() -> list[list[float]]:
-            reports = engine.exchange(lambda: engine.loop.workers.gather(f"{what} of sharded tensors", own_numbers()))
+            reports = engine.communicate(
+                lambda: engine.loop.workers.gather(f"{what} of sharded tensors", own_numbers())
+            )
             if reports is None:
                 return [[1.0] for _ in groups]  # worthless, but a script may divide by it
             return [[*chain(*numbers)] for numbers in zip(*reports, strict=True)]
@@ -111,7 +113,7 @@ class WholeTensors:
         return own_numbers() if engine.member.has_finished else self._surviving(work)
 
     def _own_rows(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-        counted = filter(self._kept.counts, tensors)
+        counted = filter(self._kept.speaks_for, tensors)
         parts = [own_rows(tensor) if is_sharded(tensor) else torch.atleast_1d(tensor.detach()) for tensor in counted]
         return [part for part in parts if part.numel()]
 
@@ -119,7 +121,7 @@ class WholeTensors:
         workers = self._engine.loop.workers
 
         def attempt() -> tuple[set[str], Result]:
-            self._engine.meet("gathers whole tensors")
+            self._engine.check_all_do("gathers whole tensors")
             return {*workers.ids[:1]} if only_first_gets else set(), work()
 
         receivers, result = self._surviving(attempt)
@@ -133,7 +135,7 @@ class WholeTensors:
         engine = self._engine
 
         def attempt() -> Result | None:
-            engine.meet("writes a distributed checkpoint")
+            engine.check_all_do("writes a distributed checkpoint")
             if not engine.is_live:
                 return None
             self.writes = True

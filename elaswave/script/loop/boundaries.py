@@ -138,7 +138,7 @@ class Boundaries:
         if workers.loop_index:
             activity += f" in training loop {workers.loop_index + 1}"
         changed_values = loop.script.main_values.report()
-        is_hurried = loop.engine.is_hurried
+        is_hurried = loop.engine.is_repeating_step
         are_ready = not is_hurried and loop.admission.are_all_ready()
         own_report = [is_hurried, are_ready, loop.main_id == workers.own_id and changed_values]
         reports = exchange_reports(self._member, workers.group, own_report, partial(workers.gather, activity))

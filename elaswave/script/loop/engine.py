@@ -189,7 +189,7 @@ class LoopEngine(Engine):
         return True
 
     @property
-    def is_hurried(self) -> bool:
+    def is_repeating_step(self) -> bool:
         """Whether the next step is offered again after a loss; new members then wait until it counts."""
         return False
 

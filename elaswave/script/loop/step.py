@@ -28,7 +28,7 @@ from elaswave.script.replay.stand_ins import forms_in
 from elaswave.script.variables import openings
 from elaswave.state import states
 from elaswave.state.numerics.audit import SumDigests
-from elaswave.state.numerics.collectives import Collectives
+from elaswave.state.numerics.collectives import CollectiveGroup
 from elaswave.state.numerics.sums import Sums, largest_of_workers, magnitudes_as_json
 
 if TYPE_CHECKING:
@@ -270,7 +270,7 @@ class Step(SharedBatches):
         loop.engine.after_batch()
         self._sparse.make_dense()
 
-    def _collectives(self, sums: Sums) -> Collectives | None:
+    def _collectives(self, sums: Sums) -> CollectiveGroup | None:
         """What transports gradients of this step, as far as that is known; None if there is only one worker."""
         workers = self._loop.workers
         return workers.carrier.present(workers.group, sums.device) if len(workers.ids) > 1 else None

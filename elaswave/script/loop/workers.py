@@ -197,7 +197,7 @@ class ActiveWorkers:
             "outlives_loss": engine.state_outlives_loss,
             "agreements": self.agreements,
             "layout": engine.layout(),
-            "checks": self._loop.rechecks.referee.standing(),
+            "checks": self._loop.rechecks.referee.rulings_so_far(),
             "batches": sorted(self._loop.assignment.done),
         }
         with self._member.phase(Phase.RESTORE, times):
@@ -231,7 +231,7 @@ class ActiveWorkers:
         if self.has_state:
             self.agreements = newest
             furthest = max(self.ids, key=lambda worker_id: reports[worker_id]["agreements"])
-            self._loop.rechecks.referee.adopt(reports[furthest]["checks"])
+            self._loop.rechecks.referee.adopt_rulings(reports[furthest]["checks"])
         batches = {
             worker_id: reports[worker_id]["batches"] if reports[worker_id]["agreements"] == newest else None
             for worker_id in self.ids

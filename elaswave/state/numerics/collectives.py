@@ -12,7 +12,7 @@ from elaswave.links.spans import Spans, equal_spans
 from elaswave.links.torch_group import TorchGroup
 
 
-class Collectives(Protocol):
+class CollectiveGroup(Protocol):
     """Operations of `size` workers, of which this one is number `rank`; see `links.group.Group`."""
 
     rank: int
@@ -27,11 +27,11 @@ class Collectives(Protocol):
         ...
 
 
-def equal_shares(num_elements: int, workers: Collectives) -> list[Range]:
+def equal_shares(num_elements: int, workers: CollectiveGroup) -> list[Range]:
     """For each worker, the elements that it reduces."""
     return [share for (share,) in equal_spans(num_elements, workers.size)]
 
 
-def can_overlap(workers: Collectives, device: torch.device) -> bool:
+def can_overlap(workers: CollectiveGroup, device: torch.device) -> bool:
     """Whether operations on tensors of this device may run on another stream or thread than the script's."""
     return isinstance(workers, TorchGroup) and workers.device == device

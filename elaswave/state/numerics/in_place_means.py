@@ -18,7 +18,7 @@ from elaswave.links.background_reader import BackgroundReader
 from elaswave.links.collectives import ExposedTensors, table_of
 from elaswave.links.group import Group
 from elaswave.links.link import PIECES_MAX
-from elaswave.state.numerics.collectives import Collectives, equal_shares
+from elaswave.state.numerics.collectives import CollectiveGroup, equal_shares
 from elaswave.state.numerics.threads import has_idle_core
 
 BLOCK = 1 << 16  # elements that are summed at a time, so that they stay in the cache
@@ -78,7 +78,7 @@ class InPlaceMeans:
         self._shares: dict[tuple[range, int], list[Share]] = {}  # by bucket and number of workers
         self._for_thread: BackgroundReader | None = None
 
-    def collectives_for_thread(self, workers: Collectives) -> Collectives | None:
+    def collectives_for_thread(self, workers: CollectiveGroup) -> CollectiveGroup | None:
         """What a second thread can give to `compute`; None until the main thread has computed with these workers."""
         if not isinstance(workers, Group) or self._for_thread is None or not self._for_thread.serves(workers):
             return None
@@ -87,7 +87,7 @@ class InPlaceMeans:
 
     def compute(
         self,
-        workers: Collectives,
+        workers: CollectiveGroup,
         bucket: range,
         totals: OptionalTensors,
         gradients: OptionalTensors,
@@ -121,7 +121,7 @@ class InPlaceMeans:
             )
         return means
 
-    def _shares_of(self, bucket: range, workers: Collectives) -> list[Share]:
+    def _shares_of(self, bucket: range, workers: CollectiveGroup) -> list[Share]:
         key = bucket, workers.size
         if key not in self._shares:
             bounds = self._bounds[bucket.start : bucket.stop]

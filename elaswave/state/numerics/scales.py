@@ -76,7 +76,7 @@ class Scaled:
         """Compact sums are rounded as exact ones of far smaller values."""
         return self.exponents[index] - self._is_compact * (FRACTION_BITS - COMPACT_BITS)
 
-    def _note(self, index: int, magnitude: float) -> None:
+    def _note_magnitude(self, index: int, magnitude: float) -> None:
         self.largest[index] = math.inf if math.isnan(magnitude) else max(self.largest[index], magnitude)
 
     def needs_rescaling(self, largest: Sequence[float]) -> bool:

@@ -18,7 +18,7 @@ from elaswave.base.kernels import loops
 from elaswave.base.ranges import Range
 from elaswave.config import Numerics
 from elaswave.state.numerics.audit import SumAudit, SumDigests
-from elaswave.state.numerics.collectives import Collectives, can_overlap, equal_shares
+from elaswave.state.numerics.collectives import CollectiveGroup, can_overlap, equal_shares
 from elaswave.state.numerics.digests import flat
 from elaswave.state.numerics.flat_sums import (
     MagnitudeReader,
@@ -78,7 +78,7 @@ class Sums(Scaled):
         self._is_compact = numerics is Numerics.COMPACT
         self._sum_dtype = dtype_of_sums(numerics, device)
         self._in_place_means = InPlaceMeans(self._bounds)
-        self._magnitudes = MagnitudeReader(self._note)
+        self._magnitudes = MagnitudeReader(self._note_magnitude)
         self._overlapped: OverlappedReduction | None = None
         # What the last step was like, and the next one probably is:
         self._expected_gradients = {*self._indices}
@@ -184,7 +184,7 @@ class Sums(Scaled):
 
     # -- while the last batch is computed, see `numerics.overlapped_reduction` --------------------------------------
 
-    def overlap_last_batch(self, workers: Collectives | None, weight: Callable[[], float]) -> None:
+    def overlap_last_batch(self, workers: CollectiveGroup | None, weight: Callable[[], float]) -> None:
         """This worker's last batch follows: reduce each gradient as soon as it is there, if that is possible.
 
         `workers` is None if there are no others; `weight` returns that of the batch.
@@ -193,7 +193,7 @@ class Sums(Scaled):
         if self._overlapped is not None and self._overlaps_backward:
             self._overlapped.hook_into_backward(self.parameters, self._expected_gradients, weight)
 
-    def overlap_remaining(self, workers: Collectives | None) -> float | None:
+    def overlap_remaining(self, workers: CollectiveGroup | None) -> float | None:
         """All batches are computed here: reduce what isn't yet, while the workers vote.
 
         Returns what the results are divided by; None if there are none, or a gradient has changed since it was reduced.
@@ -226,7 +226,7 @@ class Sums(Scaled):
         if overlapped is not None:
             overlapped.close()
 
-    def _new_overlapped(self, workers: Collectives | None) -> OverlappedReduction | None:
+    def _new_overlapped(self, workers: CollectiveGroup | None) -> OverlappedReduction | None:
         """None where gradients can't be reduced while others are computed; all workers find the same."""
         if workers is None:
             return None
@@ -243,7 +243,7 @@ class Sums(Scaled):
     # -- the means of all workers ----------------------------------------------------------------------------------
 
     @torch.no_grad()
-    def reduce(self, workers: Collectives, weight: float) -> None:
+    def reduce(self, workers: CollectiveGroup, weight: float) -> None:
         """Compute the mean over the batches of all workers, of this weight. After PeerLost, sums are unchanged."""
         overlapped = self._overlapped
         self._overlapped = None
@@ -270,7 +270,7 @@ class Sums(Scaled):
                 mean.fill_(math.nan)  # as in a plain sum; a GradScaler skips such a step
             parameter.grad = _as_gradient_of(parameter, mean)
 
-    def _reduce_all(self, workers: Collectives, weight: float) -> list[torch.Tensor]:
+    def _reduce_all(self, workers: CollectiveGroup, weight: float) -> list[torch.Tensor]:
         means = self._reduce_in_place(workers, weight, self._indices, self._last_gradients)
         if means is not None:
             return means
@@ -284,7 +284,7 @@ class Sums(Scaled):
         return self._total
 
     def _reduce_bucket(
-        self, workers: Collectives, weight: float, bucket: range, gradients: FlatGradients
+        self, workers: CollectiveGroup, weight: float, bucket: range, gradients: FlatGradients
     ) -> list[torch.Tensor]:
         """The means of neighbouring parameters; the total stays as it is. `gradients`: of the last batch."""
         means = self._reduce_in_place(workers, weight, bucket, gradients)
@@ -295,7 +295,7 @@ class Sums(Scaled):
             return self._reduce_packed(workers, weight, bucket, packed)
 
     def _reduce_in_place(
-        self, workers: Collectives, weight: float, bucket: range, gradients: FlatGradients
+        self, workers: CollectiveGroup, weight: float, bucket: range, gradients: FlatGradients
     ) -> list[torch.Tensor] | None:
         if self.device != CPU:
             return None
@@ -317,12 +317,12 @@ class Sums(Scaled):
         return packed
 
     def _reduce_packed(
-        self, workers: Collectives, weight: float, bucket: range, packed: torch.Tensor
+        self, workers: CollectiveGroup, weight: float, bucket: range, packed: torch.Tensor
     ) -> list[torch.Tensor]:
         """Each worker gets the sums of its share, turns them into means, and gives these to the others."""
         return self._share_means(workers, weight, bucket, len(packed), self._sum_own_share(workers, packed))
 
-    def _sum_own_share(self, workers: Collectives, packed: torch.Tensor) -> torch.Tensor:
+    def _sum_own_share(self, workers: CollectiveGroup, packed: torch.Tensor) -> torch.Tensor:
         if workers.size == 1:
             return packed
         shares = equal_shares(len(packed), workers)
@@ -333,7 +333,7 @@ class Sums(Scaled):
         return own_sums
 
     def _share_means(
-        self, workers: Collectives, weight: float, bucket: range, size: int, own_sums: torch.Tensor
+        self, workers: CollectiveGroup, weight: float, bucket: range, size: int, own_sums: torch.Tensor
     ) -> list[torch.Tensor]:
         first = self._bounds[bucket.start][0] if bucket else 0
         bounds = [(low - first, high - first) for low, high in self._bounds[bucket.start : bucket.stop]]
@@ -348,7 +348,12 @@ class Sums(Scaled):
         return [means[low:high] for low, high in bounds]
 
     def _gather_means(
-        self, workers: Collectives, weight: float, own_sums: torch.Tensor, scales: Sequence[Scale], out: torch.Tensor
+        self,
+        workers: CollectiveGroup,
+        weight: float,
+        own_sums: torch.Tensor,
+        scales: Sequence[Scale],
+        out: torch.Tensor,
     ) -> None:
         """Turn this worker's share of the sums into means, and get those of the others."""
         shares = equal_shares(len(out), workers)
@@ -366,7 +371,7 @@ class Sums(Scaled):
     # -- the same means, with an audit -----------------------------------------------------------------------------
 
     @torch.no_grad()
-    def reduce_audited(self, workers: Collectives, weight: float) -> SumDigests | None:
+    def reduce_audited(self, workers: CollectiveGroup, weight: float) -> SumDigests | None:
         """As `reduce`, for exact sums of several workers; in blocks, so that it needs no more memory than that."""
         self.discard_overlapped()
         self._means = []
@@ -406,7 +411,7 @@ class Sums(Scaled):
         add_exactly(gradients, targets, targets, [self._kernel_exponent(piece.number) for piece in of_last_batch])
 
 
-def _sum_audited(workers: Collectives, addends: torch.Tensor, room: torch.Tensor, audit: SumAudit) -> torch.Tensor:
+def _sum_audited(workers: CollectiveGroup, addends: torch.Tensor, room: torch.Tensor, audit: SumAudit) -> torch.Tensor:
     """This worker's share of the sum of a block, at the start of `room`."""
     shares = equal_shares(len(addends), workers)
     for receiver, (start, stop) in enumerate(shares):
@@ -474,13 +479,13 @@ class WideSums(Sums):
         super().__init__(Numerics.EXACT, parameters, exponents)
         self._pairs = torch.zeros(self._size, 2, dtype=torch.int64)
 
-    def _new_overlapped(self, workers: Collectives | None) -> None:
+    def _new_overlapped(self, workers: CollectiveGroup | None) -> None:
         """All is reduced at the end."""
 
     def _add(self, gradients: FlatGradients, *, keep: bool) -> None:
         for index, values in gradients.items():
             magnitude = float(values.abs().max()) if len(values) else 0.0
-            self._note(index, 0.0 if magnitude <= WIDE_SMALLEST else magnitude)
+            self._note_magnitude(index, 0.0 if magnitude <= WIDE_SMALLEST else magnitude)
             scaled = values * 2.0 ** (self.exponents[index] + WIDE_BITS)
             high = scaled.round()
             low = ((scaled - high) * 2.0**WIDE_BITS).round()
@@ -488,10 +493,10 @@ class WideSums(Sums):
             total = self._pairs[slice(*self._bounds[index])]
             total.copy_(total + pairs if self.touched[index] else pairs)
 
-    def reduce_audited(self, workers: Collectives, weight: float) -> None:
+    def reduce_audited(self, workers: CollectiveGroup, weight: float) -> None:
         self.reduce(workers, weight)
 
-    def reduce(self, workers: Collectives, weight: float) -> None:
+    def reduce(self, workers: CollectiveGroup, weight: float) -> None:
         for (start, stop), touched in zip(self._bounds, self.touched, strict=True):
             if not touched:
                 self._pairs[start:stop] = 0

@@ -206,5 +206,5 @@ def test_a_new_scale_leaves_room_on_both_sides(is_compact):
 def test_the_largest_gradient_is_kept_and_no_number_counts_as_infinite():
     scales = LoopScales()
     for magnitude, largest in [(2.0, 2.0), (1.0, 2.0), (math.nan, math.inf), (3.0, math.inf)]:
-        scales._note(0, magnitude)
+        scales._note_magnitude(0, magnitude)
         assert scales.largest == [largest]

@@ -2,25 +2,25 @@
 
 import pytest
 
-from elaswave.engines.sharded.grid import ALL, ALONG, Grid, complete, fitted
+from elaswave.engines.sharded.grid import ALL, ALONG, Grid, fit_grid, have_partners
 
 
 def test_a_dimension_of_a_mesh_tells_what_it_stands_for():
     grid = Grid(replicas=2, shards=3, partners=2)
     assert {axes: grid.axes_of(*grid.stride(axes)) for axes in ALONG} == {axes: axes for axes in ALONG}
     assert grid.axes_of(3, 4) == ""
-    assert grid.along("partners", 7) == (6, 7)
-    assert grid.along("shards", 7) == (7, 9, 11)
-    assert grid.along("replicas shards", 7) == (1, 3, 5, 7, 9, 11)
-    assert grid.along(ALL, 7) == tuple(range(12))
-    assert [grid.part(rank) for rank in grid.along("replicas", 7)] == [1, 1]
+    assert grid.ranks_along("partners", 7) == (6, 7)
+    assert grid.ranks_along("shards", 7) == (7, 9, 11)
+    assert grid.ranks_along("replicas shards", 7) == (1, 3, 5, 7, 9, 11)
+    assert grid.ranks_along(ALL, 7) == tuple(range(12))
+    assert [grid.part_of(rank) for rank in grid.ranks_along("replicas", 7)] == [1, 1]
 
 
 @pytest.mark.parametrize("grid", [Grid(2, 3, 4), Grid(2, 1, 3), Grid(1, 2, 3), Grid(3, 2, 1)])
 def test_a_stride_describes_the_ranks_along_its_axes(grid):
     for axes in ALONG:
         size, distance = grid.stride(axes)
-        assert tuple(range(0, size * distance, distance)) == grid.along(axes, 0)
+        assert tuple(range(0, size * distance, distance)) == grid.ranks_along(axes, 0)
 
 
 def test_a_dimension_of_one_worker_has_the_stride_that_torch_gives_it():
@@ -29,12 +29,12 @@ def test_a_dimension_of_one_worker_has_the_stride_that_torch_gives_it():
 
 def test_all_remaining_workers_compute_and_none_has_a_larger_part_if_possible():
     wanted = Grid(replicas=8, shards=8)
-    found = [fitted(wanted, workers) for workers in (64, 63, 61, 7)]
+    found = [fit_grid(wanted, workers) for workers in (64, 63, 61, 7)]
     assert [(one.replicas, one.shards) for one in found] == [(8, 8), (7, 9), (1, 61), (1, 7)]
-    assert fitted(Grid(shards=4), 8) == Grid(shards=8)
-    assert fitted(Grid(shards=4, partners=2), 6) == Grid(shards=3, partners=2)
+    assert fit_grid(Grid(shards=4), 8) == Grid(shards=8)
+    assert fit_grid(Grid(shards=4, partners=2), 6) == Grid(shards=3, partners=2)
 
 
 def test_workers_without_their_partners_are_told():
-    assert complete([0, 1, 2, 5, 4], 2) == [True, True, False, True, True]
-    assert complete([0, 3], 1) == [True, True]
+    assert have_partners([0, 1, 2, 5, 4], 2) == [True, True, False, True, True]
+    assert have_partners([0, 3], 1) == [True, True]

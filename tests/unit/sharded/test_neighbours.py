@@ -15,8 +15,8 @@ from elaswave.state.states import ShardedLeaf
 @pytest.mark.parametrize("copies", [0, 1, 2])
 def test_enough_workers_have_each_shard_and_none_gets_one_twice(grid: Grid, copies: int):
     routes = copy_routes(("host",) * grid.size, copies, grid)
-    held = [(rank, grid.part(rank)) for rank in range(grid.size)]
-    held += [(holder, grid.part(owner)) for owner, holder in routes]
+    held = [(rank, grid.part_of(rank)) for rank in range(grid.size)]
+    held += [(holder, grid.part_of(owner)) for owner, holder in routes]
     assert len({*held}) == len(held)
     for part in range(grid.num_parts):
         assert sum(its_part == part for _, its_part in held) >= min(copies + 1, grid.size // grid.partners)
