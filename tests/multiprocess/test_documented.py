@@ -23,7 +23,8 @@ BEFORE = {"configs/train/lora.toml": "configs/train/importance.toml"}
 """Documents that say that they use what another one makes."""
 ELSEWHERE = ("bench", "inject", "serve", "top")
 """What takes long, or needs a job beside it; tests of their own run these."""
-SHORTER = {"simulate": ("--days", "0.5")}
+OWN_SCRIPT = "train.py"  # the reader's, unless the document has it
+SHORTER = {"simulate": ("--days", "0.5"), "doctor": ("--burn-in", "1")}
 """What a command is given besides, so that it takes seconds in place of minutes."""
 
 
@@ -60,17 +61,24 @@ def test_a_documented_command_is_understood(document, words):
         load(ROOT / rest[0], overrides)
 
 
+def test_a_launch_on_a_line_of_its_own_is_complete():
+    launches = [words for session in SESSIONS.values() for words in session if words[1] == "launch"]
+    assert [words for words in launches if "--workers" not in words] == []
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("document", SESSIONS)
 def test_a_document_can_be_typed_from_top_to_bottom(document, tmp_path):
-    """In a folder that has nothing but the configs, and this project's README.md as a text to train on."""
-    for name in ("configs", "README.md"):
+    """In a folder that has nothing but the configs, the examples, and this project's README.md as a text to train on."""
+    for name in ("configs", "examples", "README.md"):
         (tmp_path / name).symlink_to(ROOT / name)
     for name, script in SCRIPT.findall((ROOT / document).read_text()):
         (tmp_path / name).write_text(script)
     for words in [*SESSIONS.get(BEFORE.get(document, ""), ()), *SESSIONS[document]]:
         if words[1] in ELSEWHERE and "--keep" not in words:
+            continue
+        if OWN_SCRIPT in words and not (tmp_path / OWN_SCRIPT).exists():
             continue
         command = [ELASWAVE, *words[1:], *SHORTER.get(words[1], ())]
         done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=1500, check=False)
