@@ -149,7 +149,11 @@ def space_needed(config: Config) -> int:
         return run_folder.SPACE_BYTES
     model = config.model
     parameters = 12 * model.layers * model.width**2 + (model.vocabulary + model.sequence_length) * model.width
-    return run_folder.SPACE_BYTES + 12 * parameters * (config.checkpoint.keep + 1)  # fp32 weight and two moments
+    checkpoint = config.checkpoint
+    num_written = config.training.steps // checkpoint.every_steps
+    num_older = min(checkpoint.num_older, max(0, num_written - checkpoint.keep)) if config.elasticity.recheck else 0
+    num_at_once = checkpoint.keep + num_older + 1  # with the one that is being written
+    return run_folder.SPACE_BYTES + 12 * parameters * num_at_once  # fp32 weight and two moments
 
 
 def _environment(config: Config, folder: Path, faults: str | None, *, is_single_host: bool) -> dict[str, str]:

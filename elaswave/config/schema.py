@@ -36,6 +36,12 @@ class Checkpoint(Section):
     """Checkpoint to start from, or a run folder, for its newest; written by any number of workers. `auto`: the newest
     of this job, if there is one, so that the same command starts and resumes a run."""
 
+    @property
+    def num_older(self) -> int:
+        """Who has said how many checkpoints there is room for gets no further ones unasked."""
+        is_wanted = "keep_older" in self.model_fields_set or "keep" not in self.model_fields_set
+        return self.keep_older if is_wanted else 0
+
 
 class Run(Section):
     """The run folder, progress and trackers."""

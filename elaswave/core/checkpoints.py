@@ -164,12 +164,10 @@ class Checkpoints:
     # -- older ones, to go back to ---------------------------------------------------------------------------------
 
     def keep_older(self, *, is_on: bool) -> None:
-        """Who has said how many checkpoints there is room for gets no further ones unasked."""
         config = self._config
-        is_wanted = "keep_older" in config.model_fields_set or "keep" not in config.model_fields_set
-        self._keeps_older = is_on and is_wanted and self.are_on
+        self._keeps_older = is_on and config.num_older > 0 and self.are_on
         if self._keeps_older:
-            stays = partial(folders.is_milestone, every_steps=config.every_steps, count=config.keep_older)
+            stays = partial(folders.is_milestone, every_steps=config.every_steps, count=config.num_older)
             self.format = self.format._replace(prune=partial(folders.prune, stays=stays))
 
     def drop_older(self) -> None:

@@ -61,6 +61,7 @@ def _stop_job(member: Member, group: Group) -> None:
     group.barrier()
     member.has_stopped = True
     if group.rank == 0:
+        member.checkpoints.drop_older()
         text = f"stopped after step {member.step} of {member.config.training.steps}. {member.engine.stop_message()}"
         sys.stderr.write(f"elaswave: {text}\n")
         sys.stderr.flush()
