@@ -70,7 +70,7 @@ def test_a_launch_on_a_line_of_its_own_is_complete():
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("document", SESSIONS)
 def test_a_document_can_be_typed_from_top_to_bottom(document, tmp_path):
-    """In a folder that has nothing but the configs, the examples, and this project's README.md as a text to train on."""
+    """In a folder that has nothing but the configs, the examples, and README.md as a text to train on."""
     for name in ("configs", "examples", "README.md"):
         (tmp_path / name).symlink_to(ROOT / name)
     for name, script in SCRIPT.findall((ROOT / document).read_text()):

@@ -46,6 +46,13 @@ class Marker:
     def __truediv__(self, name: str) -> Marker:
         return self
 
+    @property
+    def parent(self) -> Marker:
+        return self
+
+    def is_dir(self) -> bool:
+        return False
+
     def exists(self) -> bool:
         return self._world.began
 

@@ -4,7 +4,7 @@ import json
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, ClassVar
 
 import pytest
 import torch
@@ -41,7 +41,7 @@ def is_zero() -> bool:
 class Look(torch.autograd.Function):
     """Changes nothing, and sees how it is computed."""
 
-    seen: set[tuple[str, bool]]
+    seen: ClassVar[set[tuple[str, bool]]] = set()
 
     @staticmethod
     def forward(ctx: Any, x: torch.Tensor) -> torch.Tensor:
