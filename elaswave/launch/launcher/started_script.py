@@ -26,7 +26,7 @@ from types import ModuleType
 
 from elaswave.config.loading import load_command
 from elaswave.errors import ConfigError
-from elaswave.launch import arrival
+from elaswave.launch import arrival, bootstrap
 from elaswave.launch.late_compiler import COMPILER
 from elaswave.launch.launch_settings import TRAINER_MODULE
 from elaswave.launch.unedited import frameworks
@@ -375,4 +375,5 @@ def _run_file(path: str, main: ModuleType) -> None:
 
 
 if __name__ == "__main__":
+    bootstrap.die_with_parent()  # as a forked worker does: the script may take long to come to its job
     run(sys.argv[1:])
