@@ -24,8 +24,7 @@ EXPORTS = {
     "recheck.operations": "OperationLog",
     "recheck.referee": "Evidence Referee Ruling",
     "recheck.schedule": "Checks NO_CHECKS chance_of_check drawn_batch is_drawn",
-    "recheck.verdict": "Cause FEW_ELEMENTS Verdict count_compared disputed_batch judge_unproved outvoted "
-    "outvoted_owner wrong_shares",
+    "recheck.verdict": "Cause FEW_ELEMENTS Verdict count_compared disputed_batch outvoted outvoted_owner",
     "recovery": "LOST rearrange recover report_recovery",
     "replacements": "wait_for_replacements",
     "session": "FIRST_RUN_FOLDER check_resume connect_to_launcher open_recorder",

@@ -25,14 +25,17 @@ from elaswave.core.recheck.verdict import (
     Strikes,
     Testimony,
     judge,
+    judge_unproved,
     reference_of,
     speaker_of,
     with_teammates,
+    wrong_shares,
 )
 from elaswave.errors import CorruptState, Differs, Faulty, PeerLost
 from elaswave.links.group import Group
 from elaswave.run.event_fields import Wrong
 from elaswave.state import states
+from elaswave.state.numerics.audit import SumDigests
 
 FIRST_CHECK_AFTER = 3  # steps of a training; in the first two, each worker proves that its own results repeat
 NEW_STEPS = 2  # of a new worker, which are always checked
@@ -175,6 +178,15 @@ class Referee:
         self._joined_after = (
             search.joined if search and not is_late else self._member.step
         )  # the devices were there before
+
+    def compare_sums(self, workers: Workers, own_digests: SumDigests) -> Finding | None:
+        """All workers have audited a reduction; None if its digests add up."""
+        parts, totals = zip(*workers.gather("compares its sums", own_digests), strict=True)
+        suspects = [workers.ids[index] for index in wrong_shares(parts, totals)]
+        if not suspects:
+            return None
+        verdict = judge_unproved(suspects, self.docket.strikes, len(workers.ids))
+        return Finding(verdict=verdict, subject=Subject.SUMS, step=self._member.step + 1)
 
     # -- an inquiry --------------------------------------------------------------------------------------------
 

@@ -22,7 +22,7 @@ from elaswave.core.recheck.messages import Finding, Subject
 from elaswave.core.recheck.operations import OperationLog
 from elaswave.core.recheck.referee import Evidence, Referee, Ruling
 from elaswave.core.recheck.schedule import chance_of_check, drawn_batch, is_drawn
-from elaswave.core.recheck.verdict import Cause, Verdict, judge_unproved, outvoted_owner, wrong_shares
+from elaswave.core.recheck.verdict import Cause, Verdict, outvoted_owner
 from elaswave.engines.layers.pipeline.executor import Executor
 from elaswave.engines.layers.planner.plan import Task
 from elaswave.links.group import Group
@@ -235,14 +235,10 @@ class LayersRechecks:
         """Whether the reduction must be done again; raises as `Referee.enforce` does."""
         if audit is None:
             return False
-        members = self._members
-        parts, totals = zip(*members.gather("compares its sums", audit.digests()), strict=True)
-        suspects = [members.ids[index] for index in wrong_shares(parts, totals)]
-        if not suspects:
+        finding = self.referee.compare_sums(self._members, audit.digests())
+        if finding is None:
             return False
-        verdict = judge_unproved(suspects, self.referee.docket.strikes, len(members.ids))
-        finding = Finding(verdict=verdict, subject=Subject.SUMS, step=self._member.step + 1)
-        self._enforce(self.referee.rule_on(members, finding, self.referee.share, steps_repeat=True))
+        self._enforce(self.referee.rule_on(self._members, finding, self.referee.share, steps_repeat=True))
         return True
 
     # -- weights -----------------------------------------------------------------------------------------------

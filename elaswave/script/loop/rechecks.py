@@ -16,7 +16,7 @@ from elaswave.core.recheck.messages import Finding, Subject
 from elaswave.core.recheck.operations import OperationLog
 from elaswave.core.recheck.referee import Evidence, Referee, Ruling
 from elaswave.core.recheck.schedule import NO_CHECKS, Checks, chance_of_check
-from elaswave.core.recheck.verdict import Cause, Verdict, count_compared, disputed_batch, judge_unproved, wrong_shares
+from elaswave.core.recheck.verdict import Cause, Verdict, count_compared, disputed_batch
 from elaswave.script.data.streams import ShardedStream
 from elaswave.script.variables.objects import is_of_script
 from elaswave.state.numerics.audit import SumDigests
@@ -213,14 +213,8 @@ class Rechecks:
     def review_sums(self, own_digests: SumDigests | None) -> Ruling | None:
         if own_digests is None:
             return None
-        workers = self._loop.workers
-        parts, totals = zip(*workers.gather("compares its sums", own_digests), strict=True)
-        suspects = [workers.ids[worker] for worker in wrong_shares(parts, totals)]
-        if not suspects:
-            return None
-        verdict = judge_unproved(suspects, self.referee.docket.strikes, len(workers.ids))
-        finding = Finding(verdict=verdict, subject=Subject.SUMS, step=self._loop.member.step + 1)
-        return self._rule_on(finding, self.referee.share)
+        finding = self.referee.compare_sums(self._loop.workers, own_digests)
+        return None if finding is None else self._rule_on(finding, self.referee.share)
 
     def _rule_on(self, finding: Finding, chance: float) -> Ruling:
         """`chance`: that a step has the check that has led to the finding."""
