@@ -9,7 +9,6 @@ from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 
-from support import faces
 
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGE = ROOT / "elaswave"
@@ -116,12 +115,6 @@ def test_every_module_says_what_it_is_for():
         if not first.endswith((".", ":", ")")):
             wrong.append(f"{name_of(path)}: the first paragraph of the docstring is not a sentence: {first!r}")
     assert wrong == []
-
-
-def test_rooms_are_entered_by_the_names_that_their_faces_list():
-    """If a face is meant to change: `cd tests && python -m support.faces`."""
-    used = {name_of(room): face for room, face in faces.used_faces().items()}
-    assert {name_of(room): faces.written_face(room) for room in faces.ROOMS} == used
 
 
 def test_only_the_command_line_prints():

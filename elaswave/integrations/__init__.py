@@ -3,5 +3,3 @@
 They train with `loop`. `launched` stands between all of them and the launcher; `launch/unedited/` puts them into
 scripts that don't import elaswave.
 """
-
-EXPORTS = {"deepspeed.elastic": "join", "transformers": "Trainer"}

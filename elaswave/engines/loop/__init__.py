@@ -1,3 +1,1 @@
 """The engine for loops that a script writes itself, in which every worker has the whole state."""
-
-EXPORTS = {"engine": "ReplicatedEngine"}

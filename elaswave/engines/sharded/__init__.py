@@ -2,5 +2,3 @@
 
 What is private in torch is used in `torch_fsdp` and `torch_patches` alone.
 """
-
-EXPORTS = {"engine": "ShardedEngine", "shards": "CopyRoute"}
