@@ -40,6 +40,8 @@ def __getattr__(name: str) -> Any:
         raise AttributeError(
             f"module 'elaswave' has no attribute {name!r}", name=name, obj=sys.modules[__name__]
         ) from None
+    if module == "elaswave.job":
+        import_module("elaswave.base.linux").require_linux()
     return getattr(import_module(module), attribute)
 
 

@@ -3,6 +3,8 @@
 `elaswave run` and torchrun do the same for scripts that don't import elaswave.
 """
 
+from elaswave.base.linux import require_linux
 from elaswave.launch.unedited import frameworks
 
+require_linux()
 frameworks.make_elastic_on_import()

@@ -13,6 +13,7 @@ import os
 import threading
 from collections.abc import Callable
 
+from elaswave.base import linux
 from elaswave.base.clock import SYSTEM
 from elaswave.errors import ProtocolError
 
@@ -22,7 +23,7 @@ POLL_S = 1.0  # how often a watcher checks whether it was cancelled; deaths are 
 _PTHREAD_PROCESS_SHARED = 1
 _PTHREAD_MUTEX_ROBUST = 1
 _MUTEXATTR_BYTES = 64
-_SEALS = fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW
+_SEALS = linux.F_SEAL_SHRINK | linux.F_SEAL_GROW
 _PAGES: list[mmap.mmap] = []  # keeps the pages of this process's mutexes mapped until it ends
 
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -48,9 +49,9 @@ class LifeMutex:
     def __init__(self) -> None:
         if threading.current_thread() is not threading.main_thread():
             raise RuntimeError("the main thread must hold the life mutex: it is released when its thread ends")
-        self.descriptor = os.memfd_create("elaswave-life", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+        self.descriptor = linux.memfd_create("elaswave-life", linux.MFD_CLOEXEC | linux.MFD_ALLOW_SEALING)
         os.ftruncate(self.descriptor, PAGE_BYTES)
-        fcntl.fcntl(self.descriptor, fcntl.F_ADD_SEALS, _SEALS)
+        fcntl.fcntl(self.descriptor, linux.F_ADD_SEALS, _SEALS)
         self._page, self._mutex = _map(self.descriptor)
         attributes = ctypes.create_string_buffer(_MUTEXATTR_BYTES)
         _check(_libc.pthread_mutexattr_init(attributes), "pthread_mutexattr_init")
@@ -81,7 +82,7 @@ class DeathWatch:
         self._on_death = on_death
         self._is_cancelled = False
         try:
-            seals = fcntl.fcntl(descriptor, fcntl.F_GET_SEALS)
+            seals = fcntl.fcntl(descriptor, linux.F_GET_SEALS)
             if seals & _SEALS != _SEALS or os.fstat(descriptor).st_size != PAGE_BYTES:
                 raise ProtocolError("the worker's life mutex is not in a sealed page")
             self._page, self._mutex = _map(descriptor)

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from hashlib import sha256
 from pathlib import Path
 
+from elaswave.base import linux
 from elaswave.base.topology import MACHINE_DIGITS
 
 _STOPPED_STATES = frozenset("tT")
@@ -41,7 +42,7 @@ def started_ticks(pid: int) -> int:
 def open_process(pid: int, ticks: int = 0) -> int | None:
     """A pidfd, readable when the process has ended; None when there is none, or `ticks` is not its start time."""
     try:
-        descriptor = os.pidfd_open(pid)
+        descriptor = linux.pidfd_open(pid)
     except OSError:
         return None
     if ticks and started_ticks(pid) != ticks:

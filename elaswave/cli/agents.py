@@ -12,6 +12,7 @@ from math import inf
 from pathlib import Path
 from types import FrameType
 
+from elaswave.base import linux
 from elaswave.base.clock import SYSTEM
 from elaswave.config import Config
 from elaswave.control.protocol.secret import variables_on_one_machine
@@ -150,7 +151,7 @@ class Agents:
             environment[bootstrap.EMULATED] = "1"
         for index in range(len(job.workers)):
             process = subprocess.Popen(agent_command(job, index), env=environment, start_new_session=True)
-            self._processes[os.pidfd_open(process.pid)] = process
+            self._processes[linux.pidfd_open(process.pid)] = process
 
     def wait(self, tick: Callable[[], None], tick_s: float) -> int:
         """Call `tick` every `tick_s` seconds until all agents have ended.

@@ -123,9 +123,6 @@ def _accelerators(machine: Machine) -> Iterator[Finding]:
 
 
 def _kernel(machine: Machine) -> Iterator[Finding]:
-    if not machine.platform.startswith("linux"):
-        yield Finding("system", Level.FAILURE, machine.platform, "use Linux: failure detection needs pidfd")
-        return
     remedy = "use Linux 5.3 or newer, and allow it in seccomp"
     yield _failure_if(
         "pidfd", "" if machine.has_pidfd else "pidfd_open fails", remedy, "dead processes are detected at once"

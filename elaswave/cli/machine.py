@@ -15,6 +15,7 @@ from importlib.metadata import entry_points
 from pathlib import Path
 from typing import Any
 
+from elaswave.base import linux
 from elaswave.base.kernels.library import LOOPS, SCHEDULING, load
 from elaswave.control.protocol.messages import Address
 from elaswave.control.protocol.secret import secret_problem
@@ -55,7 +56,6 @@ def _fact(look: Callable[[], Any]) -> Any:
 class Machine:
     """Facts about a machine; None where the system doesn't report them, and for no limit. No problem is `''`."""
 
-    platform: str = sys.platform
     python: tuple[int, int] = sys.version_info[:2]
     torch: str | None = None  # version of the installed one
     torch_problem: str | None = None  # why it can't be used at all
@@ -73,8 +73,8 @@ class Machine:
     )  # the inner loops
     handlers: tuple[str, ...] = _fact(lambda: tuple(sorted(entry.name for entry in entry_points(group=HANDLERS))))
     """Names of the rendezvous back ends that torchrun finds."""
-    has_pidfd: bool = _fact(lambda: _can_open(lambda: os.pidfd_open(os.getpid())))
-    has_memfd: bool = _fact(lambda: _can_open(lambda: os.memfd_create("elaswave-doctor")))
+    has_pidfd: bool = _fact(lambda: _can_open(lambda: linux.pidfd_open(os.getpid())))
+    has_memfd: bool = _fact(lambda: _can_open(lambda: linux.memfd_create("elaswave-doctor")))
     can_read_peer_memory: bool = _fact(lambda: _can_read_peer_memory())  # workers can read each other's memory
     loopback_problem: str = _fact(lambda: _error_of(_connect_to_loopback))  # why connecting to 127.0.0.1 failed
     host_name_problem: str = _fact(lambda: _error_of(lambda: socket.getaddrinfo(socket.gethostname(), None)))
@@ -212,7 +212,7 @@ def _free_bytes(folder: Path) -> int | None:
 def _can_open(opens: Callable[[], int]) -> bool:
     try:
         os.close(opens())
-    except (AttributeError, OSError):
+    except OSError:
         return False
     return True
 

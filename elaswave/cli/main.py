@@ -15,6 +15,7 @@ import sys
 from collections.abc import Sequence
 from types import ModuleType
 
+from elaswave.base import linux
 from elaswave.base.plugins import LAB, lab_table
 from elaswave.base.spelling import did_you_mean
 from elaswave.errors import ConfigError, ElasWaveError
@@ -34,6 +35,8 @@ COMMANDS = {
     "doctor": "check whether this machine can run jobs, with remedies",
     **lab_table("COMMANDS"),
 }
+START_WORKERS = ("run", "launch", "demo", "bench")
+NEED_LINUX = (*START_WORKERS, "inject", "doctor")
 
 EXIT_FAILED = 1
 EXIT_USAGE = 2
@@ -105,6 +108,10 @@ def _dispatch(words: list[str]) -> int:
         return _fail(
             f"unknown command '{name}'; {did_you_mean(name, COMMANDS)}use one of {', '.join(COMMANDS)}", EXIT_USAGE
         )
+    if name in NEED_LINUX:
+        linux.require_linux()
+    if name in START_WORKERS:
+        linux.require_system_calls()
     return int(module_of(name).run(rest))
 
 

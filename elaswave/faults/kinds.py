@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, ClassVar, Literal, Self
 
 from pydantic import Field
 
-from elaswave.base import processes
+from elaswave.base import linux, processes
 from elaswave.base.clock import SYSTEM, Deadline
 from elaswave.errors import LaunchError
 from elaswave.faults.fault import Fault, Harm, Limits, Process, Refusal, Undo, Victim, Worker, beyond
@@ -101,7 +101,7 @@ def _send(victims: Sequence[Process], number: signal.Signals) -> None:
         if opened is not None:
             try:
                 with suppress(ProcessLookupError):
-                    signal.pidfd_send_signal(opened, number)
+                    linux.pidfd_send_signal(opened, number)
             finally:
                 os.close(opened)
 

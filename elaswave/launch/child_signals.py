@@ -14,6 +14,7 @@ from pathlib import Path
 from types import FrameType
 from typing import NamedTuple
 
+from elaswave.base import linux
 from elaswave.base.clock import SYSTEM
 
 SAME_SIGNAL_S = 0.2  # a signal to all processes reaches them within this time
@@ -33,7 +34,7 @@ _ignored_counts: dict[int, int] = {}  # how many signals this process has ignore
 def record_signals(numbers: Iterable[int]) -> Callable[[], None]:
     """Begin to write down the signals of this process, for those that it starts; returns a function that ends this."""
     global _worker_log
-    descriptor = os.memfd_create("elaswave-signals")
+    descriptor = linux.memfd_create("elaswave-signals")
     os.set_blocking(descriptor, False)
     previous = signal.set_wakeup_fd(descriptor, warn_on_full_buffer=False)  # written at once, even if Python is busy
     if previous >= 0:

@@ -24,6 +24,7 @@ from torch.distributed.elastic.rendezvous.api import (
 )
 
 from elaswave.base.clock import Deadline
+from elaswave.base.linux import require_linux
 from elaswave.base.topology import LOOPBACK_ONLY
 from elaswave.errors import ElasWaveError, LaunchError
 from elaswave.launch import bootstrap
@@ -53,11 +54,12 @@ def get_handler() -> Callable[[RendezvousParameters], "ElasticRendezvous"]:
 
 def create_handler(params: RendezvousParameters) -> "ElasticRendezvous":
     """Check all settings before any process is started, and replace torchrun's agent by ours."""
+    _show_our_errors_plainly()
+    require_linux()
     from elaswave.control.protocol.secret import variables_on_one_machine
     from elaswave.launch.launch_settings import FOLLOWED_VARIABLE, RANKS_PENDING, are_loopback, elasticity_of, seeds_of
     from elaswave.launch.launcher import torch_contract
 
-    _show_our_errors_plainly()
     end_as_first_process()
     if os.environ.get(FOLLOWED_VARIABLE) == "1":
         log.setLevel(logging.ERROR)

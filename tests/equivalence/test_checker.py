@@ -255,7 +255,7 @@ def test_a_process_that_outlives_its_run(wounded: Path, outsider: Callable[..., 
     ("make", "kind"),
     [
         ("import socket; kept = socket.create_server(('127.0.0.1', 0)).detach()", "socket"),
-        ("kept = os.memfd_create('elaswave')", "shared memory"),
+        ("from elaswave.base import linux; kept = linux.memfd_create('elaswave')", "shared memory"),
     ],
 )
 def test_what_somebody_still_has_open(

@@ -8,6 +8,7 @@ import signal
 
 import pytest
 
+from elaswave.base import linux
 from elaswave.errors import BenchError
 from elaswave.lab.bench.forked import FORK, Child
 from elaswave.lab.bench.jobs import Processes
@@ -44,7 +45,7 @@ def gone(pidfds: list[int]) -> bool:
 def test_close_ends_everything_and_removes_the_folder() -> None:
     with Processes() as processes:
         pids = start(processes)
-        pidfds = [os.pidfd_open(pid) for pid in pids]
+        pidfds = [linux.pidfd_open(pid) for pid in pids]
         processes.watch(pids[1])
     assert gone(pidfds)
     assert not processes.folder.exists()
@@ -76,7 +77,7 @@ def test_everything_ends_when_the_bench_is_killed() -> None:
     with Child(bench):
         assert near.poll(60)
         folder, *pids = near.recv()
-        pidfds = [os.pidfd_open(one) for one in pids]
+        pidfds = [linux.pidfd_open(one) for one in pids]
     assert gone(pidfds)
     for pidfd in pidfds:
         os.close(pidfd)

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 from support.launch_job import ToyJob
 
+from elaswave.base import linux
 from elaswave.launch import bootstrap
 from elaswave.launch.launcher import fork_server
 from elaswave.launch.launcher.fork_server import SIGNAL_HANDLERS, AdoptedProcess, ForkServer, ForkServerLoop
@@ -229,7 +230,7 @@ def test_nothing_outlives_the_agent(folder: Path):
         "signal.pause()\n"
     )
     with agent(folder, text) as process:
-        left = [os.pidfd_open(int(pid)) for _ in range(2) for pid in process.stdout.readline().split()]
+        left = [linux.pidfd_open(int(pid)) for _ in range(2) for pid in process.stdout.readline().split()]
         process.kill()
     assert len(left) == 3
     for descriptor in left:

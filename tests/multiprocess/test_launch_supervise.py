@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from elaswave.base import linux
 from elaswave.launch import bootstrap
 
 TIMEOUT_S = 30.0
@@ -55,7 +56,7 @@ def line(process: subprocess.Popen[str]) -> list[str]:
 
 def dies(pid: int) -> bool:
     try:
-        fd = os.pidfd_open(pid)
+        fd = linux.pidfd_open(pid)
     except ProcessLookupError:
         return True
     try:

@@ -1,5 +1,6 @@
-"""The wheel has all that a job needs and nothing else, and works far from the checkout."""
+"""The wheel has all that a job needs and nothing else, and works far from the checkout, with any build of Python."""
 
+import json
 import os
 import shutil
 import subprocess
@@ -11,55 +12,68 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 PIP = [sys.executable, "-m", "pip", "--disable-pip-version-check", "--quiet"]
+BUILT = shutil.ignore_patterns("__pycache__", "*.so")
+AS_OF_CONDA = """
+import fcntl, os, signal
+for module in (fcntl, os, signal):
+    for name in list(vars(module)):
+        if any(word in name.lower() for word in ("pidfd", "memfd", "mfd_", "seal")):
+            delattr(module, name)
+            if name in getattr(module, "__all__", ()):
+                module.__all__.remove(name)
+"""
 
 
 @pytest.fixture(scope="module")
-def wheel(tmp_path_factory) -> Path:
-    folder = tmp_path_factory.mktemp("wheel")
+def sources(tmp_path_factory) -> Path:
+    folder = tmp_path_factory.mktemp("sources")
     for name in ("pyproject.toml", "README.md"):
         shutil.copy(ROOT / name, folder)
-    shutil.copytree(ROOT / "elaswave", folder / "elaswave", ignore=shutil.ignore_patterns("__pycache__", "*.so"))
-    command = [*PIP, "wheel", "--no-deps", "--no-build-isolation", "--wheel-dir", str(folder / "dist"), str(folder)]
+    for name in ("elaswave", "configs"):
+        shutil.copytree(ROOT / name, folder / name, symlinks=True, ignore=BUILT)
+    return folder
+
+
+@pytest.fixture(scope="module")
+def wheel(sources) -> Path:
+    command = [*PIP, "wheel", "--no-deps", "--no-build-isolation", "--wheel-dir", str(sources / "dist"), str(sources)]
     subprocess.run(command, check=True, timeout=110, capture_output=True)
-    (found,) = (folder / "dist").glob("elaswave-*.whl")
-    return found
+    (built,) = (sources / "dist").glob("elaswave-*.whl")
+    return built
 
 
-def test_the_wheel_has_every_module_and_no_test(wheel):
-    names = zipfile.ZipFile(wheel).namelist()
-    wanted = {str(path.relative_to(ROOT)) for path in (ROOT / "elaswave").rglob("*.py")}
-    assert {name for name in names if name.endswith(".py")} == wanted
-    assert "elaswave/py.typed" in names
-    others = {name.split("/")[0] for name in names} - {"elaswave"}
-    assert all(name.endswith(".dist-info") for name in others)
+def test_the_wheel_has_every_file_of_the_package_and_no_other(sources, wheel):
+    wanted = {
+        os.path.relpath(os.path.join(folder, name), sources)
+        for folder, _, names in os.walk(sources / "elaswave", followlinks=True)
+        for name in names
+    }
+    packed = {name for name in zipfile.ZipFile(wheel).namelist() if ".dist-info/" not in name}
+    compiled = {name for name in packed if name.endswith(".so")}
+    programs_in_c = {name for name in wanted if name.endswith(".c")}
+    assert packed - compiled - programs_in_c == wanted - programs_in_c
+    assert len(compiled) == len(programs_in_c)
 
 
-def test_it_works_outside_the_checkout(wheel, tmp_path):
-    subprocess.run(
-        [*PIP, "install", "--no-deps", "--no-compile", "--target", str(tmp_path / "site"), str(wheel)],
-        check=True,
-        timeout=110,
-    )
-    environment = {**os.environ, "PYTHONPATH": str(tmp_path / "site")}
+def test_demo_and_report_work_from_the_installed_wheel_with_the_python_of_conda(wheel, tmp_path):
+    site = tmp_path / "site"
+    subprocess.run([*PIP, "install", "--no-deps", "--target", str(site), str(wheel)], check=True, timeout=110)
+    (site / "sitecustomize.py").write_text(AS_OF_CONDA)
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("ELASWAVE_")}
+    environment["PYTHONPATH"] = str(site)
 
-    def python(*words: str) -> str:
-        done = subprocess.run(
-            [sys.executable, *words],
-            cwd=tmp_path,
-            env=environment,
-            capture_output=True,
-            text=True,
-            timeout=110,
-            check=False,
-        )
-        assert done.returncode == 0, done.stderr
+    def run(*words) -> str:
+        done = subprocess.run(words, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=200)
+        assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
 
-    assert str(tmp_path) in python("-c", "import elaswave; print(elaswave.__file__)")
-    assert "launch" in python("-m", "elaswave.cli.main", "--help")
-    config = "configs/train/gpt_tiny.toml"  # that of the package
-    assert "rank" in python("-m", "elaswave.cli.main", "plan", config, "--workers", "4", "--lose", "3")
-    handler = (
-        "from importlib.metadata import entry_points as e; print(e(group='torchrun.handlers')['elaswave'].load()())"
-    )
-    assert "create_handler" in python("-c", handler)
+    where = "import os, elaswave; print(elaswave.__file__, hasattr(os, 'pidfd_open'))"
+    assert run(sys.executable, "-c", where).split() == [str(site / "elaswave/__init__.py"), "False"]
+    command = site / "bin/elaswave"
+    assert "bitwise equal" in run(command, "demo", "--workers", "3")
+    (wounded,) = (tmp_path / "runs").glob("*demo*")
+    (wounded / "report.html").unlink()
+    run(command, "report", wounded)
+    assert (site / "elaswave/run/monitor/page.css").read_text().strip() in (wounded / "report.html").read_text()
+    assert json.loads(run(command, "report", "--json", wounded))["recoveries"]
+    assert "rank" in run(command, "plan", "configs/train/gpt_tiny.toml", "--workers", "4", "--lose", "3")

@@ -8,6 +8,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
+from elaswave.base import linux
 from elaswave.errors import BenchError
 from elaswave.lab.bench import communicator as freed
 from elaswave.lab.bench import repair
@@ -112,7 +113,7 @@ def test_ranks_die_with_the_process_that_forked_them() -> None:
 
     with Child(parent):
         assert near.poll(20)
-        pidfds = [os.pidfd_open(one) for one in near.recv()]
+        pidfds = [linux.pidfd_open(one) for one in near.recv()]
     for pidfd in pidfds:
         assert select.select([pidfd], [], [], 20)[0]
         os.close(pidfd)

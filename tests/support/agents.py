@@ -12,6 +12,7 @@ from pathlib import Path
 from support import warm
 from support.warm import Process
 
+from elaswave.base import linux
 from elaswave.base.clock import Deadline
 from elaswave.launch.launch_settings import free_port
 
@@ -97,7 +98,7 @@ class Agents:
         """Remember a worker, so that its end is noticed whoever gets its number afterwards."""
         if pid not in self._pidfds:
             try:
-                self._pidfds[pid] = os.pidfd_open(pid)
+                self._pidfds[pid] = linux.pidfd_open(pid)
             except ProcessLookupError:
                 return
 
@@ -128,7 +129,7 @@ class Agents:
                 select.select([], [], [], LOOK_S)
         finally:
             for pid in self.alive():
-                signal.pidfd_send_signal(self._pidfds[pid], signal.SIGKILL)
+                linux.pidfd_send_signal(self._pidfds[pid], signal.SIGKILL)
             for fd in self._pidfds.values():
                 os.close(fd)
         assert not orphans, f"processes outlived their agents: {orphans}"

@@ -11,6 +11,7 @@ from typing import Any
 from support.agents import Agents
 from support.warm import Process
 
+from elaswave.base import linux
 from elaswave.base.clock import Deadline
 
 Event = dict[str, Any]
@@ -52,7 +53,7 @@ class ToyJob(Agents):
     def ended(self, agent: Process, timeout_s: float = TIMEOUT_S) -> int:
         """Exit status of an agent; reads events while it waits, so that no worker blocks on a full pipe."""
         deadline = Deadline(timeout_s)
-        fd = os.pidfd_open(agent.pid) if agent.poll() is None else None
+        fd = linux.pidfd_open(agent.pid) if agent.poll() is None else None
         try:
             while agent.poll() is None:
                 assert not deadline.passed(), f"agent still runs after {timeout_s} s:\n{self.story()}"

@@ -12,6 +12,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from elaswave.base import linux
 from elaswave.base.clock import Deadline
 from elaswave.base.topology import View, lost_between
 from elaswave.cli.arguments import int_at_least
@@ -276,7 +277,7 @@ def _killer(me: Rank) -> dict[str, float]:
         near.recv()
         me.exchange()
         time.sleep(max(0.0, me.meet() + SETTLE_S - time.monotonic()))
-        pidfd = os.pidfd_open(victim.ident or 0)
+        pidfd = linux.pidfd_open(victim.ident or 0)
         names: dict[Any, str] = {pidfd: "pidfd", near: "eof"}
         times = {"killed": time.monotonic()}
         deadline = Deadline(FREED_TIMEOUT_S)

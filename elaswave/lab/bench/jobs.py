@@ -17,6 +17,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any, Self, TypeVar
 
+from elaswave.base import linux
 from elaswave.base.clock import Deadline
 from elaswave.base.processes import parent_pid
 from elaswave.config import Config
@@ -219,7 +220,7 @@ class Processes:
     def watch(self, pid: int) -> None:
         if pid not in self._watched:
             try:
-                self._watched[pid] = os.pidfd_open(pid)
+                self._watched[pid] = linux.pidfd_open(pid)
             except ProcessLookupError:
                 return
 
@@ -228,7 +229,7 @@ class Processes:
         if pid not in self._watched:
             raise BenchError(f"worker {pid} was gone before it could be hurt")
         before = time.time()
-        signal.pidfd_send_signal(self._watched[pid], number)
+        linux.pidfd_send_signal(self._watched[pid], number)
         return before
 
     def starter_of(self, pid: int) -> str:
@@ -276,7 +277,7 @@ class Processes:
         deadline = Deadline(STOP_TIMEOUT_S)
         for fd in self._watched.values():  # they die with their agents; a worker that did not ask for that is killed
             if not select.select([fd], [], [], min(1.0, deadline.left_s()))[0]:
-                signal.pidfd_send_signal(fd, signal.SIGKILL)
+                linux.pidfd_send_signal(fd, signal.SIGKILL)
             os.close(fd)
         self._watched.clear()
         shutil.rmtree(self.folder, ignore_errors=True)

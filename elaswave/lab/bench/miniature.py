@@ -12,6 +12,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Self
 
+from elaswave.base import linux
 from elaswave.base.clock import Deadline
 from elaswave.control.detector import Timeouts
 from elaswave.control.protocol.secret import VARIABLE, job_secret
@@ -159,7 +160,7 @@ class MiniJob:
 
     def ended(self, timeout_s: float) -> tuple[int, int, int] | None:
         """The next worker that ends, as (pid, local rank, exit code or -signal); None when none does in time."""
-        pids = {os.pidfd_open(pid): pid for pid in self.running}
+        pids = {linux.pidfd_open(pid): pid for pid in self.running}
         try:
             ready = connection.wait(pids, timeout_s)
         finally:

@@ -24,6 +24,7 @@ from importlib.util import decode_source
 from pathlib import Path
 from types import ModuleType
 
+from elaswave.base import linux
 from elaswave.config.loading import load_command
 from elaswave.errors import ConfigError
 from elaswave.launch import arrival, bootstrap
@@ -121,9 +122,7 @@ class StartedScript:
         if self._text is None:
             return ""
         if self._copy_descriptor is None:
-            self._copy_descriptor = os.memfd_create(
-                "script"
-            )  # in memory, so that no file is left when the agent is killed
+            self._copy_descriptor = linux.memfd_create("script")  # leaves no file when the agent is killed
             with open(self._copy_descriptor, "wb", closefd=False) as file:
                 file.write(self._text)
         return f"/proc/{os.getpid()}/fd/{self._copy_descriptor}"

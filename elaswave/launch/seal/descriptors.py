@@ -10,6 +10,7 @@ import stat
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
+from elaswave.base import linux
 from elaswave.launch.seal.rules import absolute
 
 STAND_IN_PREFIX = "elaswave-sealed-"
@@ -49,7 +50,7 @@ def open_stand_in(path: str, flags: int) -> int:
         os.stat(path)  # raises what `open` would
     if is_read and os.path.getsize(path) > COPIED_BYTES_MAX:
         return posix.open(path, flags & ~NEW_OR_EMPTIED)
-    memory = os.memfd_create(f"{STAND_IN_PREFIX}{_path_numbers.setdefault(path, len(_path_numbers))}")
+    memory = linux.memfd_create(f"{STAND_IN_PREFIX}{_path_numbers.setdefault(path, len(_path_numbers))}")
     try:
         if is_read:
             with open(path, "rb") as real, open(memory, "wb", closefd=False) as copy:

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from support.events import NO_PIDS
 
+from elaswave.base import linux
 from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
 
 
@@ -33,7 +34,7 @@ class Torchrun:
 
 @pytest.fixture(autouse=True)
 def torchrun(monkeypatch: pytest.MonkeyPatch) -> Torchrun:
-    found, pidfd_open = Torchrun(), os.pidfd_open
+    found, pidfd_open = Torchrun(), linux.pidfd_open
 
     class Popen(subprocess.Popen):
         def __new__(cls, command: Any, *_: object, **more: Any) -> Any:
@@ -41,5 +42,5 @@ def torchrun(monkeypatch: pytest.MonkeyPatch) -> Torchrun:
             return found.start(command, more["env"]) if is_agent else super().__new__(cls)
 
     monkeypatch.setattr(subprocess, "Popen", Popen)
-    monkeypatch.setattr(os, "pidfd_open", lambda pid: os.eventfd(1) if pid == NO_PIDS else pidfd_open(pid))
+    monkeypatch.setattr(linux, "pidfd_open", lambda pid: os.eventfd(1) if pid == NO_PIDS else pidfd_open(pid))
     return found

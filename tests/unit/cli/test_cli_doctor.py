@@ -16,7 +16,6 @@ from elaswave.cli.machine import CGROUP_ROOT, Machine
 from elaswave.cli.main import main
 
 GOOD = Machine(
-    platform="linux",
     python=(3, 11),
     torch="2.13.0",
     torch_problem=None,
@@ -74,7 +73,6 @@ def test_a_good_machine_has_nothing_to_mend():
         ("accelerator", Level.FAILURE, {"gpu_problem": "the driver is too old"}),
         ("accelerator", Level.WARNING, {"accelerators": (("cuda, A", 1 << 34), ("cuda, B", 1 << 34))}),
         ("accelerator", Level.WARNING, {"accelerators": (("cuda, A", 80 << 30),), "loads": ((30 << 30, 97),)}),
-        ("system", Level.FAILURE, {"platform": "darwin"}),
         ("pidfd", Level.FAILURE, {"has_pidfd": False}),
         ("shared memory", Level.FAILURE, {"has_memfd": False}),
         ("workers' memory", Level.WARNING, {"can_read_peer_memory": False}),

@@ -7,6 +7,7 @@ import threading
 
 import pytest
 
+from elaswave.base import linux
 from elaswave.base.life_mutex import PAGE_BYTES, DeathWatch, LifeMutex
 from elaswave.errors import ProtocolError
 
@@ -86,7 +87,7 @@ def test_a_cancelled_watch_ends_though_the_owner_lives():
 
 @pytest.mark.parametrize("size", [0, PAGE_BYTES, PAGE_BYTES * 2])
 def test_a_page_that_its_sender_could_take_away_is_refused(size):
-    descriptor = os.memfd_create("bad")
+    descriptor = linux.memfd_create("bad")
     os.ftruncate(descriptor, size)
     with pytest.raises(ProtocolError, match="sealed"):
         DeathWatch(descriptor, lambda: None)

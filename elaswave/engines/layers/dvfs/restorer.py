@@ -24,7 +24,9 @@ class Restorer:
     """Carries out orders if this process dies before `close`; start it before changing any clock."""
 
     def __init__(self, orders: Sequence[Order]) -> None:
-        watched = os.pidfd_open(os.getpid())
+        from elaswave.base import linux  # not at the top: the small process can't import this package
+
+        watched = linux.pidfd_open(os.getpid())
         try:
             self._process = subprocess.Popen(
                 [sys.executable, "-I", "-S", str(Path(__file__)), str(watched), json.dumps(list(orders))],
