@@ -514,6 +514,16 @@ class Spare(Event):
     """The local rank that it takes over."""
 
 
+@event(Kind.VARIABLES)
+class Variables(Event):
+    """A new worker or a resumed run has compared the script's variables with those of the others, or the checkpoint."""
+
+    restored: Sequence[str]
+    """Paths of the values that differed, and are now the same."""
+    different: Sequence[str]
+    """Paths of those that still differ."""
+
+
 @event(Kind.METRICS)
 class Metrics(Event):
     """Numbers logged by the script, each under its own name."""

@@ -70,6 +70,7 @@ class Kind(StrEnum):
     REST = "rest"
     DEATH = "death"
     SPARE = "spare"
+    VARIABLES = "variables"
     METRICS = "metrics"
     CHECKPOINT = "checkpoint"
     SERVER = "server"

@@ -8,11 +8,11 @@ from support.torchrun_job import ROOT, TrainJob
 from support.training import fault
 
 from elaswave.faults.checker import check, violations
+from elaswave.run.event_files import Follower
 
 SCRIPT = str(ROOT / "tests/support/changing_script.py")
 UNTIDY = str(ROOT / "tests/support/untidy_script.py")
 RESULT = re.compile(r"^bits .*$", re.MULTILINE)
-TAKEN = re.compile(r"a new worker gets what the script has computed: (.*)")
 
 
 def test_new_workers_know_what_the_script_has_changed(job: TrainJob, tmp_path: Path):
@@ -32,8 +32,9 @@ def test_new_workers_know_what_the_script_has_changed(job: TrainJob, tmp_path: P
     shown = job.output(agent)
     assert len(job.history().faults) == 4, job.story()
     assert set(RESULT.findall(shown)) == set(RESULT.findall(alone.stdout)), job.story()
-    taken = ", ".join(TAKEN.findall(shown))
-    assert "average.net.0.weight" in taken
+    compared = [event for event in Follower(job.run_folder).drain() if event["kind"] == "variables"]
+    assert any("main().average.net.0.weight" in event["restored"] for event in compared)
+    assert "average" not in shown
     assert "keeps its own" not in shown
     assert violations(check(job.run_folder)) == []
 

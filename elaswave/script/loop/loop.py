@@ -123,7 +123,7 @@ class Loop:
         self.engine = engine
         self.kept = kept
         self.replay: Replay = between_trainings.replay
-        self.script = Script(script_state, between_trainings.changes, kept)
+        self.script = Script(script_state, between_trainings.changes, kept, member.recorder)
         self.workers = ActiveWorkers(member, self, between_trainings.known_workers)
         self.admission = Admission(self, between_trainings.ready_signals)
         self.boundaries = Boundaries(self)

@@ -17,6 +17,8 @@ from elaswave.config import ScriptState
 from elaswave.core.carrier import gather_json, gather_rows
 from elaswave.launch import seal
 from elaswave.links.group import Group
+from elaswave.run.event_fields import Variables
+from elaswave.run.events import Recorder
 from elaswave.script.variables import objects, values
 from elaswave.script.variables.objects import ARRAYS, Key, Roots
 from elaswave.script.variables.values import UNKNOWN, UNSENDABLE, Baseline, Value, Values, short_digest
@@ -24,6 +26,7 @@ from elaswave.state import rng, states
 
 STORED_MAX = 256 << 20  # size of the tensors and arrays that a checkpoint has of them at most
 NAMES_MAX = 12  # paths that one line of output names
+RECORDED_MAX = 200  # the same for an event
 COMPUTED = (float, np.floating, *ARRAYS, *rng.GENERATOR_TYPES, Optimizer)
 
 
@@ -87,6 +90,7 @@ class Changes:
         roots: Roots,
         kept: Collection[int],
         device: torch.device,
+        recorder: Recorder,
     ) -> None:
         """Give new workers what differs. Every member of a group calls this; the lists have numbers in it."""
         if self._baseline is None:
@@ -104,7 +108,7 @@ class Changes:
             changes = _changes_of(present, {paths[numbers[column]] for column in columns})
         changes = states.broadcast(group, changes, survivors[0], device)
         if group.rank in newcomers:
-            self._apply(present, [Change(*change) for change in changes], "a new worker", witnesses=len(survivors))
+            self._apply(present, [Change(*change) for change in changes], "a new worker", recorder, len(survivors))
 
     def stored(self, roots: Roots, kept: Collection[int]) -> list[Any] | None:
         """For a checkpoint: all that has changed, as nobody knows what a replay will come to."""
@@ -122,18 +126,22 @@ class Changes:
             changes.append(tuple(change._replace(value=states.copy_state(change.value, _compact))))
         return changes
 
-    def restore(self, stored: Sequence[Any] | None, roots: Roots, kept: Collection[int], *, tells: bool) -> None:
-        """Go on with what `stored` has returned, after the replay of a resumed run."""
+    def restore(
+        self, stored: Sequence[Any] | None, roots: Roots, kept: Collection[int], recorder: Recorder | None
+    ) -> None:
+        """Go on with what `stored` has returned, after the replay of a resumed run; one worker has a `recorder`."""
         if stored and self._baseline is not None:
             present = Values(roots, kept, self._baseline)
-            who = "the resumed run" if tells else ""
-            self._apply(present, [Change(*change) for change in stored], who, witnesses=1)
+            self._apply(present, [Change(*change) for change in stored], "the resumed run", recorder, witnesses=1)
 
-    def _apply(self, present: Values, changes: Sequence[Change], who: str, witnesses: int) -> None:
-        """Set the values that differ here; `who`: this process, for the line that tells which; empty for none."""
+    def _apply(
+        self, present: Values, changes: Sequence[Change], who: str, recorder: Recorder | None, witnesses: int
+    ) -> None:
+        """Set the values that differ here; `who`: this process, for a warning. Without `recorder`, in silence."""
         assert self._baseline is not None
         taken = list[str]()
         lacking = list[str]()
+        warned_of = list[str]()
         replaced = set[str]()  # paths whose objects are others now, with all their parts
         for change in changes:
             value = _counterpart(present, change)
@@ -148,25 +156,33 @@ class Changes:
                 replaced.add(change.path)
             else:
                 lacking.append(change.path)
-        if taken and who:
-            seal.print_line(f"{who} gets what the script has computed: {format_paths(taken)}")
-        if lacking and who:
-            remedy = "if the training needs any of it, give that to job.keep"
-            seal.print_line(f"{who} keeps its own {format_paths(lacking)}, which differ and aren't sent; {remedy}")
+                if self._setting is ScriptState.NAME or not _is_bookkeeping_of_library(change, value):
+                    warned_of.append(change.path)
+        if recorder is None:
+            return
+        if taken or lacking:
+            restored, different = ([*map(objects.readable, paths[:RECORDED_MAX])] for paths in (taken, lacking))
+            recorder.emit(Variables, restored=restored, different=different)
+        if warned_of:
+            remedy = "if the training needs any of it, see docs/new_workers.md"
+            seal.print_line(f"{who} keeps its own {format_paths(warned_of)}, which differ and aren't sent; {remedy}")
 
     def _may_be_own(self, change: Change, value: Value, witnesses: int) -> bool:
-        """A single other worker can't show what is the same on all.
-
-        In a library's object that was made since the first loop began, a whole number or a text that differs after
-        the same code is rather a process id or the name of a temporary folder. Computing leads to tensors and floats.
-        """
+        """A single other worker can't show what is the same on all, of what was made since the first loop began."""
         assert self._baseline is not None
-        assert value.holder is not None
-        holder = type(value.holder.thing)
-        is_of_library = holder.__module__ != "builtins" and not objects.is_of_script(holder.__module__)
-        if witnesses > 1 or change.path in self._baseline.digests or not is_of_library:
-            return False
-        return not issubclass(type(value.thing), COMPUTED) and not isinstance(change.value, COMPUTED)
+        is_new = change.path not in self._baseline.digests
+        return witnesses <= 1 and is_new and _is_bookkeeping_of_library(change, value)
+
+
+def _is_bookkeeping_of_library(change: Change, value: Value) -> bool:
+    """In a library's object, what differs after the same code is rather a process id, a file name or an open file.
+
+    Computing leads to tensors and floats.
+    """
+    assert value.holder is not None
+    module = type(value.holder.thing).__module__
+    is_of_library = module not in ("builtins", "types") and not objects.is_of_script(module)
+    return is_of_library and not issubclass(type(value.thing), COMPUTED) and not isinstance(change.value, COMPUTED)
 
 
 def _changes_of(present: Values, paths: Collection[str], *, is_part_of_whole: bool = True) -> list[Any]:

@@ -90,6 +90,7 @@ def _assignments(statements: list[ast.stmt], is_lacking: Callable[[ast.expr], bo
 def _run_skipped_statements() -> None:
     skipped = [*_skipped]
     _skipped.clear()
+    made = list[str]()
     seal.begin(arrival.job_paths())
     try:
         with rng.restoring(rng.GLOBAL_GENERATORS):
@@ -97,10 +98,7 @@ def _run_skipped_statements() -> None:
                 source_line = f"{frame.f_code.co_filename}:{statement.lineno}"
                 try:
                     if names := _run_assignments(frame, statement):
-                        seal.print_line(
-                            f"the new main worker makes {names} anew ({source_line}): what the lost one held there is "
-                            "gone. Make it on all workers if the training needs it, as with an average of the weights"
-                        )
+                        made.append(f"{names} ({source_line})")
                 except Exception as error:  # of the script's code
                     seal.print_line(
                         f"the new main worker lacks what {source_line} opens: {type(error).__name__}: {error}"
@@ -108,19 +106,24 @@ def _run_skipped_statements() -> None:
     finally:
         seal.end()
     seal.move_to_ends()
+    if made:
+        seal.print_line(
+            f"the new main worker makes {'; '.join(made)} anew: what the failed one held there is gone. "
+            "Make it on all workers if the training needs it, as with an average of the weights"
+        )
 
 
 def _run_assignments(frame: FrameType, statement: ast.stmt) -> str:
-    """Returns the targets of the assignments that were due."""
+    """Returns the targets of the assignments that have set something."""
     is_function = frame.f_code.co_flags & CO_OPTIMIZED
     variables: dict[str, Any] = frame.f_globals | (objects.attributes_of(frame) if is_function else {})
     before = dict(variables)
 
-    def is_lacking(target: ast.expr) -> bool:
+    def is_lacking(target: ast.expr, namespace: dict[str, Any] = before) -> bool:
         if isinstance(target, ast.Tuple | ast.List):
-            return all(map(is_lacking, target.elts))
+            return all(is_lacking(part, namespace) for part in target.elts)
         try:
-            return eval(ast.unparse(target), dict(before)) is None
+            return eval(ast.unparse(target), dict(namespace)) is None
         except (NameError, AttributeError, LookupError):
             return True
 
@@ -136,4 +139,8 @@ def _run_assignments(frame: FrameType, statement: ast.stmt) -> str:
             else:
                 frame.f_globals[name] = value
     stored = [node for node in ast.walk(module) if isinstance(getattr(node, "ctx", None), ast.Store)]
-    return ", ".join(dict.fromkeys(ast.unparse(node) for node in stored if not isinstance(node, ast.Tuple | ast.List)))
+    targets = [node for node in stored if isinstance(node, ast.Name | ast.Attribute | ast.Subscript)]
+    comprehensions = [node.target for node in ast.walk(module) if isinstance(node, ast.comprehension)]
+    inner = {part for target in comprehensions for part in ast.walk(target)}
+    were_set = [target for target in targets if target not in inner and not is_lacking(target, variables)]
+    return ", ".join(dict.fromkeys(map(ast.unparse, were_set)))

@@ -8,6 +8,7 @@ import torch
 from elaswave.config import ScriptState
 from elaswave.launch import seal
 from elaswave.links.group import Group
+from elaswave.run.events import Recorder
 from elaswave.script.kept import Kept, KeptValues
 from elaswave.script.variables import older_checkpoints
 from elaswave.script.variables.changes import Changes, format_paths
@@ -25,10 +26,11 @@ class Script:
     shown_rows: numbers of such rows of which it has seen a batch in this step.
     """
 
-    def __init__(self, setting: ScriptState, changes: Changes, kept: Kept) -> None:
+    def __init__(self, setting: ScriptState, changes: Changes, kept: Kept, recorder: Recorder) -> None:
         self._is_off = setting is ScriptState.OFF
         self.changes = changes
         self._kept = kept
+        self._recorder = recorder
         self.loader: Any = None
         self.main_values = MainValues()
         self.visible_every = 0
@@ -137,7 +139,7 @@ class Script:
     # -- new workers and resumed runs ----------------------------------------------------------------------------
 
     def compare(self, group: Group, survivors: Sequence[int], newcomers: Sequence[int], device: torch.device) -> None:
-        self.changes.compare(group, survivors, newcomers, self._roots(), self._kept_ids(), device)
+        self.changes.compare(group, survivors, newcomers, self._roots(), self._kept_ids(), device, self._recorder)
         of_main = states.broadcast(
             group, self.main_values.state() if group.rank == survivors[0] else None, survivors[0]
         )
@@ -148,7 +150,7 @@ class Script:
         return self.changes.stored(self._roots(), self._kept_ids())
 
     def restore(self, stored: Any, *, tells: bool) -> None:
-        self.changes.restore(stored, self._roots(), self._kept_ids(), tells=tells)
+        self.changes.restore(stored, self._roots(), self._kept_ids(), self._recorder if tells else None)
 
     def restore_older(self, stored: Any, *, tells: bool) -> None:
         """Go on with the values of a checkpoint that has no journal."""

@@ -21,6 +21,7 @@ from torch.utils.data import TensorDataset
 
 from elaswave.config import ScriptState
 from elaswave.errors import ConfigError
+from elaswave.run.events import Recorder
 from elaswave.script.kept import Kept
 from elaswave.script.variables.changes import Changes, differing_columns, format_paths
 from elaswave.script.variables.undo import Undo
@@ -39,13 +40,14 @@ def digests(script):
     return {path: value.digest for path, value in Values({"": script}).by_path.items()}
 
 
-def after_replay(make, compute, wanted=ScriptState.SHARE):
+def after_replay(make, compute, wanted=ScriptState.SHARE, events=None):
     """Two scripts that `make` has made; only the first has computed, and the second gets what differs."""
     survivor, newcomer, of_survivor, of_newcomer = make(), make(), Changes(wanted), Changes(wanted)
     of_survivor.begin({"": survivor}, ())
     of_newcomer.begin({"": newcomer}, ())
     compute(survivor)
-    of_newcomer.restore(sent(of_survivor.stored({"": survivor}, ())), {"": newcomer}, (), tells=True)
+    recorder = Recorder(() if events is None else (SimpleNamespace(emit=events.append),))
+    of_newcomer.restore(sent(of_survivor.stored({"": survivor}, ())), {"": newcomer}, (), recorder)
     return survivor, newcomer
 
 
@@ -139,10 +141,11 @@ def test_what_is_not_sent_is_named(capsys):
     def compute(script):
         script.best, script.count = Record(nn.ReLU()), 3
 
-    _, newcomer = after_replay(lambda: SimpleNamespace(best=None, count=0), compute)
+    events = []
+    _, newcomer = after_replay(lambda: SimpleNamespace(best=None, count=0), compute, events=events)
     assert (newcomer.best, newcomer.count) == (None, 3)
-    got, kept = capsys.readouterr().err.splitlines()
-    assert got.endswith("has computed: count")
+    assert [(event["restored"], event["different"]) for event in events] == [(["count"], ["best", "best.value"])]
+    (kept,) = capsys.readouterr().err.splitlines()
     assert "keeps its own best," in kept
 
     _, newcomer = after_replay(lambda: SimpleNamespace(best=None, count=0), compute, ScriptState.NAME)
