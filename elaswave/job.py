@@ -5,6 +5,7 @@ import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from operator import attrgetter
+from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
@@ -22,8 +23,9 @@ from elaswave.faults.injector import open_probe
 from elaswave.launch.launch_settings import with_launcher_settings
 from elaswave.run.events import Phase, Recorder
 from elaswave.run.monitor.sinks import Logger
+from elaswave.script.loop.outside_training import OutsideTraining
 from elaswave.script.loop.position import position_for_script
-from elaswave.state.checkpoint import folders
+from elaswave.state.checkpoint import folders, kept_file
 
 if TYPE_CHECKING:  # an engine is imported when the script first uses it
     from torch.utils.data import Dataset as Source
@@ -222,6 +224,7 @@ class Job(Handle, _Inner):
 
     def __init__(self, member: Member) -> None:
         self.member = member
+        self._outside_training = OutsideTraining(member)
         _provide_group(member)
 
     def __dir__(self) -> list[str]:
@@ -247,6 +250,15 @@ class Job(Handle, _Inner):
         if member.view is None or (member.stay is not None and type(member.engine) is Engine):
             return member.starts_as_main
         return member.rank == member.view.members[0].rank
+
+    @property
+    def _has_begun(self) -> bool:
+        """Whether the script has come to the first step of this training."""
+        member = self.member
+        if type(member.engine) is Engine:
+            return False
+        loop: Loop | None = getattr(member.engine, "loop", None)
+        return member.view is not None if loop is None else loop.index >= 0
 
     # -- a training loop of your own ---------------------------------------------------------------------------
 
@@ -321,10 +333,9 @@ class Job(Handle, _Inner):
 
         Read it after the loop over a step's batches. It has only numbers, texts, lists and dicts.
         """
-        loop = loop_of(self)
-        if loop.index < 0:
+        if not self._has_begun:
             raise ConfigError("job.position", "before job.steps", "read it in a step, after the loop over its batches")
-        return position_for_script(loop)
+        return position_for_script(loop_of(self))
 
     def mesh(self, *, tp: int = 1) -> "device_mesh.DeviceMesh":
         """All workers as a device mesh, for sharded models: `mesh["dp"]` for `fully_shard`, `mesh["tp"]` for layers.
@@ -333,10 +344,13 @@ class Job(Handle, _Inner):
             tp: workers that compute each layer together, by torch's tensor parallelism.
 
         Raises:
-            ConfigError: the workers can't be divided so.
+            ConfigError: the workers can't be divided so, or it is too late.
         """
+        from elaswave.engines.loop.engine import ReplicatedEngine
         from elaswave.engines.sharded.engine import ShardedEngine
 
+        if self.member.has_finished or isinstance(self.member.engine, ReplicatedEngine):
+            raise ConfigError("job.mesh", f"tp={tp}", "call it before job.keep, and shard the model with it")
         return _engine(self.member, ShardedEngine).mesh(tp)
 
     def share(self, loader: Any) -> "Evaluation":
@@ -361,13 +375,32 @@ class Job(Handle, _Inner):
 
         Raises:
             OSError: it could not be written.
+            ConfigError: there is no value, and the first loop has not begun, or a sharded job has ended.
         """
-        loop_of(self).files.save(folders.parse_path(path, "job.save").absolute(), value)
+        target = folders.parse_path(path, "job.save").absolute()
+        if not self._has_begun:
+            self._save_before_training(target, value)
+        elif self.member.has_finished:
+            loop_of(self).files.save_after_training(self._outside_training, target, value)
+        else:
+            loop_of(self).files.save(target, value)
+
+    def _save_before_training(self, target: Path, value: Any) -> None:
+        if value is None:
+            why = "there is no checkpoint before the first loop; give a value, such as model.state_dict()"
+            raise ConfigError("job.save", str(target), why)
+
+        def write(path: Path) -> None:
+            is_of_earlier_run = self.member.config.checkpoint.resume and path.exists()
+            if not is_of_earlier_run:  # whose steps may have saved there, and won't do so again
+                kept_file.save(path, value)
+
+        self._outside_training.save(target, write)
 
     def on_main(self, work: Callable[[], Any]) -> Any:
         """Let one worker do something for all, such as writing files; if it is lost, the next one does it again.
 
-        Every worker calls this between two steps, and it returns when the work is done.
+        Every worker calls this, anywhere outside the loop over batches, and it returns when the work is done.
 
         Returns:
             The result of the work, on every worker; it must be a JSON value.
@@ -375,6 +408,8 @@ class Job(Handle, _Inner):
         Raises:
             Exception: the work failed; the other workers raise a RuntimeError that names the error.
         """
+        if self.member.has_finished or not self._has_begun:
+            return self._outside_training.on_main(work)
         return loop_of(self).files.on_main(work)
 
     def on_stop(self, save: Callable[[], str]) -> None:

@@ -82,6 +82,10 @@ class ReplicatedEngine(LoopEngine):
             yield
 
     @property
+    def has_whole_state(self) -> bool:
+        return not self._holders
+
+    @property
     def writes_checkpoints(self) -> bool:
         return self.loop.workers.is_first
 

@@ -139,6 +139,11 @@ class LoopEngine(Engine):
         return nullcontext()
 
     @property
+    def has_whole_state(self) -> bool:
+        """Whether this worker could write a checkpoint without the others."""
+        return False
+
+    @property
     def writes_checkpoints(self) -> bool:
         """Whether this worker writes a checkpoint, or a part of it."""
         raise NotImplementedError

@@ -132,8 +132,11 @@ class Evaluation(SharedBatches):
 
 def share(loop: "Loop", loader: Any) -> Evaluation:
     if loop.index < 0 or loop.member.has_finished:
-        why = "use it between two steps, or after the loop but within `with ew.join() as job:`"
-        raise ConfigError("job.share", "no other workers here", why)
+        why = (
+            "workers share batches from the first step to the end of `with ew.join() as job:`; "
+            "elsewhere, loop over the loader on every worker"
+        )
+        raise ConfigError("job.share", "before job.steps" if loop.index < 0 else "after the job's end", why)
     loop.close_left_step()
     loop.num_evaluations += 1
 

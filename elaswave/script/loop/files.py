@@ -3,12 +3,14 @@
 import shutil
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext, suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from elaswave.base.files import write_file
 from elaswave.errors import ConfigError, ElasWaveError, PeerLost
 from elaswave.launch import seal
+from elaswave.script.loop.outside_training import ANOTHER_HAS_FAILED, OutsideTraining, name_of
 from elaswave.script.loop.position import position_for_script
 from elaswave.script.loop.saved_scales import with_scales
 from elaswave.script.replay.replay import ReplayKind
@@ -44,17 +46,15 @@ class Files:
         self._loop.close_left_step()
 
     def on_main(self, work: Callable[[], Any]) -> Any:
-        name = getattr(work, "__qualname__", type(work).__name__)
+        name = name_of(work)
         self._check_between_batches("job.on_main", name)
         loop = self._loop
         workers = self._loop.workers
-        if loop.member.has_finished:
-            return work() if loop.is_main else None
         if loop.replay.is_following:
             value, why = loop.replay.take(ReplayKind.RESULT) or (None, "")
             loop.replay.resume()
             if why:
-                raise RuntimeError(f"another worker has failed in job.on_main: {why}")
+                raise RuntimeError(f"{ANOTHER_HAS_FAILED}: {why}")
             return value
         if loop.is_catching_up:
             return self._results_of_main.get(name)
@@ -81,7 +81,7 @@ class Files:
             return self._results_of_main.get(name)
         loop.replay.record(ReplayKind.RESULT, lambda: [value, why])
         if why:
-            raise raised[0] if raised else RuntimeError(f"another worker has failed in job.on_main: {why}")
+            raise raised[0] if raised else RuntimeError(f"{ANOTHER_HAS_FAILED}: {why}")
         self._results_of_main[name] = value
         return value
 
@@ -90,7 +90,9 @@ class Files:
         if value is None:
             if not self._loop.is_catching_up:
                 self._due_checkpoints.append(path)  # the state includes what the script still does in this step
-        elif self._loop.is_catching_up and not self._loop.member.has_finished:
+                if not self._loop.is_in_step:
+                    self.write_due()
+        elif self._loop.is_catching_up:
             if not self._loop.step_is_abandoned:
                 self._missed_path = path
                 self._missed_saves += 1
@@ -104,11 +106,18 @@ class Files:
             if used != path and not self._link(used, path):
                 self._save_value(path, value)
 
+    def save_after_training(self, outside: OutsideTraining, path: Path, value: Any) -> None:
+        loop = self._loop
+        if value is None and not loop.engine.has_whole_state:
+            why = "the state is sharded, and the job has ended; call it within `with ew.join() as job:`"
+            raise ConfigError("job.save", str(path), why)
+        if loop.workers.has_state:  # a new worker has only followed the script
+            write = loop.saver.write if value is None else partial(self._save_value, value=value)
+            outside.save(self._in_substitute_folder(path), write)
+
     def _save_value(self, path: Path, value: Any) -> None:
-        if self._loop.index >= 0:
-            position = position_for_script(self._loop)
-            value = with_scales(value, position["step"] - position["before"], position["exponents"])
-        kept_file.save(path, value)
+        position = position_for_script(self._loop)
+        kept_file.save(path, with_scales(value, position["step"] - position["before"], position["exponents"]))
 
     def state(self) -> dict[str, Any]:
         return {"written": self._saved_paths, "saves": self._num_saves, "run": self._saving_run}
@@ -192,10 +201,6 @@ class Files:
         loop = self._loop
         workers = self._loop.workers
         path = self._in_substitute_folder(path)
-        if loop.member.has_finished:
-            if workers.is_first:
-                write(path)
-            return None
         if loop.is_catching_up:
             return None
 

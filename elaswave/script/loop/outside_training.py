@@ -1,0 +1,121 @@
+"""Work of the main worker before a training has begun, and after it has ended.
+
+Workers form a group only while they train. Here the main worker leaves its result in the run folder, where the others
+wait for it, and where spares and restarted workers find it later.
+"""
+
+import json
+import time
+import zlib
+from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from elaswave.base.clock import Deadline
+from elaswave.base.files import write_file
+from elaswave.core.member import Member
+from elaswave.core.stay import Stay, current_stay
+from elaswave.errors import ElasWaveError, LaunchError, PeerLost
+from elaswave.launch.node_client import NodeClient
+
+FOLDER = "on_main"  # in the run folder
+POLL_S = 0.02
+ANOTHER_HAS_FAILED = "another worker has failed in job.on_main"
+
+
+def name_of(work: Callable[[], Any]) -> str:
+    return getattr(work, "__qualname__", type(work).__name__)
+
+
+class OutsideTraining:
+    def __init__(self, member: Member) -> None:
+        self._member = member
+        self._calls = Counter[str]()
+
+    def on_main(self, work: Callable[[], Any]) -> Any:
+        """See `Job.on_main`."""
+        line = getattr(getattr(work, "__code__", None), "co_firstlineno", 0)  # all lambdas have the same name
+        return self._run(f"job.on_main for {name_of(work)}, line {line}", work)
+
+    def save(self, path: Path, write: Callable[[Path], None]) -> None:
+        """Let the main worker write a file; a worker that names another path writes that one. Raises OSError."""
+
+        def attempt() -> tuple[str, str]:
+            try:
+                write(path)
+            except (OSError, RuntimeError) as error:  # torch raises the latter when a disk is full
+                return str(path), f"{path} was not written: {error}"
+            return str(path), ""
+
+        path_of_main, problem = self._run("job.save", attempt)
+        if not problem and path_of_main != str(path):
+            _, problem = attempt()
+        if problem:
+            raise OSError(problem)
+
+    def _run(self, call: str, work: Callable[[], Any]) -> Any:
+        member = self._member
+        if member.run_folder is None or not isinstance(member.client, NodeClient):
+            return json.loads(json.dumps(work()))  # as other workers would get it
+        self._calls[call] += 1
+        path = member.run_folder / FOLDER / f"{zlib.crc32(call.encode(errors='replace')):08x}-{self._calls[call]}.json"
+        deadline = Deadline(member.config.elasticity.collective_timeout_s)
+        while True:
+            is_main = self._is_main()  # first, as a main worker leaves the job only after it has written
+            if path.exists():
+                return _read_result(path)
+            if is_main:
+                return _work_and_write_result(work, path)
+            if deadline.passed():
+                raise LaunchError(
+                    f"the main worker has not done {call} within {deadline.timeout_s:g} s "
+                    "(elasticity.collective_timeout_s). Every worker must call it, and outside of a training all hosts "
+                    f"must share the run folder {member.run_folder}"
+                )
+            self._wait()
+
+    @property
+    def _stay(self) -> Stay | None:
+        """Behind a training, also where the next one has not begun."""
+        return current_stay() if self._member.has_finished else self._member.stay
+
+    def _is_main(self) -> bool:
+        """A main worker that fails before the first training is started again; later it has successors."""
+        member = self._member
+        if (stay := self._stay) is not None:
+            if not stay.has_state:
+                return False
+            alive = stay.client.newest_view.worker_ids()
+            return next(filter(alive.__contains__, stay.successors), None) == stay.client.worker_id
+        if member.engine.is_main is not None:
+            return member.engine.is_main
+        return member.starts_as_main if member.view is None else member.index == 0
+
+    def _wait(self) -> None:
+        if (stay := self._stay) is not None and stay.has_state:
+            with suppress(PeerLost):
+                stay.mesh.poll(POLL_S)  # receives views
+        else:
+            time.sleep(POLL_S)
+
+
+def _work_and_write_result(work: Callable[[], Any], path: Path) -> Any:
+    path.parent.mkdir(exist_ok=True)
+    try:
+        text = json.dumps([work(), ""])
+    except ElasWaveError:
+        raise
+    except Exception as error:
+        write_file(path, json.dumps([None, f"{type(error).__name__}: {error}"]))
+        raise
+    write_file(path, text)
+    return json.loads(text)[0]
+
+
+def _read_result(path: Path) -> Any:
+    value, why = json.loads(path.read_text(encoding="utf-8"))
+    if why:
+        raise RuntimeError(f"{ANOTHER_HAS_FAILED}: {why}")
+    return value
