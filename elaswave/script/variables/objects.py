@@ -150,6 +150,17 @@ def set_attribute(thing: Any, name: str, value: Any) -> None:
         object.__getattribute__(thing, "__dict__")[name] = value
 
 
+def remove_attribute(thing: Any, name: str) -> None:
+    """Of an instance, class or function; no code of the object's class runs."""
+    kind = type(thing)
+    if issubclass(kind, type):
+        type.__delattr__(thing, name)
+    elif slot := dict(_slots(kind)).get(name):
+        slot.__delete__(thing)
+    else:
+        object.__getattribute__(thing, "__dict__").pop(name, None)
+
+
 def _is_method(value: Any) -> bool:
     return hasattr(type(value), "__get__")
 

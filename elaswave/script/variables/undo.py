@@ -158,8 +158,9 @@ def _put_back_parts(reached: Reached) -> list[str]:
     if before is not None and not isinstance(thing, tuple | frozenset) and _differ(before, objects.entries_of(thing)):
         objects.set_entries(thing, before)
         changed.append(reached.path)
-    now = objects.attributes_of(thing) if reached.attributes else {}
+    now = objects.attributes_of(thing)
     if _differ(reached.attributes, now):
+        changed += _remove_new_attributes(reached, now)
         for path, name, value in reached._replace(entries=None).parts():
             if name not in now or now[name] is not value:
                 objects.set_attribute(thing, name, value)
@@ -171,6 +172,19 @@ def _put_back_parts(reached: Reached) -> list[str]:
                 if not is_same:
                     changed.append(path)
     return changed
+
+
+def _remove_new_attributes(reached: Reached, now: dict[str, Any]) -> list[str]:
+    """A new attribute hides that of the class, as in `self.steps += 1`, or the default of a `getattr`.
+
+    New variables of modules and running functions stay: an import binds its name only once.
+    """
+    if issubclass(type(reached.thing), (types.ModuleType, types.FrameType)):
+        return []
+    added = {name: value for name, value in now.items() if name not in reached.attributes}
+    for name in added:
+        objects.remove_attribute(reached.thing, name)
+    return [path for path, _, _ in reached._replace(entries=None, attributes=added).parts()]
 
 
 def _differ(before: Any, now: Any) -> bool:
