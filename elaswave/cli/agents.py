@@ -27,6 +27,7 @@ from elaswave.run.event_fields import Ended
 from elaswave.run.event_files import Follower, JsonlSink
 from elaswave.run.events import Kind, Recorder
 from elaswave.run.monitor.console import Console
+from elaswave.run.monitor.state import RunState
 from elaswave.state.checkpoint import folders
 
 _PER_PROCESS_VARIABLES = (
@@ -87,6 +88,8 @@ def run_to_end(
     agents = Agents(job, config.elasticity.leave_timeout_s + STOP_MARGIN_S, has_steps)
     try:
         status = agents.wait(observer.tick, TICK_S)
+        if not status and observer.find_unmet_faults():
+            status = 1
     finally:
         agents.kill()
         observer.finish(status, table=not brief)
@@ -227,6 +230,9 @@ class RunObserver:
         self._recorder = Recorder((JsonlSink(folder, node_id="nemesis"),), {"pid": os.getpid()})
         self._nemesis = None if faults is None else Nemesis(load(faults), folder, self._recorder)
         self.newest_checkpoint = ""
+        self._run = RunState()  # of injected faults alone, which `elaswave inject` may bring, too
+        self._missed_faults: list[str] = []
+        self._unmet_faults: list[str] = []
 
     def tick(self) -> None:
         try:
@@ -237,15 +243,25 @@ class RunObserver:
         for event in events:
             if event["kind"] == Kind.CHECKPOINT:
                 self.newest_checkpoint = event["path"]
+            elif event["kind"] in (Kind.FAULT, Kind.WRONG):
+                self._run.observe(event)
         if self._nemesis is not None:
             self._nemesis.observe(events)
 
+    def find_unmet_faults(self) -> bool:
+        """At the end of a job: whether a fault never came or was never found, so that the run has proved nothing."""
+        self._missed_faults = [] if self._nemesis is None else self._nemesis.missed_faults()
+        self._unmet_faults = [*self._missed_faults, *self._run.unmet_faults]
+        return bool(self._unmet_faults)
+
     def finish(self, status: int | None, *, table: bool) -> None:
         if status is not None:
-            self._recorder.emit(Ended, status=status)
+            self._recorder.emit(Ended, status=status, missed_faults=self._missed_faults or None)
         if self._nemesis is not None:
             self._nemesis.close()
         self._recorder.close()
         with suppress(OSError):
             if self._console is not None:
                 self._console.finish(table=table)
+            for text in self._unmet_faults:
+                say(f"error: {text}")

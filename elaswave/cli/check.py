@@ -48,6 +48,9 @@ def run(argv: Sequence[str]) -> int:
         print(f"{verdict.rule:<10} {result:<7} {verdict.looked_at}")
         for text in verdict.violations:
             print(f"           {text}")
+    unmet_faults = () if state.is_ongoing else run_state.unmet_faults
+    for text in unmet_faults:
+        print(f"{'faults':<10} {'broken':<7} {text}")
     if trainings := describe_trainings(folder):
         print(f"{'checked':<10} {trainings}")
-    return int(any(verdict.violations for verdict in verdicts))
+    return int(bool(unmet_faults) or any(verdict.violations for verdict in verdicts))

@@ -43,13 +43,11 @@ def show_result(wounded: Path, unharmed: Path) -> int:
     print()
     for recovery in result.recoveries:
         _show_replacement(result.history, recovery)
-    if not result.recoveries:
-        print("No worker was lost: the run ended before the kill. Try again on a less busy machine.")
-    elif result.failures:
-        print(f"The demo has failed: {'; '.join(result.failures)}.")
+    if failures := result.failures or (() if result.recoveries else ("the run ended before the kill took effect",)):
+        print(f"The demo has failed: {'; '.join(failures)}.")
     else:
         print("Both runs are bitwise equal: losing a worker has changed no parameter.")
-    return 0 if result.recoveries and not result.failures else 1
+    return 1 if failures else 0
 
 
 def _show_replacement(history: History, recovery: MeasuredRecovery) -> None:

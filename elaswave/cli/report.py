@@ -42,7 +42,7 @@ def run(argv: Sequence[str]) -> int:
         print(json.dumps(as_json(report), allow_nan=False))
     else:
         show(report, folder)
-    return int(report.status.is_bad)
+    return int(report.status.is_bad or bool(report.unmet_faults))
 
 
 def show(report: RunReport, folder: Path) -> None:

@@ -81,7 +81,7 @@ def run(argv: Sequence[str]) -> int:
         if any((folder / EVENTS_FOLDER).glob("rank-*")):
             say_finished(folder)
         elif outcome := marks.describe_end(folder):
-            say(outcome + ("; faults are only for jobs: none came" if faults else ""))
+            say(outcome)
         else:
             problem = f"has ended without elaswave.join(): if it trains, each of {workers} workers did so on its own"
             raise ConfigError("SCRIPT", arguments.script, f"{problem}; see docs/loop.md")

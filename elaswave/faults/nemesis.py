@@ -1,13 +1,13 @@
 """The outside half of a scenario: follows the state of a run, and injects faults of processes, network and disk."""
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
 
 from elaswave.base.clock import SYSTEM, Clock
 from elaswave.faults.fault import KINDS, Fault, Process, Undo, Victim
-from elaswave.faults.orders import claim, send_order
+from elaswave.faults.orders import claim, ranks_hit, send_order
 from elaswave.faults.scenario import Scenario
 from elaswave.run import event_fields
 from elaswave.run.event_reading import RawEvent
@@ -31,6 +31,20 @@ def choose_victims(fault: Fault, members: Sequence[RankState], salt: str) -> tup
     if len(candidates) < fault.random:
         return ()
     return tuple(sorted(Random(f"{fault.seed} {salt}").sample(candidates, fault.random)))
+
+
+def describe_miss(fault: Fault, number: int, hit_ranks: Collection[int]) -> str | None:
+    """A sentence if the fault has not come, or not to all the workers that it names."""
+    names_workers = fault.random is None and fault.hits is Victim.WORKER
+    spared = [rank for rank in fault.ranks if rank not in hit_ranks] if names_workers else []
+    if hit_ranks and not spared:
+        return None
+    whom = f" to rank {', '.join(map(str, spared))}" if spared else ""
+    phase = fault.phase or fault.default_phase
+    moment = f"phase {phase} of step {fault.step}" if phase else f"step {fault.step}"
+    if fault.timed:
+        moment = f"its time, from step {fault.step} on"
+    return f"fault.{number} ({fault.what}) never came{whom}: no such victim reached {moment}"
 
 
 @dataclass(slots=True)
@@ -123,6 +137,14 @@ class Nemesis:
                 self._timings.remove(timing)
         for active in [active for active in self._active if now >= active.at_s]:
             self._undo(active)
+
+    def missed_faults(self) -> list[str]:
+        """A sentence for each fault that has not come so far, neither from outside nor within a worker."""
+        misses = (
+            describe_miss(fault, number, ranks_hit(self.run_folder, f"{self.name}{number}"))
+            for number, fault in enumerate(self.scenario.fault)
+        )
+        return [miss for miss in misses if miss is not None]
 
     def close(self) -> None:
         self._timings.clear()

@@ -34,6 +34,13 @@ def is_claimed(run_folder: Path, name: int | str, rank: int) -> bool:
     return (run_folder / FOLDER / f"{name}-rank-{rank}").exists()
 
 
+def ranks_hit(run_folder: Path, name: int | str) -> set[int]:
+    """The ranks that have claimed a fault or one of its repetitions, whose names go on after a dot."""
+    folder = run_folder / FOLDER
+    claims = [*folder.glob(f"{name}-rank-*"), *folder.glob(f"{name}.*-rank-*")]
+    return {int(path.name.rpartition("-rank-")[2]) for path in claims}
+
+
 def agree_on_victims(run_folder: Path, name: str, ranks: Sequence[int]) -> tuple[int, ...]:
     """The victims of a fault that are chosen at run time: those that the first caller names."""
     path = _path_of(run_folder, f"{name}-victims")

@@ -114,6 +114,8 @@ class Ended(Event):
 
     status: int
     """Exit status of the job; 128 plus the signal's number if a signal stopped it."""
+    missed_faults: Sequence[str] | None = None
+    """A sentence for each fault of the scenario that never came; the run has failed then."""
 
 
 @event(Kind.JOINED)

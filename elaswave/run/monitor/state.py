@@ -130,6 +130,8 @@ class RunState:
     )  # workers whose processors are faulty: rank, host and device
     first_wrong_step: int | None = None  # that going back has found
     doubtful_from: int | None = None  # the first step that may be wrong
+    _missed_faults: tuple[str, ...] = ()
+    _unfound_faults: dict[int, int] = field(default_factory=dict)  # by rank, the step from which it was made faulty
     _replaced_until_epoch: int = 0  # steps that were committed in views up to this one are being repeated
     _is_reviewing: bool = False  # `doubtful_from` only holds until the repeated steps have been compared
     _has_node_ended_job: bool = False
@@ -170,6 +172,16 @@ class RunState:
         if kind != Kind.STEP_COMMITTED:
             self.lines.append(line)
         return line
+
+    @property
+    def unmet_faults(self) -> tuple[str, ...]:
+        """Injected faults that have proved nothing, a sentence each: they never came, or were never found."""
+        remedy = "raise elasticity.recheck, or let the fault begin earlier"
+        unfound = (
+            f"the wrong results injected into rank {rank} from step {step} on were never found: {remedy}"
+            for rank, step in self._unfound_faults.items()
+        )
+        return (*self._missed_faults, *unfound)
 
     def status(self, *, over: bool) -> RunStatus:
         """State of the run; `over`: all of its processes have ended."""
@@ -429,6 +441,8 @@ class RunState:
         whom = "" if rank is None else f" rank {rank}{pid}"
         if sides := more.get("sides"):
             whom = f" between hosts {' | '.join(', '.join(map(str, side)) for side in sides)}"
+        if event["what"] == "wrong":
+            self._unfound_faults.setdefault(int(event["target_rank"]), int(event["step"]))
         if event["what"] == "heal":
             return f"fault ended: {more.get('what')}{whom} at step {event.get('step')}", Tone.GOOD
         return f"fault: {event['what']}{whom} at step {event.get('step')}{where}", Tone.BAD
@@ -458,6 +472,7 @@ class RunState:
 
     def _on_wrong(self, event: RawEvent) -> tuple[str, Tone]:
         self.wrong_results += 1
+        self._unfound_faults.pop(event["target_rank"], None)
         if event["cause"] == "processor":
             slot = self._rank_state(event["target_rank"])
             slot.is_faulty = True
@@ -502,6 +517,7 @@ class RunState:
 
     def _on_ended(self, event: RawEvent) -> None:
         self._exit_status = int(event["status"])
+        self._missed_faults = tuple(map(str, event.get("missed_faults") or ()))
 
 
 def _count_workers(ranks: tuple[int, ...]) -> str:

@@ -174,6 +174,10 @@ class RunReport:
         return tuple(recovery.mttr_s for recovery in self.recoveries if recovery.mttr_s is not None)
 
     @property
+    def unmet_faults(self) -> tuple[str, ...]:
+        return () if self.status.is_ongoing else self.history.run.unmet_faults
+
+    @property
     def failures(self) -> tuple[str, ...]:
         failures = []
         step_ledger = self.ledger
@@ -182,6 +186,7 @@ class RunReport:
             failures.append(state_text)
             errors = [note.text for note in self.history.notes if note.kind == "error" and note.text not in state_text]
             failures.extend(list(dict.fromkeys(reversed(errors)))[:ERRORS_MAX])
+        failures.extend(self.unmet_faults)
         if step_ledger.samples_lost:
             failures.append(f"{step_ledger.samples_lost} {step_ledger.unit} were never trained")
         if step_ledger.duplicate_samples:

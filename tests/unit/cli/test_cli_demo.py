@@ -6,6 +6,7 @@ import pytest
 from support.events import CONFIG, Kill, MadeUpRun, write_run
 
 from elaswave.cli.main import main
+from elaswave.faults.orders import claim
 
 KILLS = [Kill(rank=2, step=8, replaced_at=12)]
 
@@ -15,7 +16,7 @@ KILLS = [Kill(rank=2, step=8, replaced_at=12)]
     [
         (MadeUpRun(kills=KILLS), MadeUpRun(), 0, "Both runs are bitwise equal"),
         (MadeUpRun(kills=[Kill(rank=2, step=8)]), MadeUpRun(), 0, "Both runs are bitwise equal"),
-        (MadeUpRun(), MadeUpRun(), 1, "No worker was lost"),
+        (MadeUpRun(), MadeUpRun(), 1, "elaswave: error: fault.0 (kill) never came to rank 2"),
         (MadeUpRun(kills=KILLS), MadeUpRun(seed=1), 1, "The demo has failed: not equal to the reference"),
     ],
     ids=["a recovery with equal bits", "nobody takes the place", "nobody is lost", "other bits"],
@@ -26,7 +27,10 @@ def test_the_demo_ends(wounded, unharmed, status, told, torchrun, tmp_path: Path
     runs = iter((wounded, unharmed))
 
     def run(folder: Path) -> int:
-        write_run(folder, next(runs).events, CONFIG)
+        made_up = next(runs)
+        write_run(folder, made_up.events, CONFIG)
+        for kill in made_up.kills:
+            claim(folder, "0", kill.rank)
         return 0
 
     torchrun.run = run
@@ -34,4 +38,4 @@ def test_the_demo_ends(wounded, unharmed, status, told, torchrun, tmp_path: Path
     shown = capsys.readouterr().out
     assert shown.splitlines()[-1].startswith(told)
     assert ("A new process has taken over rank 2 in step 12, committed" in shown) == (wounded.kills == KILLS)
-    assert len(list(tmp_path.glob("runs/*-demo/report.html"))) == 1
+    assert len(list(tmp_path.glob("runs/*-demo/report.html"))) == bool(wounded.kills)
