@@ -19,6 +19,7 @@ from elaswave.script.data import streams
 from elaswave.script.data.epochs import BatchPosition
 from elaswave.script.data.generators import OwnGenerators
 from elaswave.script.data.order import Order
+from elaswave.script.data.permutations import is_plain
 from elaswave.script.data.seeds import DATA, generators_of, seed_all
 from elaswave.script.data.streams import Prefetcher, ShardedStream, Upcoming, WholeStream, no_batches_error
 from elaswave.script.variables.values import digest_of
@@ -123,10 +124,11 @@ class Batches:
         if self.stream:
             return None
         loader = self._loader
-        is_plain = type(loader.batch_sampler) is BatchSampler and type(loader.sampler).__module__ == sampler.__name__
+        is_of_torch = type(loader.batch_sampler) is BatchSampler and type(loader.sampler).__module__ == sampler.__name__
+        tells_size = is_of_torch or is_plain(loader.batch_sampler)
         is_drawn = self._order is not None and self._order.epoch == epoch
         # Other samplers may decide anew each time how many batches there are; within an epoch, its order is needed.
-        if is_plain and not is_drawn and not 0 < needed.start < len(loader):
+        if tells_size and not is_drawn and not 0 < needed.start < len(loader):
             return len(loader)
         return self._order_of(epoch).size(needed)
 
@@ -143,7 +145,7 @@ class Batches:
         size = len(cast(Sized, self._loader.dataset))
         probes = sorted({number * (size - 1) // (PROBES - 1) for number in range(PROBES)})
         present = self._order
-        first, last = self._order_of(0).first_and_last
+        first, last = self._order_of(0).first_and_last()
         self._order = present or self._order
         digest = hashlib.sha256(f"{size} {first} {last}".encode())
         for number in probes:
@@ -184,16 +186,10 @@ class Batches:
 
     def stored_order(self) -> Any:
         """The order of the present epoch, if it can't be drawn again: the script may have changed its sampler since."""
-        is_plain = type(self._loader.sampler) in (sampler.RandomSampler, sampler.SequentialSampler)
-        if self.stream or (is_plain and type(self._loader.batch_sampler) is BatchSampler):
+        is_of_torch = type(self._loader.sampler) in (sampler.RandomSampler, sampler.SequentialSampler)
+        if self._order is None or (is_of_torch and type(self._loader.batch_sampler) is BatchSampler):
             return None
-        if self._order is None or not self._order.is_listed:
-            return None
-        epoch = self._order.epoch
-        batches = self._order.batches
-        indices = [*itertools.chain.from_iterable(batches)]
-        are_numbers = set(map(type, indices)) <= {int}
-        return [epoch, [*map(len, batches)], torch.tensor(indices).long() if are_numbers else indices]
+        return self._order.stored()
 
     def forget_order(self) -> None:
         """Forget the order of the present epoch, as the sampler or the data have changed."""
@@ -203,9 +199,7 @@ class Batches:
         """Resume from a saved state; states without `stream` are of iterable data that every worker read whole."""
         self.forget_order()
         if state.get("order"):
-            epoch, sizes, indices = state["order"]
-            remaining = iter(indices.tolist() if isinstance(indices, torch.Tensor) else indices)
-            self._order = Order(epoch, [[*itertools.islice(remaining, size)] for size in sizes])
+            self._order = Order.from_stored(state["order"])
         if self.stream and "stream" in state:
             self.stream.resume(state["stream"])
         elif self.stream:
@@ -247,5 +241,5 @@ def _bytes_of(leaf: Any) -> bytes:
         return leaf.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy().tobytes()
     if isinstance(leaf, np.ndarray):
         return np.ascontiguousarray(leaf).tobytes()
-    is_plain = leaf is None or isinstance(leaf, bool | int | float | str | bytes)
-    return (repr(leaf) if is_plain else type(leaf).__name__).encode()
+    is_value = leaf is None or isinstance(leaf, bool | int | float | str | bytes)
+    return (repr(leaf) if is_value else type(leaf).__name__).encode()

@@ -4,12 +4,18 @@ An epoch is listed whole when it begins, so what the script changes in its sampl
 a sampler without end, or with billions of samples, is read piece by piece.
 """
 
+import itertools
 from collections import deque
-from collections.abc import Iterable, Iterator, Sized
+from collections.abc import Iterable, Iterator, Sequence, Sized
+from contextlib import contextmanager, suppress
 from typing import Any, Self
+
+import numpy as np
+import torch
 
 from elaswave.config import ENDLESS
 from elaswave.script.data.generators import OwnGenerators
+from elaswave.script.data.permutations import PermutedBatches, first_and_last_of, permuted_batches
 from elaswave.script.data.seeds import DATA, generators_of, seed_all
 from elaswave.state.rng import GLOBAL_GENERATORS, restoring, set_state, state_of
 
@@ -18,49 +24,96 @@ UNSIZED_MAX = 1 << 19  # indices; so is a sampler without a length that has more
 PIECE_INDICES = 1 << 14  # indices that are read at a time
 
 
+class PackedBatches:
+    """Batches in two arrays: all their indices in a row, and the size of each."""
+
+    def __init__(self, indices: np.ndarray, sizes: np.ndarray) -> None:
+        self.indices = indices
+        self.sizes = sizes
+        self._stops = np.cumsum(sizes)
+
+    def __len__(self) -> int:
+        return len(self.sizes)
+
+    def __getitem__(self, number: int) -> list[Any]:
+        stop = self._stops[number]
+        return self.indices[stop - self.sizes[number] : stop].tolist()
+
+    @classmethod
+    def of(cls, batches: list[Any]) -> Self:
+        """Indices that are no `int`, such as keys or pairs, stay the objects that they are."""
+        batches = [batch if isinstance(batch, list) else [*batch] for batch in batches]
+        sizes = np.fromiter(map(len, batches), np.int64, len(batches))
+        return cls(_array_of([*itertools.chain.from_iterable(batches)]), sizes)
+
+    @classmethod
+    def joined(cls, pieces: Sequence[Self]) -> Self:
+        indices = np.concatenate([piece.indices for piece in pieces])
+        return cls(indices, np.concatenate([piece.sizes for piece in pieces]))
+
+
 class Order:
-    """The batches of an epoch that is listed whole.
+    """The batches of an epoch that is listed whole."""
 
-    Attributes:
-        batches: the indices of each.
-        first_and_last: two batches that tell this order from others.
-    """
-
-    is_listed = True
-
-    def __init__(self, epoch: int, batches: list[Any]) -> None:
+    def __init__(self, epoch: int, batches: PackedBatches | PermutedBatches, ends: list[Any] | None = None) -> None:
         self.epoch = epoch
-        self.batches = batches
-        self.first_and_last = batches[:1] + batches[-1:]
+        self._batches = batches
+        self._ends = ends or []
 
     @classmethod
     def drawn(cls, loader: Any, seed: int, epoch: int) -> "Self | LongOrder":
         reader = SamplerReader(loader, seed, epoch)
-        if reader.is_long:
-            return LongOrder(reader, reader.read(PIECE_INDICES))
-        batches = reader.read(UNSIZED_MAX if reader.length is None else None)
-        return cls(epoch, batches) if reader.has_ended else LongOrder(reader, batches)
+        if (permuted := reader.permuted()) is not None:
+            return cls(epoch, permuted)
+        batches = reader.read(UNSIZED_MAX if reader.length is None else PIECE_INDICES)
+        if reader.is_long or not (reader.has_ended or reader.length is not None):
+            return LongOrder(reader, batches)
+        first, last = batches[:1], batches[-1:]
+        pieces = [PackedBatches.of(batches)]
+        while not reader.has_ended:
+            batches = reader.read(PIECE_INDICES)
+            last = batches[-1:] or last
+            pieces.append(PackedBatches.of(batches))
+        return cls(epoch, PackedBatches.joined(pieces), first + last)
+
+    @classmethod
+    def from_stored(cls, stored: Sequence[Any]) -> Self:
+        epoch, sizes, indices = stored
+        indices = indices.numpy() if isinstance(indices, torch.Tensor) else _array_of(indices)
+        return cls(epoch, PackedBatches(indices, np.asarray(sizes, np.int64)))
+
+    def stored(self) -> list[Any] | None:
+        """As tensors and plain values; None if it is drawn again in place of being stored."""
+        batches = self._batches
+        if not isinstance(batches, PackedBatches):
+            return None
+        indices = batches.indices.tolist() if batches.indices.dtype == object else torch.from_numpy(batches.indices)
+        return [self.epoch, torch.from_numpy(batches.sizes), indices]
+
+    def first_and_last(self) -> list[Any]:
+        """Two batches that tell this order from others, as the sampler has given them."""
+        return first_and_last_of(self._batches) if isinstance(self._batches, PermutedBatches) else self._ends
 
     def size(self, needed: range) -> int:
         """Batches of the epoch. It is exact if the epoch ends with the `needed` ones; no earlier one is needed."""
-        return len(self.batches)
+        return len(self._batches)
 
     def get(self, number: int) -> Any | None:
         """The indices of a batch; None behind the end."""
-        return self.batches[number] if number < len(self.batches) else None
+        return self._batches[number] if number < len(self._batches) else None
 
 
 class LongOrder(Order):
     """An epoch of which only the batches around the present step are in memory."""
 
-    is_listed = False
-
     def __init__(self, reader: "SamplerReader", first_batches: list[Any]) -> None:
-        super().__init__(reader.epoch, [])
-        self.first_and_last = first_batches[:1] + first_batches[-1:]
+        super().__init__(reader.epoch, PackedBatches.of([]), first_batches[:1] + first_batches[-1:])
         self._reader = reader
         self._window = deque(first_batches)
         self._start = 0  # number of the window's first batch
+
+    def stored(self) -> None:
+        return None
 
     def size(self, needed: range) -> int:
         self._read_up_to(needed.stop, forget_before=needed.start)
@@ -124,22 +177,39 @@ class SamplerReader:
     def restarted(self) -> "SamplerReader":
         return SamplerReader(self._loader, self._seed, self.epoch)
 
-    def read(self, indices: int | None) -> list[Any]:
-        """The next batches, until they have so many indices; None: all."""
+    def permuted(self) -> PermutedBatches | None:
+        """All batches, if the sampler needn't be read for them."""
+        with self._drawing():
+            return permuted_batches(self._loader.batch_sampler)
+
+    def read(self, indices: int) -> list[Any]:
+        """The next batches, until they have so many indices."""
         batches = list[Any]()
         count = 0
-        with restoring(self._generators):
-            for generator, state in zip(self._generators, self._states, strict=True):
-                set_state(generator, state)
+        with self._drawing():
             for batch in self._batches:
                 batches.append(batch)
                 count += _length_of(batch) or 1
-                if indices is not None and count >= indices:
+                if count >= indices:
                     break
             else:
                 self.has_ended = True
             self._states = [*map(state_of, self._generators)]
         return batches
+
+    @contextmanager
+    def _drawing(self) -> Iterator[None]:
+        with restoring(self._generators):
+            for generator, state in zip(self._generators, self._states, strict=True):
+                set_state(generator, state)
+            yield
+
+
+def _array_of(indices: list[Any]) -> np.ndarray:
+    with suppress(OverflowError):
+        if set(map(type, indices)) <= {int}:
+            return np.array(indices, np.int64)
+    return np.fromiter(indices, object, len(indices))
 
 
 def _iterated_late(batches: Iterable[Any]) -> Iterator[Any]:

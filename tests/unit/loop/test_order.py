@@ -1,16 +1,19 @@
-"""Samplers without end, or without a length, are read piece by piece, and give what they give when read at once."""
+"""However an epoch is held, as a permutation, packed or piece by piece, it has the batches that its sampler gives."""
 
 import itertools
 import random
 
+import numpy as np
 import pytest
 import torch
+from accelerate.data_loader import SeedableRandomSampler
 from torch import nn
-from torch.utils.data import DataLoader, RandomSampler, Sampler
+from torch.utils.data import DataLoader, RandomSampler, Sampler, SequentialSampler, WeightedRandomSampler
 
 import elaswave
 from elaswave.errors import ConfigError
-from elaswave.script.data import order
+from elaswave.script.data import order, permutations
+from elaswave.script.data.batches import Batches
 
 
 class Untold(Sampler):
@@ -79,3 +82,57 @@ def test_an_endless_evaluation_is_refused(small_pieces):
             list(step)
             with pytest.raises(ConfigError, match="endless"):
                 job.share(DataLoader(range(100), 4, sampler=Untold()))
+
+
+SAMPLERS = {
+    "shuffled": RandomSampler,
+    "in order": SequentialSampler,
+    "with a generator": lambda data: RandomSampler(data, generator=torch.Generator()),
+    "of the Trainer": lambda data: SeedableRandomSampler(data, data_seed=5),
+    "a part": lambda data: RandomSampler(data, num_samples=len(data) // 2 + 1),
+    "with replacement": lambda data: RandomSampler(data, replacement=True),
+    "weighted": lambda data: WeightedRandomSampler([1.0] * len(data), len(data)),
+    "keys": lambda data: [f"k{index}" for index in data],
+    "pairs": lambda data: [(index, 224) for index in data],
+    "mixed": lambda data: [[index, np.int64(index), 1 << 70][index // 20 % 3] for index in data],
+}
+
+
+@pytest.mark.parametrize("make", SAMPLERS.values(), ids=SAMPLERS)
+@pytest.mark.parametrize(("size", "drop_last"), [(1, False), (61, False), (96, True), (1001, False), (1001, True)])
+def test_an_order_has_the_batches_of_its_sampler_also_when_stored(make, size, drop_last, monkeypatch):
+    monkeypatch.setattr(order, "PIECE_INDICES", 10)
+    loader = DataLoader(range(size), 8, sampler=make(range(size)), drop_last=drop_last)
+    for epoch in (0, 3):
+        drawn = order.Order.drawn(loader, 7, epoch)
+        expected = order.SamplerReader(loader, 7, epoch).read(10**9)
+        assert repr(drawn.first_and_last()) == repr(expected[:1] + expected[-1:])
+        for held in [drawn, *map(order.Order.from_stored, filter(None, [drawn.stored()]))]:
+            assert repr([held.get(number) for number in range(len(expected) + 1)]) == repr([*expected, None])
+
+
+def test_an_order_of_an_earlier_release_is_read():
+    stored = order.Order.from_stored([2, [2, 1], torch.tensor([5, 3, 9])])
+    assert (stored.epoch, [stored.get(number) for number in range(3)]) == (2, [[5, 3], [9], None])
+
+
+def test_a_release_that_shuffles_otherwise_is_followed(monkeypatch):
+    monkeypatch.setattr(RandomSampler, "__iter__", lambda sampler: reversed(range(len(sampler))))
+    assert order.Order.drawn(DataLoader(range(100), 2, shuffle=True), 7, 0).get(0) == [99, 98]
+
+
+@pytest.mark.parametrize("name", ["shuffled", "of the Trainer"])
+def test_a_large_epoch_is_drawn_once_and_never_sent(name, monkeypatch):
+    """As when workers join: they compare the first epoch, and get the state within a later one."""
+    monkeypatch.setattr(permutations, "LARGE_SAMPLES", 1000)
+    randperm, sizes = torch.randperm, []
+    monkeypatch.setattr(torch, "randperm", lambda size, **options: sizes.append(size) or randperm(size, **options))
+    data = range(5000 + len(name))
+    batches = Batches(DataLoader(data, 8, sampler=SAMPLERS[name](data)), 7, lambda position: iter(()))
+    for epoch in (0, 0, 1, 1, 1):
+        batches.identity()
+        batches.get((epoch, 3))
+        assert batches.stored_order() is None
+        batches.resume({})
+        order.Order.drawn(DataLoader(range(50), 8, shuffle=True), 7, epoch).get(0)
+    assert sizes.count(len(data)) == 2
