@@ -73,6 +73,16 @@ class Values:
         is_early = baseline.digests.__contains__ if baseline.digests else lambda _: True
         for reached in objects.walk(roots, PARTS_MAX, left_out, self._is_entered, is_early):
             self._add(reached)
+        self._leave_out_addresses()
+
+    def _leave_out_addresses(self) -> None:
+        """A dict by `id()`, as Lightning has one of its metrics, means nothing in another process."""
+        addresses = {id(value.thing) for value in self.by_path.values()}
+        for value in self.by_path.values():
+            if type(value.name) is Key and type(value.name.key) is int and value.name.key in addresses:
+                assert value.holder is not None
+                value.digest = UNKNOWN
+                self.by_path[value.holder.path].digest = UNKNOWN
 
     def changed(self) -> dict[str, Value]:
         """What is new since the first loop began, or holds something else."""

@@ -137,6 +137,19 @@ def test_objects_stay_the_same_ones():
     assert newcomer.draws[0].random() == survivor.draws[0].random()
 
 
+def test_a_dict_by_addresses_stays_that_of_its_process():
+    """Lightning finds the name of a logged torchmetrics object so."""
+
+    def make():
+        return SimpleNamespace(metric=nn.Identity(), names=None)
+
+    def compute(script):
+        script.names = {id(script.metric): "metric"}
+
+    _, newcomer = after_replay(make, compute)
+    assert newcomer.names is None
+
+
 def test_what_is_not_sent_is_named(capsys):
     def compute(script):
         script.best, script.count = Record(nn.ReLU()), 3
