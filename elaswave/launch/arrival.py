@@ -11,7 +11,7 @@ from elaswave.launch import seal
 from elaswave.launch.exit_report import ERROR_FILE, exit_with, is_worker, this_worker
 from elaswave.launch.import_hooks import AfterImport
 from elaswave.launch.launch_settings import OWN_PROCESSES, elasticity_of
-from elaswave.run.run_folder import current_run_folder, has_begun, of_first_training
+from elaswave.run.run_folder import BEGAN_FILE, current_run_folder, has_begun, of_first_training
 
 SPARE = "ELASWAVE_SPARE"
 EVERY_OPERATION = "ELASWAVE_REPLAY_EVERY_OPERATION"  # set after a replay has failed, perhaps for its shortcuts
@@ -44,7 +44,8 @@ def job_paths() -> list[str]:
 def seal_if_late() -> None:
     """Call this before the script's first line. A script that keeps its own processes starts anew, as a whole."""
     if is_worker() and is_late() and not os.environ.get(OWN_PROCESSES):
-        seal.begin(job_paths(), before_creating=wait_for_first_step)
+        folder = _first_folder()
+        seal.begin(job_paths(), folder and folder / BEGAN_FILE, _first_step_timeout_s())
         if is_spare() and os.environ.get(ON_HOST) == "1" and EVERY_OPERATION not in os.environ:
             AfterImport(["torch"], _stay_on_host).begin()
 
@@ -73,20 +74,25 @@ def take_over(local_rank: int) -> None:
         seal.end()
 
 
+def _first_step_timeout_s() -> float:
+    """How long the first workers may take to come, to get ready, and to compute a step."""
+    settings = elasticity_of({}, os.environ)
+    return settings.wait_for_workers_s + settings.start_timeout_s + settings.collective_timeout_s
+
+
 def wait_for_first_step() -> None:
     """While sealed, let the first workers create what the script needs: they may not expect another process to do so.
 
-    Ends this process if they take longer than they may to come, to get ready, and to compute a step.
+    Ends this process if they take too long.
     """
     folder = _first_folder()
     if folder is None or has_begun(folder) or not seal.is_sealed():
         return
-    settings = elasticity_of({}, os.environ)
-    deadline = Deadline(settings.wait_for_workers_s + settings.start_timeout_s + settings.collective_timeout_s)
+    deadline = Deadline(_first_step_timeout_s())
     while not has_begun(folder):
         if deadline.passed():
             problem = f"this spare has waited {deadline.timeout_s:g} s for the first step of the job"
             error = DeadlineExceeded(f"{problem}; if the script needs that long, raise elasticity.start_timeout_s")
-            exit_with(error)  # in the midst of `open` or `mkdir`, the script would take it for their error
+            exit_with(error)  # the script might catch it, and go on
             raise error
         time.sleep(POLL_S)

@@ -9,7 +9,6 @@ import ctypes
 import fcntl
 import mmap
 import os
-import posix
 import random
 import socket
 import stat
@@ -107,6 +106,8 @@ def _why_no_copy(shared: list[tuple[int, int]]) -> str:
     with contextlib.suppress(OSError):
         if any(path.read_text() for path in Path("/proc/self/task").glob("*/children")):
             return "it has processes of its own, which a copy would lack"
+    if seal.has_temporary_files():
+        return "it has temporary files, which it would change or remove under a copy"
     if (size := sum(size for _, size in shared)) > SHARED_BYTES_MAX:
         return f"it shares {size >> 20} MB of memory, which a copy would change, too"
     return ""
@@ -123,7 +124,7 @@ def _shared_memory() -> list[tuple[int, int]]:
     ranges = list[tuple[int, int]]()
     for line in Path("/proc/self/maps").read_text().splitlines():
         addresses, permissions, *_ = line.split()
-        if permissions == "rw-s":
+        if permissions == "rw-s" and seal.original_of(line) is None:  # a stand-in gives way to the real file
             start, stop = (int(address, 16) for address in addresses.split("-"))
             ranges.append((start, stop - start))
     return ranges
@@ -142,7 +143,7 @@ def _separate_from_original(
         if descriptor in positions:
             flags = fcntl.fcntl(descriptor, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND)
             with contextlib.suppress(OSError):
-                reopened = posix.open(f"/proc/self/fd/{descriptor}", flags)
+                reopened = os.open(f"/proc/self/fd/{descriptor}", flags)
                 os.lseek(reopened, positions[descriptor], os.SEEK_SET)
                 seal.replace_descriptor(descriptor, reopened)
         elif (

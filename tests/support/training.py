@@ -49,7 +49,7 @@ class Starter(miniature.Starter):
     def __init__(self, *modules: str) -> None:
         path = [str(ROOT), str(ROOT / "tests"), os.environ.get("PYTHONPATH", "")]
         always = ("elaswave.state.checkpoint.tensors", "support.text")
-        super().__init__(*always, *modules, "support.guards", PYTHONPATH=":".join(path))
+        super().__init__(*always, *modules, PYTHONPATH=":".join(path))
 
 
 class MiniJob(miniature.MiniJob):

@@ -4,10 +4,10 @@ It empties its folder, logs on the main worker, registers a hook midway, reads a
 and stops early by the loss of an evaluation. Prints a digest of everything.
 """
 
+import ctypes
 import hashlib
 import itertools
 import os
-import posix
 import sys
 from pathlib import Path
 
@@ -20,7 +20,8 @@ from torch.utils.data import DataLoader, TensorDataset
 import elaswave as ew
 
 OUT = Path(os.environ["OUT"])
-os.write(posix.open(OUT / "starts", os.O_WRONLY | os.O_APPEND | os.O_CREAT), b"line 1\n")  # past a seal
+open_past_sandbox = ctypes.CDLL("libc.so.6").open
+os.write(open_past_sandbox(bytes(OUT / "starts"), os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o666), b"line 1\n")
 
 torch.manual_seed(0)
 inputs = torch.randn(96, 4)

@@ -1,15 +1,18 @@
 """A sealed process changes no file that exists, however it tries; when it takes part, its open files go on."""
 
+import contextlib
 import csv
 import ctypes
+import fcntl
 import gzip
 import logging
 import os
 import pickle
-import posix
 import shutil
-import stat
+import signal
+import sqlite3
 import subprocess
+import sys
 import tarfile
 import tempfile
 import traceback
@@ -19,14 +22,15 @@ from pathlib import Path
 import filelock
 import numpy as np
 import pyarrow as pa
+import pyarrow.parquet as parquet
 import pytest
 import safetensors.numpy
 import torch
 from safetensors.torch import save_file
 
+from elaswave.base.kernels import library
 from elaswave.launch import seal
-
-HAS_LANDLOCK = ctypes.CDLL(None).syscall(444, None, 0, 1) >= 3
+from elaswave.launch.seal import folder
 
 
 def write_aside(path):
@@ -72,6 +76,8 @@ WRITES = {
     "zip": lambda path: zipfile.ZipFile(path, "w").close(),
     "logging": lambda path: logging.FileHandler(path, "w").close(),
     "copy": lambda path: shutil.copy2("other", path),
+    "parquet": lambda path: parquet.write_table(pa.table({"a": [1]}), path),
+    "shell": lambda path: subprocess.run(["sh", "-c", 'echo new > "$0"; cp other "$0"; sed -i s/o/x/ "$0"', path]),
     "link": lambda path: os.symlink("other", path),
 }
 DESTROYS = {
@@ -88,30 +94,29 @@ PROGRAMS = {
     "rm": lambda: os.system("rm -rf out"),
     "redirection": lambda: subprocess.run("echo new > out/file", shell=True),
     "mv": lambda: subprocess.run(["/bin/mv", "other", "out/file"], close_fds=False),
+    "python": lambda: subprocess.run([sys.executable, "-S", "-c", "open('out/file', 'w')"], check=True),
+    "all that is temporary": lambda: os.system("rm -rf $TMPDIR/*; rm -rf out"),
 }
 
 
 @pytest.fixture(autouse=True)
 def results(tmp_path, monkeypatch):
     """What other workers have written."""
-    monkeypatch.chdir(tmp_path)
+    for name in ("work", "temporary"):
+        (tmp_path / name).mkdir()
+    monkeypatch.chdir(tmp_path / "work")
+    monkeypatch.setenv("TMPDIR", str(tmp_path / "temporary"))
+    monkeypatch.setattr(tempfile, "tempdir", None)
     Path("out").mkdir()
     Path("out/file").write_text("trained")
     Path("other").write_text("other")
     Path("link").symlink_to("out")
 
 
-def on_disk(path):
-    """What other processes read there."""
-    with open(posix.open(path, os.O_RDONLY), "rb") as file:
-        return file.read()
-
-
 def files():
-    return {
-        str(path): (path.lstat().st_mode, stat.S_ISREG(path.lstat().st_mode) and on_disk(path))
-        for path in Path().rglob("*")
-    }
+    """What other processes see."""
+    listing = "find . -printf '%p %m %l\\n' -type f -exec cksum {} + | sort"
+    return subprocess.run(listing, shell=True, env={"PATH": os.defpath}, capture_output=True, check=True).stdout
 
 
 def sealed(work, *, in_steps=False):
@@ -157,7 +162,6 @@ def test_nothing_is_destroyed():
     sealed(each(DESTROYS))
 
 
-@pytest.mark.skipif(not HAS_LANDLOCK, reason="programs are restricted by Landlock, which this kernel lacks")
 def test_programs_destroy_nothing_and_run_freely_afterwards():
     sealed(lambda: (each(PROGRAMS)(), seal.end(), PROGRAMS["rm"]()))
     assert not os.path.exists("out")
@@ -168,6 +172,7 @@ def test_scratch_files_are_read_back_until_the_process_takes_part():
         for path in ("out/file", "out/scratch"):
             Path(path).write_text("own")
             assert (Path(path).read_text(), pa.memory_map(path).read(), os.path.getsize(path)) == ("own", b"own", 3)
+            assert subprocess.check_output(["cat", path]) == b"own"
         os.remove("out/scratch")
         with pytest.raises(FileNotFoundError):
             Path("out/scratch").read_text()
@@ -193,6 +198,8 @@ def test_a_lock_of_a_cache_still_excludes_other_processes():
     def work():
         with pytest.raises(filelock.Timeout):
             filelock.FileLock("out/lock").acquire(timeout=0)
+        with open("out/lock", "w") as file, pytest.raises(BlockingIOError):
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         filelock.FileLock("out/free lock").acquire(timeout=0)
 
     with filelock.FileLock("out/lock"):
@@ -222,3 +229,238 @@ def test_files_that_were_open_before_are_sealed_too():
     with open("log.csv", "w") as log:
         sealed(lambda: (log.write("repeated\n"), seal.end(), log.write("new\n"), log.flush()), in_steps=True)
     assert Path("log.csv").read_text() == "new\n"
+
+
+def test_a_library_that_is_loaded_later_is_sandboxed_too(tmp_path):
+    source = '#include <stdio.h>\nvoid save(void) { fclose(fopen("out/file", "w")); }'
+    command = ["gcc", "-shared", "-fPIC", "-Wl,-z,now,-z,relro", "-o", tmp_path / "writer.so", "-x", "c", "-"]
+    subprocess.run(command, input=source, text=True, check=True)
+
+    def work():
+        save = ctypes.CDLL(tmp_path / "writer.so").save
+        each({"save": save})()
+        seal.end()
+        save()
+
+    sealed(work)
+    assert Path("out/file").read_text() == ""
+
+
+def test_nothing_of_the_sandbox_is_left_once_the_process_takes_part(tmp_path, monkeypatch):
+    def work():
+        waiting = subprocess.Popen("read line; echo free > out/file", shell=True, stdin=subprocess.PIPE)
+        Path("other").write_text("new")
+        seal.end()
+        assert dict(os.environ) == environment
+        waiting.communicate(b"\n")
+
+    monkeypatch.setenv("LD_PRELOAD", "libm.so.6")
+    environment = dict(os.environ)
+    sealed(work)
+    assert Path("out/file").read_text() == "free\n"
+    assert os.listdir(tmp_path / "temporary") == []
+
+
+def test_the_stand_ins_of_a_killed_process_are_removed_and_no_others(tmp_path):
+    reader, writer = os.pipe()
+    if (pid := os.fork()) == 0:
+        try:
+            seal.begin([])
+            Path("other").write_text("new")
+            os.write(writer, b"1")
+            signal.pause()
+        finally:
+            os._exit(0)
+    os.close(writer)
+    try:
+        with open(reader, "rb", buffering=0) as ready:
+            assert ready.read(1)
+        seal.remove_abandoned_folders()
+        assert len(os.listdir(tmp_path / "temporary")) == 1
+    finally:
+        os.kill(pid, signal.SIGKILL)
+        os.waitpid(pid, 0)
+    seal.remove_abandoned_folders()
+    assert os.listdir(tmp_path / "temporary") == []
+
+
+def test_a_long_replay_keeps_only_its_last_saves(tmp_path, monkeypatch):
+    def work():
+        for step in range(20):
+            seal.tighten([])
+            os.makedirs(f"out/{step}")
+            Path(f"out/{step}/weights").write_bytes(bytes(1000))
+            assert os.listdir(f"out/{step}") == ["weights"]
+        assert len([*(tmp_path / "temporary").rglob("weights")]) <= 5
+
+    monkeypatch.setattr(folder, "KEPT_BYTES_MAX", 3000)
+    sealed(work, in_steps=True)
+    assert os.listdir("out") == ["file"]
+
+
+def test_a_replay_fills_the_caches_of_compilers(tmp_path, monkeypatch):
+    caches = [tmp_path / "home/.triton/cache", tmp_path / "home/.cache/torch_extensions", tmp_path / "chosen/inductor"]
+
+    def work():
+        os.environ["TORCHINDUCTOR_CACHE_DIR"] = str(caches[2])
+        os.environ["CUDA_CACHE_PATH"] = "."
+        seal.tighten([])
+        for cache in caches:
+            os.makedirs(cache / "key")
+            subprocess.run("echo kernel > new; mv new kernel", shell=True, cwd=cache / "key", check=True)
+        Path("other").write_text("new")
+
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    for name in ("XDG_CACHE_HOME", "TRITON_HOME", "TRITON_CACHE_DIR", "TORCH_EXTENSIONS_DIR"):
+        monkeypatch.delenv(name, raising=False)
+    sealed(work)
+    assert [(cache / "key/kernel").read_text() for cache in caches] == 3 * ["kernel\n"]
+    assert Path("other").read_text() == "other"
+
+
+def test_a_spare_creates_nothing_before_the_first_workers_have_begun():
+    def work():
+        seal.end()
+        seal.begin([], Path("began").absolute(), timeout_s=0)
+        each(WRITES, "missing")()
+
+    sealed(work)
+
+
+class Memmap:
+    def __init__(self, path):
+        self.rows = np.memmap(path, np.uint8, "w+", shape=9)
+
+    def add(self, number):
+        self.rows[number] = number
+
+    def close(self):
+        self.rows.flush()
+
+    @staticmethod
+    def read(path):
+        return [number for number in Path(path).read_bytes() if number]
+
+
+class Sqlite:
+    journal_mode = "delete"
+
+    def __init__(self, path):
+        self.connection = sqlite3.connect(path, isolation_level=None)
+        self.connection.execute(f"pragma journal_mode = {self.journal_mode}")
+        self.connection.executescript("drop table if exists steps; create table steps (number)")
+        self.close = self.connection.close
+
+    def add(self, number):
+        self.connection.execute("insert into steps values (?)", [number])
+
+    @staticmethod
+    def read(path):
+        return [number for (number,) in sqlite3.connect(path).execute("select number from steps")]
+
+
+class SqliteWithLog(Sqlite):
+    journal_mode = "wal"
+
+
+class Gzip:
+    def __init__(self, path):
+        self.file = gzip.open(path, "wt")  # noqa: SIM115
+        self.close = self.file.close
+
+    def add(self, number):
+        print(number, file=self.file)
+
+    @staticmethod
+    def read(path):
+        return [*map(int, gzip.decompress(Path(path).read_bytes()).split())]
+
+
+class Parquet:
+    def __init__(self, path):
+        self.writer = parquet.ParquetWriter(path, pa.schema({"number": pa.int64()}))
+        self.close = self.writer.close
+
+    def add(self, number):
+        self.writer.write_table(pa.table({"number": [number]}))
+
+    @staticmethod
+    def read(path):
+        return parquet.ParquetFile(path).read(use_threads=False)["number"].to_pylist()
+
+
+class Hdf5:
+    def __init__(self, path):
+        self.file = pytest.importorskip("h5py").File(path, "w")
+        self.close = self.file.close
+
+    def add(self, number):
+        self.file[str(number)] = number
+
+    @staticmethod
+    def read(path):
+        return [*map(int, sys.modules["h5py"].File(path))]
+
+
+class Lmdb:
+    def __init__(self, path):
+        self.environment = pytest.importorskip("lmdb").open(path, subdir=False)
+        self.close = self.environment.close
+        with self.environment.begin(write=True) as transaction:
+            transaction.drop(self.environment.open_db(), delete=False)
+
+    def add(self, number):
+        with self.environment.begin(write=True) as transaction:
+            transaction.put(bytes([number]), b"")
+
+    @staticmethod
+    def read(path):
+        with sys.modules["lmdb"].open(path, subdir=False) as environment, environment.begin() as transaction:
+            return [key[0] for key, _ in transaction.cursor()]
+
+
+@pytest.mark.parametrize("writer_class", [Memmap, Sqlite, SqliteWithLog, Gzip, Parquet, Hdf5, Lmdb])
+def test_a_file_that_stays_open_keeps_what_it_had_and_gets_the_rest(writer_class, capfd):
+    def write(numbers):
+        writer = writer_class("steps.data")
+        seal.end()
+        for number in numbers:
+            writer.add(number)
+        writer.close()
+
+    write([1, 2, 3])
+    sealed(lambda: write([4, 5]))
+    parts = [writer_class.read(name) for name in ("steps.data", "steps.2.data") if os.path.exists(name)]
+    is_continued = writer_class in (Memmap, Sqlite)
+    assert parts == ([[1, 2, 3, 4, 5]] if is_continued else [[1, 2, 3], [4, 5]])
+    assert ("steps.2.data" in capfd.readouterr().err) != is_continued
+
+
+def test_a_database_that_the_script_has_removed_begins_empty():
+    def create():
+        Path("runs.db").unlink(missing_ok=True)
+        with contextlib.closing(sqlite3.connect("runs.db")) as connection:
+            connection.execute("create table steps (number)")
+
+    create()
+    sealed(each({"create": create}))
+
+
+def test_temporary_files_that_a_replay_has_written_are_named(capfd):
+    def work():
+        path = Path(tempfile.mkdtemp(), "labels")
+        assert not seal.has_temporary_files()
+        seal.tighten([])
+        path.write_text("untrained")
+        os.utime(path, (2**32, 2**32))
+        assert seal.has_temporary_files()
+        seal.end()
+
+    sealed(work)
+    assert "/labels with untrained weights" in capfd.readouterr().err
+
+
+def test_without_the_library_one_line_says_what_is_at_risk(monkeypatch, capfd):
+    monkeypatch.setattr(library, "load", lambda _: None)
+    sealed(lambda: (seal.tighten([]), seal.end(), sys.stderr.flush()), in_steps=True)
+    assert capfd.readouterr().err.count("may overwrite or remove") == 1

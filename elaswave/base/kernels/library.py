@@ -52,6 +52,17 @@ SCHEDULING = Library(
     signatures={"elaswave_simulate": (_SIZE, [_SIZE, _SIZE, *7 * [_POINTER], _FLAG, _FLAG, _POINTER, _POINTER])},
 )
 
+SEAL = Library(
+    name="elaswave.base.kernels._seal",
+    version=1,
+    version_function="elaswave_seal_version",
+    signatures={
+        "elaswave_seal": (None, [ctypes.c_char_p]),
+        "elaswave_seal_exempt": (None, [_FLAG]),
+        "elaswave_seal_route": (ctypes.c_char_p, [ctypes.c_char_p]),
+    },
+)
+
 
 def path(library: Library) -> Path | None:
     spec = importlib.util.find_spec(library.name)

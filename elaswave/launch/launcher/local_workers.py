@@ -5,15 +5,17 @@ processes, `round_runner` starts all of them again. `restarts` decides for both 
 """
 
 import logging
+import os
 from typing import TYPE_CHECKING
 
 from torch.distributed.elastic.multiprocessing.api import RunProcsResult, SubprocessContext
 
 from elaswave.base.clock import SYSTEM, Deadline
 from elaswave.control.protocol.messages import Failed
-from elaswave.launch import exit_report
+from elaswave.launch import exit_report, seal
 from elaswave.launch.bootstrap import EXIT_DIFFERS, EXIT_FENCED, EXIT_GOES_BACK, EXIT_ORPHAN, EXIT_REFUSED
 from elaswave.launch.exit_report import ExitReport
+from elaswave.launch.launch_settings import OWN_PROCESSES
 from elaswave.launch.launcher.local_ranks import LocalRanks, Rank
 from elaswave.launch.launcher.output import WaitNotice
 from elaswave.launch.launcher.round_runner import RoundRunner
@@ -49,6 +51,9 @@ class LocalWorkers:
         wait_notice: WaitNotice,
     ) -> None:
         self.ranks = LocalRanks(context, program, service)
+        if not seal.is_available() and not os.environ.get(OWN_PROCESSES):
+            log.error("elaswave: there is no standby, as %s", seal.UNAVAILABLE)
+            spares = 0
         self.spares = Spares(self.ranks, spares, max_restarts)
         self.rounds = RoundRunner(self.ranks, self.spares, max_restarts)
         self.first_failure = ""
@@ -249,6 +254,7 @@ class LocalWorkers:
         self.spares.close()
         self.ranks.logs.stop()
         self._program.close()
+        seal.remove_abandoned_folders()
 
 
 def _describe(rank: Rank) -> str:

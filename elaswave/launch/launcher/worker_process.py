@@ -16,7 +16,7 @@ from torch.distributed.elastic.multiprocessing.subprocess_handler import Subproc
 
 from elaswave.base.clock import Deadline
 from elaswave.base.processes import kill_session, open_process
-from elaswave.launch import bootstrap
+from elaswave.launch import bootstrap, seal
 from elaswave.launch.bootstrap import WORKER_ID
 from elaswave.launch.exit_report import ERROR_FILE
 from elaswave.launch.launch_settings import JOURNAL_VARIABLE
@@ -119,6 +119,7 @@ class WorkerProcess(SubprocessHandler):
             return
         kill_session(self.pid)  # before it is reaped: until then its pid can't be reused
         self.proc.wait()
+        seal.remove_abandoned_folders()
         for file in (self._stdout, self._stderr):
             if file is not None:
                 file.close()

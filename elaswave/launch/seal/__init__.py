@@ -1,22 +1,40 @@
-"""A sealed process runs the script's code without its effects on files and the terminal.
+"""The write sandbox: a sealed process runs the script's code without its effects on files and the terminal.
 
 A spare or a new worker repeats what the other workers have done before: their `rmtree("out")`, their
 `open("log.csv", "w")`, their `torch.save` of weights that it doesn't have yet. It is sealed until it takes part.
+`base/kernels/seal.c` does the work, below Python, so that it holds for libraries in C and for child programs, too.
 
 Imports no torch, as a script may set variables before it does so.
 """
 
 from elaswave.launch.seal.descriptors import move_to_ends, open_descriptors, replace_descriptor
-from elaswave.launch.seal.process import begin, begin_copy, end, is_sealed, print_line, show_output, tighten
+from elaswave.launch.seal.folder import original_of, remove_abandoned_folders
+from elaswave.launch.seal.process import (
+    UNAVAILABLE,
+    begin,
+    begin_copy,
+    end,
+    has_temporary_files,
+    is_available,
+    is_sealed,
+    print_line,
+    show_output,
+    tighten,
+)
 
 __all__ = [
+    "UNAVAILABLE",
     "begin",
     "begin_copy",
     "end",
+    "has_temporary_files",
+    "is_available",
     "is_sealed",
     "move_to_ends",
     "open_descriptors",
+    "original_of",
     "print_line",
+    "remove_abandoned_folders",
     "replace_descriptor",
     "show_output",
     "tighten",

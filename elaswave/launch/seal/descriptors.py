@@ -1,27 +1,28 @@
-"""Open files of a sealed process: it writes to memory in their place, and to the real files once it takes part."""
+"""Open files of a sealed process: it writes to stand-ins, and to real files once it takes part."""
 
 import contextlib
+import ctypes
 import fcntl
+import filecmp
 import gc
 import io
+import itertools
+import mmap
 import os
-import posix
+import shutil
 import stat
-from collections.abc import Callable, Iterable, Iterator
-from typing import Any
+from collections.abc import Callable, Collection, Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
 
-from elaswave.base import linux
-from elaswave.launch.seal.rules import absolute
+from elaswave.launch.seal.folder import original_of
 
-STAND_IN_PREFIX = "elaswave-sealed-"
-COPIED_BYTES_MAX = 256 << 20
-"""A larger file that is opened to be read and written, such as a memory-mapped data set, has no stand-in."""
-RECENT_MAX = 8
-BUFFERED_FILE_TYPES = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
-NEW_OR_EMPTIED = os.O_CREAT | os.O_EXCL | os.O_TRUNC
+BUFFERED_BINARY_TYPES = (io.BufferedWriter, io.BufferedRandom)
+MAP_FIXED = 0x10
+SQLITE_MAGIC = b"SQLite format 3\0"  # https://www.sqlite.org/fileformat.html
+SQLITE_VERSION = slice(24, 40)  # a connection drops its cache when these bytes have changed
 
-_path_numbers: dict[str, int] = {}  # of the paths that have had a stand-in; the name of a stand-in ends with it
-_recent_stand_ins: dict[str, int] = {}  # descriptors of the newest stand-ins that were written anew, by path
+_diverted = set[int]()  # descriptors that were opened on the real file
 
 
 def link_of(descriptor: int) -> str:
@@ -32,7 +33,7 @@ def open_descriptors() -> Iterator[tuple[int, os.stat_result]]:
     """All open descriptors but the standard streams."""
     for descriptor in sorted(map(int, os.listdir("/proc/self/fd")))[3:]:
         try:
-            yield descriptor, posix.fstat(descriptor)
+            yield descriptor, os.fstat(descriptor)
         except OSError:  # that of the listing
             continue
 
@@ -43,111 +44,171 @@ def replace_descriptor(descriptor: int, other: int) -> None:
     os.close(other)
 
 
-def open_stand_in(path: str, flags: int) -> int:
-    """Open a file in memory, as `os.open` would open the one at `path`."""
-    is_read = flags & os.O_ACCMODE != os.O_WRONLY and not flags & os.O_TRUNC and os.path.isfile(path)
-    if not flags & os.O_CREAT:
-        os.stat(path)  # raises what `open` would
-    if is_read and os.path.getsize(path) > COPIED_BYTES_MAX:
-        return posix.open(path, flags & ~NEW_OR_EMPTIED)
-    memory = linux.memfd_create(f"{STAND_IN_PREFIX}{_path_numbers.setdefault(path, len(_path_numbers))}")
-    try:
-        if is_read:
-            with open(path, "rb") as real, open(memory, "wb", closefd=False) as copy:
-                copy.write(real.read())
-        if flags & os.O_TRUNC:
-            _remember(path, os.dup(memory))
-        return posix.open(link_of(memory), flags & (os.O_ACCMODE | os.O_APPEND))
-    finally:
-        os.close(memory)
-
-
-def _remember(path: str, descriptor: int) -> None:
-    forget_stand_ins([path])
-    forget_stand_ins(
-        [
-            old_path
-            for old_path, memory in _recent_stand_ins.items()
-            if posix.fstat(memory).st_size > COPIED_BYTES_MAX // RECENT_MAX
-        ]
-    )
-    _recent_stand_ins[path] = descriptor
-    forget_stand_ins([*_recent_stand_ins][:-RECENT_MAX])
-
-
-def forget_stand_ins(paths: Iterable[str] | None = None) -> None:
-    """From now on, read the real files at these paths; by default, at all paths."""
-    for path in [*_recent_stand_ins] if paths is None else paths:
-        if path in _recent_stand_ins:
-            os.close(_recent_stand_ins.pop(path))
-
-
-def path_to_read(path: Any, dir_fd: int | None = None) -> Any:
-    """Where this process finds what it has written to a path: libraries pass data on through scratch files."""
-    if not _recent_stand_ins or not isinstance(path, str | bytes | os.PathLike):
-        return path
-    descriptor = _recent_stand_ins.get(absolute(path, dir_fd))
-    return path if descriptor is None else link_of(descriptor)
-
-
-def real_path(descriptor: int) -> str | None:
-    """The path in whose place a descriptor was opened; None if it is no stand-in."""
-    _, is_stand_in, rest = os.readlink(link_of(descriptor)).partition(STAND_IN_PREFIX)
-    return [*_path_numbers][int(rest.split()[0])] if is_stand_in else None
+def _flags(descriptor: int) -> int:
+    return fcntl.fcntl(descriptor, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND)
 
 
 def _open_logs(is_left_alone: Callable[[int, str], bool]) -> dict[int, str]:
-    """Paths of the files that are open for writing only, as logs are, by descriptor."""
+    """Paths of the real files that are open for writing only, as logs are, by descriptor."""
     paths = dict[int, str]()
     for descriptor, status in open_descriptors():
-        if stat.S_ISREG(status.st_mode) and status.st_nlink:
+        if stat.S_ISREG(status.st_mode) and status.st_nlink and _flags(descriptor) & os.O_ACCMODE == os.O_WRONLY:
             path = os.readlink(link_of(descriptor))
-            is_written = fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE == os.O_WRONLY
-            if is_written and not is_left_alone(descriptor, path):
+            if original_of(path) is None and not is_left_alone(descriptor, path):
                 paths[descriptor] = path
     return paths
 
 
-def _flush(descriptors: dict[int, str]) -> None:
-    """Write what Python has buffered for these files, before it would go to another file or position."""
-    if not descriptors:
-        return
-    for file in gc.get_objects():
-        if issubclass(type(file), BUFFERED_FILE_TYPES):
-            with contextlib.suppress(OSError, ValueError):
+def _flush(descriptors: Collection[int]) -> set[int]:
+    """Write what Python has buffered for these files, before it would go elsewhere; returns those that hold text."""
+    text_descriptors = set[int]()
+    for file in gc.get_objects() if descriptors else ():
+        if issubclass(type(file), (io.TextIOWrapper, *BUFFERED_BINARY_TYPES)):
+            with contextlib.suppress(OSError, ValueError, AttributeError):
                 if file.fileno() in descriptors:
                     file.flush()
+                    if isinstance(file.buffer, BUFFERED_BINARY_TYPES):  # and not compressed, for example
+                        text_descriptors.add(file.fileno())
+    return text_descriptors
 
 
-def divert_open_logs(is_left_alone: Callable[[int, str], bool]) -> None:
+def divert_open_logs(left_alone: Collection[int]) -> None:
     """Give stand-ins to the files that are open already."""
-    paths = _open_logs(is_left_alone)
+    paths = _open_logs(lambda descriptor, _: descriptor in left_alone)
     _flush(paths)
     for descriptor, path in paths.items():
-        memory = open_stand_in(path, fcntl.fcntl(descriptor, fcntl.F_GETFL) | os.O_CREAT)
-        os.lseek(memory, os.lseek(descriptor, 0, os.SEEK_CUR), os.SEEK_SET)
-        replace_descriptor(descriptor, memory)
+        with contextlib.suppress(OSError):  # it may have been opened with more rights than this process has
+            stand_in = os.open(path, _flags(descriptor))
+            if original_of(os.readlink(link_of(stand_in))) is None:  # the sandbox lets this process write there
+                os.close(stand_in)
+                continue
+            os.lseek(stand_in, os.lseek(descriptor, 0, os.SEEK_CUR), os.SEEK_SET)
+            replace_descriptor(descriptor, stand_in)
+            _diverted.add(descriptor)
 
 
-def restore_real_files() -> None:
-    """Put the real files in the place of all stand-ins, at the position that the other workers have in them."""
-    if not _path_numbers:
-        return
-    paths = {descriptor: path for descriptor, _ in open_descriptors() if (path := real_path(descriptor))}
-    _flush(paths)
-    for descriptor, path in paths.items():
-        flags = fcntl.fcntl(descriptor, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND)
-        with contextlib.suppress(OSError):  # its folder is gone, and with it the file of the others
-            real = posix.open(path, flags | os.O_CREAT, 0o666)
-            os.lseek(real, min(os.lseek(descriptor, 0, os.SEEK_CUR), os.fstat(real).st_size), os.SEEK_SET)
-            replace_descriptor(descriptor, real)
+@dataclass(frozen=True, slots=True)
+class _Mapping:
+    address: int
+    size: int
+    offset: int
+    protection: int
+
+
+@dataclass(slots=True)
+class _OpenStandIn:
+    """A stand-in that this process can still write to."""
+
+    path: Path  # of the real file
+    content: str  # where the stand-in can be read
+    descriptors: list[int] = field(default_factory=list)
+    mappings: list[_Mapping] = field(default_factory=list)
+
+    @property
+    def has_record_lock(self) -> bool:
+        return any("POSIX" in Path(f"/proc/self/fdinfo/{descriptor}").read_text() for descriptor in self.descriptors)
+
+    def fits_real_file(self) -> bool:
+        """Whether all that its writer remembers of the stand-in, such as an index, holds for the real file."""
+        if any(mapping.protection & mmap.PROT_WRITE for mapping in self.mappings):
+            return not os.path.exists(self.content) or os.path.getsize(self.content) == self.path.stat().st_size
+        header = _header(self.content)
+        real_header = _header(self.path)
+        is_database = header.startswith(SQLITE_MAGIC) and real_header.startswith(SQLITE_MAGIC)
+        if is_database and header[SQLITE_VERSION] != real_header[SQLITE_VERSION]:
+            return True
+        return filecmp.cmp(self.content, self.path, shallow=False)
+
+    def move_to(self, path: Path) -> None:
+        for descriptor in self.descriptors:
+            _reopen(descriptor, path, os.lseek(descriptor, 0, os.SEEK_CUR))
+        for mapping in self.mappings:
+            _map_again(mapping, path)
+
+
+def restore_real_files() -> dict[Path, Path]:
+    """Put real files in the place of all open stand-ins; returns the new names of those that can't be continued.
+
+    Text, and whatever is appended, continues at the end of the real file. Any other file continues there only if its
+    writer can't tell the difference. Otherwise, as with HDF5, Parquet or gzip, the stand-in becomes a file beside the
+    real one: each of the two is then consistent in itself.
+    """
+    stand_ins = _open_stand_ins()
+    descriptors = {descriptor for stand_in in stand_ins for descriptor in stand_in.descriptors}
+    streams = _flush(descriptors) | _diverted | {number for number in descriptors if _flags(number) & os.O_APPEND}
+    _diverted.clear()
+    # The files of a database belong together, and its locks would not move to the real ones.
+    locked_folders = {
+        stand_in.path.parent for stand_in in stand_ins if stand_in.has_record_lock and stand_in.path.exists()
+    }
+    renamed = dict[Path, Path]()
+    for stand_in in sorted(stand_ins, key=lambda stand_in: stand_in.path):
+        path = stand_in.path
+        with contextlib.suppress(FileNotFoundError):  # its folder is gone, and with it the file of the others
+            if stand_in.descriptors and not stand_in.mappings and streams.issuperset(stand_in.descriptors):
+                for descriptor in stand_in.descriptors:
+                    _reopen(descriptor, path, None)
+                continue
+            has_content = path.exists() and path.stat().st_size > 0
+            if path.parent in locked_folders or (has_content and not stand_in.fits_real_file()):
+                renamed[path] = shutil.copyfile(stand_in.content, _new_name(path, renamed))
+            elif not has_content:
+                shutil.copyfile(stand_in.content, path)
+            stand_in.move_to(renamed.get(path, path))
+    return renamed
+
+
+def _open_stand_ins() -> list[_OpenStandIn]:
+    by_location = dict[str, _OpenStandIn]()
+    for descriptor, status in open_descriptors():
+        location = os.readlink(link_of(descriptor))
+        is_written = stat.S_ISREG(status.st_mode) and _flags(descriptor) & os.O_ACCMODE != os.O_RDONLY
+        if is_written and (path := original_of(location)) is not None:
+            by_location.setdefault(location, _OpenStandIn(path, link_of(descriptor))).descriptors.append(descriptor)
+    for line in os.fsdecode(Path("/proc/self/maps").read_bytes()).splitlines():
+        addresses, permissions, offset, *_, location = line.split(maxsplit=5)
+        is_shared = permissions == "rw-s" or (permissions == "r--s" and location in by_location)
+        if is_shared and (path := original_of(location)) is not None:
+            start, stop = (int(address, 16) for address in addresses.split("-"))
+            protection = mmap.PROT_READ | (mmap.PROT_WRITE if "w" in permissions else 0)
+            mapping = _Mapping(start, stop - start, int(offset, 16), protection)
+            by_location.setdefault(location, _OpenStandIn(path, location)).mappings.append(mapping)
+    return [*by_location.values()]
+
+
+def _header(path: str | Path) -> bytes:
+    with open(path, "rb") as file:
+        return file.read(SQLITE_VERSION.stop)
+
+
+def _reopen(descriptor: int, path: Path, position: int | None) -> None:
+    """Without a position, at the end."""
+    real = os.open(path, _flags(descriptor) | os.O_CREAT, 0o666)
+    os.lseek(real, position or 0, os.SEEK_END if position is None else os.SEEK_SET)
+    replace_descriptor(descriptor, real)
+
+
+def _map_again(mapping: _Mapping, path: Path) -> None:
+    map_memory = ctypes.CDLL(None).mmap
+    map_memory.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_long]
+    with path.open("r+b") as file:
+        flags = mmap.MAP_SHARED | MAP_FIXED
+        map_memory(mapping.address, mapping.size, mapping.protection, flags, file.fileno(), mapping.offset)
+
+
+def _new_name(path: Path, renamed: dict[Path, Path]) -> Path:
+    for old_path, new_path in renamed.items():
+        if str(path).startswith(f"{old_path}-"):  # a database finds its journal by such a name
+            return Path(str(path).replace(str(old_path), str(new_path), 1))
+    names = (path.with_stem(f"{path.stem}.{number}") for number in itertools.count(2))
+    return next(name for name in names if not os.path.lexists(name))
 
 
 def move_to_ends() -> None:
     """This worker becomes the main one: let it write behind the lines of the lost one, in logs that all have opened."""
 
     def is_at_end(descriptor: int, _: str) -> bool:
-        appends = fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_APPEND
+        appends = _flags(descriptor) & os.O_APPEND
         return bool(appends) or os.lseek(descriptor, 0, os.SEEK_CUR) >= os.fstat(descriptor).st_size
 
     paths = _open_logs(is_at_end)

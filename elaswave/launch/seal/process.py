@@ -1,92 +1,146 @@
-"""Begin and end the seal of this process, and hide its output meanwhile."""
+"""Begin and end the write sandbox of this process, and hide its output meanwhile."""
 
 import contextlib
+import errno
 import os
-import posix
 import sys
 from collections.abc import Callable, Sequence
-from functools import partial, update_wrapper
+from functools import partial, wraps
+from pathlib import Path
 from typing import Any
 
+from elaswave.base.kernels import library
 from elaswave.launch.import_hooks import AfterImport, replace_everywhere
 from elaswave.launch.seal import descriptors
-from elaswave.launch.seal.calls import SEALED_FUNCTIONS, Function
-from elaswave.launch.seal.rules import SealRules
+from elaswave.launch.seal.folder import SandboxFolder
 
 STREAMS = (1, 2)
+FOLDER_VARIABLE = "ELASWAVE_SEAL"  # `base/kernels/seal.c` reads these two
+TIMEOUT_VARIABLE = "ELASWAVE_SEAL_TIMEOUT_S"
+PRELOAD_VARIABLE = "LD_PRELOAD"
+UNAVAILABLE = (
+    "the write sandbox is not compiled: a replacement or a resumed run repeats the script's code, and may overwrite or "
+    "remove every file that the script writes, such as logs and saved models. Install gcc, then elaswave again"
+)
 
-_rules: SealRules | None = None
-_is_installed = False
+_folder = SandboxFolder.after_exec(os.environ.get(FOLDER_VARIABLE, ""))
+_is_sealed = _folder is not None  # also without the library, and so without a folder
+_is_replaying = False
+_job_paths: Sequence[str] = ()
+_preloaded = ""  # the entry that this process has added to LD_PRELOAD
+_is_safetensors_watched = False
 _real_streams: dict[int, int] = {}  # descriptors of the real standard streams, while output is hidden
 
 
-class _Guarded:
-    """Stands for a function for good, and is that function while the process isn't sealed.
-
-    It is an object, as a function of Python would become a method where a class has it as an attribute.
-    """
-
-    def __init__(self, real: Function, sealed: Function) -> None:
-        update_wrapper(self, real)
-        self._real = real
-        self._sealed = sealed
-
-    def __call__(self, *arguments: Any, **options: Any) -> Any:
-        if _rules is None:
-            return self._real(*arguments, **options)
-        return self._sealed(_rules, self._real, *arguments, **options)
-
-
-def _guard_module(module_name: str) -> None:
-    """Replace the functions of a module, also where other modules have imported them by name."""
-    module = sys.modules[module_name]
-    wanted = SEALED_FUNCTIONS[module_name].items()
-    guarded = {id(real): _Guarded(real, sealed) for name, sealed in wanted if (real := getattr(module, name, None))}
-    replace_everywhere(guarded)
-    for functions in (os.supports_fd, os.supports_dir_fd, os.supports_follow_symlinks):  # shutil looks there
-        functions.update([guarded[id(real)] for real in functions if id(real) in guarded])
+def is_available() -> bool:
+    """Whether the sandbox's library was compiled; this doesn't load it."""
+    return library.path(library.SEAL) is not None
 
 
 def is_sealed() -> bool:
-    return _rules is not None
+    return _is_sealed
 
 
-def install_guards() -> None:
-    """Replace the functions that change files, once; they work as before while the process isn't sealed."""
-    global _is_installed
-    if not _is_installed:
-        _is_installed = True
-        AfterImport([*SEALED_FUNCTIONS], _guard_module).begin()
+def begin(job_paths: Sequence[str], began_file: Path | None = None, timeout_s: float = 0.0) -> None:
+    """From now on this process and its children change no file that exists. They may create what is missing.
 
-
-def begin(job_paths: Sequence[str], before_creating: Callable[[], None] = lambda: None) -> None:
-    """From now on this process changes no file that exists; see `SealRules` for the arguments."""
-    global _rules
-    install_guards()
-    _rules = SealRules(tuple(map(os.path.realpath, job_paths)), before_creating)
+    Args:
+        job_paths: beginnings of the paths that elaswave itself writes.
+        began_file: nothing is created until this exists, as the first workers may not expect another process to do so.
+        timeout_s: how long to wait for it; after that, a new file gets a stand-in, too.
+    """
+    global _is_sealed, _is_replaying, _job_paths
+    _is_sealed = True
+    _is_replaying = False
+    _job_paths = job_paths
+    if library.load(library.SEAL) is not None:
+        os.environ[TIMEOUT_VARIABLE] = str(round(timeout_s))
+        _use_folder(SandboxFolder.create(job_paths, may_create=True, began_file=began_file))
+        _watch_safetensors()
+    elif is_available() or "ELASWAVE_NODE_SOCKET" not in os.environ:  # otherwise the agent has said so
+        print_line(UNAVAILABLE)
     _hide_output()
 
 
 def tighten(job_paths: Sequence[str]) -> None:
-    """The script repeats steps from here on: it creates no files either, and open ones stay as they are."""
-    if _rules is None:
+    """The script repeats steps from here on: it creates no files either, and open ones stay as they are.
+
+    It would write untrained weights under names that the others have removed since. Call this before each step.
+    """
+    global _is_replaying
+    if not _is_sealed:
         begin(job_paths)
-    rules = _rules
-    assert rules is not None
-    if rules.may_create:
-        rules.may_create = False
-        rules.created.clear()
-        descriptors.divert_open_logs(lambda descriptor, path: descriptor in _real_streams.values() or rules.owns(path))
+    if _folder is None:
+        return
+    if not _is_replaying:
+        _is_replaying = True
+        _folder.begin_replay(job_paths)
+        descriptors.divert_open_logs(_real_streams.values())
+    _folder.prune()
 
 
 def end() -> None:
     """This process takes part from now on."""
-    global _rules
-    if _rules is not None:
-        _rules = None
-        descriptors.forget_stand_ins()
-        descriptors.restore_real_files()
-        show_output()
+    global _is_sealed
+    if not _is_sealed:
+        return
+    _is_sealed = False
+    if (folder := _folder) is not None:
+        _use_folder(None)
+        for path, new_path in descriptors.restore_real_files().items():
+            print_line(
+                f"{path} is open in a way that can't be continued: it stays as it is, the rest goes to {new_path}"
+            )
+        if path := folder.temporary_file_of_replay():
+            print_line(f"the replay has written {path} with untrained weights; if training reads it, use job.keep")
+        folder.remove()
+    show_output()
+
+
+def has_temporary_files() -> bool:
+    """Whether this process has made temporary files, which it may change or remove under a fork of itself."""
+    return _folder is not None and any(_folder.temporary_files())
+
+
+def _use_folder(folder: SandboxFolder | None) -> None:
+    """Turn the sandbox on or off, for this process and for the programs that it starts."""
+    global _folder, _preloaded
+    _folder = folder
+    others = [entry for entry in os.environ.pop(PRELOAD_VARIABLE, "").split(":") if entry not in ("", _preloaded)]
+    _preloaded = "" if folder is None else folder.library_to_preload()
+    if entries := [entry for entry in (*others, _preloaded) if entry]:
+        os.environ[PRELOAD_VARIABLE] = ":".join(entries)
+    if folder is None:
+        os.environ.pop(FOLDER_VARIABLE, None)
+        os.environ.pop(TIMEOUT_VARIABLE, None)
+    else:
+        os.environ[FOLDER_VARIABLE] = str(folder.path)
+    _compiled().elaswave_seal(b"" if folder is None else bytes(folder.path))
+
+
+def _compiled() -> Any:
+    return library.load(library.SEAL)
+
+
+def _watch_safetensors() -> None:
+    global _is_safetensors_watched
+    if not _is_safetensors_watched:
+        _is_safetensors_watched = True
+        AfterImport(["safetensors"], _patch_safetensors).begin()
+
+
+def _patch_safetensors(module_name: str) -> None:
+    """It renames its file by a system call of its own, which the library doesn't see."""
+    plain_serialize_file = sys.modules[module_name].serialize_file
+
+    @wraps(plain_serialize_file)
+    def serialize_file(tensor_dict: Any, filename: Any, *arguments: Any, **options: Any) -> Any:
+        routed = _compiled().elaswave_seal_route(path := os.fsencode(filename))
+        if routed is None:
+            raise OSError(errno.ENOSPC, "no stand-in can be made in the temporary folder", os.fsdecode(path))
+        return plain_serialize_file(tensor_dict, os.fsdecode(routed), *arguments, **options)
+
+    replace_everywhere({id(plain_serialize_file): serialize_file})
 
 
 def _flush_streams() -> None:
@@ -102,7 +156,7 @@ def _hide_output() -> None:
         sys.excepthook = partial(_show_error, sys.excepthook)
         for stream in STREAMS:
             _real_streams[stream] = os.dup(stream)
-            descriptors.replace_descriptor(stream, posix.open(os.devnull, os.O_WRONLY))
+            descriptors.replace_descriptor(stream, os.open(os.devnull, os.O_WRONLY))
 
 
 def _show_error(show: Callable[..., object], *error: object) -> None:
@@ -119,9 +173,9 @@ def show_output() -> None:
 
 def begin_copy(stdout: int, stderr: int) -> None:
     """In the fork of a sealed process: own none of its files, and print to these descriptors once output is shown."""
-    if _rules is not None:
-        _rules.temporary.clear()
-        _rules.created.clear()
+    if _folder is not None:
+        _folder.release()
+        _use_folder(SandboxFolder.create(_job_paths, may_create=False))
     for stream, descriptor in zip(STREAMS, (stdout, stderr), strict=True):
         descriptors.replace_descriptor(_real_streams.get(stream, stream), descriptor)
 

@@ -1,0 +1,188 @@
+"""The folder that holds the stand-ins and marks of one sandbox; `base/kernels/seal.c` describes its content.
+
+Its process holds a lock on it. So the folder of a killed process can be told from the others, and is removed.
+"""
+
+import contextlib
+import fcntl
+import getpass
+import os
+import re
+import shutil
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from functools import cache
+from pathlib import Path
+from typing import Self
+
+from elaswave.base.kernels import library
+
+PREFIX = "elaswave-sandbox-"
+STAND_IN = re.compile(rf"/{PREFIX}[^/]+/stand-ins(/.*?)(?: \(deleted\))?$")
+KEPT_BYTES_MAX = 256 << 20  # of the stand-ins that a replay has written, besides the newest
+KEPT_FILES_MAX = 256
+
+
+def original_of(path: str) -> Path | None:
+    """The path that a stand-in stands for; None for any other path."""
+    match = STAND_IN.search(path)
+    return None if match is None else Path(match[1])
+
+
+def compiler_caches(environ: Mapping[str, str]) -> list[str]:
+    """Folders in which Triton, Inductor, torch's extensions and CUDA keep what they have compiled."""
+    home = environ.get("HOME") or os.path.expanduser("~")
+    caches = environ.get("XDG_CACHE_HOME") or f"{home}/.cache"
+    try:
+        user = re.sub(r'[\\/:*?"<>|]', "_", getpass.getuser())
+    except (KeyError, OSError):
+        user = f"uid_{os.getuid()}"
+    defaults = {
+        "TRITON_CACHE_DIR": f"{environ.get('TRITON_HOME') or home}/.triton",
+        "TORCHINDUCTOR_CACHE_DIR": f"{_temporary_folder()}/torchinductor_{user}",
+        "TORCH_EXTENSIONS_DIR": f"{caches}/torch_extensions",
+        "PYTORCH_KERNEL_CACHE_PATH": f"{caches}/torch/kernels",
+        "CUDA_CACHE_PATH": f"{home}/.nv",
+    }
+    folders = (os.path.realpath(environ.get(name) or default) for name, default in defaults.items())
+    return [f"{folder}/" for folder in folders if not Path.cwd().is_relative_to(folder)]  # that would hold results, too
+
+
+def _temporary_folder() -> str:
+    """That of `tempfile`, which must not remember it: the script may yet set TMPDIR."""
+    chosen = tempfile.tempdir
+    try:
+        return os.path.realpath(tempfile.gettempdir())
+    finally:
+        tempfile.tempdir = chosen
+
+
+@cache
+def _name_prefix() -> str:
+    """Names this kernel: hosts may share the temporary folder without seeing each other's locks."""
+    try:
+        return f"{PREFIX}{Path('/proc/sys/kernel/random/boot_id').read_text()[:8]}-"
+    except OSError:
+        return f"{PREFIX}{os.uname().nodename}-"
+
+
+def remove_abandoned_folders() -> None:
+    """Remove the stand-ins of all processes that have ended in their sandbox."""
+    with contextlib.suppress(OSError):
+        for path in Path(_temporary_folder()).glob(f"{_name_prefix()}*"):
+            with contextlib.suppress(OSError):
+                descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+                try:
+                    fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                    shutil.rmtree(path)
+                finally:
+                    os.close(descriptor)
+
+
+class SandboxFolder:
+    def __init__(self, path: Path, lock: int | None) -> None:
+        self.path = path
+        self._lock = lock
+        self._replay_began_ns: int | None = None  # by the clock of the file system
+
+    @classmethod
+    def create(cls, job_paths: Sequence[str], *, may_create: bool, began_file: Path | None = None) -> Self:
+        with _outside_of_sandbox():
+            remove_abandoned_folders()
+            hidden = Path(tempfile.mkdtemp(prefix=f".{PREFIX}", dir=_temporary_folder()))
+            lock = os.open(hidden, os.O_RDONLY)
+            os.set_inheritable(lock, True)  # the script may start itself again by exec
+            with contextlib.suppress(OSError):  # without locks, nobody takes it for abandoned
+                fcntl.flock(lock, fcntl.LOCK_SH)
+            folder = cls(hidden.rename(hidden.with_name(f"{_name_prefix()}{os.urandom(4).hex()}-{os.getpid()}")), lock)
+            for name in ("private", "removed", "created") if may_create else ("private", "removed"):
+                (folder.path / name).mkdir()
+            if began_file is not None:
+                (folder.path / "began").symlink_to(began_file)
+            folder._list_writable(job_paths)
+        return folder
+
+    @classmethod
+    def after_exec(cls, inherited: str) -> Self | None:
+        """The folder that this very process has made, and not a parent of it."""
+        return cls(Path(inherited), None) if inherited.endswith(f"-{os.getpid()}") else None
+
+    def _list_writable(self, job_paths: Sequence[str]) -> None:
+        paths = [*map(os.path.realpath, job_paths), *compiler_caches(os.environ)]
+        (self.path / "writable").write_bytes(b"".join(os.fsencode(path) + b"\0" for path in paths))
+
+    def library_to_preload(self) -> str:
+        path = str(library.path(library.SEAL))
+        if not re.search(r"[\s:]", path):
+            return path
+        link = self.path / "library.so"  # LD_PRELOAD has no quotes
+        with _outside_of_sandbox():
+            link.symlink_to(path)
+        return str(link)
+
+    def begin_replay(self, job_paths: Sequence[str]) -> None:
+        with _outside_of_sandbox():
+            shutil.rmtree(self.path / "created", ignore_errors=True)
+            self._list_writable(job_paths)  # the script may have chosen other caches
+        self._replay_began_ns = (self.path / "writable").stat().st_mtime_ns
+
+    def prune(self) -> None:
+        """Forget the oldest stand-ins of the replay, which may save a thousand checkpoints."""
+        if not os.path.lexists(grown := self.path / "grown"):
+            return
+        with _outside_of_sandbox():
+            grown.unlink()
+            newest_first = sorted(self._written_in_replay(_files_in(self.path / "stand-ins")), reverse=True)
+            kept_bytes = 0
+            for count, (_, size, path) in enumerate(newest_first[1:], 2):
+                kept_bytes += size
+                if kept_bytes > KEPT_BYTES_MAX or count > KEPT_FILES_MAX:
+                    path.unlink(missing_ok=True)
+                    with contextlib.suppress(OSError):
+                        path.parent.rmdir()
+
+    def _written_in_replay(self, paths: Iterator[Path], tolerance_ns: int = 0) -> Iterator[tuple[int, int, Path]]:
+        for path in paths if self._replay_began_ns is not None else ():
+            with contextlib.suppress(OSError):
+                status = path.lstat()
+                if status.st_mtime_ns >= (self._replay_began_ns or 0) + tolerance_ns:
+                    yield status.st_mtime_ns, status.st_size, path
+
+    def temporary_files(self) -> Iterator[Path]:
+        for mark in (self.path / "private").iterdir():
+            path = mark.readlink()
+            yield from [path] if path.is_file() else _files_in(path)
+
+    def temporary_file_of_replay(self) -> Path | None:
+        """One that is still there. It is this process's own, so nobody can compare it with that of another worker."""
+        with contextlib.suppress(OSError):
+            return next((path for _, _, path in self._written_in_replay(self.temporary_files(), 1)), None)
+        return None
+
+    def release(self) -> None:
+        if self._lock is not None:
+            with contextlib.suppress(OSError):
+                os.close(self._lock)
+            self._lock = None
+
+    def remove(self) -> None:
+        """This frees the programs that were started in the sandbox."""
+        with contextlib.suppress(OSError):
+            shutil.rmtree(self.path.rename(f"{self.path}-ended"), ignore_errors=True)
+        self.release()
+
+
+def _files_in(folder: Path) -> Iterator[Path]:
+    return (Path(parent, name) for parent, _, names in os.walk(folder) for name in names)
+
+
+@contextlib.contextmanager
+def _outside_of_sandbox() -> Iterator[None]:
+    """For this thread only. The sandbox protects its own folder, as from `rm -r /tmp/*`."""
+    compiled = library.load(library.SEAL)
+    assert compiled is not None
+    compiled.elaswave_seal_exempt(True)
+    try:
+        yield
+    finally:
+        compiled.elaswave_seal_exempt(False)
