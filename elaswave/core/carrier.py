@@ -10,7 +10,6 @@ operation, and the host waits for the device. `order` only queues the operation;
 import json
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from itertools import accumulate, pairwise
 from typing import Any, NoReturn, TypeVar
 
 import torch
@@ -27,10 +26,6 @@ from elaswave.links.torch_group import FORMING_MAX, TorchGroup, check, resolve, 
 from elaswave.run.event_fields import CommitFields, Error
 from elaswave.run.events import Recorder
 
-ROW_BYTES_MAX = 1 << 20
-TOGETHER_BYTES_MAX = 32 << 10  # total size of the rows sent in the first round; longer rows need a second round
-SIZE_BYTES = 8
-
 
 def gather_rows(group: Group, row: Sequence[int]) -> list[list[int]]:
     """Every member's row of signed 64-bit values, in order of member; all rows have the same length."""
@@ -43,18 +38,7 @@ def gather_rows(group: Group, row: Sequence[int]) -> list[list[int]]:
 def gather_json(group: Group, value: Any) -> list[Any]:
     """Every member's JSON value, in order of member; sizes may differ."""
     data = json.dumps(value, separators=(",", ":")).encode()
-    room = max(0, TOGETHER_BYTES_MAX // group.size - SIZE_BYTES)
-    row = len(data).to_bytes(SIZE_BYTES, "little") + data[:room].ljust(room)
-    table = torch.empty(group.size * len(row), dtype=torch.uint8)
-    group.all_gather(_bytes(row), table)
-    raw = table.numpy().tobytes()
-    rows = [raw[start : start + len(row)] for start in range(0, len(raw), len(row))]
-    sizes = [int.from_bytes(sent[:SIZE_BYTES], "little") for sent in rows]
-    if max(sizes) > ROW_BYTES_MAX:
-        raise ProtocolError(f"a member sent a row of {max(sizes)} bytes; the bound is {ROW_BYTES_MAX}")
-    heads = [sent[SIZE_BYTES : SIZE_BYTES + size] for sent, size in zip(rows, sizes, strict=True)]
-    tails = _tails(group, data[room:], [max(0, size - room) for size in sizes])
-    return [read_row(head + tail) for head, tail in zip(heads, tails, strict=True)]
+    return [*map(read_row, group.all_gather_bytes(data))]
 
 
 def read_row(data: bytes) -> Any:
@@ -62,20 +46,6 @@ def read_row(data: bytes) -> Any:
         return json.loads(data)
     except (ValueError, RecursionError) as error:
         raise ProtocolError(f"a member sent invalid JSON: {type(error).__name__}") from None
-
-
-def _tails(group: Group, data: bytes, sizes: Sequence[int]) -> list[bytes]:
-    if not any(sizes):
-        return [b""] * len(sizes)
-    bounds = list(accumulate(sizes, initial=0))
-    table = torch.empty(bounds[-1], dtype=torch.uint8)
-    group.all_gather(_bytes(data), table, spans=[(bound,) for bound in pairwise(bounds)])
-    raw = table.numpy().tobytes()
-    return [raw[start:stop] for start, stop in pairwise(bounds)]
-
-
-def _bytes(data: bytes) -> torch.Tensor:
-    return torch.frombuffer(bytearray(data), dtype=torch.uint8) if data else torch.empty(0, dtype=torch.uint8)
 
 
 def signed(value: int) -> int:

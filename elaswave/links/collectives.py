@@ -3,6 +3,7 @@
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -10,8 +11,8 @@ import torch
 
 from elaswave.errors import ProtocolError
 from elaswave.links.inbox import Payload, PendingMessage
-from elaswave.links.link import FrameKind, address_of, pack
-from elaswave.links.spans import add, byte_spans, equal_spans, gather, pieces, scatter, size_of
+from elaswave.links.link import INLINE_BYTES_MAX, FrameKind, address_of, pack
+from elaswave.links.spans import add, byte_spans, equal_spans, flat, gather, pieces, scatter, size_of
 
 if TYPE_CHECKING:
     from elaswave.links.group import Group
@@ -19,6 +20,8 @@ if TYPE_CHECKING:
 
 YES = bytes([True])
 ADDRESS_BYTES = 8
+SIZE_BYTES = 4
+ROW_BYTES_MAX = 1 << 20
 
 
 def send_notes(group: "Group", tag: int, peers: Iterable[str], payload: bytes) -> None:
@@ -32,6 +35,18 @@ def send_notes(group: "Group", tag: int, peers: Iterable[str], payload: bytes) -
 
 def receive_notes(group: "Group", tag: int, peers: Sequence[str], sizes: Sequence[int]) -> list[Payload]:
     """Wait for the payloads of all `peers` in the round `tag`, which must have these sizes."""
+    payloads = _receive_any_notes(group, tag, peers)
+    _check_sizes(group, peers, payloads, sizes)
+    return payloads
+
+
+def _check_sizes(group: "Group", peers: Sequence[str], payloads: Sequence[Payload], sizes: Sequence[int]) -> None:
+    for peer, payload, size in zip(peers, payloads, sizes, strict=True):
+        if len(payload) != size:
+            raise ProtocolError(f"worker {peer} did not send the {size} bytes that group {group.name} expects")
+
+
+def _receive_any_notes(group: "Group", tag: int, peers: Sequence[str]) -> list[Payload]:
     group_id = group.id
     epoch = group.epoch
     notes = group.mesh.inbox.notes
@@ -46,11 +61,7 @@ def receive_notes(group: "Group", tag: int, peers: Sequence[str], sizes: Sequenc
             what=lambda: f"group {group.name}, members {missing()}",
             needs=missing,
         )
-    payloads = [notes.pop(key) for key in keys]
-    for peer, payload, size in zip(peers, payloads, sizes, strict=True):
-        if len(payload) != size:
-            raise ProtocolError(f"worker {peer} did not send the {size} bytes that group {group.name} expects")
-    return payloads
+    return [notes.pop(key) for key in keys]
 
 
 PIECE_BYTES = 1 << 20
@@ -107,25 +118,38 @@ def broadcast(group: "Group", data: np.ndarray, src: int) -> None:
         wait(group, [mesh.inbox.post(_key(group, src, tag), data)])
 
 
+def _combine_notes(group: "Group", note: bytes, combine: Callable[[list[Payload]], bytes]) -> Payload:
+    """Every member sends a note; returns what `combine` makes of all of them, in order of rank.
+
+    In larger groups only the first member combines them, and sends the result to the others.
+    """
+    tag = group.next_tag()
+    is_direct = group.size <= DIRECT_MEMBERS_MAX
+    if is_direct or group.rank:
+        send_notes(group, tag, group.peers if is_direct else group.members[:1], note)
+    if not is_direct and group.rank:
+        return _receive_any_notes(group, tag, group.members[:1])[0]
+    notes = _receive_any_notes(group, tag, group.peers)
+    notes.insert(group.rank, note)
+    combined = combine(notes)
+    if not is_direct:
+        send_notes(group, tag, group.peers, combined)
+    return combined
+
+
 def _combine_from_all(
     group: "Group", payload: bytes, sizes: Sequence[int], out: np.ndarray, combine: Callable[[list[Payload]], object]
 ) -> None:
-    """Every member sends its payload, of one of these sizes, and `combine` makes `out` from all of them.
+    """Every member sends its payload, of one of these sizes, and `combine` makes `out` from all of them."""
 
-    In larger groups only the first member combines them, and sends `out` to the others.
-    """
-    tag = group.next_tag()
-    direct = group.size <= DIRECT_MEMBERS_MAX
-    if direct or group.rank:
-        send_notes(group, tag, group.peers if direct else group.members[:1], payload)
-    if not direct and group.rank:
-        out.data[:] = receive_notes(group, tag, group.members[:1], [len(out)])[0]
-        return
-    received = receive_notes(group, tag, group.peers, [sizes[rank] for rank in group.peer_ranks])
-    received.insert(group.rank, payload)
-    combine(received)
-    if not direct:
-        send_notes(group, tag, group.peers, out.tobytes())
+    def combine_checked(parts: list[Payload]) -> bytes:
+        _check_sizes(group, group.members, parts, sizes)
+        combine(parts)
+        return out.tobytes()
+
+    combined = _combine_notes(group, payload, combine_checked)
+    _check_sizes(group, group.members[:1], [combined], [len(out)])
+    out.data[:] = combined
 
 
 def all_reduce(group: "Group", source: np.ndarray, out: np.ndarray, dtype: torch.dtype) -> None:
@@ -141,6 +165,46 @@ def all_gather_small(group: "Group", source: np.ndarray, out: np.ndarray, cuts: 
             scatter(np.frombuffer(part, np.uint8), cut, out)
 
     _combine_from_all(group, source.tobytes(), [*map(size_of, cuts)], out, place)
+
+
+def all_gather_bytes(group: "Group", row: bytes) -> list[bytes]:
+    """Rows of any lengths. The first round has their lengths, and of each as much as fits into a note with all others.
+
+    Every step of a loop gathers rows twice, so short ones touch neither torch nor numpy.
+    """
+    room = INLINE_BYTES_MAX // group.size - SIZE_BYTES
+    if room < 0:
+        raise ValueError(
+            f"group {group.name}: a note holds the lengths of {INLINE_BYTES_MAX // SIZE_BYTES} rows at most"
+        )
+    notes = _combine_notes(group, len(row).to_bytes(SIZE_BYTES) + row[:room], b"".join)
+    sizes, heads = split_rows(bytes(notes), group.size, room)
+    if max(sizes) <= room:
+        return heads
+    bounds = [*accumulate((max(0, size - room) for size in sizes), initial=0)]
+    own_tail = torch.from_numpy(np.frombuffer(row[room:], np.uint8).copy())
+    tails = torch.empty(bounds[-1], dtype=torch.uint8)
+    group.all_gather(own_tail, tails, spans=[(span,) for span in pairwise(bounds)])
+    return [
+        head + flat(tails)[start:stop].tobytes() for head, (start, stop) in zip(heads, pairwise(bounds), strict=True)
+    ]
+
+
+def split_rows(notes: bytes, num_rows: int, room: int) -> tuple[list[int], list[bytes]]:
+    """The length of each row, and its first `room` bytes."""
+    sizes = []
+    heads = []
+    position = 0
+    for _ in range(num_rows):
+        start = position + SIZE_BYTES
+        sizes.append(int.from_bytes(notes[position:start]))
+        position = start + min(sizes[-1], room)
+        heads.append(notes[start:position])
+    if position != len(notes):
+        raise ProtocolError(f"members sent {len(notes)} bytes for rows of {position}")
+    if max(sizes) > ROW_BYTES_MAX:
+        raise ProtocolError(f"a member sent a row of {max(sizes)} bytes; the bound is {ROW_BYTES_MAX}")
+    return sizes, heads
 
 
 def reduce_scatter(

@@ -212,6 +212,10 @@ class Group:
         else:
             collectives.all_gather(self, source, result, cuts)
 
+    def all_gather_bytes(self, row: bytes) -> list[bytes]:
+        """Every member's row, in order of rank; their lengths may differ."""
+        return collectives.all_gather_bytes(self, row)
+
     def _checked_byte_spans(
         self, num_elements: int, element_size: int, spans: Spans | None, own_bytes: int
     ) -> list[np.ndarray]:

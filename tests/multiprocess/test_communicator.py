@@ -60,6 +60,9 @@ def every_operation(me: Rank) -> str:
             check_collectives(group, size, dtype)
     check_collectives(group, SIZES[-1], torch.int64)
     check_collectives(group, SIZES[-1], torch.bfloat16)
+    for size in (0, 7, 32768 // group.size - 4, 32768 // group.size - 3, 300_000):
+        rows = [bytes([rank]) * (size // (rank + 1)) for rank in range(group.size)]
+        assert group.all_gather_bytes(rows[group.rank]) == rows
     group.barrier()
     right, left = (group.rank + 1) % group.size, (group.rank - 1) % group.size
     for size in SIZES if group.size > 1 else ():

@@ -25,8 +25,10 @@ from elaswave.lab.playback.recorded_device import TRACE, polling, replace
 from elaswave.lab.playback.setup import Setup
 from elaswave.lab.playback.trace import Kind
 from elaswave.links import guard, mesh, torch_group
+from elaswave.links.collectives import SIZE_BYTES
 from elaswave.links.group import Group
 from elaswave.links.inbox import PendingMessage
+from elaswave.links.link import INLINE_BYTES_MAX
 from elaswave.links.spans import Spans, equal_spans
 from elaswave.script.loop import step
 from elaswave.script.loop.engine import LoopEngine
@@ -61,6 +63,11 @@ class MirroredGroup(Group):
             for (start, stop), *_ in filter(None, spans or equal_spans(out.numel(), self.size)):
                 size = min(stop - start, x.numel())
                 out.view(-1).numpy()[start : start + size] = x.view(-1).numpy()[:size]
+
+    def all_gather_bytes(self, row: bytes) -> list[bytes]:
+        for _ in range(1 if len(row) <= INLINE_BYTES_MAX // self.size - SIZE_BYTES else 2):
+            self._exchange("all_gather")
+        return [row] * self.size
 
     @contextmanager
     def reducing(self, x: torch.Tensor, blocks: Sequence[Spans | None]) -> Iterator[Callable[[torch.Tensor], None]]:
