@@ -4,6 +4,11 @@ from collections.abc import Iterable
 from difflib import get_close_matches
 
 
+def normalized_name(name: str) -> str:
+    """Of a column, which is found without regard to case and spaces."""
+    return name.strip().casefold()
+
+
 def closest_name(word: str, known: Iterable[str]) -> str:
     """The known name most similar to a word, if any; those with the same last part after a dot are preferred."""
     names = {_normalized(name): name for name in known}

@@ -157,6 +157,30 @@ def test_a_broken_table_is_refused_with_its_cause(tmp_path):
         build_dataset(config("datasets", tmp_path / "rows.jsonl"))
 
 
+@pytest.mark.parametrize("others", [[float("nan"), 1.5, 2.5], [1.0, float("-inf"), 2.0], [1, "two", [3]]])
+@pytest.mark.parametrize("name", ["rows.jsonl", "rows.json"])
+def test_other_columns_of_json_may_have_what_python_writes(others, name, tmp_path, tokenizer):
+    rows = [{"score": other, "text": text} for other, text in zip(others, TEXTS, strict=True)]
+    (tmp_path / name).write_text(
+        json.dumps(rows, indent=1) if name == "rows.json" else "\n".join(map(json.dumps, rows))
+    )
+    assert build_dataset(config("datasets", tmp_path / name, tokenizer=tokenizer)).sample(0).tolist() == IDS
+
+
+@pytest.mark.parametrize(
+    ("lines", "told"),
+    [
+        ('{"text": "a"}\n{"text": NaN}', "row 2 has no value"),
+        ('{"text": "a", "score": NaN}\n\n{"text": a}', "line 3: Expecting value"),
+        ('{"words": "a", "score": NaN}\n{"words": "b", "score": "c"}', "use one of .*words"),
+    ],
+)
+def test_the_wrong_row_of_json_is_named(lines, told, tmp_path):
+    (tmp_path / "rows.jsonl").write_text(lines)
+    with pytest.raises(ConfigError, match=told):
+        build_dataset(config("datasets", tmp_path / "rows.jsonl"))
+
+
 def test_a_tokenizer_may_have_a_byte_order_mark(tmp_path, tokenizer):
     with open(tokenizer, encoding="utf-8") as file:
         text = file.read()

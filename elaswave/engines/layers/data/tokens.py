@@ -19,7 +19,9 @@ import numpy as np
 
 from elaswave.base.encoding import detect, is_plain_utf8, read_text
 from elaswave.base.files import write_file
+from elaswave.base.spelling import normalized_name
 from elaswave.config import Config, Data
+from elaswave.engines.layers.data.json_rows import extract_column
 from elaswave.errors import ConfigError
 
 BINARY = "binary"  # value of `data.encoding` for files whose raw bytes are used
@@ -221,10 +223,6 @@ def contain_token_ids(tables: Sequence[TableColumn]) -> bool:
     return may_be_numbers and may_be_tokens
 
 
-def normalized_name(name: str) -> str:
-    return name.strip().casefold()
-
-
 def _cells(line: str, separator: str) -> list[str]:
     return next(csv.reader([line], delimiter=separator), [])
 
@@ -248,6 +246,10 @@ READERS = {
 TEXT_TYPES = ("string", "large_string", "null")  # types that `datasets` gives columns of text, and empty columns
 
 
+class UnreadableRows(ConfigError):
+    """The package `datasets` can't read some files."""
+
+
 def rows_of(path: Path, files: Sequence[Path], data: Data, scratch: Path) -> tuple[Iterator[Sequence[Any]], bool]:
     """Batches of a column's values, and whether they are token ids; keep `scratch` until all are read."""
     is_saved = (path / "dataset_info.json").exists()
@@ -259,6 +261,14 @@ def rows_of(path: Path, files: Sequence[Path], data: Data, scratch: Path) -> tup
     if kind in ("saved", "parquet"):
         return _rows_by_datasets(kind, path, files, data.column)
     readable = [_in_utf8(file, data.encoding, scratch / f"{number}-{file.name}") for number, file in enumerate(files)]
+    if kind == "json":
+        try:
+            return _rows_by_datasets(kind, path, readable, data.column)
+        except UnreadableRows:  # perhaps only for other columns, which have NaN, or values of several types
+            extract = scratch / "column.jsonl"
+            if not extract_column(zip(files, readable, strict=True), data.column, extract):
+                raise
+            return _rows_by_datasets(kind, path, [extract], data.column)
     if kind != "csv":
         return _rows_by_datasets(kind, path, readable, data.column)
     tables = [TableColumn(in_utf8, str(file), data.column) for in_utf8, file in zip(readable, files, strict=True)]
@@ -283,7 +293,7 @@ def _rows_by_datasets(
         except (datasets.exceptions.DatasetGenerationError, ValueError, StopIteration) as error:
             empty = isinstance(error, StopIteration) or "corresponds to no data" in str(error)
             cause = "it has no rows" if empty else " ".join(str(error.__cause__ or error).split())
-            raise ConfigError("data.path", str(path), f"cannot be read as {kind}: {cause[:300]}") from error
+            raise UnreadableRows("data.path", str(path), f"cannot be read as {kind}: {cause[:300]}") from error
     if column not in dataset.column_names:
         column = next(
             (name for name in dataset.column_names if normalized_name(name) == normalized_name(column)), column

@@ -1,0 +1,63 @@
+"""One column of JSON files, read as Python reads them: with NaN and Infinity, and any types in other columns."""
+
+import json
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Any, TextIO
+
+from elaswave.base.spelling import normalized_name
+from elaswave.errors import ConfigError
+
+
+def extract_column(files: Iterable[tuple[Path, Path]], column: str, target: Path) -> bool:
+    """Write JSON lines that have only the wanted column; false if there is no row.
+
+    Args:
+        files: each as the user has named it, and in UTF-8.
+
+    Raises:
+        ConfigError: a row is no JSON object, or no row has the column.
+    """
+
+    def is_wanted(name: str) -> bool:
+        return normalized_name(name) == normalized_name(column)
+
+    names = dict[str, None]()
+    with target.open("w", encoding="utf-8") as output:
+        for file, in_utf8 in files:
+            for row in _rows(file, in_utf8):
+                names |= dict.fromkeys(row)
+                # rows keep their numbers, so that one without a value is named later
+                print(json.dumps({name: value for name, value in row.items() if is_wanted(name)}), file=output)
+    if names and not any(map(is_wanted, names)):
+        raise ConfigError("data.column", column, f"use one of {', '.join(names)}")
+    return bool(names)
+
+
+def _rows(file: Path, in_utf8: Path) -> Iterator[dict[str, Any]]:
+    with in_utf8.open(encoding="utf-8") as text:
+        for number, row in enumerate(_values(file, text), 1):
+            if not isinstance(row, dict):
+                raise ConfigError("data.path", str(file), f"row {number} is no JSON object with columns")
+            yield row
+
+
+def _values(file: Path, text: TextIO) -> Iterator[Any]:
+    """Of a file with one array, or with a value in each line."""
+    is_first = True
+    for number, line in enumerate(text, 1):
+        if is_first and line.lstrip().startswith("["):
+            yield from _parse(file, line + text.read(), number)
+        elif line.strip():
+            is_first = False
+            yield _parse(file, line.rstrip(), number)
+
+
+def _parse(file: Path, text: str, first_line: int) -> Any:
+    try:
+        return json.loads(text, parse_constant=lambda _: None)
+    except json.JSONDecodeError as error:
+        problem = f"line {first_line + error.lineno - 1}: {error.msg}"
+    except (ValueError, RecursionError) as error:
+        problem = f"line {first_line}: {error}"
+    raise ConfigError("data.path", str(file), f"cannot be read as json: {problem}")
