@@ -158,6 +158,8 @@ def test_settings_that_do_not_suit_the_model_are_refused(tmp_path):
         ("modernbert-decoder", {"pad_token_id": 0}, "in a loop of your own"),
         ("gemma3", {"text_config": {**SHAPE, "head_dim": 8}, "vision_config": SMALL_EYES}, "in a loop of your own"),
         ("vit", {}, "no causal"),
+        ("qwen3_moe", {"num_experts": 4, "output_router_logits": True}, "load-balancing loss"),
+        ("mixtral", {"num_local_experts": 4, "output_router_logits": True}, "load-balancing loss"),
         ("modernbert-decoder", {}, r"cannot make this model from its config\.json"),
     ],
 )

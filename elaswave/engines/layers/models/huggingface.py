@@ -124,6 +124,7 @@ def _file_by_name(model: nn.Module, files: Sequence[Path]) -> dict[str, Path] | 
 
 ATTENTION_DROPOUTS = ("attention_dropout", "attn_pdrop", "attention_probs_dropout_prob")
 """Names of the setting for attention dropout, which models draw inside functions, out of our reach."""
+ROUTER_LOSS = "output_router_logits"  # with it, a mixture of experts adds an auxiliary loss
 TIE_KEY = "token"
 MODEL_ERRORS = (
     ArithmeticError,
@@ -164,6 +165,12 @@ class CausalLM:
             if rate := getattr(config.get_text_config(), name, 0.0):
                 why = f"attention draws by call count; set {name} to 0 in the config of the model"
                 raise ConfigError("model.path", f"{name} = {rate}", why)
+        if getattr(config.get_text_config(), ROUTER_LOSS, False):
+            why = (
+                "asks for the load-balancing loss of the routers, which needs the outputs of all blocks in one place. "
+                "Train the model in a loop of your own (docs/sharded.md), or without that loss: set it to false"
+            )
+            raise ConfigError("model.path", f"{ROUTER_LOSS} = true", why)
         transformers = _transformers()
         make = partial(transformers.AutoModelForCausalLM.from_config, config, dtype=torch.float32)
         try:
