@@ -90,6 +90,7 @@ class Kept:
         self._checked_values: dict[Any, Any] = {}
         self._digested_apart: dict[str, nn.Parameter] = {}
         self._loop_parameters: list[nn.Parameter] = []
+        self._models: list[list[nn.Parameter]] = []  # the parameters of each module, as walking them takes long
         self._setup_at_loop_start: dict[SetupKey, Any] = {}
         self._changed_setup: set[SetupKey] = set()
 
@@ -106,6 +107,7 @@ class Kept:
         if isinstance(kept_object, nn.Module):
             _check_module(kept_object, takes_sharded=self.takes_sharded)
             self.modules.append(kept_object)
+            self._models.append([*kept_object.parameters()])
         if isinstance(kept_object, Optimizer):
             self.optimizers.append(kept_object)
         self._given.append(kept_object)
@@ -144,7 +146,12 @@ class Kept:
                 self._load_object(kept_object, state)
 
     def _load_object(self, kept_object: Any, state: Any) -> None:
-        kept_object.load_state_dict(state)
+        try:
+            kept_object.load_state_dict(state)
+        except RuntimeError:
+            # Quantized layers save entries that they can't load. torch complains after it has loaded all others.
+            if not isinstance(kept_object, nn.Module) or not _has_state(kept_object, state):
+                raise
 
     def check_storable(self) -> None:
         """Check that all states can be sent to new workers; of dicts, only values that are new."""
@@ -169,6 +176,19 @@ class Kept:
         return list(
             dict.fromkeys(of_optimizers or [parameter for module in self.modules for parameter in module.parameters()])
         )
+
+    def _parameters_beside_optimizers(self) -> list[nn.Parameter]:
+        """Those of trained models that get gradients, and are in no optimizer: clipping may use the gradients."""
+        if self.takes_sharded:
+            return []
+        optimized = set(self.parameters())
+        trained_models = [model for model in self._models if not optimized.isdisjoint(model)]
+        parameters = dict.fromkeys(parameter for model in trained_models for parameter in model)
+        return [parameter for parameter in parameters if parameter.requires_grad and parameter not in optimized]
+
+    def summed_parameters(self) -> list[nn.Parameter]:
+        """All whose gradients are summed over the batches of a step, unless they are frozen."""
+        return [*self.parameters(), *self._parameters_beside_optimizers()]
 
     def names_by_id(self) -> dict[int, str]:
         return {id(parameter): name for module in self.modules for name, parameter in module.named_parameters()}
@@ -251,6 +271,7 @@ class Kept:
         self._setup_at_loop_start = setup
         named = self.named_parameters().items()
         self._loop_parameters = [parameter for _, parameter in named]
+        self._models = [[*module.parameters()] for module in self.modules]
         self._digested_apart = {
             name: parameter
             for name, parameter in named
@@ -320,6 +341,19 @@ class Kept:
             if name in state[BUFFERS]:
                 set_buffer(owner, own_name, state[BUFFERS][name])
         self._changed_setup |= {(kind, name) for kind in SETUP_KINDS for name in state[kind]}
+
+
+def _has_state(module: nn.Module, state: Mapping[str, Any]) -> bool:
+    own_state = module.state_dict()
+    return own_state.keys() == state.keys() and all(_is_same_tensor(own_state[key], state[key]) for key in state)
+
+
+def _is_same_tensor(own: Any, other: Any) -> bool:
+    if not all(isinstance(tensor, torch.Tensor) and not is_sharded(tensor) for tensor in (own, other)):
+        return False
+    if (own.dtype, own.shape) != (other.dtype, other.shape):
+        return False
+    return torch.equal(flat(own).view(torch.uint8), flat(other).to(own.device).view(torch.uint8))
 
 
 def set_buffer(owner: nn.Module, name: str, value: torch.Tensor | None) -> None:

@@ -38,11 +38,16 @@ class Gradients:
     def exponents(self) -> list[int]:
         """Exponents of the scales for the next step; of all parameters, as frozen ones may be unfrozen."""
         self._remember_scales()
-        return [self._scales.get(id(parameter), 0) for parameter in self._kept.parameters()]
+        return [self._scales.get(id(parameter), 0) for parameter in self._kept.summed_parameters()]
+
+    def fits(self, exponents: Sequence[int]) -> bool:
+        """Older checkpoints have none for parameters outside of the optimizers."""
+        return len(exponents) in (len(self._kept.parameters()), len(self._kept.summed_parameters()))
 
     def resume(self, exponents: Sequence[int]) -> None:
+        """A script may have frozen other parameters outside of its optimizers since, which come last."""
         self._sums = None
-        self._scales = dict(zip(map(id, self._kept.parameters()), exponents, strict=True))
+        self._scales = dict(zip(map(id, self._kept.summed_parameters()), exponents, strict=False))
 
     def _remember_scales(self) -> None:
         if self._sums is not None:
@@ -50,7 +55,7 @@ class Gradients:
 
     def open(self) -> Sums:
         """Sums for the parameters that are trained now, with their known scales."""
-        wanted = [parameter for parameter in self._kept.parameters() if parameter.requires_grad]
+        wanted = [parameter for parameter in self._kept.summed_parameters() if parameter.requires_grad]
         if self._sums is None or list(map(id, self._sums.parameters)) != list(map(id, wanted)):
             self._remember_scales()
             exponents = [self._scales.get(id(parameter), 0) for parameter in wanted]

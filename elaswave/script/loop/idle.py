@@ -20,7 +20,7 @@ def batches_of(loop: "Loop", step: "Step") -> Iterator[Any]:
         yield batch
     if not is_idle or loop.replay.is_on:
         return
-    gradients = [(parameter, parameter.grad) for parameter in loop.kept.parameters()]
+    gradients = [(parameter, parameter.grad) for parameter in loop.kept.summed_parameters()]
     for parameter, _ in gradients:
         parameter.grad = None
     loop.buffers.begin()

@@ -440,7 +440,7 @@ class Loop:
             self.batches.reseed(self.data_seed)
             self.batches.resume(position)
         exponents = position.get("exponents") if position is not None else self._loaded_scales
-        if exponents is not None and len(exponents) == len(self.kept.parameters()):
+        if exponents is not None and self.gradients.fits(exponents):
             self.gradients.resume(exponents)
         elif self.request.after and self.is_founder:
             self.hints.tell("after", OTHER_DIGITS)

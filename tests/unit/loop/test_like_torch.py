@@ -126,6 +126,12 @@ def layers_trained_in_turns(training):
 
 
 @feature
+def clipping_with_a_layer_that_is_in_no_optimizer(training):
+    training.optimizer = torch.optim.SGD(training.model[2].parameters(), lr=0.5)
+    training.change_gradients = lambda: utils.clip_grad_norm_(training.model.parameters(), 0.1)
+
+
+@feature
 def a_group_added_midway(training):
     training.optimizer = torch.optim.Adam(training.model[2].parameters(), lr=0.01)
 
