@@ -31,8 +31,8 @@ if not launched.is_hiding_deferred:
     launched.hide_launcher()  # before a script asks for a device
 
 REFUSED_ARGUMENTS = {  # arguments that are not elastic, and what to do instead
-    "deepspeed_plugin": "leave it out, or see docs/deepspeed.md",
-    "deepspeed_plugins": "leave it out, or see docs/deepspeed.md",
+    "deepspeed_plugin": launched.DEEPSPEED_REFUSAL,
+    "deepspeed_plugins": launched.DEEPSPEED_REFUSAL,
     "fsdp_plugin": launched.FSDP_REFUSAL,
     "megatron_lm_plugin": "leave it out, or see docs/model.md for models that don't fit",
     "torch_tp_plugin": "every worker computes whole batches; leave it out",
@@ -55,7 +55,7 @@ class Accelerator(accelerate.Accelerator):
         for name, why in REFUSED_ARGUMENTS.items():
             if more.get(name) is not None:
                 raise ConfigError(f"Accelerator.{name}", type(more[name]).__name__, why)
-        launched.refuse_fsdp()
+        launched.refuse_sharding_variables()
         super().__init__(*args, **more)
         config = self.dataloader_config
         for name in ("split_batches", "dispatch_batches"):
@@ -193,13 +193,16 @@ class Accelerator(accelerate.Accelerator):
 
     def load_state(self, input_dir: str | None = None, *args: Any, **more: Any) -> None:
         """See accelerate. Call it before the training loop."""
-        folder = Path(os.path.expanduser(input_dir or "."))
         if self.__job.member.is_in_job:
             why = "must be loaded before the training loop; later the workers would have different states"
-            raise ConfigError("a checkpoint", str(folder), why)
-        if (folder / POSITION_FILE).is_file():
-            self.__training.resume(read_position(folder))
-        super().load_state(input_dir, *args, **more)
+            raise ConfigError("a checkpoint", str(input_dir or "the newest"), why)
+
+        def resume(_models: list[torch.nn.Module], folder: str) -> None:
+            if Path(folder, POSITION_FILE).is_file():
+                self.__training.resume(read_position(Path(folder)))
+
+        with self.register_load_state_pre_hook(resume):  # which gets the folder that accelerate has chosen
+            super().load_state(input_dir, *args, **more)
 
     def end_training(self) -> None:
         """See accelerate. Also ends the training, so that one worker may take its time with what follows."""

@@ -169,7 +169,8 @@ class BatchwiseTraining:
         if self._awaits_backward:
             why = (
                 "every batch needs it once, before the script takes the next one. To count the tokens of several "
-                f"batches, weigh each instead; to ignore a batch, use a loss of 0: {self._backward_name}(0 * loss)"
+                f"batches, weigh each instead; to ignore a batch, use a loss of 0: {self._backward_name}(0 * loss). "
+                "If this loop evaluates, put it within torch.no_grad(), or call eval() on all prepared models before"
             )
             raise ConfigError(self._backward_name, "not called", why)
         if self._next_batch is not NO_BATCH and self._learning_rates() != rates:
@@ -182,7 +183,7 @@ class BatchwiseTraining:
     def after_backward(self, loss: torch.Tensor) -> None:
         """Check the script's backward call, and fetch the next batch: if there is none, the step is complete."""
         if not self._is_training:
-            why = "must be in a loop over a loader that the framework has prepared, after model.train()"
+            why = "must be in a loop over a prepared loader, which begins after model.train() and outside of no_grad()"
             raise ConfigError(self._backward_name, "not in a training loop", why)
         if self._step is None:  # the others have finished this loop
             for parameter in loop_of(self.job).kept.parameters():
@@ -276,7 +277,7 @@ class Loader:
 
     def __iter__(self) -> Iterator[Any]:
         training = self._training
-        if any(module.training for module in training.modules):
+        if torch.is_grad_enabled() and any(module.training for module in training.modules):
             yield from training.batches(self.loader, self._skipped, self._to_device)
             return
         outer_outputs = training.shared_outputs

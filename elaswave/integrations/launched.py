@@ -43,6 +43,8 @@ LOCAL_RANK = "ELASWAVE_LOCAL_RANK"  # for a script that calls `elaswave.join` it
 WORKERS = "ELASWAVE_WORKERS"  # that the job starts with, as its nodes have agreed
 VISIBLE_DEVICES = "CUDA_VISIBLE_DEVICES"
 FSDP_VARIABLE = "ACCELERATE_USE_FSDP"
+DEEPSPEED_VARIABLE = "ACCELERATE_USE_DEEPSPEED"
+DEEPSPEED_REFUSAL = "is not elastic here; leave it out, or see docs/deepspeed.md"
 FSDP_REFUSAL = (
     "is not elastic; for a model that doesn't fit, write a loop of your own with fully_shard, see docs/sharded.md"
 )
@@ -108,10 +110,14 @@ def check_launcher() -> None:
         raise ConfigError("WORLD_SIZE", os.environ["WORLD_SIZE"], f"the workers have no job in common; {why}")
 
 
-def refuse_fsdp() -> None:
-    """Refuse what `accelerate launch` sets for FSDP; each worker looks alone to Accelerate, which then ignores it."""
-    if os.environ.get(FSDP_VARIABLE, "").lower() in ("1", "true", "yes", "on"):
-        raise ConfigError(FSDP_VARIABLE, os.environ[FSDP_VARIABLE], FSDP_REFUSAL)
+def refuse_sharding_variables() -> None:
+    """Refuse what `accelerate launch` sets for FSDP and DeepSpeed.
+
+    Each worker looks alone to Accelerate, which would ignore the first; the second would look for MPI.
+    """
+    for name, why in ((FSDP_VARIABLE, FSDP_REFUSAL), (DEEPSPEED_VARIABLE, DEEPSPEED_REFUSAL)):
+        if os.environ.get(name, "").lower() in ("1", "true", "yes", "on"):
+            raise ConfigError(name, os.environ[name], why)
 
 
 def join(seed: int | None) -> Job:

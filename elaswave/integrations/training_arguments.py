@@ -8,6 +8,7 @@ from typing import Any
 import torch
 from transformers import TrainingArguments
 
+from elaswave.errors import ConfigError
 from elaswave.integrations import launched
 from elaswave.integrations.trl.schedule import divide_generation_batch
 
@@ -25,8 +26,18 @@ def choose_device(args: Any) -> torch.device:
     return torch.device("cuda", launched.device_index)
 
 
+def _refuse_sharding(args: Any) -> None:
+    """Before the Trainer could: DeepSpeed starts with the arguments, or with the next model, and needs the launcher."""
+    launched.hide_launcher()  # from here on, a refusal lets an unedited script keep its own processes
+    if args.deepspeed:
+        raise ConfigError("TrainingArguments.deepspeed", str(args.deepspeed), launched.DEEPSPEED_REFUSAL)
+    launched.refuse_sharding_variables()
+
+
 def post_init(args: Any) -> None:
     """The configs of TRL call this before they derive their own sizes."""
+    if launched.has_launcher():
+        _refuse_sharding(args)
     _post_init(args)
     divide_generation_batch(args, launched.initial_workers())
 

@@ -183,6 +183,25 @@ def test_a_trainer_begins_again_only_for_what_is_not_elastic(parts, status, told
     assert ("keeps its 2 processes" in job.output(agent)) is (told == AGAIN)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "start",
+    [
+        "TrainingArguments('out', use_cpu=True, deepspeed={'zero_optimization': {'stage': 3}})",
+        "os.environ['ACCELERATE_USE_DEEPSPEED'] = 'true'; TrainingArguments('out', use_cpu=True)",
+        "TrainingArguments('out', use_cpu=True)",
+    ],
+    ids=["by arguments", "by variables", "by itself"],
+)
+def test_a_script_with_deepspeed_keeps_its_processes(start, job: ToyJob):
+    pytest.importorskip("deepspeed")
+    lines = ["import os", "from transformers import TrainingArguments", start, "from deepspeed import comm"]
+    agent = start_command(job, "\n".join([*lines, "comm.init_distributed('gloo')", "comm.barrier()"]))
+    assert job.ended(agent, timeout_s=200) == 0, job.story()
+    assert AGAIN in job.output(agent)
+    assert "keeps its 2 processes" in job.output(agent)
+
+
 def test_a_script_without_torch_is_told_that_each_process_runs_alone(job: ToyJob):
     command = start_command(job, "print('trained')")
     assert job.ended(command) == 0, job.story()

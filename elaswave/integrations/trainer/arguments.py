@@ -8,7 +8,7 @@ from elaswave.integrations import launched
 
 REFUSED: dict[str, tuple[Callable[[Any], Any], str]] = {
     "fsdp": (bool, launched.FSDP_REFUSAL),
-    "deepspeed": (bool, "leave it out, or see docs/deepspeed.md"),
+    "deepspeed": (bool, launched.DEEPSPEED_REFUSAL),
     "parallelism_config": (bool, "every worker computes whole batches; leave it out"),
     "auto_find_batch_size": (bool, "a step must be the same on every worker; set per_device_train_batch_size"),
     "enable_jit_checkpoint": (bool, "leave it out: at SIGTERM a worker finishes its step, and the others go on"),
@@ -29,7 +29,7 @@ def check_arguments(args: Any) -> None:
         value = getattr(args, name, None)
         if is_refused(value):
             raise ConfigError(f"TrainingArguments.{name}", str(value), why)
-    launched.refuse_fsdp()
+    launched.refuse_sharding_variables()
     if args.accelerator_config.dispatch_batches:
         why = "one worker would load the batches of all; leave it out"
         raise ConfigError("TrainingArguments.accelerator_config.dispatch_batches", True, why)

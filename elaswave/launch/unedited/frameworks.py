@@ -33,6 +33,7 @@ INTEGRATION_MODULES = {
 """By a framework's module: the module with the classes that replace its own. They are installed in this order."""
 
 C10D = "torch.distributed.distributed_c10d"  # the module that creates process groups
+DEEPSPEED_COMM = "deepspeed.comm.comm"  # the module that does so for DeepSpeed
 
 _uses_accelerate = True  # the user's own code imports it, and not only another package
 
@@ -46,6 +47,7 @@ def install(*, uses_accelerate: bool, creates_group: bool) -> None:
     must_keep_processes = bool(os.environ.pop(OWN_PROCESSES, ""))
     marks.create()
     AfterImport([C10D], _watch_groups).begin()
+    AfterImport([DEEPSPEED_COMM], _watch_deepspeed).begin()
     progress.watch()
     if must_keep_processes or creates_group:
         _exit_if_ranks_are_pending()
@@ -111,6 +113,20 @@ def _watch_groups(name: str) -> None:
 
     module.rendezvous = rendezvous
     module._get_default_group = get_default_group
+
+
+def _watch_deepspeed(name: str) -> None:
+    """DeepSpeed asks MPI for its rank if it finds no launcher, before it comes to torch; `name` is `DEEPSPEED_COMM`."""
+    module: Any = sys.modules[name]
+    plain_discovery = getattr(module, "mpi_discovery", None)
+    if plain_discovery is None:
+        return
+
+    def mpi_discovery(*arguments: Any, **options: Any) -> Any:
+        _refuse_group_if_elastic()
+        return plain_discovery(*arguments, **options)
+
+    module.mpi_discovery = mpi_discovery
 
 
 def _refuse_group_if_elastic() -> None:

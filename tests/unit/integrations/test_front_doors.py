@@ -264,6 +264,45 @@ class Rows(IterableDataset):
         return iter(data())
 
 
+def test_accelerate_resumes_with_the_same_bits_from_the_newest_checkpoint_that_it_has_named(tmp_path):
+    def train(first_epoch: int) -> torch.Tensor:
+        torch.manual_seed(0)
+        project = accelerate.utils.ProjectConfiguration(str(tmp_path), automatic_checkpoint_naming=True)
+        accelerator = elastic_accelerate.Accelerator(project_config=project)
+        model = net()
+        model, optimizer, loader = accelerator.prepare(
+            model, torch.optim.SGD(model.parameters(), lr=0.1), DataLoader(data(), 16, shuffle=True)
+        )
+        if first_epoch:
+            accelerator.load_state()
+        for epoch in range(first_epoch, 3):
+            for inputs, labels in loader:
+                accelerator.backward(cross_entropy(model(inputs), labels))
+                optimizer.step()
+            if epoch < 2:
+                accelerator.save_state()
+        accelerator.end_training()
+        return weights(model)
+
+    assert torch.equal(train(0), train(2))
+
+
+def test_a_loop_without_gradients_evaluates_although_another_model_is_in_training_mode():
+    accelerator = elastic_accelerate.Accelerator()
+    folds = [accelerator.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1)) for model in (net(), net())]
+    loader = accelerator.prepare(DataLoader(data(), 16))
+    for model, optimizer in folds:
+        model.train()
+        for inputs, labels in loader:
+            accelerator.backward(cross_entropy(model(inputs), labels))
+            optimizer.step()
+        model.eval()
+        with torch.no_grad():
+            assert sum(len(model(inputs)) for inputs, _ in loader) == len(data())
+    assert accelerator.job.step == 2 * len(loader)
+    accelerator.end_training()
+
+
 def test_an_epoch_of_iterable_data_ends_with_it():
     found = []
     for source in (data(), Rows()):
@@ -505,6 +544,19 @@ def test_sharded_models_are_refused_however_they_are_asked_for(start, monkeypatc
     monkeypatch.setenv(launched.FSDP_VARIABLE, "true")  # as `accelerate launch` does
     with pytest.raises(ConfigError, match=r"is not elastic; .* with fully_shard, see docs/sharded.md"):
         start()
+
+
+@pytest.mark.parametrize("by_variable", [False, True])
+def test_deepspeed_is_refused_before_it_starts(by_variable, monkeypatch):
+    arguments = Lazy("elaswave.integrations.training_arguments").TrainingArguments
+    monkeypatch.setattr(launched, "has_launcher", lambda: True)
+    monkeypatch.setenv(launched.LOCAL_RANK, "0")
+    monkeypatch.setenv(launched.DEEPSPEED_VARIABLE, str(by_variable))
+    with pytest.raises(ConfigError, match="docs/deepspeed"):
+        arguments(use_cpu=True, deepspeed=None if by_variable else {"zero_optimization": {"stage": 3}})
+    if by_variable:
+        with pytest.raises(ConfigError, match=launched.DEEPSPEED_VARIABLE):
+            elastic_accelerate.Accelerator()
 
 
 def test_each_worker_sees_a_device_of_its_own():
