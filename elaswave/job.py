@@ -20,7 +20,7 @@ from elaswave.core.member import Member, Probe
 from elaswave.core.step import offer_steps
 from elaswave.errors import ConfigError
 from elaswave.faults.injector import open_probe
-from elaswave.launch.launch_settings import with_launcher_settings
+from elaswave.launch.launch_settings import checkpoint_folder_without_launcher, with_launcher_settings
 from elaswave.run.events import Phase, Recorder
 from elaswave.run.monitor.sinks import Logger
 from elaswave.script.loop.outside_training import OutsideTraining
@@ -70,7 +70,8 @@ def join(
         DeadlineExceeded: the node's service did not answer in time.
     """
     session.connect_to_launcher()
-    config = with_launcher_settings(config or Config(), os.environ)
+    config = with_launcher_settings(config or Config(), os.environ, stay.next_training())
+    config = checkpoint_folder_without_launcher(config, os.environ, sys.argv[0])
     session.check_resume(config, stay.next_training())
     recorder = session.open_recorder(config, loggers, callbacks)
     return connect_job(config, recorder=recorder, probe=open_probe(recorder))

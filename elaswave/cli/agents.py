@@ -20,11 +20,14 @@ from elaswave.faults.hosts import Hosts, address
 from elaswave.faults.nemesis import Nemesis
 from elaswave.faults.scenario import load
 from elaswave.launch import bootstrap, notices
+from elaswave.launch.command import Command, elaswave_command, short_path
 from elaswave.launch.restarts import shell_status
 from elaswave.launch.unedited import marks
 from elaswave.run import run_folder
 from elaswave.run.event_fields import Ended
 from elaswave.run.event_files import Follower, JsonlSink
+from elaswave.run.event_reading import as_mapping
+from elaswave.run.event_skimming import skim
 from elaswave.run.events import Kind, Recorder
 from elaswave.run.monitor.console import Console
 from elaswave.run.monitor.state import RunState
@@ -61,6 +64,7 @@ class JobSpec:
     workers: tuple[int, ...]  # number of workers of each agent
     port: int  # loopback port of the job's first node
     log_dir: str  # folder of torch's error files
+    started_by: Command  # what the user has typed
     command: tuple[str, ...]  # the workers' command, as the last arguments of torchrun
     environment: Mapping[str, str] = field(default_factory=dict)  # variables in addition to this process's own
     hosts: Hosts | None = None  # emulated; the agents are assigned to them in turn
@@ -94,22 +98,31 @@ def run_to_end(
         agents.kill()
         observer.finish(status, table=not brief)
     if status > 128:
-        saved = observer.newest_checkpoint and short_path(folders.parse_path(observer.newest_checkpoint))
-        if any(folder.parent.glob(f"{folder.name}{run_folder.LATER_TRAINING}*")):
-            saved = folders.AUTO  # each training of the script finds its own
-        hint = f"; to continue, add --checkpoint.resume={saved}" if saved else ""
-        say(f"stopped by a signal, see: elaswave report {os.path.relpath(folder)}{hint}")
+        say(_describe_stop(job.started_by, folder))
     elif not status and not brief:  # an error has printed its own message
         say_finished(folder)
     return status
 
 
+def _describe_stop(command: Command, folder: Path) -> str:
+    """What a worker has recorded; if none has come that far, how to resume from the newest checkpoint."""
+    newest_training = run_folder.of_newest_training(folder)
+    last_of_kind = {event.get("kind"): event for event in skim(Follower(newest_training))}
+    if stopped := last_of_kind.get(Kind.STOPPED):
+        return str(stopped["message"])
+    if checkpoint := last_of_kind.get(Kind.CHECKPOINT):
+        value = short_path(checkpoint["path"]) if newest_training == folder else folders.AUTO  # each finds its own
+        present = as_mapping(run_folder.read_config(folder).get("checkpoint")).get("resume", "")
+        return f"stopped by a signal. To resume after step {checkpoint['step']}: {command.resuming(value, present)}"
+    return f"stopped by a signal{_where_to_look(folder) if last_of_kind.get(Kind.STEP_COMMITTED) else ''}"
+
+
 def say_finished(folder: Path) -> None:
-    say(f"finished; see: elaswave report {os.path.relpath(folder)}")
+    say(f"finished{_where_to_look(folder)}")
 
 
-def short_path(path: Path) -> str:
-    return str(path) if folders.is_remote(path) else os.path.relpath(path)
+def _where_to_look(folder: Path) -> str:
+    return f"; see: {elaswave_command('report', short_path(folder))}"
 
 
 def say(line: str) -> None:
@@ -148,7 +161,7 @@ class Agents:
         self._processes: dict[int, subprocess.Popen[bytes]] = {}  # by pidfd
         environment = {name: value for name, value in os.environ.items() if name not in _PER_PROCESS_VARIABLES}
         environment |= variables_on_one_machine()
-        environment |= {**job.environment, bootstrap.PARENT_PID: str(os.getpid())}
+        environment |= {**job.environment, **job.started_by.as_variable(), bootstrap.PARENT_PID: str(os.getpid())}
         environment |= bootstrap.worker_variables(environment)  # workers may be forked from an agent that has them
         if job.hosts is not None:
             environment[bootstrap.EMULATED] = "1"
@@ -229,7 +242,6 @@ class RunObserver:
         self._console = Console(self._follower, sys.stdout, config.training.steps) if config.run.progress else None
         self._recorder = Recorder((JsonlSink(folder, node_id="nemesis"),), {"pid": os.getpid()})
         self._nemesis = None if faults is None else Nemesis(load(faults), folder, self._recorder)
-        self.newest_checkpoint = ""
         self._run = RunState()  # of injected faults alone, which `elaswave inject` may bring, too
         self._missed_faults: list[str] = []
         self._unmet_faults: list[str] = []
@@ -241,9 +253,7 @@ class RunObserver:
             self._console = None
             events = self._follower.poll()
         for event in events:
-            if event["kind"] == Kind.CHECKPOINT:
-                self.newest_checkpoint = event["path"]
-            elif event["kind"] in (Kind.FAULT, Kind.WRONG):
+            if event["kind"] in (Kind.FAULT, Kind.WRONG):
                 self._run.observe(event)
         if self._nemesis is not None:
             self._nemesis.observe(events)

@@ -2,7 +2,7 @@
 
 import argparse
 import textwrap
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from itertools import islice
 from typing import Any, NoReturn
 
@@ -54,6 +54,16 @@ class Parser(argparse.ArgumentParser):
             remedy = f"did you mean {instead}?" if instead else "there is no such option; settings are --section.key"
             raise ConfigError("command line", word, remedy)
         return arguments, rest + settings
+
+    def given_options(self, arguments: argparse.Namespace, *, besides: Collection[str]) -> list[str]:
+        """The options with values that differ from their defaults, as words; without settings."""
+        words = list[str]()
+        for action in self._actions:
+            value = getattr(arguments, action.dest, action.default)
+            is_option = action.option_strings and "." not in action.dest and action.dest not in besides
+            if is_option and value != action.default:
+                words += [action.option_strings[0], str(value)]
+        return words
 
     def _get_option_tuples(self, option_string: str) -> list[Any]:
         """Settings can't be abbreviated: argparse would call a script's own `--checkpoint` ambiguous."""

@@ -19,7 +19,7 @@ MIN_WORKERS = 3  # the scenario kills rank 2
 
 def run(argv: Sequence[str]) -> int:
     about = "Train, kill a worker, and compare with a run without faults."
-    parser = Parser("demo", about, "It takes a minute, and creates two run folders in runs/.")
+    parser = Parser("demo", about, "It takes a minute, and creates two run folders in runs/, or $ELASWAVE_RUNS.")
     parser.add_integer("--workers", "N", "worker processes (default 4)", 4)
     workers = parser.parse_args(argv).workers
     if workers < MIN_WORKERS:

@@ -4,23 +4,24 @@ import argparse
 import contextlib
 import json
 import os
-import shutil
-import sys
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from elaswave.base.bundled import path_or_bundled
 from elaswave.base.encoding import read_text
+from elaswave.base.formatting import counted
 from elaswave.cli import preflight
-from elaswave.cli.agents import JobSpec, run_to_end, say, short_path, workers_per_agent
+from elaswave.cli.agents import JobSpec, run_to_end, say, workers_per_agent
 from elaswave.cli.arguments import Parser, int_at_least
 from elaswave.cli.rehearsal import rehearse
 from elaswave.config import Config, check_file, load
+from elaswave.config.given import SETTINGS_VARIABLE, given_to_launcher, settings_among
 from elaswave.errors import ConfigError
 from elaswave.faults.hosts import Hosts
 from elaswave.faults.scenario import FAULTS
 from elaswave.launch import launch_settings
+from elaswave.launch.command import Command, program_words, short_path
 from elaswave.run import run_folder
 from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.damage import report_damage
@@ -57,7 +58,15 @@ def run(argv: Sequence[str]) -> int:
 
 def launch(argv: Sequence[str], *, brief: bool = False) -> Outcome:
     """Run a job to its end; `brief` omits table and hints. After a ConfigError or LaunchError nothing has started."""
-    arguments, overrides = _parser().parse_with_settings(argv)
+    parser = _parser()
+    arguments, overrides = parser.parse_with_settings(argv)
+    overrides = [*(given.word for given in given_to_launcher(os.environ)), *overrides]
+    os.environ.pop(SETTINGS_VARIABLE, None)  # it would win over the options
+    program = [*program_words("elaswave", "elaswave"), "launch", arguments.config]
+    program += parser.given_options(arguments, besides=["faults"])
+    started_by = Command.of(program, (), os.environ)
+    settings = {given.key: given.value for given in settings_among(overrides)}
+    started_by = replace(started_by, settings=settings, faults=arguments.faults or "", is_elaswave=True)
     _check_files(arguments)
     agents = max(arguments.agents or 1, arguments.hosts)
     preflight.check_size(arguments.workers, arguments.spares, arguments.agents, arguments.hosts)
@@ -76,7 +85,9 @@ def launch(argv: Sequence[str], *, brief: bool = False) -> Outcome:
     rehearse(config, say)
     with contextlib.ExitStack() as stack:
         hosts = stack.enter_context(Hosts(arguments.hosts)) if arguments.hosts else None
-        folder = run_folder.create(Path(config.run.folder), config.run.name, space_bytes=space_needed(config))
+        is_chosen = "folder" in config.run.model_fields_set
+        parent = Path(config.run.folder if is_chosen else os.environ.get(run_folder.PARENT_VARIABLE) or run_folder.RUNS)
+        folder = run_folder.create(parent, config.run.name, space_bytes=space_needed(config))
         if hosts is not None:
             hosts.router.keep(folder)
         started = _copy_into_run(arguments.config, folder / CONFIG_COPY)
@@ -86,11 +97,12 @@ def launch(argv: Sequence[str], *, brief: bool = False) -> Outcome:
             workers=workers_per_agent(arguments.workers, agents),
             port=port,
             log_dir=str(folder / "logs"),
+            started_by=started_by,
             command=("-m", WORKER_MODULE, "--config", started, *overrides),
             environment=_environment(config, folder, faults, is_single_host=hosts is None),
             hosts=hosts,
         )
-        say(f"run folder {os.path.relpath(folder)}; starting {arguments.workers} workers")
+        say(f"run folder {short_path(folder)}; starting {counted(arguments.workers, 'worker')}")
         if arguments.workers < config.elasticity.min_workers:
             say(_describe_shortage(config, job, arguments.workers))
         return Outcome(status=run_to_end(config, job, folder, faults, brief=brief), folder=folder)
@@ -174,11 +186,13 @@ def _environment(config: Config, folder: Path, faults: str | None, *, is_single_
 def _describe_shortage(config: Config, job: JobSpec, workers: int) -> str:
     wait_s = config.elasticity.wait_for_workers_s
     variable = run_folder.RUN_FOLDER_VARIABLE
-    torchrun = shutil.which("torchrun", path=os.path.dirname(sys.executable)) or "torchrun"
+    torchrun = [*program_words("torchrun", "torch.distributed.run"), "--nnodes=1:1000", "--nproc-per-node=1"]
+    torchrun += ["--rdzv-backend=elaswave", f"--rdzv-endpoint={job.endpoint}", f"--rdzv-id={job.run_id}"]
+    command = Command(
+        program=[*torchrun, "--max-restarts=1000"], rest=job.command, variables={variable: job.environment[variable]}
+    )
     return (
-        f"{workers} workers are fewer than elasticity.min_workers = {config.elasticity.min_workers}: "
+        f"elasticity.min_workers = {config.elasticity.min_workers}, and there are only {workers}: "
         f"the job waits {wait_s:.0f} s for more. To add one:\n"
-        f"  {variable}={job.environment[variable]} {torchrun} --nnodes=1:1000 --nproc-per-node=1 "
-        f"--rdzv-backend=elaswave --rdzv-endpoint={job.endpoint} --rdzv-id={job.run_id} --max-restarts=1000 "
-        f"{' '.join(job.command)}"
+        f"  {command}"
     )

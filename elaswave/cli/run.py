@@ -3,20 +3,28 @@
 import argparse
 import importlib.util
 import os
+import shlex
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from importlib.machinery import PathFinder
 from pathlib import Path
+from typing import Any
 
 from elaswave.base.bundled import path_or_bundled
+from elaswave.base.formatting import counted
 from elaswave.cli import preflight
 from elaswave.cli.agents import JobSpec, run_to_end, say, say_finished
 from elaswave.cli.arguments import Parser
-from elaswave.config import check_file, from_mapping
+from elaswave.config import Config, check_file
+from elaswave.config.given import SETTINGS_VARIABLE, Given
+from elaswave.config.loading import check_overrides, setting_names
+from elaswave.config.schema import Run
 from elaswave.errors import ConfigError
 from elaswave.faults import scenario
 from elaswave.launch import launch_settings
+from elaswave.launch.command import Command, program_words, short_path
+from elaswave.launch.launch_settings import variables_for_workers
 from elaswave.launch.unedited import marks
 from elaswave.run import run_folder
 from elaswave.run.run_folder import EVENTS_FOLDER
@@ -24,24 +32,13 @@ from elaswave.run.run_folder import EVENTS_FOLDER
 DEFAULT_WORKERS = 2  # default number of workers without accelerators: the job can continue when one is lost
 ACCELERATOR_FILES = ("nvidia[0-9]*", "dxg", "kfd", "dri/render*", "accel*", "davinci*", "hl[0-9]*")
 """Files of NVIDIA's, WSL's, AMD's, Intel's and other drivers."""
-SILENT_CONFIG = from_mapping(
-    {"run": {"progress": False}}
-)  # a config without progress output, which the script prints itself
 UNKNOWN_COUNT = 10**9  # stands for numbers of steps and batches, which only the script knows
-CHECKPOINT_OPTIONS = {
-    "every_steps": ("N", "steps between checkpoints"),
-    "keep": ("N", "number of checkpoints to keep"),
-    "folder": ("FOLDER", "where they are"),
-    "resume": ("FROM", "checkpoint or run to go on from, or auto"),
-}
-ELASTICITY_OPTIONS = {
-    "recheck": ("SHARE", "of the batches that a second worker checks"),
-    "script_state": ("HOW", "share, name or off: what new workers learn of the script's variables"),
-}
+OPTION_OF_SETTING = {"run.name": "name", "run.folder": "runs", "elasticity.spares": "spares"}
 
 EPILOG = """\
-Arguments after SCRIPT are passed to the script:
-  elaswave run --workers 4 train.py --epochs 3
+Any setting may stand before SCRIPT, as --section.key value, and wins over the
+script's own. Arguments after SCRIPT are passed to the script:
+  elaswave run --workers 4 --checkpoint.every_steps 100 train.py --epochs 3
 
 The same with torchrun, also on several machines:
   torchrun --rdzv-backend=elaswave --rdzv-endpoint=HOST:PORT \\
@@ -53,16 +50,21 @@ signal N."""
 
 
 def run(argv: Sequence[str]) -> int:
-    arguments = _parser().parse_args(argv)
+    parser = _parser(argv)
+    arguments = parser.parse_args(argv)
     command = _command(arguments)
+    started_by = _as_typed(parser, arguments, command)
+    settings = {SETTINGS_VARIABLE: shlex.join(Given(*pair).word for pair in started_by.settings.items())}
+    elasticity = launch_settings.elasticity_of(_section(started_by, "elasticity"), os.environ)
+    config = Config(run=Run(progress=False)).model_copy(update={"elasticity": elasticity})  # workers print it
+    _take_options_from_settings(arguments, started_by.settings)
     workers = default_workers() if arguments.workers is None else arguments.workers
     preflight.check_size(workers, arguments.spares)
     faults = None if arguments.faults is None else str(path_or_bundled(arguments.faults))
     if faults is not None:
-        limits = scenario.limits_of(SILENT_CONFIG, arguments.runs, workers, 1, 0)
+        limits = scenario.limits_of(config, arguments.runs, workers, 1, 0)
         limits = replace(limits, steps=UNKNOWN_COUNT, micro_batches=UNKNOWN_COUNT, copies=workers, checked=False)
         scenario.check_limits(faults, preflight.read_scenario(faults, "--faults").fault, limits)
-    settings = _checkpoint_variables(arguments) | _elasticity_variables(arguments)
     port = preflight.usable_port(arguments.port)
     folder = run_folder.create(arguments.runs, arguments.name or Path(arguments.script).stem, option="--runs")
     job = JobSpec(
@@ -70,12 +72,13 @@ def run(argv: Sequence[str]) -> int:
         workers=(workers,),
         port=port,
         log_dir=str(folder / "logs"),
+        started_by=started_by,
         command=command,
-        environment=_environment(folder, arguments.spares, faults) | settings,
+        environment=_environment(folder, arguments.spares, faults) | settings | variables_for_workers(elasticity),
     )
-    say(f"run folder {os.path.relpath(folder)}; starting {workers} workers")
+    say(f"run folder {short_path(folder)}; starting {counted(workers, 'worker')}")
     status = run_to_end(
-        SILENT_CONFIG, job, folder, faults, brief=True, has_steps=lambda: not marks.any_keeps_processes(folder)
+        config, job, folder, faults, brief=True, has_steps=lambda: not marks.any_keeps_processes(folder)
     )
     if not status:
         if any((folder / EVENTS_FOLDER).glob("rank-*")):
@@ -128,17 +131,31 @@ def default_workers(devices: Path = Path("/dev")) -> int:
     return torch.accelerator.device_count() or DEFAULT_WORKERS
 
 
-def _checkpoint_variables(arguments: argparse.Namespace) -> dict[str, str]:
-    """The options `--checkpoint.KEY`, for scripts that don't read settings from their own arguments."""
-    values = {key: value for key in CHECKPOINT_OPTIONS if (value := getattr(arguments, f"checkpoint.{key}"))}
-    from_mapping({"checkpoint": values})  # raises for a wrong one
-    return {launch_settings.CHECKPOINT_VARIABLE_PREFIX + key.upper(): value for key, value in values.items()}
+def _as_typed(parser: Parser, arguments: argparse.Namespace, script: Sequence[str]) -> Command:
+    """The command with all its settings, also those of the environment; raises ConfigError for a wrong one."""
+    options = parser.given_options(arguments, besides=["faults", "module"])
+    command = Command.of([*program_words("elaswave", "elaswave"), "run", *options], script, os.environ)
+    given = {key: value for key, value in vars(arguments).items() if "." in key and value is not None}
+    settings = {**command.settings, **given}
+    check_overrides([Given(*pair).word for pair in command.settings.items()])
+    return replace(command, settings=settings, faults=arguments.faults or "", is_elaswave=True)
 
 
-def _elasticity_variables(arguments: argparse.Namespace) -> dict[str, str]:
-    """The options `--elasticity.KEY`, together with the settings that the environment has."""
-    values = {key: value for key in ELASTICITY_OPTIONS if (value := getattr(arguments, f"elasticity.{key}"))}
-    return launch_settings.variables_for_workers(launch_settings.elasticity_of(values, os.environ)) if values else {}
+def _section(command: Command, name: str) -> dict[str, str]:
+    pairs = command.settings.items()
+    return {key.removeprefix(f"{name}."): value for key, value in pairs if key.startswith(f"{name}.")}
+
+
+def _take_options_from_settings(arguments: argparse.Namespace, settings: Mapping[str, str]) -> None:
+    """Some options are short names of settings."""
+    defaults = _parser()
+    for key, option in OPTION_OF_SETTING.items():
+        if key not in settings:
+            continue
+        value = {"name": str, "runs": Path, "spares": int}[option](settings[key])
+        if getattr(arguments, option) not in (defaults.get_default(option), value):
+            raise ConfigError(key, settings[key], f"is the same setting as --{option}; give one of them")
+        setattr(arguments, option, value)
 
 
 def _environment(folder: Path, spares: int | None, faults: str | None) -> dict[str, str]:
@@ -154,20 +171,27 @@ def _environment(folder: Path, spares: int | None, faults: str | None) -> dict[s
     return variables
 
 
-def _parser() -> Parser:
+class _Setting(argparse.Action):
+    """Checks its value at once: a setting without one has taken the name of the script."""
+
+    def __call__(self, _parser: object, namespace: argparse.Namespace, value: Any, _option: str | None = None) -> None:  # type: ignore[override]
+        check_overrides([Given(self.dest, value).word])
+        setattr(namespace, self.dest, value)
+
+
+def _parser(argv: Sequence[str] = ()) -> Parser:
     parser = Parser("run", "Run a training script on this machine; lost workers are replaced.", EPILOG)
     parser.add_integer("--workers", "N", f"number of workers (default: one per accelerator, or {DEFAULT_WORKERS})")
     parser.add_integer("--spares", "S", "number of spares, which replace lost workers (default 1)")
     parser.add_argument("--faults", metavar="FILE", help="scenario of faults to inject, such as configs/faults/x.toml")
     parser.add_argument("--name", help="part of the run folder's name (default: the script's name)")
-    parent = Path(os.environ.get(run_folder.PARENT_VARIABLE, "runs"))
+    parent = Path(os.environ.get(run_folder.PARENT_VARIABLE) or run_folder.RUNS)
     about = "parent of all run folders (default: $ELASWAVE_RUNS, or runs)"
     parser.add_argument("--runs", type=Path, default=parent, metavar="FOLDER", help=about)
     parser.add_integer("--port", "P", "loopback port (default: a free one)", 0)
-    for key, (metavar, about) in CHECKPOINT_OPTIONS.items():
-        parser.add_argument(f"--checkpoint.{key}", metavar=metavar, help=f"{about}, unless the script sets it")
-    for key, (metavar, about) in ELASTICITY_OPTIONS.items():
-        parser.add_argument(f"--elasticity.{key}", metavar=metavar, help=about)
+    typed = [word.partition("=")[0].removeprefix("--") for word in argv if word.startswith("--")]
+    for key in dict.fromkeys(key for key in (*setting_names(), *typed) if "." in key):
+        parser.add_argument(f"--{key}", dest=key.replace("-", "_"), action=_Setting, help=argparse.SUPPRESS)
     parser.add_argument("-m", dest="module", action="store_true", help="SCRIPT is a module, as for python -m")
     parser.add_argument("script", metavar="SCRIPT", help="Python file, such as one for torchrun")
     parser.add_argument("script_arguments", nargs=argparse.REMAINDER, metavar="...", help="arguments for the script")

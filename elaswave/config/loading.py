@@ -11,10 +11,12 @@ from pathlib import Path
 from typing import Any, get_args, get_origin
 
 from pydantic import ValidationError
+from pydantic_core import ErrorDetails
 
 from elaswave.base.bundled import bundled_files, path_or_bundled
 from elaswave.base.encoding import read_text
 from elaswave.base.spelling import closest_name, did_you_mean
+from elaswave.config.given import launcher_overrides, loaded, settings_among
 from elaswave.config.schema import Config
 from elaswave.config.training import FILE_SOURCES, SOURCES, Denormals
 from elaswave.errors import ConfigError
@@ -51,7 +53,7 @@ def from_mapping(values: Mapping[str, Any]) -> Config:
     try:
         return Config.model_validate(values)
     except ValidationError as error:
-        raise _as_config_error(error) from error
+        raise _as_config_error(error.errors()[0]) from error
 
 
 def load(path: str | Path | None, overrides: Sequence[str] = ()) -> Config:
@@ -60,7 +62,19 @@ def load(path: str | Path | None, overrides: Sequence[str] = ()) -> Config:
         raise ConfigError("config", str(path), "is empty; write at least one section, or check how it was saved")
     if "fault" in values:
         raise ConfigError("config", str(path), "is a scenario of faults, not a config; pass it as --faults")
-    return from_mapping(apply_overrides(values, overrides))
+    loaded.was_called = True
+    loaded.overrides |= {(given.key, given.value) for given in settings_among(overrides)}
+    return from_mapping(apply_overrides(values, [*overrides, *launcher_overrides(os.environ)]))
+
+
+def check_overrides(overrides: Sequence[str]) -> None:
+    """Raise ConfigError for a wrong key or value; not for rules between settings, as the others aren't known yet."""
+    try:
+        Config.model_validate(apply_overrides({}, overrides))
+    except ValidationError as error:
+        for problem in error.errors():
+            if not isinstance(problem.get("ctx", {}).get("error"), ConfigError):
+                raise _as_config_error(problem) from error
 
 
 def load_command(argv: Sequence[str], program: str) -> Config:
@@ -156,8 +170,7 @@ def _parse_toml_value(word: str) -> Any:
         return word
 
 
-def _as_config_error(error: ValidationError) -> ConfigError:
-    problem = error.errors()[0]
+def _as_config_error(problem: ErrorDetails) -> ConfigError:
     cause = problem.get("ctx", {}).get("error")
     if isinstance(cause, ConfigError):
         return cause

@@ -17,6 +17,7 @@ from elaswave.config import Config
 from elaswave.core.carrier import gather_json
 from elaswave.core.identity import versions
 from elaswave.errors import ConfigError, ElasWaveError, Fenced, PeerLost
+from elaswave.launch.command import Command, short_path
 from elaswave.links.group import Group
 from elaswave.run.event_fields import Checkpoint, Error
 from elaswave.run.events import Recorder
@@ -200,7 +201,7 @@ class Checkpoints:
         if others := folders.list_checkpoints(self.folder):
             step = folders.step_of(others[-1])
             text = f"{self.folder} has checkpoints of an earlier run, up to step {step}, which this run will replace"
-            sys.stderr.write(f"elaswave: {text}; --checkpoint.resume=auto would go on from them\n")
+            sys.stderr.write(f"elaswave: {text}; to resume instead: {self.resume_command(folders.AUTO)}\n")
 
     def stop_message(self, step: int) -> str:
         if not self.are_on:
@@ -210,17 +211,17 @@ class Checkpoints:
         newest = self._newest() or self.origin
         if newest is None or newest.name != self.path_of(step).name:
             return f"That step could not be saved. {self.advice()}"
-        return f"To go on, start the same again with {self._resume_option(newest)}"
+        return f"To resume: {self.resume_command(newest)}"
 
     def advice(self) -> str:
         if (newest := self._newest()) is not None:
-            return f"Start the job again with {self._resume_option(newest)}"
+            return f"To resume from the newest checkpoint: {self.resume_command(newest)}"
         if self._config.resume == folders.AUTO:
-            return "It has written no checkpoint: start it again, and it begins as it did before"
+            return f"It has written no checkpoint. To begin as before: {self.resume_command(folders.AUTO)}"
         if self._config.resume:
             with contextlib.suppress(ConfigError):
                 before = folders.resolve(self._config.resume, self._run_folder)
-                return f"It has written no checkpoint: start it again with --checkpoint.resume={before}, as before"
+                return f"It has written no checkpoint. To resume as before: {self.resume_command(before)}"
         if self.script_advice and not self.are_on:
             return self.script_advice
         more = "" if self.are_on else ", and set checkpoint.every_steps"
@@ -229,9 +230,11 @@ class Checkpoints:
     def _newest(self) -> Path | None:
         return None if self.folder is None else self.format.newest(self.folder, self.run)
 
-    def _resume_option(self, checkpoint: Path) -> str:
+    def resume_command(self, checkpoint: Path | str) -> str:
         """Of several trainings in a script, each finds its own checkpoint only with `auto`."""
-        return f"--checkpoint.resume={folders.AUTO if self._training else checkpoint}"
+        finds_it = self._training or (self._config.resume == folders.AUTO and self._config.folder)
+        value = folders.AUTO if finds_it else short_path(checkpoint)
+        return str(Command.of_this_job().resuming(value, self._config.resume))
 
 
 def checked_folder(config: Config, run_folder: Path | None) -> Path | None:

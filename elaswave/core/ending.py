@@ -7,15 +7,17 @@ from contextlib import contextmanager
 from types import FrameType
 
 from elaswave.base.clock import Deadline
+from elaswave.config import ENDLESS
 from elaswave.core.joining import SoloClient
 from elaswave.core.member import Member
 from elaswave.core.recovery import recover
 from elaswave.errors import Damaged, Dismissed, Fenced, PeerLost, is_failure
 from elaswave.launch import exit_report
 from elaswave.launch.bootstrap import EXIT_FENCED
+from elaswave.launch.command import Command
 from elaswave.launch.exit_report import this_worker
 from elaswave.links.group import Group
-from elaswave.run.event_fields import Left
+from elaswave.run.event_fields import Left, Stopped
 from elaswave.run.events import BY_SCRIPT
 
 _DROPS_ITERATOR = frozenset({"POP_TOP", "POP_ITER"})
@@ -62,9 +64,13 @@ def _stop_job(member: Member, group: Group) -> None:
     member.has_stopped = True
     if group.rank == 0:
         member.checkpoints.drop_older()
-        text = f"stopped after step {member.step} of {member.config.training.steps}. {member.engine.stop_message()}"
-        sys.stderr.write(f"elaswave: {text}\n")
-        sys.stderr.flush()
+        last_step = member.config.training.steps
+        of_all = f" of {last_step}" if last_step < ENDLESS and member.engine.loop_number == 1 else ""
+        text = f"stopped after step {member.step}{of_all}. {member.engine.stop_message()}"
+        member.recorder.emit(Stopped, step=member.step, message=text)
+        if not Command.of_this_job().is_elaswave:  # which prints it as its last line
+            sys.stderr.write(f"elaswave: {text}\n")
+            sys.stderr.flush()
 
 
 def note_departure(member: Member, reason: str) -> None:

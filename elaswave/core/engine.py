@@ -144,6 +144,11 @@ class Engine:
     def wait_saved(self, timeout_s: float) -> None:
         """Wait for a checkpoint that is being written."""
 
+    @property
+    def loop_number(self) -> int:
+        """Which of the script's loops runs, from 1. `training.steps` is the last step of that one."""
+        return 1
+
     def stop_message(self) -> str:
         """How to go on with a job that has stopped."""
         return ""

@@ -12,7 +12,9 @@ import platform
 import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -21,9 +23,12 @@ from torch.optim import Optimizer
 
 from elaswave.base.device import choose
 from elaswave.config import DENORMALS_MARK, FILE_SOURCES, Collectives, Config, Denormals
+from elaswave.config.given import is_setting
 from elaswave.control.primary.compatibility import CUT, DATA, DENORMALS, DEVICE, PARAMETERS, SCRIPT
+from elaswave.launch.command import Command
 from elaswave.launch.launch_settings import TRAINER_MODULE
 from elaswave.launch.launcher.started_script import original_of
+from elaswave.launch.unused_settings import peek_arguments
 from elaswave.links.torch_group import resolve
 from elaswave.state.numerics.threads import can_flush
 
@@ -55,7 +60,7 @@ def command_identity(environ: Mapping[str, str]) -> dict[str, str]:
     if path is None or (spec is not None and spec.name == TRAINER_MODULE):
         return {}
     excused = {_normalized(name) for name in environ.get(MAY_DIFFER, "").split(",")}
-    argument_values = {SCRIPT: _code_digest(original_of(path, environ))} | argument_identity(sys.argv[1:])
+    argument_values = {SCRIPT: _code_digest(original_of(path, environ))} | argument_identity(peek_arguments())
     return {
         name: value
         for name, value in argument_values.items()
@@ -67,8 +72,8 @@ def argument_identity(words: Sequence[str]) -> dict[str, str]:
     """Arguments by name, or by position if they have none; without those that may differ and those of the config."""
     texts: dict[str, str] = {}
     for name, value in _names_and_values(words):
-        compared = _normalized(name) not in PLACE_ARGUMENTS and not SECRET & set(_normalized(name).split("_"))
-        if compared and not _is_setting(name):
+        compared = _normalized(name) not in PLACE_ARGUMENTS and not _is_secret(name)
+        if compared and not is_setting(name.lstrip("-")):
             key = f"argument {name}"
             texts[key] = f"{texts[key]} {_comparable_value(value)}" if key in texts else _comparable_value(value)
     return texts
@@ -104,10 +109,22 @@ def _normalized(name: str) -> str:
     return name.strip().lstrip("-").replace("-", "_").lower()
 
 
-def _is_setting(name: str) -> bool:
-    section, _, key = name.lstrip("-").partition(".")
-    field = Config.model_fields.get(section)
-    return field is not None and key.partition(".")[0] in getattr(field.annotation, "model_fields", ())
+def _is_secret(name: str) -> bool:
+    return bool(SECRET & set(_normalized(name).split("_")))
+
+
+def public_command() -> str:
+    """The command of this job for reports, which are passed around: without the values of secret arguments."""
+    command = Command.of_this_job()
+    words = list[str]()
+    for before, word in pairwise(["", *command.rest]):
+        name, equals, _ = word.partition("=")
+        is_value_of_secret = before.startswith("-") and "=" not in before and _is_secret(before)
+        if equals and _is_secret(name):
+            words.append(f"{name}=SECRET")
+        else:
+            words.append("SECRET" if is_value_of_secret and not word.startswith("--") else word)
+    return str(replace(command, rest=words))
 
 
 def _comparable_value(value: str) -> str:

@@ -12,11 +12,12 @@ from elaswave.base.processes import started_ticks
 from elaswave.base.topology import View
 from elaswave.config import Config, Numerics
 from elaswave.control.protocol.secret import job_secret
-from elaswave.core.identity import versions
+from elaswave.core.identity import public_command, versions
 from elaswave.core.member import Member, Probe
 from elaswave.core.recheck import entry
-from elaswave.core.stay import end_stay
+from elaswave.core.stay import end_stay, next_training
 from elaswave.errors import ConfigError, DeadlineExceeded, Dismissed
+from elaswave.launch import unused_settings
 from elaswave.launch.exit_report import this_worker
 from elaswave.launch.launch_settings import with_launcher_settings
 from elaswave.launch.node_client import BIND, NodeClient
@@ -107,7 +108,7 @@ def join(config: Config, *, recorder: Recorder | None = None, probe: Probe | Non
     `config` is the same on every worker; `[elasticity]` settings of the launcher win over it. Raises ConfigError if the
     process has trained layers before, after which a job ends.
     """
-    config = with_launcher_settings(config, os.environ)
+    config = with_launcher_settings(config, os.environ, next_training())
     pin_threads(config.training.threads, exactly=config.training.numerics is not Numerics.FAST)
     if (stay := end_stay()) is None:
         connections = connect(config)
@@ -176,6 +177,7 @@ def take_rank(member: Member) -> None:
     config = member.config
     is_new_member = member.view is None
     if is_new_member:
+        unused_settings.check(config, informs_user=member.starts_as_main)
         config_digest, facts = member.prepare_offer()
         facts = {**versions(member.device_kind), **facts}
         deadline = Deadline(patience_for_others_s(config))
@@ -189,7 +191,8 @@ def take_rank(member: Member) -> None:
     if not member.has_committed_step and client.rank == min(view.ranks()):
         run = config.run  # its name is that of the run folder, unless the config sets one
         name = run.name if "name" in run.model_fields_set else name_of(member.run_folder) or run.name
-        recorder.emit(Run, config=config.model_dump(mode="json"), name=name, workers=len(view.members))
+        settings = config.model_dump(mode="json")
+        recorder.emit(Run, config=settings, name=name, workers=len(view.members), command=public_command())
         if not member.is_exact and member.device_kind != "cpu":
             why = "sums and kernels that are fast, not exact; a lost worker, or another run, changes the last digits"
             sys.stderr.write(f"elaswave: training.numerics = 'fast': {why}\n")

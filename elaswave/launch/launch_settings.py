@@ -10,8 +10,11 @@ from typing import Any
 
 from elaswave.base.topology import is_loopback
 from elaswave.config import Config, Elasticity, from_mapping, load_command
+from elaswave.config.given import given_to_launcher, launcher_overrides
+from elaswave.config.loading import apply_overrides
 from elaswave.config.schema import Checkpoint
 from elaswave.errors import ConfigError
+from elaswave.run import run_folder
 
 DEFAULT_PORT = 29400
 EPHEMERAL_RANGE_FILE = Path("/proc/sys/net/ipv4/ip_local_port_range")
@@ -126,21 +129,40 @@ def variables_for_workers(settings: Elasticity) -> dict[str, str]:
     return {ELASTICITY_VARIABLE: json.dumps(values)} if values else {}
 
 
-def with_launcher_settings(config: Config, environ: Mapping[str, str]) -> Config:
-    """A worker's config with the settings that its launcher was given.
+def with_launcher_settings(config: Config, environ: Mapping[str, str], training: int = 0) -> Config:
+    """A worker's config with the settings that its launcher was given; `training`: how many the script has done before.
 
-    Those of `[elasticity]` win, as the node acts on them. Those of `[checkpoint]` hold where the script leaves the
-    default, so that one recipe serves scripts that have chosen and scripts that have not.
+    They win over the script's. But the variables for `[checkpoint]` hold only where the script leaves the default, so
+    that one recipe serves scripts that have chosen and scripts that have not.
     """
     if checkpoint := _checkpoint_in(environ):
         script_choices = config.checkpoint.model_dump(exclude_defaults=True)
         config = config.model_copy(
             update={"checkpoint": from_mapping({"checkpoint": checkpoint | script_choices}).checkpoint}
         )
+    if overrides := launcher_overrides(environ):
+        script_values = config.model_dump(mode="json", exclude_unset=True, exclude={"elasticity"})
+        merged = apply_overrides(script_values, overrides)
+        resume = apply_overrides({}, overrides).get("checkpoint", {}).get("resume", "auto")
+        if training and resume != "auto":  # that checkpoint is of the first training: later ones have yet to begin
+            merged["checkpoint"]["resume"] = ""
+        config = from_mapping(merged).model_copy(update={"elasticity": config.elasticity})
     if not (values := _elasticity_in(environ)):
         return config
     script_values = config.elasticity.model_dump(mode="json", exclude_unset=True)
     return config.model_copy(update={"elasticity": _validated({**script_values, **values})})
+
+
+def checkpoint_folder_without_launcher(config: Config, environ: Mapping[str, str], script: str) -> Config:
+    """Variables may turn checkpoints on for `python SCRIPT`, which has no run folder to put them in."""
+    checkpoint = config.checkpoint
+    is_by_variables = _checkpoint_in(environ) or any(
+        given.section == "checkpoint" for given in given_to_launcher(environ)
+    )
+    if checkpoint.folder or not is_by_variables or environ.get(run_folder.RUN_FOLDER_VARIABLE):
+        return config
+    folder = run_folder.parent_of_runs(environ) / f"{Path(script).stem}-checkpoints"
+    return config.model_copy(update={"checkpoint": checkpoint.model_copy(update={"folder": str(folder)})})
 
 
 def _checkpoint_in(environ: Mapping[str, str]) -> dict[str, str]:
@@ -150,8 +172,9 @@ def _checkpoint_in(environ: Mapping[str, str]) -> dict[str, str]:
 
 def _elasticity_in(environ: Mapping[str, str]) -> dict[str, Any]:
     text = environ.get(ELASTICITY_VARIABLE)
+    given = apply_overrides({}, [given.word for given in given_to_launcher(environ)]).get("elasticity", {})
     try:
-        return dict(json.loads(text)) if text else {}
+        return given | (dict(json.loads(text)) if text else {})
     except (TypeError, ValueError) as error:
         raise ConfigError(ELASTICITY_VARIABLE, text, f"must be a JSON object: {error}") from None
 

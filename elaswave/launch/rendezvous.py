@@ -56,7 +56,10 @@ def create_handler(params: RendezvousParameters) -> "ElasticRendezvous":
     """Check all settings before any process is started, and replace torchrun's agent by ours."""
     _show_our_errors_plainly()
     require_linux()
+    from elaswave.config.given import launcher_overrides
+    from elaswave.config.loading import check_overrides
     from elaswave.control.protocol.secret import variables_on_one_machine
+    from elaswave.launch.command import COMMAND_VARIABLE, Command, program_words
     from elaswave.launch.launch_settings import FOLLOWED_VARIABLE, RANKS_PENDING, are_loopback, elasticity_of, seeds_of
     from elaswave.launch.launcher import torch_contract
 
@@ -66,6 +69,12 @@ def create_handler(params: RendezvousParameters) -> "ElasticRendezvous":
     if (message := torch_contract.why_too_old()) is not None:
         raise LaunchError(message)
     settings = elasticity_of(params.config, os.environ, _module_of_workers())
+    check_overrides(launcher_overrides(os.environ))
+    if COMMAND_VARIABLE not in os.environ:
+        torchrun = program_words("torchrun", "torch.distributed.run")
+        is_torchrun = Path(sys.argv[0]).name in ("torchrun", "run.py")
+        program = torchrun if is_torchrun else sys.argv[:1]
+        os.environ.update(Command.of(program, sys.argv[1:], os.environ).as_variable())
     handler = ElasticRendezvous(params, settings, seeds_of(params.endpoint, params.max_nodes))
     if params.max_nodes == 1 or are_loopback(handler.seeds):
         os.environ.update(variables_on_one_machine())

@@ -88,7 +88,7 @@ class Run(Event):
     workers: int
     """Members of the first view."""
     command: str | None = None
-    """The command line that starts the same run."""
+    """The command line that starts the same run, without the values of arguments such as `--token`."""
 
 
 @event(Kind.NODE)
@@ -141,6 +141,15 @@ class Left(Event):
 
     step: int
     reason: str
+
+
+@event(Kind.STOPPED)
+class Stopped(Event):
+    """The job was told to stop, and has done so after a step; written by one worker."""
+
+    step: int
+    message: str
+    """Says how to resume."""
 
 
 @event(Kind.VIEW)

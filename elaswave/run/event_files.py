@@ -165,21 +165,25 @@ class Follower:
 
     def poll(self) -> list[dict[str, Any]]:
         """New events by time, at most `CHUNK_BYTES` of each file; an incomplete last line waits for the next call."""
-        return sorted((event for path in self._files() for event in self._read(path) or ()), key=time_of)
+        return sorted((event for path in self.files() for event in self._read(path) or ()), key=time_of)
 
     def stream(self) -> Iterator[dict[str, Any]]:
         """All events so far, in order of time; holds only a part of each file in memory."""
-        return heapq.merge(*map(self._events_of, self._files()), key=time_of)
+        return heapq.merge(*map(self._events_of, self.files()), key=time_of)
 
     def drain(self) -> list[dict[str, Any]]:
         return sorted(self.stream(), key=time_of)
+
+    def skip(self, status: os.stat_result, offset: int) -> None:
+        """Go on with a file at the beginning of a later line."""
+        self._offsets[status.st_dev, status.st_ino] = offset
 
     def _events_of(self, path: Path) -> Iterator[dict[str, Any]]:
         """All events of a file. Sorts each part, as events are out of order after a clock was set back."""
         while (more := self._read(path)) is not None:
             yield from sorted(more, key=time_of)
 
-    def _files(self) -> list[Path]:
+    def files(self) -> list[Path]:
         try:
             return sorted((self.run_folder / EVENTS_FOLDER).glob("*.jsonl"))
         except FileNotFoundError:  # `latest` has just become a newer run, which has no events yet
@@ -206,18 +210,17 @@ class Follower:
         if not end:
             return None
         self._offsets[key] = start + end
-        return self._parse(data[:end])
-
-    def _parse(self, data: bytes) -> list[dict[str, Any]]:
-        events = []
-        has_no_long_integers = LONG_INTEGER.search(data) is None
-        for line in filter(None, data.splitlines()):
-            event = _parse_line(line, has_no_long_integers)
-            if isinstance(event, dict):
-                events.append(event)
-            else:
-                self.bad_lines += 1
+        events, num_bad_lines = parse_lines(data[:end])
+        self.bad_lines += num_bad_lines
         return events
+
+
+def parse_lines(data: bytes) -> tuple[list[dict[str, Any]], int]:
+    """The events in some complete lines, and the number of lines that are no JSON objects."""
+    has_no_long_integers = LONG_INTEGER.search(data) is None
+    values = [_parse_line(line, has_no_long_integers) for line in data.splitlines() if line]
+    events = [value for value in values if isinstance(value, dict)]
+    return events, len(values) - len(events)
 
 
 def _parse_line(line: bytes, may_use_fast_parser: bool) -> Any:

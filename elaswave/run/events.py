@@ -54,6 +54,7 @@ class Kind(StrEnum):
     ENDED = "ended"
     JOINED = "joined"
     LEFT = "left"
+    STOPPED = "stopped"
     VIEW = "view"
     SPAN = "span"
     BALLOT = "ballot"

@@ -12,7 +12,7 @@ import re
 import shutil
 import time
 from collections.abc import Callable, Mapping
-from itertools import count
+from itertools import count, takewhile
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +23,7 @@ from elaswave.base.spelling import did_you_mean
 from elaswave.errors import ConfigError, LaunchError
 
 RUN_FOLDER_VARIABLE = "ELASWAVE_RUN_FOLDER"  # the folder of this run; the launcher sets it for the workers
-PARENT_VARIABLE = "ELASWAVE_RUNS"  # where plain torchrun makes run folders
+PARENT_VARIABLE = "ELASWAVE_RUNS"  # takes the place of `RUNS`
 RUNS = "runs"  # default parent of all run folders
 RUN_NAME = re.compile(r"(?P<began>\d{8}-\d{6})-(?P<name>.+)")  # the start in UTC, and the name that the user gave
 LATER_TRAINING = "-training-"
@@ -56,7 +56,7 @@ def of_first_training(folder: Path) -> Path:
 
 
 def parent_of_runs(environ: Mapping[str, str]) -> Path:
-    """Where torchrun's jobs create their run folders; must be on shared storage when a job spans hosts."""
+    """Where jobs create their run folders by default; must be on shared storage when a job spans hosts."""
     return Path(environ.get(PARENT_VARIABLE) or RUNS).absolute()
 
 
@@ -186,8 +186,14 @@ def find_run(name: str | Path, parent: str | Path = RUNS) -> Path:
         if candidate.is_dir() and name_of(candidate.resolve()):
             raise ConfigError("run", str(name), "has no events: it is about to start, or was stopped before")
     known_names = [known_name for run in runs for known_name in (run.name, name_of(run))]
-    remedy = did_you_mean(str(name), known_names).strip() or "start one with `elaswave launch`"
-    raise ConfigError("run", str(name), f"there is no such run here or in {parent}/; {remedy}")
+    remedy = did_you_mean(str(name), known_names).strip() or "start one with `elaswave run`"
+    raise ConfigError("run", str(name), f"there is no such run here or in {parents[-1]}/; {remedy}")
+
+
+def of_newest_training(folder: Path) -> Path:
+    """The run folder of the last training that a script has begun, from that of its first."""
+    later = (folder.with_name(f"{folder.name}{LATER_TRAINING}{number}") for number in count(2))
+    return [folder, *takewhile(Path.is_dir, later)][-1]
 
 
 def describe_trainings(folder: Path) -> str:

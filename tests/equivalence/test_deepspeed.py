@@ -198,7 +198,7 @@ def test_a_job_that_ends_early_is_gone_on_with(
             assert job.ended(200) is not None, job.log()
         assert set(job.statuses) == {EXIT_FENCED if how == "told" else 0}, job.log()
         assert "begins with step 1" in job.log()
-        told = f"stopped after step 5 of {STEPS}. To go on, start the same again"
+        told = f"stopped after step 5 of {STEPS}. To resume: "
         assert (told in job.log()) is (how == "told")
     assert sorted(losses(read_history(folder / "first"))) == [1, 2, 3, 4, 5]
     resumed = run(warm, folder / "second", "stage-1", *kept, workers=3)

@@ -36,7 +36,7 @@ def stopped_after(job: TrainJob, batch: subprocess.Popen[bytes]) -> int:
     """The step that the job has saved at a notice."""
     assert job.ended(batch) == 128 + signal.SIGTERM, job.story()
     (told,) = [line for line in job.output(batch).splitlines() if "stopped after step" in line]
-    assert "To go on, start the same again" in told
+    assert "To resume: " in told
     return int(told.split("after step ")[1].split()[0])
 
 

@@ -77,7 +77,7 @@ def test_a_job_that_is_told_to_stop_saves_the_step_and_says_how_to_go_on(job: Tr
         agent.send_signal(signal.SIGTERM)
     assert [job.ended(agent) for agent in agents] == [128 + signal.SIGTERM] * 2, job.story()
     shown = "".join(map(job.output, agents))
-    told = re.search(r"stopped after step (\d+) of 60\. To go on, .*--checkpoint.resume=(\S+)", shown)
+    told = re.search(r"stopped after step (\d+) of 60\. To resume: .*--checkpoint.resume=(\S+)", shown)
     assert told, shown
     assert told[2].endswith(f"checkpoints/step-{int(told[1]):08d}")
     assert folders.read_manifest(job.run_folder / "checkpoints" / f"step-{int(told[1]):08d}").step == int(told[1])
@@ -100,7 +100,7 @@ def test_a_job_left_alone_for_weeks_saves_at_slurms_notice_and_goes_on_from_a_wh
         os.kill(pid, signal.SIGUSR1)  # as Slurm sends it: to all processes
     assert job.ended(agent) == 128 + signal.SIGUSR1, job.story()
     older, newest = folders.list_checkpoints(job.run_folder / "checkpoints")
-    assert f"start the same again with --checkpoint.resume={newest}" in job.output(agent)
+    assert re.search(rf"To resume: .*--checkpoint.resume=\S*{newest.name} .*torchrun --", job.output(agent))
 
     (newest / "__0_0.distcp").write_bytes(b"")
     job.hurry()

@@ -75,7 +75,7 @@ def test_too_few_workers_wait_and_then_say_so(job: ToyJob):
     command = launch(job, "--workers", "1", settings="min_workers = 2\nwait_for_workers_s = 2.0\n")
     assert job.ended(command) == 1
     shown = job.output(command)
-    assert "1 workers are fewer than elasticity.min_workers = 2" in shown
+    assert "elasticity.min_workers = 2, and there are only 1" in shown
     assert "--rdzv-endpoint=127.0.0.1:" in shown
     assert "2.0 s" in shown or "2 s" in shown
 

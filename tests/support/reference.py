@@ -33,7 +33,15 @@ BOUNDS = {"ge": "from {}", "gt": "above {}", "le": "to {}", "lt": "below {}"}
 HEAD = """# Settings
 
 A config is a TOML file with the sections below; missing settings have their defaults. Any setting can also be given on
-the command line, as `--section.key value`; it overrides the file. A script passes the config to `elaswave.join`:
+the command line, as `--section.key value`; it overrides the file and the script:
+
+```
+elaswave run --checkpoint.every_steps 50 train.py                    # before the script's name
+elaswave launch configs/train/gpt_tiny.toml --workers 4 --checkpoint.every_steps 50
+ELASWAVE_SETTINGS="--checkpoint.every_steps 50" torchrun ... train.py
+```
+
+A script passes a config of its own to `elaswave.join`:
 
 ```python
 job = ew.join(ew.load_config("job.toml", ["--checkpoint.every_steps=50"]))
@@ -187,7 +195,7 @@ def commands_page() -> str:
         rows = [
             f"| `{_shown(action)}` | {(action.help or '') % {'default': action.default}} |"
             for action in parser._actions
-            if not isinstance(action, argparse._HelpAction)
+            if not isinstance(action, argparse._HelpAction) and action.help != argparse.SUPPRESS
         ]
         table = "| argument | |\n|---|---|\n" + "\n".join(row.replace("| |", "|  |") for row in rows)
         more = f"\n\n```\n{parser.epilog.strip()}\n```" if parser.epilog else ""

@@ -96,8 +96,7 @@ class ShardSaver:
         checkpoints.wait(timeout_s)
         outcome = checkpoints.take_outcome()  # its event would come too late
         if outcome is not None and outcome.path is not None:
-            advice = f"To go on, start again with --checkpoint.resume={outcome.path}"
-            sys.stderr.write(f"elaswave: step {step} is saved. {advice}\n")
+            sys.stderr.write(f"elaswave: step {step} is saved. To resume: {checkpoints.resume_command(outcome.path)}\n")
 
     def poll_arrival(self) -> None:
         if self._arriving is not None and self._arriving.arrived.query():

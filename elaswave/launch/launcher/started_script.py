@@ -31,6 +31,7 @@ from elaswave.launch import arrival, bootstrap
 from elaswave.launch.late_compiler import COMPILER
 from elaswave.launch.launch_settings import TRAINER_MODULE
 from elaswave.launch.unedited import frameworks
+from elaswave.launch.unused_settings import script_arguments
 
 FACTS_VARIABLE = "ELASWAVE_SCRIPT_FACTS"  # for workers: `ScriptFacts` as JSON
 PYTHON = (sys.executable, "-u")
@@ -314,11 +315,11 @@ def run(words: Sequence[str]) -> None:
     sys.modules["__main__"] = main
     main.__annotations__ = {}
     if words[0] == "-m":
-        sys.argv = ["-m", *words[2:]]
+        sys.argv = script_arguments(["-m", *words[2:]])
         _make_elastic_if_unedited(words[1])
         runpy._run_module_as_main(words[1])  # type: ignore[attr-defined]
     else:
-        sys.argv = list(words)
+        sys.argv = script_arguments(words)
         sys.path[0] = os.path.dirname(os.path.realpath(words[0]))
         path = os.path.abspath(words[0])
         _make_elastic_if_unedited(path)

@@ -91,6 +91,10 @@ class LoopEngine(Engine):
     def wait_saved(self, timeout_s: float) -> None:
         self.loop.saver.wait()
 
+    @property
+    def loop_number(self) -> int:
+        return max(1, self.loop.index + 1)
+
     def stop_message(self) -> str:
         return self.loop.stop_advice or self.member.checkpoints.stop_message(self.member.step)
 

@@ -80,5 +80,8 @@ def test_a_stopped_job_is_continued_only_from_a_checkpoint_of_its_own(
     (kept / "step-00000900/elaswave.json").write_text("{}")
     assert main(["launch", str(config_file), "--workers", "2", f"--checkpoint.folder={kept}"]) == 130
     told = capsys.readouterr().out.splitlines()[-1]
-    assert "stopped by a signal, see: elaswave report" in told
+    assert "stopped by a signal" in told
     assert told.endswith("checkpoints/step-00000008") if saved else "checkpoint" not in told
+    assert (
+        f"elaswave launch {config_file} --workers 2 --checkpoint.folder={kept} --checkpoint.resume=" in told
+    ) == saved

@@ -11,10 +11,20 @@ from elaswave.core.checkpoints import Checkpoints
 from elaswave.core.session import check_resume
 from elaswave.errors import ConfigError
 from elaswave.launch import exit_report
+from elaswave.launch.command import COMMAND_VARIABLE, Command
 from elaswave.run.events import Recorder
 from elaswave.state.checkpoint import folders
 
 NAME = "20260102-000000-a"
+
+
+@pytest.fixture(autouse=True)
+def started_by_torchrun(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setenv(COMMAND_VARIABLE, Command(program=["torchrun"], rest=["a.py"]).as_variable()[COMMAND_VARIABLE])
+
+
+def resuming(checkpoint: Path | str) -> str:
+    return f"ELASWAVE_SETTINGS=--checkpoint.resume={checkpoint} torchrun a.py"
 
 
 def written(parent: Path, step: int, run: str) -> Path:
@@ -34,14 +44,16 @@ def test_only_checkpoints_of_this_run_are_advised(tmp_path: Path, before: str):
         "That step could not be saved. There is no checkpoint: start the job again from step 1"
     )
     five = written(tmp_path / "saved", 5, NAME)
-    assert own.stop_message(9) == f"That step could not be saved. Start the job again with --checkpoint.resume={five}"
-    assert own.stop_message(5) == f"To go on, start the same again with --checkpoint.resume={five}"
+    assert (
+        own.stop_message(9) == f"That step could not be saved. To resume from the newest checkpoint: {resuming(five)}"
+    )
+    assert own.stop_message(5) == f"To resume: {resuming(five)}"
     resumed = Checkpoints(
         from_mapping({"checkpoint": settings | {"resume": str(old)}}), tmp_path / "20260103-000000-a", Recorder()
     )
     resumed.origin = old
-    assert resumed.stop_message(9).endswith(f"resume={old}"), "it was stopped before its first step"
-    assert resumed.advice().endswith(f"resume={old}, as before")
+    assert resumed.stop_message(9).endswith(": torchrun a.py"), "it was stopped before its first step"
+    assert resumed.advice().endswith("To resume as before: torchrun a.py")
 
 
 def test_without_checkpoints_nothing_is_advised(tmp_path: Path):
@@ -58,7 +70,7 @@ def test_one_of_several_trainings_of_a_script_is_resumed_with_auto(tmp_path: Pat
     own.set_training(1)  # as when a sharded loop takes the place of a plain one
     assert own.folder == tmp_path / "training-2"
     saved = written(own.folder, 5, own.run)
-    assert own.stop_message(5).endswith("--checkpoint.resume=auto")
+    assert own.stop_message(5).endswith(resuming("auto"))
     monkeypatch.setenv(exit_report.NODE_SOCKET, "there")
     with pytest.raises(ConfigError, match="with 'auto', each finds its own"):
         check_resume(from_mapping({"checkpoint": {"resume": str(saved)}}), 0)

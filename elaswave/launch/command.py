@@ -1,0 +1,88 @@
+"""The command that has started a job, from which hints are made that work when they are pasted."""
+
+import json
+import os
+import shlex
+import shutil
+import sys
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import asdict, dataclass, field, replace
+from pathlib import Path
+from typing import Self
+
+from elaswave.config.given import SETTINGS_VARIABLE, Given, given_to_launcher, settings_among
+
+COMMAND_VARIABLE = "ELASWAVE_COMMAND"  # for workers: the `Command` as JSON
+RESUME = "checkpoint.resume"
+_REPEATED_VARIABLES = ("ELASWAVE_CHECKPOINT_", "ELASWAVE_RUNS", "ELASWAVE_SPARES", "ELASWAVE_MAY_DIFFER")
+"""Beginnings of the names of those that a command repeats, as they may have been set for it alone."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Command:
+    program: Sequence[str]  # up to the place of the settings
+    rest: Sequence[str] = ()  # what follows them; ends with the script's own arguments
+    settings: Mapping[str, str] = field(default_factory=dict)  # given to the launcher, by key
+    variables: Mapping[str, str] = field(default_factory=dict)
+    faults: str = ""  # the value of --faults
+    is_elaswave: bool = False  # `run` or `launch`, which take settings as options; other programs in a variable
+
+    @classmethod
+    def of(cls, program: Sequence[str], rest: Sequence[str], environ: Mapping[str, str]) -> Self:
+        settings = {setting.key: setting.value for setting in given_to_launcher(environ)}
+        variables = {name: value for name, value in environ.items() if name.startswith(_REPEATED_VARIABLES)}
+        return cls(program=program, rest=rest, settings=settings, variables=variables)
+
+    @classmethod
+    def of_this_job(cls) -> Self:
+        """That of its launcher; without one, that of this process."""
+        if text := os.environ.get(COMMAND_VARIABLE):
+            return cls(**json.loads(text))
+        return cls.of(sys.orig_argv[:1], sys.orig_argv[1:], os.environ)
+
+    def as_variable(self) -> dict[str, str]:
+        return {COMMAND_VARIABLE: json.dumps(asdict(self))}
+
+    def __str__(self) -> str:
+        settings = [Given(key, value).word for key, value in self.settings.items()]
+        variables = dict(self.variables)
+        options = ["--faults", self.faults] if self.faults else []
+        if self.is_elaswave:
+            options += settings
+        elif settings:
+            variables[SETTINGS_VARIABLE] = shlex.join(settings)
+        assignments = [f"{name}={shlex.quote(value)}" for name, value in sorted(variables.items())]
+        return " ".join([*assignments, shlex.join([*self.program, *options, *self.rest])])
+
+    def with_settings(self, settings: Mapping[str, str], *, in_place_of: Collection[tuple[str, str]] = ()) -> Self:
+        """With more settings for the launcher, and without some of the script's arguments, given by key and value."""
+        replaced = [setting for setting in settings_among(self.rest) if (setting.key, setting.value) in in_place_of]
+        dropped = {position for setting in replaced for position in setting.positions}
+        rest = [word for position, word in enumerate(self.rest) if position not in dropped]
+        return replace(self, rest=rest, settings={**self.settings, **settings})
+
+    def resuming(self, checkpoint: str, present_value: str = "") -> Self:
+        """The command that resumes from a checkpoint; without faults, as these were for the steps that are done."""
+        if checkpoint == present_value:  # as with `auto`
+            return replace(self, faults="")
+        resuming = self.with_settings({RESUME: checkpoint}, in_place_of=[(RESUME, present_value)])
+        return replace(resuming, faults="")
+
+
+def program_words(name: str, module: str) -> list[str]:
+    """How a shell with this PATH starts a program of this environment."""
+    installed = Path(sys.executable).with_name(name)
+    on_path = shutil.which(name)
+    if not installed.exists():
+        return [name] if on_path else [sys.executable, "-m", module]
+    return [name] if on_path and installed.samefile(on_path) else [str(installed)]
+
+
+def elaswave_command(*words: str) -> str:
+    return shlex.join([*program_words("elaswave", "elaswave"), *words])
+
+
+def short_path(path: Path | str) -> str:
+    """Relative if it lies below the working directory; a URL stays as it is."""
+    text = str(path)
+    return text.removeprefix(os.path.join(os.getcwd(), ""))

@@ -1,0 +1,100 @@
+"""Refuses settings that were given, and would have no effect.
+
+Arguments behind a script's name are the script's, which may have options with the names of settings, and may parse
+them in any way. So only a script that has never looked at its arguments is known to ignore them.
+"""
+
+import os
+import sys
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from elaswave.config import DEEPSPEED_MODEL_NAME, LOOP_MODEL_NAME, Config
+from elaswave.config.given import Given, given_to_launcher, loaded, settings_among
+from elaswave.errors import ConfigError
+from elaswave.launch.command import Command
+
+_OF_ANY_JOB = (
+    *("checkpoint.", "elasticity.", "run.", "snapshot.copies"),
+    *("training.denormals", "training.device", "training.numerics", "training.seed", "training.threads"),
+)
+"""Beginnings of the keys that count for a script that has a loop of its own, or a framework's."""
+_SELDOM_OF_SCRIPTS = ("checkpoint.every_steps", "checkpoint.resume", "elasticity.", "training.numerics")
+
+
+class WatchedArguments(list[str]):
+    """`sys.argv`, which notes whether anything but the script's name was asked for."""
+
+    were_read = False
+
+    def __getitem__(self, index: Any) -> Any:
+        self.were_read |= index != 0
+        return super().__getitem__(index)
+
+    def _note_and_call(name: Any) -> Any:
+        def method(self: "WatchedArguments", *arguments: Any) -> Any:
+            self.were_read = True
+            return getattr(list, name)(self, *arguments)
+
+        return method
+
+    __iter__, __reversed__, __contains__, __add__ = map(
+        _note_and_call, ("__iter__", "__reversed__", "__contains__", "__add__")
+    )
+    copy, count, index, pop, remove = map(_note_and_call, ("copy", "count", "index", "pop", "remove"))
+
+
+def script_arguments(words: Sequence[str]) -> list[str]:
+    """The value for `sys.argv`; a plain list unless some of the words look like settings."""
+    return WatchedArguments(words) if any(settings_among(words)) else list(words)
+
+
+def peek_arguments() -> list[str]:
+    """`sys.argv[1:]` for elaswave's own use."""
+    return list.copy(sys.argv)[1:]
+
+
+def check(config: Config, *, informs_user: bool) -> None:
+    """Call this when the training begins; raises ConfigError."""
+    is_unread = isinstance(sys.argv, WatchedArguments) and not sys.argv.were_read
+    ignored = [given for given in settings_among(peek_arguments()) if not _has_counted(given, config)]
+    if not is_unread:
+        ignored = [given for given in ignored if given.key.startswith(_SELDOM_OF_SCRIPTS)]
+    if ignored and is_unread:
+        why = "stands behind the name of a script that doesn't read its arguments"
+        raise ConfigError(ignored[0].key, ignored[0].value, f"{why}; start it with: {_moved_to_launcher(ignored)}")
+    if ignored and informs_user:
+        why = f"the script has not passed {ignored[0].word} on to elaswave.load_config"
+        sys.stderr.write(f"elaswave: {why}; unless it is its own option, use: {_moved_to_launcher(ignored)}\n")
+    if not loaded.was_called and (unused := next(_without_effect(config), None)):
+        why = "has no effect, as the script decides this; set it there, or let the script read elaswave.load_config()"
+        raise ConfigError(unused.key, unused.value, why)
+
+
+def warn_without_job() -> None:
+    """The script keeps its own processes: only its agent has a use for settings."""
+    of_agent = ("elasticity.", "run.name", "run.folder")
+    if keys := [given.key for given in given_to_launcher(os.environ) if not given.key.startswith(of_agent)]:
+        sys.stderr.write(f"elaswave: {', '.join(keys)}: no effect on such a script, see docs/unedited.md\n")
+
+
+def _has_counted(given: Given, config: Config) -> bool:
+    if (given.key, given.value) in loaded.overrides:
+        return True
+    section, key, *_ = given.key.split(".")
+    return str(getattr(getattr(config, section), key)).lower() == given.value.lower()
+
+
+def _moved_to_launcher(settings: Sequence[Given]) -> Command:
+    values = {given.key: given.value or "true" for given in settings}  # only a switch has no value
+    return Command.of_this_job().with_settings(values, in_place_of=[(given.key, given.value) for given in settings])
+
+
+def _without_effect(config: Config) -> Iterator[Given]:
+    """Of the launcher's settings, for a script that has not asked for a config."""
+    for given in given_to_launcher(os.environ):
+        if config.model.name == DEEPSPEED_MODEL_NAME and given.key == "training.steps":
+            continue
+        has_own_loop = config.model.name in (LOOP_MODEL_NAME, DEEPSPEED_MODEL_NAME)
+        if given.section == "model" or (has_own_loop and not given.key.startswith(_OF_ANY_JOB)):
+            yield given

@@ -1,0 +1,166 @@
+"""Reads what displays need of a long run, in a time that doesn't grow with its steps.
+
+The files of nodes are small, and tell when the members have changed. Those of workers are in order of time, so that
+the lines around a moment are found by bisection.
+"""
+
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from elaswave.run.event_files import Follower, parse_lines
+from elaswave.run.event_reading import as_integer, time_of
+from elaswave.run.events import Kind
+
+WHOLE_BYTES_MAX = 8 << 20  # a run with no more is read completely
+ENDS_BYTES = 2 << 20  # read of the beginnings and the ends of all files together
+CHANGES_BYTES_MAX = 24 << 20  # read around changes of members; the newest come first
+CHANGE_BYTES_MAX = 1 << 20  # of one file, for one change
+SEARCH_BYTES_MAX = 64 << 20  # searched for the newest checkpoint
+BLOCK_BYTES = 8 << 10
+COMMITS_AFTER_CHANGE = 2
+SAMPLES = 600  # places at which a step is read, for the curves
+
+Event = dict[str, Any]
+
+
+class _WorkerFile:
+    """The events of a worker, as far as it had written them when the file was opened."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self.status = path.stat()
+        self.size = self._last_line_end()
+        self.events: dict[int, Event] = {}  # that were taken, by the offsets of their lines
+        self.bytes_taken = 0  # around changes
+
+    def _read(self, start: int, stop: int) -> bytes:
+        """Keeps no descriptor: a run may have more files than a process may open."""
+        try:
+            with self._path.open("rb", buffering=0) as file:
+                return os.pread(file.fileno(), max(0, stop - start), start)
+        except OSError:
+            return b""
+
+    def _last_line_end(self) -> int:
+        least = max(0, self.status.st_size - CHANGE_BYTES_MAX)
+        for stop in range(self.status.st_size, least, -BLOCK_BYTES):
+            start = max(least, stop - BLOCK_BYTES)
+            if (line_end := self._read(start, stop).rfind(b"\n")) >= 0:
+                return start + line_end + 1
+        return least
+
+    def lines_from(self, offset: int, bytes_max: int) -> Iterator[tuple[int, bytes]]:
+        """The complete lines that begin at an offset or behind it, with their offsets."""
+        position = max(0, offset - 1)
+        stop = min(self.size, position + bytes_max)
+        is_at_line_start = offset <= 0
+        rest = b""
+        while block := self._read(position + len(rest), min(stop, position + len(rest) + BLOCK_BYTES)):
+            *lines, rest = (rest + block).split(b"\n")
+            for line in lines:
+                if is_at_line_start:
+                    yield position, line
+                is_at_line_start = True
+                position += len(line) + 1
+
+    def events_from(self, offset: int, bytes_max: int) -> Iterator[tuple[int, Event]]:
+        for position, line in self.lines_from(offset, bytes_max):
+            yield from ((position, event) for event in parse_lines(line)[0])
+
+    def take(self, offset: int, bytes_max: int) -> None:
+        self.events.update(self.events_from(offset, bytes_max))
+
+    def offset_at(self, t: float) -> int:
+        """A little before the first line that is not older."""
+        low = 0
+        high = self.size
+        while high - low > BLOCK_BYTES:
+            middle = (low + high) // 2
+            first = next(self.events_from(middle, CHANGE_BYTES_MAX), None)
+            low, high = (middle, high) if first is not None and time_of(first[1]) < t else (low, middle)
+        return max(0, low - BLOCK_BYTES)
+
+    def take_change(self, view: Event) -> None:
+        """From before a view until the worker has committed steps in it."""
+        start = self.offset_at(time_of(view))
+        epoch = as_integer(view.get("epoch")) or 0
+        num_commits = 0
+        position = start
+        for position, event in self.events_from(start, CHANGE_BYTES_MAX):
+            self.events[position] = event
+            num_commits += event.get("kind") == Kind.STEP_COMMITTED and (as_integer(event.get("epoch")) or 0) >= epoch
+            if num_commits == COMMITS_AFTER_CHANGE:
+                break
+        self.bytes_taken += position - start
+
+    def take_first_commit(self, offset: int) -> None:
+        for position, line in self.lines_from(offset, CHANGE_BYTES_MAX):
+            if b'"step_committed"' in line:
+                self.take(position, len(line) + 2)
+                return
+
+    def take_last_checkpoint(self, bytes_max: int) -> None:
+        for stop in range(self.size, max(0, self.size - bytes_max), -CHANGE_BYTES_MAX):
+            start = max(0, stop - CHANGE_BYTES_MAX - BLOCK_BYTES)
+            data = self._read(start, stop)
+            if (match := data.rfind(b'"kind":"checkpoint"')) >= 0:
+                self.take(start + data.rfind(b"\n", 0, match) + 1, BLOCK_BYTES)
+                return
+
+
+def skim(follower: Follower) -> list[Event]:
+    """A sample of the events so far, in order of time; the follower, a new one, goes on with later events.
+
+    It has all events of nodes; and of workers the first and the last, those around changes, and steps in between.
+    """
+    files = _files_of_workers(follower)
+    total_bytes = sum(file.size for file in files)
+    if total_bytes <= WHOLE_BYTES_MAX:
+        return follower.drain()
+    events = _events_of_nodes(follower, files)
+    for file in files:
+        end_bytes = max(2 * BLOCK_BYTES, ENDS_BYTES * file.size // total_bytes)
+        file.take(0, max(2 * BLOCK_BYTES, end_bytes // 8))
+        file.take(file.size - end_bytes, end_bytes + 1)
+        for offset in range(0, file.size, total_bytes // SAMPLES):
+            file.take_first_commit(offset)
+        file.take_last_checkpoint(SEARCH_BYTES_MAX * file.size // total_bytes)
+    for view in reversed([event for event in events if event.get("kind") == Kind.VIEW]):
+        if sum(file.bytes_taken for file in files) > CHANGES_BYTES_MAX:
+            break
+        for file in files:
+            if file.events and time_of(file.events[min(file.events)]) <= time_of(view) <= file.status.st_mtime + 1:
+                file.take_change(view)
+    return _merged(events, files)
+
+
+def events_since(follower: Follower, t: float) -> list[Event]:
+    """The events from about a time on, and the view of that time; the follower, a new one, goes on with later ones."""
+    files = _files_of_workers(follower)
+    of_nodes = _events_of_nodes(follower, files)
+    older_views = [event for event in of_nodes if event.get("kind") == Kind.VIEW and time_of(event) < t]
+    for file in files:
+        file.take(file.offset_at(t), CHANGE_BYTES_MAX * 8)
+    return [*older_views[-1:], *(event for event in _merged(of_nodes, files) if time_of(event) >= t)]
+
+
+def _files_of_workers(follower: Follower) -> list[_WorkerFile]:
+    files = []
+    for path in follower.files():
+        if path.name.startswith("rank-"):
+            with suppress(OSError):  # the follower tries again
+                files.append(_WorkerFile(path))
+    return files
+
+
+def _events_of_nodes(follower: Follower, files: Sequence[_WorkerFile]) -> list[Event]:
+    for file in files:
+        follower.skip(file.status, file.size)
+    return follower.drain()
+
+
+def _merged(events: Sequence[Event], files: Sequence[_WorkerFile]) -> list[Event]:
+    return sorted([*(event for file in files for _, event in sorted(file.events.items())), *events], key=time_of)
