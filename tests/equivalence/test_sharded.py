@@ -78,6 +78,21 @@ def test_lost_workers_change_no_bit(what, workers, faults, folder: Path, job: Tr
     assert violations(check(job.run_folder)) == []
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("what", ["replicas", "partners"])
+def test_the_main_worker_stays_rank_0_of_torch_when_the_first_rank_is_back(what, job: TrainJob, tmp_path: Path):
+    """The script checks that in every step."""
+    short = {"STEPS": "6"}
+    healthy = job.torchrun(2, command=[SCRIPT, what], environment=short)
+    assert job.ended(healthy) == 0, job.story()
+    (tmp_path / "faults.toml").write_text(fault([0], "forward", 2) + fault([3], "forward", 5))
+    wounding = {"ELASWAVE_FAULTS": str(tmp_path / "faults.toml"), "COMPLETE_AT": "3"}
+    agent = job.torchrun(4, command=[SCRIPT, what], environment=short | wounding)
+    assert job.ended(agent) == 0, job.story()
+    assert "AssertionError" not in job.output(agent)
+    assert sorted(TOLD.findall(job.output(agent))) == sorted(TOLD.findall(job.output(healthy))), job.story()
+
+
 @pytest.mark.parametrize(
     ("faults", "complete_at"),
     [

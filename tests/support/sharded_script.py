@@ -118,8 +118,6 @@ def partners(job, loader):
         clip_grad_norm_(model.parameters(), 0.5)
         optimizer.step()
         say(job, step)
-        if str(step.number) == os.environ.get("COMPLETE_AT"):
-            await_members(job, 4)
     return model, optimizer
 
 
@@ -178,9 +176,13 @@ def evaluate(job, model, loader):
 
 
 def say(job, step):
+    if dist.is_initialized() and job.is_main:
+        assert dist.get_rank() == 0, "libraries gather and save on torch's rank 0"
     if job.is_main:
         sys.stdout.write(f"step {step.number} loss {step['loss'].hex()}\n")
     pause(step.number)
+    if str(step.number) == os.environ.get("COMPLETE_AT"):
+        await_members(job, 4)
 
 
 def main():

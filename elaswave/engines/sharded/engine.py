@@ -442,6 +442,7 @@ class ShardedEngine(LoopEngine):
 
     def adopt_layout(self, layout: Any) -> None:
         self.script_grid = Grid(*layout)
+        self.rounds.partners = self.script_grid.partners
 
     def founders(self, worker_ids: tuple[str, ...]) -> tuple[str, ...]:
         return worker_ids

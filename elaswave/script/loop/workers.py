@@ -48,7 +48,7 @@ class ActiveWorkers:
     """The members that have the state, as one of all members knows them.
 
     Attributes:
-        ids: of their workers, in order of rank.
+        ids: of their workers, see `in_order`.
         has_state: this worker is one of them.
         agreements: number of those that this worker has passed.
         agreements_at_joining: that the others had passed when this member got the state.
@@ -118,6 +118,21 @@ class ActiveWorkers:
     def turn_after_main(self) -> int:
         """This member's place in the order of all: the main one is first, so it prints losses of the same batches."""
         return (self.ids.index(self.own_id) - self.ids.index(self._loop.main_id)) % len(self.ids)
+
+    def in_order(self, worker_ids: Sequence[str], main_id: str) -> tuple[str, ...]:
+        """By rank; but where torch has these workers as its group, the main one is its rank 0, as libraries save there.
+
+        It changes places with the first worker, each with its partners; so all others stay beside their neighbours.
+        """
+        view = self._member.view
+        if view is None or self._loop.engine.computes_alone:
+            return tuple(worker_ids)
+        partners = self._loop.assignment.partners
+        teams = {worker_id: (view.rank_of(worker_id) or 0) // partners for worker_id in worker_ids}
+        first = teams[worker_ids[0]]
+        of_main = teams.get(main_id, first)
+        swapped = {first: of_main, of_main: first}
+        return tuple(sorted(worker_ids, key=lambda worker_id: swapped.get(teams[worker_id], teams[worker_id])))
 
     def domains_of(self, worker_ids: Sequence[str]) -> tuple[str, ...]:
         view = self._member.view
@@ -196,6 +211,7 @@ class ActiveWorkers:
             "has_state": self.has_state,
             "outlives_loss": engine.state_outlives_loss,
             "agreements": self.agreements,
+            "main": self._loop.main_id,
             "layout": engine.layout(),
             "checks": self._loop.rechecks.referee.rulings_so_far(),
             "batches": sorted(self._loop.assignment.done),
@@ -221,7 +237,8 @@ class ActiveWorkers:
         active = loop.engine.founders(tuple(reports)) if self.all_begin else with_state
         loop.engine.adopt_layout(reports[active[0]]["layout"])
         loop.admission.note_members(reports)
-        self.regroup(active)
+        mains = [reports[worker_id]["main"] for worker_id in with_state if reports[worker_id]["main"] in active]
+        self.regroup(self.in_order(active, mains[0] if mains else active[0]))
         if self.all_begin:
             self.loop_index = max(gather_json(member.world(), start_training(loop) if self.has_state else 0))
 
