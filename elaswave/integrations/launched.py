@@ -29,6 +29,7 @@ from elaswave.integrations.role import Role
 from elaswave.job import Job, loop_of
 from elaswave.job import join as join_job
 from elaswave.launch import arrival
+from elaswave.launch.arrival import hidden_variables, starts_as_main
 from elaswave.launch.exit_report import this_worker
 from elaswave.launch.unedited import marks
 from elaswave.run.run_folder import current_run_folder
@@ -52,7 +53,6 @@ OWN_GROUP_REFUSAL = (
     "is used beside the framework, and has a fixed size; leave it to the framework, or see docs/from_ddp.md"
 )
 
-_hidden_variables: dict[str, str] = {}
 _held_job: Job | None = None
 device_index: int | None = None  # of this worker's GPU, if it sees those of others, too
 is_hiding_deferred = False  # until an Accelerator is made: only another package has imported accelerate
@@ -75,8 +75,8 @@ def hide_launcher() -> None:
     count = torch.cuda.device_count()
     if count > 1 and arrival.is_spare() and not this_worker.is_on_host and LOCAL_RANK not in os.environ:
         wait_for_local_rank()
-    _hidden_variables.update({name: os.environ.pop(name) for name in LAUNCHER_VARIABLES if name in os.environ})
-    local_rank = _hidden_variables.get("LOCAL_RANK", "0")
+    hidden_variables.update({name: os.environ.pop(name) for name in LAUNCHER_VARIABLES if name in os.environ})
+    local_rank = hidden_variables.get("LOCAL_RANK", "0")
     os.environ.setdefault(LOCAL_RANK, local_rank)
     if count > 1:  # without a launcher a framework takes the first one, or all
         os.environ[VISIBLE_DEVICES] = visible_device_name(os.environ.get(VISIBLE_DEVICES, ""), count, int(local_rank))
@@ -87,17 +87,17 @@ def hide_launcher() -> None:
 
 
 def is_launcher_hidden() -> bool:
-    return bool(_hidden_variables)
+    return bool(hidden_variables)
 
 
 @contextmanager
 def _launcher_variables_restored() -> Iterator[None]:
     """Restore the launcher's environment in this context."""
-    os.environ.update(_hidden_variables)
+    os.environ.update(hidden_variables)
     try:
         yield
     finally:
-        for name in _hidden_variables:
+        for name in hidden_variables:
             os.environ.pop(name, None)
 
 
@@ -149,7 +149,7 @@ def check_joined(job: Job, package: str, entry: str) -> None:
 
 def initial_workers() -> int:
     """Workers that the job starts with; this sets the size of a step, which never changes."""
-    return int(os.environ.get(WORKERS) or _hidden_variables.get("WORLD_SIZE") or os.environ.get("WORLD_SIZE", "1"))
+    return int(os.environ.get(WORKERS) or hidden_variables.get("WORLD_SIZE") or os.environ.get("WORLD_SIZE", "1"))
 
 
 def job_state(job: Job) -> dict[str, Any]:
@@ -160,11 +160,6 @@ def job_state(job: Job) -> dict[str, Any]:
         "position": position_for_framework(loop),
         "trackers": loop.trackers.run_ids,
     }
-
-
-def starts_as_main() -> bool:
-    """Whether this process is the main one until it is in its job; a spare or a later worker is not."""
-    return _hidden_variables.get("RANK", "0") == "0" and not arrival.is_late()
 
 
 role = Role(starts_as_main)

@@ -18,6 +18,8 @@ EVERY_OPERATION = "ELASWAVE_REPLAY_EVERY_OPERATION"  # set after a replay has fa
 ON_HOST = "ELASWAVE_UNDERSTUDY_ON_HOST"
 POLL_S = 0.05
 
+hidden_variables: dict[str, str] = {}  # of the launcher, which frameworks must not find in the environment
+
 
 def is_spare() -> bool:
     return os.environ.get(SPARE) == "1"
@@ -32,6 +34,11 @@ def _first_folder() -> Path | None:
 def is_late() -> bool:
     """Whether other workers run the script's code before this process, and have done or will do all that it does."""
     return is_spare() or has_begun(_first_folder())
+
+
+def starts_as_main() -> bool:
+    """Whether this process is the main one until it is in its job; a spare or a later worker is not."""
+    return os.environ.get("RANK", hidden_variables.get("RANK", "0")) == "0" and not is_late()
 
 
 def job_paths() -> list[str]:

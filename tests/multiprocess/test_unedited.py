@@ -202,6 +202,70 @@ def test_a_script_with_deepspeed_keeps_its_processes(start, job: ToyJob):
     assert "keeps its 2 processes" in job.output(agent)
 
 
+ROWS = "[dict(input_ids=torch.ones(4).long(), labels=torch.ones(4).long())] * 16"
+NAMING_SCRIPTS = {  # each has 16 samples in batches of 2, and prints its number of steps
+    "accelerate": """
+from accelerate import Accelerator
+accelerator = Accelerator()
+model = torch.nn.Linear(4, 1)
+loader = torch.utils.data.DataLoader(torch.ones(16, 4), 2)
+model, optimizer, loader = accelerator.prepare(model, torch.optim.SGD(model.parameters()), loader)
+for x in loader:
+    accelerator.backward(model(x).sum())
+    optimizer.step()
+print("steps:", len(loader))
+""",
+    "transformers": f"""
+from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
+model = GPT2LMHeadModel(GPT2Config(vocab_size=8, n_embd=8, n_layer=1, n_head=1))
+options = dict(per_device_train_batch_size=2, num_train_epochs=1, use_cpu=True)
+print("steps:", Trainer(model, TrainingArguments("out", **options), train_dataset={ROWS}).train().global_step)
+""",
+    "lightning": """
+import lightning
+class Model(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.layer = torch.nn.Linear(4, 1)
+    def training_step(self, x):
+        return self.layer(x).sum()
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters())
+trainer = lightning.Trainer(max_epochs=1, logger=False, enable_progress_bar=False)
+trainer.fit(Model(), torch.utils.data.DataLoader(torch.ones(16, 4), 2))
+print("steps:", trainer.global_step)
+""",
+    "a loop of its own": """
+import accelerate
+model = torch.nn.Linear(4, 1)
+with elaswave.join() as job:
+    assert type(accelerate.Accelerator()).__module__ == "accelerate.accelerator"
+    job.keep(model)
+    for step in job.steps(torch.utils.data.DataLoader(torch.ones(16, 4), 2), batches_per_step=2):
+        for x in step:
+            model(x).sum().backward()
+print("steps:", job.step)
+""",
+}
+
+
+@pytest.mark.parametrize(
+    "kind", [kind if kind == "accelerate" else pytest.param(kind, marks=pytest.mark.slow) for kind in NAMING_SCRIPTS]
+)
+def test_a_script_that_names_elaswave_is_one_job_with_whatever_it_trains(kind, job: ToyJob):
+    agent = start(job, f"import elaswave, torch{NAMING_SCRIPTS[kind]}")
+    assert job.ended(agent, timeout_s=200) == 0, job.story()
+    assert job.output(agent).count("steps: 4") == 2, job.story()
+    assert ("trains elastically as it is" in job.output(agent)) is (kind != "a loop of its own")
+
+
+@pytest.mark.slow
+def test_a_script_that_names_elaswave_keeps_its_processes_for_what_is_not_elastic(job: ToyJob):
+    agent = start(job, f"import elaswave{REFUSED}")
+    assert job.ended(agent) == 0, job.story()
+    assert "processes: 2 restarts: 0" in job.output(agent)
+
+
 def test_a_script_without_torch_is_told_that_each_process_runs_alone(job: ToyJob):
     command = start_command(job, "print('trained')")
     assert job.ended(command) == 0, job.story()

@@ -29,8 +29,8 @@ from elaswave.config.loading import load_command
 from elaswave.errors import ConfigError
 from elaswave.launch import arrival, bootstrap
 from elaswave.launch.late_compiler import COMPILER
-from elaswave.launch.launch_settings import TRAINER_MODULE
-from elaswave.launch.unedited import frameworks
+from elaswave.launch.launch_settings import OWN_PROCESSES, TRAINER_MODULE
+from elaswave.launch.unedited import first_use, frameworks
 from elaswave.launch.unused_settings import script_arguments
 
 FACTS_VARIABLE = "ELASWAVE_SCRIPT_FACTS"  # for workers: `ScriptFacts` as JSON
@@ -348,7 +348,11 @@ def _facts_about(program: str, environ: Mapping[str, str]) -> ScriptFacts | None
 
 def _make_elastic_if_unedited(program: str) -> None:
     facts = _facts_about(program, os.environ)
-    if facts is not None and not facts.uses_elaswave:
+    if facts is None:
+        return
+    if facts.uses_elaswave and not os.environ.get(OWN_PROCESSES):
+        first_use.watch()
+    else:
         frameworks.install(uses_accelerate=facts.uses_accelerate, creates_group=facts.creates_group)
 
 

@@ -573,7 +573,7 @@ def test_a_worker_takes_its_device_also_if_another_package_has_looked_for_device
         monkeypatch.setenv(name, "2")
     monkeypatch.setenv(launched.VISIBLE_DEVICES, "")
     monkeypatch.setenv(launched.NODE_SOCKET, "a job's")
-    monkeypatch.setattr(launched, "_hidden_variables", {})
+    monkeypatch.setattr(launched, "hidden_variables", {})
     monkeypatch.setattr(launched, "device_index", None)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 4)
     monkeypatch.setattr(torch.cuda, "set_device", chosen.append)

@@ -1,0 +1,96 @@
+"""Scripts whose text names elaswave, but which train with a framework's own classes.
+
+The text doesn't tell what such a script does. So nothing is replaced until it creates a framework's entry class without
+having joined a job or imported an integration. From there on it is an unedited script, see `frameworks`.
+
+Importing this module must not import torch.
+"""
+
+import sys
+from collections.abc import Callable
+from functools import wraps
+from typing import Any, NamedTuple
+
+from elaswave.launch.exit_report import is_worker
+from elaswave.launch.import_hooks import AfterImport
+from elaswave.launch.unedited import frameworks
+
+
+class Entry(NamedTuple):
+    """A class with which a script begins to use a framework, and the first method that runs in a new object."""
+
+    module: str
+    name: str
+    method: str = "__init__"
+
+
+ARGUMENTS = Entry("transformers.training_args", "TrainingArguments", "__post_init__")
+TRAINERS = (Entry("transformers.trainer", "Trainer"), Entry("transformers.trainer_seq2seq", "Seq2SeqTrainer"))
+ENTRIES = (
+    Entry("accelerate", "Accelerator"),
+    ARGUMENTS,
+    *TRAINERS,
+    Entry("lightning", "Trainer"),
+    Entry("lightning", "Fabric"),
+)
+
+_watched: dict[Entry, tuple[type, Callable[..., None]]] = {}  # each with its class, and that one's own method
+_is_undecided = False
+
+
+def watch() -> None:
+    """Call this before the script's first line."""
+    global _is_undecided
+    if is_worker():
+        _is_undecided = True
+        AfterImport([entry.module for entry in ENTRIES], _watch_module).begin()
+
+
+def note_joined() -> None:
+    """The script has joined a job; from now on the frameworks' classes stay as they are."""
+    global _is_undecided
+    _is_undecided = False
+    _stop_watching()
+
+
+def _watch_module(name: str) -> None:
+    if _is_undecided and frameworks.LAUNCHED not in sys.modules:
+        for entry in ENTRIES:
+            if entry.module == name:
+                _watch(entry)
+
+
+def _watch(entry: Entry) -> None:
+    plain = getattr(sys.modules[entry.module], entry.name)
+    plain_method = getattr(plain, entry.method)
+
+    @wraps(plain_method)
+    def first_use(self: Any, *arguments: Any, **options: Any) -> None:
+        global _is_undecided
+        is_first = _is_undecided and frameworks.LAUNCHED not in sys.modules
+        is_late = _is_installed() and type(self) is plain and entry in TRAINERS
+        _is_undecided = False
+        # In `Trainer(model, TrainingArguments())`, the plain Trainer is looked up before the arguments are made.
+        _stop_watching(but=TRAINERS if entry is ARGUMENTS else ())
+        if is_first:
+            frameworks.install(uses_accelerate=entry.module == "accelerate", creates_group=False)
+        if not (is_first or is_late):
+            return plain_method(self, *arguments, **options)
+        elastic = getattr(sys.modules[entry.module], entry.name)
+        if type(self) is plain:
+            self.__class__ = elastic
+        return getattr(elastic, entry.method)(self, *arguments, **options)
+
+    _watched[entry] = plain, plain_method
+    setattr(plain, entry.method, first_use)
+
+
+def _is_installed() -> bool:
+    return bool(getattr(sys.modules.get(frameworks.LAUNCHED), "unedited_script", ""))
+
+
+def _stop_watching(but: tuple[Entry, ...] = ()) -> None:
+    for entry in _watched.keys() - but:
+        plain, plain_method = _watched.pop(entry)
+        if getattr(getattr(plain, entry.method), "__wrapped__", None) is plain_method:  # nothing has replaced it since
+            setattr(plain, entry.method, plain_method)
