@@ -24,9 +24,10 @@ from elaswave.core.liveness import Liveness
 from elaswave.core.replacements import Timings
 from elaswave.core.views import WorkerViews
 from elaswave.errors import ConfigError, Dismissed, Faulty
-from elaswave.launch import arrival, on_host, seal
+from elaswave.launch import arrival, exit_report, on_host, seal
 from elaswave.launch.bootstrap import EXIT_DIFFERS, EXIT_FENCED, EXIT_REFUSED
 from elaswave.launch.exit_report import exit_status_of, report_of, this_worker
+from elaswave.launch.unedited import first_use
 from elaswave.links.group import Group
 from elaswave.links.mesh import Mesh
 from elaswave.links.torch_group import check
@@ -53,7 +54,7 @@ Offer = tuple[str, Mapping[str, str]]  # digest of what must be equal on all wor
 
 def _is_first_process(client: "Client") -> bool:
     is_alone = client.fileno() is None
-    return is_alone or (os.environ.get("RANK", "0") == "0" and not arrival.is_late())
+    return is_alone or arrival.starts_as_main()
 
 
 class Member:
@@ -81,6 +82,7 @@ class Member:
         probe: Probe | None = None,
         stay: "Stay | None" = None,
     ) -> None:
+        first_use.note_joined()
         self.config = config
         self.client = client
         self.mesh = mesh
@@ -213,6 +215,8 @@ class Member:
             return
         self.explain_error(error)
         self.recorder.emit(Error, message=f"{type(error).__name__}: {error}")
+        if isinstance(error, SystemExit) and this_worker.computed_step >= 0:
+            exit_report.send(error)  # Python calls no hook for it
         status = exit_status_of(error)
         is_own_failure = this_worker.lacks_state and status is None  # the others have passed this place of the script
         if isinstance(error, Faulty) or (status == EXIT_DIFFERS and not this_worker.lacks_state):

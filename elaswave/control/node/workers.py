@@ -51,6 +51,7 @@ class Worker:
     kill_at: float | None = None  # when to kill it if it has not stopped by then
     error: str = ""  # the error that it reported before its end
     killed_for: str = ""  # why it was killed although it lived
+    final_step: int | None = None  # of a dead worker: the last step of its training, once that has ended here
     # its last heartbeat, and when it last made progress or waited for others
     progress: msg.Pulse = field(default_factory=msg.Pulse)
     progressed_at: float = 0.0
@@ -108,6 +109,7 @@ class NodeWorkers:
     leaving: bool = False
     finished: bool = False
     report_is_due: bool = False  # the primary needs a new report
+    trained_ranks: set[int] = field(default_factory=set)  # local ranks of which a worker has taken part in a step
     actions: list[WorkerAction] = field(default_factory=list)
     _workers: dict[str, Worker] = field(default_factory=dict)
     _starting: dict[str, _StartingProcess] = field(default_factory=dict)
@@ -192,6 +194,7 @@ class NodeWorkers:
                 if message.waiting or message.points != worker.progress.points:
                     worker.progressed_at = now
                 worker.progress = message
+                self._note_progress(worker)
             case msg.Join():
                 worker.join = message
                 self._on_ready(now, worker)
@@ -219,6 +222,14 @@ class NodeWorkers:
             case _:
                 pass
 
+    def _note_progress(self, worker: Worker) -> None:
+        if worker.rank < 0 or worker.progress.step <= 0:
+            return  # it has no state yet
+        self.trained_ranks.add(worker.local_rank)
+        if worker.progress.stage == msg.RESTS:
+            for dead in self._dead.values():
+                dead.final_step = dead.final_step or worker.progress.step
+
     def _on_ready(self, now: float, worker: Worker) -> None:
         if self.finished or self.leaving:
             self._dismiss(now, worker)
@@ -232,6 +243,8 @@ class NodeWorkers:
         if worker.has_ended:
             return
         worker.fate = fate
+        if fate is msg.Fate.FINISHED:
+            self.trained_ranks.add(worker.local_rank)
         self._fates[worker.worker_id] = fate
         self._predecessors[worker.local_rank] = worker.worker_id
         self.report_is_due = True
@@ -324,6 +337,10 @@ class NodeWorkers:
     def why_killed(self, worker_id: str) -> str:
         """Why this node has killed a live worker that made no progress or did not answer; empty if it hasn't."""
         return self._dead[worker_id].killed_for if worker_id in self._dead else ""
+
+    def final_step_after(self, worker_id: str) -> int | None:
+        """The last step of the training in which a worker has died; None if no worker here has come to its end."""
+        return self._dead[worker_id].final_step if worker_id in self._dead else None
 
     def has_finished(self, worker_id: str) -> bool:
         return self.finished or self._fates.get(worker_id) is msg.Fate.FINISHED

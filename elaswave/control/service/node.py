@@ -342,6 +342,12 @@ class NodeService:
     def why_killed(self, worker_id: str) -> str:
         return self._call_in_thread(lambda core, now: core.workers.why_killed(worker_id)) or ""
 
+    def final_step_after(self, worker_id: str) -> int | None:
+        return self._call_in_thread(lambda core, now: core.workers.final_step_after(worker_id))
+
+    def trained_ranks(self) -> frozenset[int]:
+        return self._call_in_thread(lambda core, now: frozenset(core.workers.trained_ranks)) or frozenset()
+
     def has_finished(self, worker_id: str) -> bool:
         return bool(self._call_in_thread(lambda core, now: core.workers.has_finished(worker_id)))
 

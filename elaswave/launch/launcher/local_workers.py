@@ -12,6 +12,7 @@ from torch.distributed.elastic.multiprocessing.api import RunProcsResult, Subpro
 
 from elaswave.base.clock import SYSTEM, Deadline
 from elaswave.control.protocol.messages import Failed
+from elaswave.errors import LaunchError
 from elaswave.launch import exit_report, seal
 from elaswave.launch.bootstrap import EXIT_DIFFERS, EXIT_FENCED, EXIT_GOES_BACK, EXIT_ORPHAN, EXIT_REFUSED
 from elaswave.launch.exit_report import ExitReport
@@ -19,6 +20,7 @@ from elaswave.launch.launch_settings import OWN_PROCESSES
 from elaswave.launch.launcher.local_ranks import LocalRanks, Rank
 from elaswave.launch.launcher.output import WaitNotice
 from elaswave.launch.launcher.round_runner import RoundRunner
+from elaswave.launch.launcher.script_errors import ScriptErrors
 from elaswave.launch.launcher.spares import Spares
 from elaswave.launch.launcher.worker_process import Program, empty_journal
 from elaswave.launch.restarts import FAILURES_MAX, Action, WorkerEnd, decide, describe_exit
@@ -62,6 +64,7 @@ class LocalWorkers:
         self._wait_notice = wait_notice
         self._has_job_failed = False  # a member has ended with an error that would repeat
         self._has_failed_after_loop = False
+        self._script_errors = ScriptErrors(self.ranks)
 
     def poll(self) -> RunProcsResult | None:
         """Handle processes that have ended; returns a result once no local rank is running or will be restarted."""
@@ -69,8 +72,11 @@ class LocalWorkers:
             if rank in self.ranks.active:  # the check of an earlier one may have retired it
                 self._check_rank(rank)
         if not self.ranks.active:
+            problem = self._script_errors.why_job_has_failed()
             result = self.ranks.close(has_job_failed=self._has_job_failed or self._has_failed_after_loop)
             self.rounds.tell_peers_of_finish()  # they wait for that, also if the job has ended in this very call
+            if problem and not result.is_failed():
+                raise LaunchError(problem)
             return result
         self.spares.poll(self._will_script_join)
         self._show_wait_notice()
@@ -128,6 +134,8 @@ class LocalWorkers:
         decision = decide(worker_end, rank.history, self._max_restarts)
         rank.history = decision.history
         self._show_traceback(rank, report)
+        if report is not None and report.trace:
+            self._script_errors.add(rank, report)
         if decision.action is Action.DONE:
             self.ranks.retire(rank)
             return
@@ -143,6 +151,9 @@ class LocalWorkers:
                 log.warning("elaswave: local rank %d is not replaced any more: %s", rank.local_rank, decision.why)
             self._has_failed_after_loop |= worker_end.is_job_finished
             self._give_up(rank, decision.why, report)
+            if problem := self._script_errors.why_job_cannot_go_on():
+                self.kill_all()
+                raise LaunchError(problem)
             return
         rank.restart_at_s = SYSTEM.monotonic() + decision.delay_s
         if decision.delay_s:

@@ -22,6 +22,7 @@ from elaswave.core.member import Member
 from elaswave.core.step import commit_step
 from elaswave.errors import ConfigError, Dismissed
 from elaswave.launch import seal
+from elaswave.launch.exit_report import this_worker
 from elaswave.run.events import StepPart
 from elaswave.script.data import bookmark
 from elaswave.script.data.batches import Batches
@@ -197,7 +198,14 @@ class Loop:
             note_dismissal(self.member, dismissed)
             sys.exit(exit_status(self.member))  # it has no trained weights
         finally:
+            self._note_computed_step()
             self.batches.close()
+
+    def _note_computed_step(self) -> None:
+        """If the script fails from here on, and no step follows, no other worker does what it has left undone."""
+        step = self.present_step
+        if not self.is_catching_up and (step is None or step.whole):
+            this_worker.computed_step = self.member.step if step is None else step.number
 
     def _train(self) -> Iterator[Step]:
         while self._has_next_step():
@@ -333,6 +341,7 @@ class Loop:
             self.script_seed = torch.initial_seed()
         self.index = max(self._first_index, self.index + 1)
         self.request = request
+        this_worker.computed_step = -1
         if self.member.has_finished:
             why = "has ended with its first loop; write `with ew.join() as job:` around several loops"
             raise ConfigError("job.steps", "this job", why)
@@ -484,6 +493,7 @@ class Loop:
     def close(self) -> None:
         if not self._optimizer_hooks:
             return
+        self._note_computed_step()
         for hook in self._optimizer_hooks:
             hook.remove()
         if self.workers.has_state:  # also if the replay of a resumed run has failed
