@@ -1,4 +1,4 @@
-"""Everything of torch 2.13 that is used here and is not its public interface, but what `torch_patches` replaces.
+"""Everything of torch 2.13 to 2.16 that is used here and is not public, but what `torch_patches` replaces.
 
 torch has no function that cuts a model of FSDP2 anew in place, for another number of workers. What it would have to do
 stands here, field by field; `tests/unit/sharded/test_torch_fsdp.py` names the fields that a newer torch has changed.
@@ -155,6 +155,9 @@ def _check(module: FSDPModule, unit: Unit) -> None:
         why = "is cut along another dimension than the first: leave out shard_placement_fn"
     elif any(hasattr(part._sharded_local_tensor, "fsdp_pre_all_gather") for part in unit.fsdp_params):
         why = "has parameters of a special type, as for float8, which is not supported yet"
+    elif any(part.sharded_param.grad_dtype != part.sharded_param.dtype for part in unit.fsdp_params):
+        # from 2.15 on, such parameters change their places in the buffer of gradients
+        why = "has parameters with a grad_dtype of their own: leave that out, as gradients are summed exactly"
     elif any(part.is_dtensor and part._unsharded_dtensor_spec.mesh.size() != partners for part in unit.fsdp_params):
         why = "has another mesh than its layers: give fully_shard all workers but the tensor-parallel partners"
     else:
@@ -187,11 +190,20 @@ def reduce_each_batch(unit: Unit) -> None:
 
 
 def pack_gradients_unwidened(unit: Unit) -> None:
-    """Ignore a `reduce_dtype` of float32 for narrower gradients: widening them changes no value."""
-    policy = unit.mp_policy
-    if policy.reduce_dtype is torch.float32 and policy.param_dtype in (torch.bfloat16, torch.float16):
-        unit.mp_policy = replace(policy, reduce_dtype=None)
-        unit._init_mp_dtypes()
+    """Reduce narrower gradients than float32 as they are: widening them changes no value.
+
+    From torch 2.15 on, float32 is the default, and each parameter has a policy of its own. Some gradients are widened
+    before they are summed over tensor-parallel partners, which does change values.
+    """
+    parts = unit.fsdp_params
+    policy = parts[0].mp_policy
+    if policy.reduce_dtype not in (None, torch.float32) or policy.param_dtype not in (torch.bfloat16, torch.float16):
+        return
+    if any(part.mp_policy != policy or getattr(part, "may_reduce_grad_outside_dp", False) for part in parts):
+        return
+    for holder in (unit, *parts):
+        holder.mp_policy = replace(policy, reduce_dtype=policy.param_dtype)
+    unit._init_mp_dtypes()
 
 
 def trained_parts(unit: Unit) -> list[Any]:
@@ -201,8 +213,10 @@ def trained_parts(unit: Unit) -> list[Any]:
 
 def dtype_if_reduced(unit: Unit, num_elements: int | torch.SymInt) -> torch.dtype | None:
     """The dtype of `.grad`, if a buffer of this size is the output of a reduction among several workers."""
-    own_elements = sum(part.padded_sharded_param_size.numel() for part in trained_parts(unit))
-    return unit._orig_dtype if unit.mesh_info.shard_mesh_size > 1 and num_elements == own_elements else None
+    trained = trained_parts(unit)
+    own_elements = sum(part.padded_sharded_param_size.numel() for part in trained)
+    is_output = trained and unit.mesh_info.shard_mesh_size > 1 and num_elements == own_elements
+    return trained[0].orig_dtype if is_output else None  # FSDP2 allows only one among those that are trained
 
 
 def grid_of(units: Sequence[tuple[Any, Unit]]) -> Grid:
@@ -291,6 +305,7 @@ def _recut(part: Any, info: FSDPMeshInfo) -> None:
     index = info.shard_mesh_rank
     part.mesh_info = info
     part._sharding_spec = _again(part._sharding_spec)
+    getattr(part, "_sharding_spec_by_dtype", {}).clear()  # from torch 2.15 on
     if part.is_dtensor:
         part._unsharded_dtensor_spec = _again(part._unsharded_dtensor_spec)
         if hasattr(part, "_unsharded_param"):

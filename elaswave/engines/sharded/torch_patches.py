@@ -1,4 +1,4 @@
-"""Functions of torch 2.13 that are replaced: they sum by worker, draw by worker, or wait for all.
+"""Functions of torch 2.13 to 2.16 that are replaced: they sum by worker, draw by worker, or wait for all.
 
 Scripts import public functions before they join a job, so the private ones that these call are replaced.
 """

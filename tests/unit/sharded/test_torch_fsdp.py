@@ -7,7 +7,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.fsdp import fully_shard
+from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.distributed.fsdp._fully_shard._fsdp_api import AllGather
 from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_module
 
@@ -20,9 +20,8 @@ from elaswave.state.states import ShardedLeaf
 PRIVATE = {
     "FSDPParam": {"mesh_info", "_shard_mesh", "_spmd_mesh", "_spmd_placements", "_sharding_spec", "_orig_size"}
     | {"sharded_size", "padded_sharded_param_size", "_sharded_param_data", "sharded_param", "all_gather_outputs"}
-    | {"fsdp_placement", "is_dtensor", "pin_memory", "_unsharded_param"},
-    "FSDPParamGroup": {"modules", "fsdp_params", "mesh_info", "post_forward_mesh_info", "reduce_grads"}
-    | {"mp_policy", "device", "_orig_dtype"},
+    | {"fsdp_placement", "is_dtensor", "pin_memory", "_unsharded_param", "orig_dtype", "mp_policy"},
+    "FSDPParamGroup": {"modules", "fsdp_params", "mesh_info", "post_forward_mesh_info", "reduce_grads"} | {"device"},
     "FSDPState": {"_is_root", "_fsdp_param_groups"},
 }
 
@@ -92,6 +91,9 @@ def test_parameters_and_what_they_are_gathered_in_stay_the_same_objects():
             with torch.no_grad():
                 one.sharded_param.copy_(own)
         assert torch.equal(model(x), expected)
+        for part in parts:  # torch keeps what it has worked out for a gradient
+            gradient = torch_fsdp.gradient_of(part, torch.zeros(part.padded_sharded_param_size.numel()))
+            assert gradient._spec is part.sharded_param._spec
         now = [one._unsharded_param for one in parts]
         assert gathered is None or all(one is two for one, two in zip(now, gathered, strict=True))
         gathered = now
@@ -112,6 +114,23 @@ def test_the_private_fields_of_torch_that_are_used_exist():
     assert unit.fsdp_params[0].sharded_param._local_tensor.shape == (2, 4)
 
 
+def test_gradients_are_reduced_unwidened_only_where_that_changes_no_value():
+    join(0, 2)
+    narrow = {"param_dtype": torch.bfloat16}
+    cases = [(narrow, True), (narrow | {"reduce_dtype": torch.float32}, True), ({}, False)]
+    cases.append((narrow | {"reduce_dtype": torch.float16}, False))
+    if hasattr(MixedPrecisionPolicy, "param_dtype_override_fn"):
+        cases.append((narrow | {"param_dtype_override_fn": lambda p: p.dtype if p.ndim == 1 else None}, False))
+    for options, is_unwidened in cases:
+        model = nn.Linear(4, 4)
+        fully_shard(model, mp_policy=MixedPrecisionPolicy(**options))
+        ((_, unit),) = torch_fsdp.units_of([model])
+        torch_fsdp.pack_gradients_unwidened(unit)
+        model.unshard()
+        default = model.weight.dtype if torch.__version__ < "2.15" else torch.float32
+        assert ((unit._reduce_dtype or default) is torch.bfloat16) is is_unwidened, options
+
+
 def test_what_can_not_be_cut_anew_is_refused_by_name():
     join(0, 4)
     columns, number = nn.Linear(4, 4), nn.Linear(4, 4)
@@ -121,6 +140,11 @@ def test_what_can_not_be_cut_anew_is_refused_by_name():
     fully_shard(number, reshard_after_forward=2)
     with pytest.raises(ConfigError, match="give True or False"):
         torch_fsdp.units_of([number])
+    wide = nn.Linear(4, 4).bfloat16()
+    fully_shard(wide)
+    wide.weight.grad_dtype = torch.float32
+    with pytest.raises(ConfigError, match="grad_dtype of their own"):
+        torch_fsdp.units_of([wide])
 
 
 def test_a_layer_that_partners_can_not_divide_is_named():
