@@ -99,27 +99,38 @@ def _create_gloo_group(store: dist.Store, rank: int, size: int, timeout: timedel
     return dist.ProcessGroupGloo(store, rank, size, options)
 
 
+def _is_nccl2() -> bool:
+    """From torch 2.16 on, `ProcessGroupNCCL` is another name of a new class."""
+    return dist.ProcessGroupNCCL is getattr(dist, "ProcessGroupNCCL2", None)
+
+
 def _create_nccl_group(store: dist.Store, rank: int, size: int, device: torch.device) -> Any:
     """An NCCL process group that connects with its first operation.
 
     Non-blocking mode limits the time for this. In torch 2.13, `_reduce_scatter_base` and `_allgather_base` wait for a
     connection that is in progress; others fail, such as `alltoall_base`.
+
+    `ProcessGroupNCCL2` would connect in its constructor, under the lock, and on the GPU with the number of its rank. It
+    has one timeout for connecting and for operations, so `TorchGroup` raises that once it has connected.
     """
     for name, value in NCCL_SETTINGS.items():
         os.environ.setdefault(name, value)
     torch.cuda.set_device(device)  # the current device is a setting of each thread
     options = dist.ProcessGroupNCCL.Options()
     options.config.blocking = int(os.environ.get(NON_BLOCKING_VARIABLE) == "0")  # pyrefly: ignore [missing-attribute]
-    options._timeout = WATCHDOG_TIMEOUT
+    options._timeout = timedelta(seconds=FORM_TIMEOUT_S) if _is_nccl2() else WATCHDOG_TIMEOUT
+    if _is_nccl2():
+        options.lazy_init = True  # pyrefly: ignore [missing-attribute]
+    placement: dict[str, Any] = {"device_id": device} if _is_nccl2() else {}
     with _ENVIRONMENT_LOCK:
         added = GROUP_SETTINGS.keys() - os.environ
         os.environ.update({name: GROUP_SETTINGS[name] for name in added})
-        backend = dist.ProcessGroupNCCL(store, rank, size, options)
+        backend = dist.ProcessGroupNCCL(store, rank, size, options, **placement)
         for name in added:
             del os.environ[name]
-        if (
-            ALGORITHM_VARIABLE not in os.environ
-        ):  # torch has excluded the fastest one; it changes sums of floats, but not ours
+        # torch has excluded the fastest one; it changes sums of floats, but not ours. `ProcessGroupNCCL2` does so as
+        # it connects, as another group may do right now, and all members must have the same setting.
+        if ALGORITHM_VARIABLE not in os.environ and not _is_nccl2():
             os.unsetenv(ALGORITHM_VARIABLE)
     return backend
 
@@ -188,6 +199,8 @@ class TorchGroup(NoMemoryAccess):
         try:
             self._backend = create_backend()
             sums = self._connect()
+            if self.device != CPU and _is_nccl2():
+                self._backend.set_timeout(WATCHDOG_TIMEOUT)
             self.state = self.READY if sums == [self.size] * self.size else f"{self.size} ones add up to {sums}"
         except Exception as error:  # after any error, the job goes on over the links
             self.state = f"{type(error).__name__}: {error}"

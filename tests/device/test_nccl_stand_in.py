@@ -108,6 +108,37 @@ class Nccl:
         return self.error
 
 
+class Nccl2(Nccl):
+    """As torch 2.16's: it connects in its constructor unless `lazy_init` is set, within its one timeout."""
+
+    class Options(Nccl.Options):
+        lazy_init = False
+
+    lost_ranks = frozenset[int]()  # these wait for a member that is lost, until `times_out` is set
+    waits = threading.Event()
+    times_out = threading.Event()
+
+    def __init__(self, store: dist.Store, rank: int, size: int, options: Options, device_id: Any = None) -> None:
+        super().__init__(store, rank, size, options)
+        self.device, self._rank, self.connect_timeout = device_id, rank, None
+        if not options.lazy_init:
+            self._connect()
+
+    def _connect(self) -> None:
+        self.connect_timeout = self.connect_timeout or self.timeout
+        if self._rank in self.lost_ranks:
+            self.waits.set()
+            self.times_out.wait(120)
+            raise RuntimeError("timed out while connecting")
+
+    def _later(self, do: Callable[[], object], *tensors: torch.Tensor) -> Work:
+        self._connect()
+        return super()._later(do, *tensors)
+
+    def set_timeout(self, timeout: timedelta) -> None:
+        self.timeout = timeout
+
+
 @pytest.fixture
 def job() -> Iterator[Job]:
     with ew.join(ew.load_config(None, ["--run.progress=false"])) as job:
@@ -158,6 +189,29 @@ def test_members_connect_beside_the_training_and_by_any_algorithm(group: TorchGr
     assert Nccl.made[-1].read == {"NCCL_ALGO": None, "NCCL_RUNTIME_CONNECT": b"0"}
     assert Nccl.made[-1].handles_errors == b"0"
     assert variable("TORCH_NCCL_ASYNC_ERROR_HANDLING") is None  # groups of the script end the process
+
+
+def test_with_the_new_class_a_group_forms_on_its_own_gpu_while_another_waits_for_a_lost_member(
+    members: Any, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(dist, "ProcessGroupNCCL", Nccl2)
+    monkeypatch.setattr(dist, "ProcessGroupNCCL2", Nccl2, raising=False)
+    monkeypatch.setattr(Nccl2, "lost_ranks", {1})
+    earlier = TorchGroup(SimpleNamespace(**vars(members) | {"rank": 1}), Collectives.NCCL, DEVICE, "127.0.0.1")
+    try:
+        assert Nccl2.waits.wait(30)
+        group = TorchGroup(members, Collectives.NCCL, DEVICE, "127.0.0.1")
+        group.thread.join(30)
+        group.end()
+        assert (earlier.state, group.state) == ("", TorchGroup.READY)
+    finally:
+        Nccl2.times_out.set()
+    earlier.thread.join(30)
+    earlier.end()
+    assert "timed out" in earlier.state
+    backend = Nccl.made[-1]
+    assert (backend.device, backend.handles_errors) == (DEVICE, b"0")
+    assert backend.connect_timeout <= timedelta(minutes=1) < timedelta(hours=1) <= backend.timeout
 
 
 def test_non_blocking_mode_can_be_turned_off(members: Any, monkeypatch: pytest.MonkeyPatch):
