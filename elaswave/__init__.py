@@ -3,6 +3,7 @@
 The public names are re-exported lazily, so that planning and reporting start without torch.
 """
 
+import atexit
 import gc
 import os
 import sys
@@ -47,6 +48,13 @@ def __getattr__(name: str) -> Any:
 
 def __dir__() -> list[str]:
     return __all__
+
+
+@atexit.register
+def _let_triton_end_quietly() -> None:
+    """Triton prints a page about leaks at exit if `gc.freeze` has kept its objects from being collected."""
+    if "triton" in sys.modules:
+        gc.unfreeze()
 
 
 os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # torch reads it at a process's first matrix product only

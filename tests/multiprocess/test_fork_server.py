@@ -124,6 +124,21 @@ def test_a_forked_worker_sees_what_a_started_one_sees(server: ForkServer, folder
     assert forked_errors.splitlines()[1:] == errors.splitlines()[1:]
 
 
+def test_an_agent_that_has_initialized_cuda_still_has_its_workers_forked(folder: Path):
+    """torchrun does that with a torch for CUDA; no fork of such a process can use a GPU."""
+    text = (
+        "torch.cuda._is_in_bad_fork = lambda agent=os.getpid(): os.getpid() != agent\n"
+        "server = fork_server.ForkServer(StartedScript(['show.py']))\n"
+        "worker = server.fork(['show.py'], environment, 1, 2)\n"
+        "status = worker.wait(100) if worker else 'not forked'\n"
+        "server.stop()\n"
+        "sys.exit(status)\n"
+    )
+    with agent(folder, text) as process:
+        _, errors = process.communicate(timeout=WAIT_S)
+    assert process.returncode == 0, errors
+
+
 def test_a_missing_script_is_reported_as_by_python(server: ForkServer, folder: Path):
     forked = outcome(server, folder, "missing.py")
     assert "can't open file" in forked[2]

@@ -462,9 +462,12 @@ class ForkServer:
 
 
 def _can_serve(environment: Mapping[str, str]) -> bool:
-    """Whether a fork of this process can be the server: it has imported torch as a worker would, and has one thread."""
+    """Whether a fork of this process can be the server: it has imported torch as a worker would, and has one thread.
+
+    It must not have initialized CUDA, as torchrun does with a torch that is built for it, to choose NUMA options.
+    """
     is_alike = not imports_would_differ(environment_at_start(), environment, frozenset())
-    return is_alike and "torch" in sys.modules and threading.active_count() == 1
+    return is_alike and "torch" in sys.modules and threading.active_count() == 1 and not has_used_accelerator()
 
 
 @contextlib.contextmanager
