@@ -5,12 +5,13 @@ TORCH ?= torch==2.13.0
 SEED ?= 1
 COUNT ?= 300
 ONLY ?= *
+MATRIX ?= build/matrix
 BIN := .venv/bin
 PIP := $(BIN)/python -m pip install -qq --disable-pip-version-check
 COMPILE = $(BIN)/python -m compileall -q elaswave  # where PYTHONDONTWRITEBYTECODE is set, each worker would do it
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test lint mutants bench gpu clean
+.PHONY: help demo test lint mutants matrix bench gpu clean
 
 help:  ## list the targets
 	@sed -n 's/^\([a-z]*\):.*## /  make \1	/p' $(MAKEFILE_LIST)
@@ -29,6 +30,9 @@ lint: .venv/.stamp-dev  ## check style, types and layers
 
 mutants: .venv/.stamp-mutation  ## see whether tests notice wrong decisions; SEED, COUNT and ONLY draw the sample
 	@PYTHONPATH=tests $(BIN)/python -m support.mutation --seed $(SEED) --count $(COUNT) '$(ONLY)'
+
+matrix: .venv/.stamp-run  ## kill a worker with every engine and framework, on old and new releases; ONLY picks some
+	@PYTHONPATH=tests $(BIN)/python -m support.matrix --folder '$(MATRIX)' '$(ONLY)'
 
 bench: .venv/.stamp-bench  ## measure what the README claims
 	@for name in mttr communicator snapshot migration consistency overhead planner throughput continual; do $(BIN)/elaswave bench $$name || exit; done

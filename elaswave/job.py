@@ -13,6 +13,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed import device_mesh, distributed_c10d
 
+from elaswave.base.releases import check_torch_for_fsdp
 from elaswave.config import Config
 from elaswave.core import joining, session, stay
 from elaswave.core.engine import Engine
@@ -93,19 +94,26 @@ def _provide_group(member: Member) -> None:
     """
 
     def begin(*arguments: Any, **options: Any) -> None:
-        from elaswave.engines.sharded.engine import ShardedEngine
-
+        sharded = _sharded_engine()
         if type(member.engine) is Engine:
-            _engine(member, ShardedEngine)
-        elif member.has_finished or (type(member.engine) is not ShardedEngine and arguments):
+            _engine(member, sharded)
+        elif member.has_finished or (type(member.engine) is not sharded and arguments):
             _init_process_group(*arguments, **options)
-        elif type(member.engine) is not ShardedEngine:
+        elif type(member.engine) is not sharded:
             raise ConfigError("fully_shard", "the model", "call it before job.keep")
 
     device_mesh.init_process_group = distributed_c10d.init_process_group = begin
     if "torch.distributed.fsdp" in sys.modules and _knows_fully_shard():
         begin()
         dist.init_process_group = begin
+
+
+def _sharded_engine() -> "type[ShardedEngine]":
+    """Raises ConfigError with a torch that it doesn't support, where it may not even be imported."""
+    check_torch_for_fsdp(torch.__version__)
+    from elaswave.engines.sharded.engine import ShardedEngine
+
+    return ShardedEngine
 
 
 def _knows_fully_shard() -> bool:
@@ -348,11 +356,10 @@ class Job(Handle, _Inner):
             ConfigError: the workers can't be divided so, or it is too late.
         """
         from elaswave.engines.loop.engine import ReplicatedEngine
-        from elaswave.engines.sharded.engine import ShardedEngine
 
         if self.member.has_finished or isinstance(self.member.engine, ReplicatedEngine):
             raise ConfigError("job.mesh", f"tp={tp}", "call it before job.keep, and shard the model with it")
-        return _engine(self.member, ShardedEngine).mesh(tp)
+        return _engine(self.member, _sharded_engine()).mesh(tp)
 
     def share(self, loader: Any) -> "Evaluation":
         """Share the batches of another loader among the workers, to evaluate between two steps or after the loop.

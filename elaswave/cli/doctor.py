@@ -11,14 +11,13 @@ from functools import partial
 from pathlib import Path
 
 from elaswave.base.formatting import size
+from elaswave.base.releases import PYTHON, TORCH, TORCH_FOR_FSDP, TRANSFORMERS_REMEDY, release_of, transformers_problem
 from elaswave.cli import preflight
 from elaswave.cli.arguments import Parser
 from elaswave.cli.machine import Machine, inspect_machine
 from elaswave.control.protocol.secret import NO_FILE
 from elaswave.launch.launch_settings import seeds_of
 
-OLDEST_PYTHON = (3, 11)
-NEWEST_PYTHON = (3, 13)
 OPEN_FILES_MIN = 256  # with fewer, a job of some dozen workers can't connect all of them
 OPEN_FILES_GOOD = 4096
 PROCESSES_MIN = 100  # a worker of a small job has about 20 threads, and so has a spare
@@ -63,12 +62,12 @@ def judge(machine: Machine) -> tuple[Finding, ...]:
 
 def _software(machine: Machine) -> Iterator[Finding]:
     version = ".".join(map(str, machine.python))
-    tested = "" if OLDEST_PYTHON <= machine.python <= NEWEST_PYTHON else f"{version}, not tested"
-    check = _failure_if if machine.python < OLDEST_PYTHON else _warning_if
-    yield check("python", tested, "use Python 3.11, 3.12 or 3.13", version)
+    tested = "" if PYTHON.include(machine.python) else f"{version}, not tested"
+    check = _failure_if if machine.python < PYTHON.oldest else _warning_if
+    yield check("python", tested, f"use Python {PYTHON}", version)
+    remedy = f"pip install '{TORCH_FOR_FSDP.requirement('torch')}'"
     if machine.torch is None:
         why = machine.torch_problem
-        remedy = "pip install torch==2.13.0"
         if why is None:
             yield Finding("torch", Level.FAILURE, "is not installed", remedy)
         else:
@@ -77,7 +76,12 @@ def _software(machine: Machine) -> Iterator[Finding]:
     if machine.torch_problem is not None:
         yield Finding("torch", Level.FAILURE, machine.torch, machine.torch_problem)
         return
-    yield Finding("torch", Level.OK, machine.torch)
+    release = release_of(machine.torch)
+    yield _warning_if("torch", "" if TORCH.include(release) else f"{machine.torch}, not tested", remedy, machine.torch)
+    problem = "" if TORCH_FOR_FSDP.include(release) else f"is refused: it needs torch {TORCH_FOR_FSDP}"
+    yield _warning_if("fully_shard", problem, remedy, "works with this torch")
+    if problem := transformers_problem(machine.transformers, machine.torch):
+        yield Finding("transformers", Level.WARNING, f"{machine.transformers} {problem}", TRANSFORMERS_REMEDY)
     problem = "" if "elaswave" in machine.handlers else "torchrun does not find it"
     remedy = "pip install elaswave into the environment of torchrun"
     yield _failure_if("torchrun plug-in", problem, remedy, "--rdzv-backend=elaswave")

@@ -15,7 +15,7 @@ from importlib.metadata import entry_points
 from pathlib import Path
 from typing import Any
 
-from elaswave.base import linux
+from elaswave.base import linux, releases
 from elaswave.base.kernels.library import LOOPS, SCHEDULING, load
 from elaswave.control.protocol.messages import Address
 from elaswave.control.protocol.secret import secret_problem
@@ -59,6 +59,7 @@ class Machine:
     python: tuple[int, int] = sys.version_info[:2]
     torch: str | None = None  # version of the installed one
     torch_problem: str | None = None  # why it can't be used at all
+    transformers: str | None = _fact(lambda: releases.installed("transformers"))  # its version
     missing_torch_names: tuple[
         str, ...
     ] = ()  # names inside torch that the launcher needs and that are missing, one line each

@@ -3,8 +3,11 @@
 import os
 import socket
 import sys
+from collections.abc import Sequence
+from contextlib import closing
 from pathlib import Path
 
+from elaswave.base import releases
 from elaswave.base.plugins import import_named
 from elaswave.base.processes import port_holder
 from elaswave.config import FILE_SOURCES, MODELS, OPTIMIZERS, Collectives, Config, check_file, check_paths, read_toml
@@ -15,6 +18,7 @@ from elaswave.errors import ConfigError
 from elaswave.faults import hosts as virtual_hosts
 from elaswave.faults import scenario
 from elaswave.launch import launch_settings
+from elaswave.launch.launcher.started_script import StartedScript
 from elaswave.run.monitor import sinks
 
 PORT_MAX = 65535
@@ -33,6 +37,21 @@ def check_size(workers: int, spares: int | None, agents: int | None = None, host
         raise ConfigError("--hosts", hosts, reason)
     if agents is not None and not 1 <= agents <= workers:
         raise ConfigError("--agents", agents, f"give 1 to {workers}: every agent runs at least one worker")
+
+
+def check_torch(command: Sequence[str]) -> None:
+    """Refuse a script that can't work with the installed torch; this imports neither."""
+    torch_version = releases.installed("torch")
+    if torch_version is None or releases.TORCH_FOR_FSDP.include(releases.release_of(torch_version)):
+        return
+    with closing(StartedScript(command)) as script:
+        modules = script.imports.modules
+    if script.imports.uses_elaswave and any(name.endswith(".fully_shard") for name in modules):
+        releases.check_torch_for_fsdp(torch_version)
+    if any(name.partition(".")[0] == "transformers" for name in modules):
+        version = releases.installed("transformers")
+        if problem := releases.transformers_problem(version, torch_version):
+            raise ConfigError("transformers", version, f"{problem}: {releases.TRANSFORMERS_REMEDY}")
 
 
 def check_config(config: Config) -> None:

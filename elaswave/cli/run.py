@@ -60,6 +60,7 @@ def run(argv: Sequence[str]) -> int:
     _take_options_from_settings(arguments, started_by.settings)
     workers = default_workers() if arguments.workers is None else arguments.workers
     preflight.check_size(workers, arguments.spares)
+    preflight.check_torch(command)
     faults = None if arguments.faults is None else str(path_or_bundled(arguments.faults))
     if faults is not None:
         limits = scenario.limits_of(config, arguments.runs, workers, 1, 0)

@@ -13,8 +13,7 @@ from typing import Any
 
 import torch
 
-MINIMUM_TORCH = (2, 7)
-"""First release whose torchrun loads rendezvous handlers from entry points and has all names below."""
+from elaswave.base.releases import TORCH, release_of
 
 FORCE_SUPERVISE = "ELASWAVE_FORCE_SUPERVISE"  # set to 1 to use supervisors although the agent could be replaced
 
@@ -67,16 +66,10 @@ REQUIREMENTS = (
 )
 
 
-def torch_version() -> tuple[int, int]:
-    major, minor = torch.__version__.split(".")[:2]
-    return int(major), int(minor)
-
-
 def why_too_old() -> str | None:
-    if torch_version() >= MINIMUM_TORCH:
+    if release_of(torch.__version__) >= TORCH.oldest:
         return None
-    wanted = ".".join(map(str, MINIMUM_TORCH))
-    return f"torch {torch.__version__} is too old for --rdzv-backend=elaswave; install torch {wanted} or newer"
+    return f"torch {torch.__version__} is too old for --rdzv-backend=elaswave; install torch {TORCH}"
 
 
 def problems(requirements: tuple[Requirement, ...] = REQUIREMENTS) -> list[str]:

@@ -63,7 +63,8 @@ def test_a_good_machine_has_nothing_to_mend():
     ("what", "level", "bad"),
     [
         ("python", Level.FAILURE, {"python": (3, 10)}),
-        ("python", Level.WARNING, {"python": (3, 14)}),
+        ("python", Level.WARNING, {"python": (3, 16)}),
+        ("fully_shard", Level.WARNING, {"torch": "2.12.1+cu130"}),
         ("torch", Level.FAILURE, {"torch": None}),
         ("torch", Level.FAILURE, {"torch": None, "torch_problem": "libstdc++.so.6: cannot open shared object file"}),
         ("torch", Level.FAILURE, {"torch_problem": "install torch 2.7 or newer"}),
@@ -179,3 +180,8 @@ def test_a_port_in_use_is_found_and_a_folder_that_is_a_file(tmp_path: Path, caps
     told = json.loads(capsys.readouterr().out)
     assert told["ok"] is False
     assert [one["what"] for one in told["findings"] if one["level"] == "failure"] == [f"port {port}", "run folder"]
+
+
+def test_what_an_old_torch_rules_out_is_named():
+    findings = judge(replace(GOOD, torch="2.7.1", transformers="5.20.0"))
+    assert [finding.what for finding in findings if finding.remedy] == ["fully_shard", "transformers"]

@@ -89,7 +89,7 @@ LOADERS = {
     ),
     "collate_fn": lambda: DataLoader(Samples(float), 3, collate_fn=partial(collate, generator=random.Random(1))),
     "collate_fn, made late": lambda: DataLoader(Samples(float), 3, collate_fn=MadeLate()),
-    "loader processes": lambda: DataLoader(Samples(in_closure()), 3, num_workers=1),
+    "loader processes": lambda: DataLoader(Samples(in_closure()), 3, num_workers=1, multiprocessing_context="fork"),
     "stream": lambda: DataLoader(
         datasets.Dataset.from_dict({"a": range(SIZE)}).to_iterable_dataset(2).map(partial(_noisy, random.Random(1))),
         3,

@@ -1,0 +1,66 @@
+"""The releases of Python and torch that work: `pyproject.toml` accepts the same, and `make matrix` tests them."""
+
+import re
+from importlib import metadata
+from typing import NamedTuple
+
+from elaswave.errors import ConfigError
+
+Release = tuple[int, int]
+
+
+class Releases(NamedTuple):
+    """Minor releases, from the oldest to the newest."""
+
+    oldest: Release
+    newest: Release
+
+    def include(self, release: Release) -> bool:
+        return self.oldest <= release <= self.newest
+
+    def __str__(self) -> str:
+        return "{}.{} to {}.{}".format(*self.oldest, *self.newest)
+
+    def requirement(self, package: str) -> str:
+        """For pip."""
+        return "{}>={}.{},<{}.{}".format(package, *self.oldest, self.newest[0], self.newest[1] + 1)
+
+
+PYTHON = Releases((3, 11), (3, 15))
+TORCH = Releases((2, 7), (2, 16))
+"""The oldest is the first whose torchrun loads rendezvous handlers from entry points."""
+TORCH_FOR_FSDP = Releases((2, 13), TORCH.newest)
+"""Resharding in place sets private fields of FSDP2. One that a later release adds would keep a stale value."""
+TRANSFORMERS_REMEDY = "install transformers 5.25 or newer, or a newer torch"
+
+
+def release_of(version: str) -> Release:
+    """Such as (2, 13) for `2.13.0a0+git1234`."""
+    major, minor = re.findall(r"\d+", version)[:2]
+    return int(major), int(minor)
+
+
+def check_torch_for_fsdp(version: str) -> None:
+    """Raise ConfigError unless models of `fully_shard` can be trained with this version of torch."""
+    if not TORCH_FOR_FSDP.include(release_of(version)):
+        remedy = f"pip install '{TORCH_FOR_FSDP.requirement('torch')}'"
+        raise ConfigError(
+            "torch",
+            str(version),
+            f"a script that imports fully_shard, or calls job.mesh, needs {TORCH_FOR_FSDP}: {remedy}",
+        )
+
+
+def installed(package: str) -> str | None:
+    """The version of a package, without importing it."""
+    try:
+        return metadata.version(package)
+    except metadata.PackageNotFoundError:
+        return None
+
+
+def transformers_problem(version: str | None, torch_version: str) -> str:
+    """Why this transformers doesn't work, although it accepts this torch; else empty."""
+    if version and release_of(torch_version) == (2, 7) and (5, 20) <= release_of(version) < (5, 25):
+        return "can't import its models with torch 2.7"
+    return ""

@@ -1,0 +1,65 @@
+"""`make matrix`: installs the wheel on old and new releases, runs a job with a kill for each engine and framework."""
+
+# ruff: noqa: T201
+
+import argparse
+import shutil
+import sys
+from pathlib import Path
+
+from support.matrix.environments import ENVIRONMENTS, Environment, SetupError, install, releases
+from support.matrix.jobs import JOBS, JobFailure
+
+FAILED = "FAILED"
+
+
+def run_job(name: str, environment: Environment, parent: Path) -> str:
+    """The cell of the table. The job's files stay in `runs`, beside the environments."""
+    folder = parent / "runs" / environment.name / name
+    shutil.rmtree(folder, ignore_errors=True)
+    is_refused = name in environment.refuses
+    try:
+        (JOBS[name].expect_refusal if is_refused else JOBS[name])(parent / environment.name, folder)
+    except JobFailure as failure:
+        print(f"{environment.name}, {name}: {FAILED}: {failure}", flush=True)
+        return FAILED
+    cell = "refused" if is_refused else "passed"
+    print(f"{environment.name}, {name}: {cell}", flush=True)
+    return cell
+
+
+def table(columns: dict[str, dict[str, str]]) -> str:
+    """As the manual has it."""
+    names = next(iter(columns.values()))
+    rows = [["", *columns], *([name, *(column[name] for column in columns.values())] for name in names)]
+    lines = [f"| {' | '.join(row)} |" for row in rows]
+    return "\n".join([lines[0], "|---" * len(rows[0]) + "|", *lines[1:]])
+
+
+def main() -> int:
+    known = [*(environment.name for environment in ENVIRONMENTS), *JOBS]
+    parser = argparse.ArgumentParser(prog="make matrix", description=__doc__)
+    parser.add_argument("--folder", type=Path, required=True, help="of the environments, which are used again")
+    parser.add_argument("only", nargs="*", help=f"environments and jobs, by default all: {' '.join(known)}")
+    arguments = parser.parse_args()
+    only = set(" ".join(arguments.only).replace(",", " ").split()) - {"*"}
+    if unknown := only.difference(known):
+        parser.error(f"ONLY has {', '.join(sorted(unknown))}; choose from: {' '.join(known)}")
+    parent = arguments.folder.absolute()
+    jobs = [name for name in JOBS if name in only] or [*JOBS]
+    columns = {}
+    for environment in [environment for environment in ENVIRONMENTS if environment.name in only] or ENVIRONMENTS:
+        print(f"==> installing into {parent / environment.name}", flush=True)
+        try:
+            installed = releases(install(environment, parent))
+        except SetupError as error:
+            print(f"error: environment {environment.name}: {error}", file=sys.stderr)
+            return 1
+        cells = {f"job: {name}": run_job(name, environment, parent) for name in jobs}
+        columns[environment.name] = installed | cells
+    print(f"\n{table(columns)}")
+    return int(any(FAILED in column.values() for column in columns.values()))
+
+
+if __name__ == "__main__":
+    sys.exit(main())
