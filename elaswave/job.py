@@ -306,7 +306,7 @@ class Job(Handle, _Inner):
         epoch: int | None = None,
         limit: int | None = None,
     ) -> "Iterator[Step]":
-        """Offer every step of a training loop. A spare or new worker also lives through the past steps.
+        """Offer every step of a training loop. A new worker or a resumed run first replays past steps.
 
         A job may have several such loops, one after another. `len()` of the result is the number of steps in the whole
         loop, for schedulers and progress bars.
@@ -335,6 +335,22 @@ class Job(Handle, _Inner):
             raise ConfigError("after", after, "give the number of steps that are done")
         sizes = {"batches_per_step": batches_per_step, "epochs": epochs, "steps": steps}
         return loop.steps(loader, **sizes, after=after, epoch=epoch, limit=limit)
+
+    def resume_epoch(self) -> int:
+        """Return the number of the training loop in which the checkpoint was written, from 0, and begin with that loop.
+
+        For scripts with one loop for each epoch: `for epoch in range(job.resume_epoch(), epochs)`. A resumed run then
+        leaves out the earlier epochs and the code between them. Call it before the first loop, on every worker. It is 0
+        in a run that doesn't resume.
+        """
+        loop = loop_of(self)
+        if loop.index >= 0:
+            raise ConfigError("job.resume_epoch", f"training loop {loop.index + 1}", "call it before the first loop")
+        from elaswave.script.loop.checkpoints import loop_to_resume
+
+        loop.first_index = self.on_main(lambda: loop_to_resume(loop))  # new workers begin with the same loop
+        loop.has_skipped_epochs = loop.first_index > 0
+        return loop.first_index
 
     @property
     def position(self) -> dict[str, Any]:

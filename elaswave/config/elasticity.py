@@ -32,6 +32,7 @@ class Collectives(StrEnum):
 
 class ScriptState(StrEnum):
     SHARE = "share"
+    REPLAY = "replay"
     NAME = "name"
     OFF = "off"
 
@@ -93,8 +94,9 @@ class Elasticity(Section):
     """What carries gradients and weights: `links`, `nccl` (between CUDA devices) or `gloo`; `auto`: `nccl` where each
     worker has a GPU of its own, or else `links`. The bits are the same."""
     script_state: Annotated[ScriptState, Field(repr=False)] = ScriptState.SHARE
-    """New workers and resumed runs live through the past steps of your script; then its variables are compared. `share`
-    gives them those that differ, `name` only names these, `off` leaves out the steps and the comparison."""
+    """New workers and resumed runs [replay](new_workers.md) past steps of your script, and its variables are compared.
+    `share` skips the steps that have changed only values, and sends what differs. `replay` runs all steps. `name` runs
+    all, and only names what differs. `off` leaves out the steps and the comparison."""
     recheck: Annotated[float, Field(ge=0, le=1, repr=False)] = 0.01
     """Share of the batches that a second worker computes, too, to find [wrong results](wrong_results.md); 0: none.
     Unless you set it, it holds only on CPUs, with several workers and exact sums."""

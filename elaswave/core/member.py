@@ -24,7 +24,7 @@ from elaswave.core.liveness import Liveness
 from elaswave.core.replacements import Timings
 from elaswave.core.views import WorkerViews
 from elaswave.errors import ConfigError, Dismissed, Faulty
-from elaswave.launch import arrival, exit_report, on_host, seal
+from elaswave.launch import arrival, exit_report
 from elaswave.launch.bootstrap import EXIT_DIFFERS, EXIT_FENCED, EXIT_REFUSED
 from elaswave.launch.exit_report import exit_status_of, report_of, this_worker
 from elaswave.launch.unedited import first_use
@@ -154,9 +154,6 @@ class Member:
         chosen = device.choose(self.config.training.device, 0)
         if chosen == device.CPU:
             return chosen
-        if this_worker.is_on_host:
-            on_host.before_move(lambda: self._enter(chosen, replaces=True))
-            return chosen
         try:
             local_rank, replaces = self.client.wait_for_local_rank()
         except Dismissed as dismissed:
@@ -203,11 +200,6 @@ class Member:
     def explain_error(self, error: BaseException) -> None:
         if "device" in vars(self):
             device.explain_error(error, self.device, self.engine.saves_memory)
-        if seal.is_sealed() and self.view is not None and not this_worker.lacks_state:
-            error.add_note(
-                "elaswave: this has happened while a resumed run lived through its past steps, without their batches. "
-                f"{arrival.EVERY_OPERATION}=1 leaves out less; --elasticity.script_state=off leaves out the steps"
-            )
 
     def fail(self, error: BaseException) -> None:
         """Tell the other members that the script ended with an error, unless this worker has left the job."""
@@ -251,7 +243,7 @@ class Member:
 
     @property
     def is_in_job(self) -> bool:
-        """Whether this worker is a member, or lives through the steps of those that are."""
+        """Whether this worker is a member, or replays the steps of those that are."""
         return self.view is not None or this_worker.is_replaying
 
     def mark_begun(self) -> None:

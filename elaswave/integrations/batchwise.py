@@ -98,6 +98,7 @@ class BatchwiseTraining:
         workers = launched.initial_workers()
         saved = self._resumed_state
         self._resumed_state = None
+        self._epochs_begun = self._epochs_begun or loop_of(job).first_index  # see `Job.resume_epoch`
         resumes_within_epoch = saved is not None and skipped > 0
         epoch = self._epochs_begun - 1 if resumes_within_epoch else self._epochs_begun
         start = {"loop": epoch, "before": job.step, "step": job.step, "place": (epoch, skipped * workers)}

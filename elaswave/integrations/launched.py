@@ -30,7 +30,6 @@ from elaswave.job import Job, loop_of
 from elaswave.job import join as join_job
 from elaswave.launch import arrival
 from elaswave.launch.arrival import hidden_variables, starts_as_main
-from elaswave.launch.exit_report import this_worker
 from elaswave.launch.unedited import marks
 from elaswave.run.run_folder import current_run_folder
 from elaswave.script.loop.position import position_for_framework
@@ -73,7 +72,7 @@ def hide_launcher() -> None:
         return
     marks.note_elastic()
     count = torch.cuda.device_count()
-    if count > 1 and arrival.is_spare() and not this_worker.is_on_host and LOCAL_RANK not in os.environ:
+    if count > 1 and arrival.is_spare() and LOCAL_RANK not in os.environ:
         wait_for_local_rank()
     hidden_variables.update({name: os.environ.pop(name) for name in LAUNCHER_VARIABLES if name in os.environ})
     local_rank = hidden_variables.get("LOCAL_RANK", "0")
@@ -81,7 +80,7 @@ def hide_launcher() -> None:
     if count > 1:  # without a launcher a framework takes the first one, or all
         os.environ[VISIBLE_DEVICES] = visible_device_name(os.environ.get(VISIBLE_DEVICES, ""), count, int(local_rank))
         # The driver may have read the variable before, for another package.
-        if not this_worker.is_on_host and torch._C._cuda_getDeviceCount() != 1:
+        if torch._C._cuda_getDeviceCount() != 1:
             device_index = int(local_rank) % count
             torch.cuda.set_device(device_index)
 

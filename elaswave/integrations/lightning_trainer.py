@@ -207,6 +207,12 @@ class Progress:
             fit._data_fetcher.fetched = fit.epoch_loop.batch_progress.current.ready
 
 
+def _logged_names(trainer: Any) -> dict[str, Any]:
+    """A metric is made when it is logged for the first time, and is in no checkpoint of the Trainer."""
+    loops = trainer.fit_loop.epoch_loop, trainer.fit_loop.epoch_loop.val_loop
+    return {"the metrics of self.log": [[*loop._results] for loop in loops]}
+
+
 def _memory_identity(tensor: torch.Tensor) -> tuple[Any, ...]:
     return tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
 
@@ -358,6 +364,7 @@ class TrainerStrategy(SingleDeviceStrategy):
         )
         self.lightning_module.log = self.__log
         loop_of(job).steps_by_closure = True
+        loop_of(job).inspector.follow_framework(partial(_logged_names, trainer))
         loop_of(job).trackers.find_run_ids = partial(run_ids_of, trainer.loggers)
         loaders[0].begin(steps, progress)
         self.__update_role()

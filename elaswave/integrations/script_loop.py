@@ -10,12 +10,14 @@ import dis
 import gc
 import inspect
 import sys
+import warnings
 from collections.abc import Container
 from functools import cache, cached_property
 from types import CodeType, FrameType, GeneratorType
 from typing import Any
 
 from elaswave.core.ending import is_left_by_choice
+from elaswave.script.variables.stack import count_of
 
 
 class ScriptLoop:
@@ -37,7 +39,7 @@ class ScriptLoop:
     def _counts(self) -> list[ctypes.c_ssize_t]:
         """The count of each `enumerate` around the loader. To look for them takes milliseconds."""
         counters = [candidate for candidate in gc.get_objects() if type(candidate) is enumerate]
-        counts = [_count_of(counter) for counter in counters if _is_sole_owner(counter, self._generator_frame_ids)]
+        counts = [count_of(counter) for counter in counters if _is_sole_owner(counter, self._generator_frame_ids)]
         return [count for count in counts if count is not None]
 
     def set_count(self, number: int) -> None:
@@ -61,7 +63,9 @@ class ScriptLoop:
             if self._must_reenter or is_about_to_return:
                 self._must_reenter = True
                 try:
-                    frame.f_lineno = self._line  # type: ignore[misc]
+                    # From 3.12 on, Python sets the variables that have no value yet to None, and warns of that.
+                    with warnings.catch_warnings(action="ignore", category=RuntimeWarning):
+                        frame.f_lineno = self._line  # type: ignore[misc]
                 except ValueError:
                     raise refusal from None
                 finally:
@@ -128,9 +132,3 @@ def _source_of(counter: Any) -> tuple[object, int]:
     """What an `enumerate` takes its items from, and the reference count of that."""
     iterator = counter.__reduce__()[1][0]
     return iterator, sys.getrefcount(iterator)
-
-
-def _count_of(counter: Any) -> ctypes.c_ssize_t | None:
-    """Python has no call that sets the count of an `enumerate`. It is the object's first field; None if it isn't."""
-    field = ctypes.c_ssize_t.from_address(id(counter) + object.__basicsize__)
-    return field if field.value == counter.__reduce__()[1][1] else None

@@ -188,6 +188,7 @@ class Elastic(_AnyTrainer):
         if isinstance(sampler, SeedableRandomSampler) and self.args.data_seed is None:
             sampler.initial_seed = self.args.seed  # by default it is torch's last seed, which a new worker lacks
         loop_of(job).replayed.needs_batches = False
+        loop_of(job).inspector.follow_framework()
         position = self.__scales.position
         epoch = None if position is None else go_on(loop_of(job), loader, position)
         self.__steps = job.steps(
@@ -232,6 +233,7 @@ class Elastic(_AnyTrainer):
 
         while (step := self.__first_step or next(self.__steps, None)) is not None:
             self.__first_step = None
+            epoch = step.epoch  # a replay may have skipped epochs
             self.__progress.resume()
             self.__update_role()
             self.control = self.callback_handler.on_step_begin(self.args, self.state, self.control)

@@ -2,20 +2,17 @@
 
 import os
 import time
-from collections.abc import Callable
 from pathlib import Path
 
 from elaswave.base.clock import Deadline
 from elaswave.errors import DeadlineExceeded
 from elaswave.launch import seal
 from elaswave.launch.exit_report import ERROR_FILE, exit_with, is_worker, this_worker
-from elaswave.launch.import_hooks import AfterImport
 from elaswave.launch.launch_settings import OWN_PROCESSES, elasticity_of
 from elaswave.run.run_folder import BEGAN_FILE, current_run_folder, has_begun, of_first_training
 
 SPARE = "ELASWAVE_SPARE"
-EVERY_OPERATION = "ELASWAVE_REPLAY_EVERY_OPERATION"  # set after a replay has failed, perhaps for its shortcuts
-ON_HOST = "ELASWAVE_UNDERSTUDY_ON_HOST"
+EVERY_OPERATION = "ELASWAVE_REPLAY_EVERY_OPERATION"  # a replay runs all steps, and computes a batch in each
 POLL_S = 0.05
 
 hidden_variables: dict[str, str] = {}  # of the launcher, which frameworks must not find in the environment
@@ -25,7 +22,7 @@ def is_spare() -> bool:
     return os.environ.get(SPARE) == "1"
 
 
-def _first_folder() -> Path | None:
+def first_folder() -> Path | None:
     """The run folder of the script's first training."""
     folder = current_run_folder()
     return None if folder is None else of_first_training(folder)
@@ -33,7 +30,7 @@ def _first_folder() -> Path | None:
 
 def is_late() -> bool:
     """Whether other workers run the script's code before this process, and have done or will do all that it does."""
-    return is_spare() or has_begun(_first_folder())
+    return is_spare() or has_begun(first_folder())
 
 
 def starts_as_main() -> bool:
@@ -44,40 +41,20 @@ def starts_as_main() -> bool:
 def job_paths() -> list[str]:
     """Beginnings of the paths that elaswave writes, also in a sealed process."""
     error_file = os.environ.get(ERROR_FILE, os.devnull)
-    paths = [_first_folder(), None if error_file == os.devnull else os.path.dirname(error_file)]
+    paths = [first_folder(), None if error_file == os.devnull else os.path.dirname(error_file)]
     return [str(path) for path in paths if path]
 
 
 def seal_if_late() -> None:
     """Call this before the script's first line. A script that keeps its own processes starts anew, as a whole."""
     if is_worker() and is_late() and not os.environ.get(OWN_PROCESSES):
-        folder = _first_folder()
+        folder = first_folder()
         seal.begin(job_paths(), folder and folder / BEGAN_FILE, _first_step_timeout_s())
-        if is_spare() and os.environ.get(ON_HOST) == "1" and EVERY_OPERATION not in os.environ:
-            AfterImport(["torch"], _stay_on_host).begin()
 
 
-def _stay_on_host(_: str) -> None:
-    from elaswave.launch import on_host
-
-    on_host.begin()
-
-
-def on_connected(wait_for_rank: Callable[[], object]) -> None:
-    """This process has reached its node, and can wait for a rank with this function if its script needs one."""
-    if this_worker.is_on_host:
-        from elaswave.launch import on_host
-
-        on_host.before_sharding(wait_for_rank)
-
-
-def take_over(local_rank: int) -> None:
+def take_over() -> None:
     """A spare has got a rank; before the first step, that makes it one of the first workers."""
-    if this_worker.is_on_host:
-        from elaswave.launch import on_host
-
-        on_host.end(local_rank)
-    if not has_begun(_first_folder()) and not this_worker.is_replaying:
+    if not has_begun(first_folder()) and not this_worker.is_replaying:
         seal.end()
 
 
@@ -92,7 +69,7 @@ def wait_for_first_step() -> None:
 
     Ends this process if they take too long.
     """
-    folder = _first_folder()
+    folder = first_folder()
     if folder is None or has_begun(folder) or not seal.is_sealed():
         return
     deadline = Deadline(_first_step_timeout_s())

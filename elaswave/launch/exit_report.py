@@ -52,8 +52,7 @@ class WorkerStatus:
     computed_step: int = -1  # the last one whose batches it has been through, once its script has left the loop
     has_finished: bool = False  # it has seen the end of the job: only the script's own work is left
     is_catching_up: bool = False  # it is a member without the state
-    is_replaying: bool = False  # it lives through steps that the others have done
-    is_on_host: bool = False  # it only pretends to use its accelerator
+    is_replaying: bool = False  # it replays steps that the others have done
 
     @property
     def lacks_state(self) -> bool:

@@ -36,9 +36,6 @@ OWN_PROCESSES = "ELASWAVE_OWN_PROCESSES"
 COUNTS_WITH_NVML = "PYTORCH_NVML_BASED_CUDA_CHECK"  # with this variable, torch looks for GPUs without initializing CUDA
 RANKS_PENDING = "ELASWAVE_RANKS_PENDING"
 """For workers of a job that may have several nodes: 1 until these have agreed on ranks for a process group, then 0."""
-JOURNAL_VARIABLE = (
-    "ELASWAVE_JOURNAL"  # path of the file in which the workers of a node tell new ones what they have missed
-)
 FOLLOWED_VARIABLE = (
     "ELASWAVE_FOLLOWED"  # set to 1 when another process prints the run's events: agents and workers then don't
 )

@@ -20,7 +20,7 @@ from elaswave.control.protocol.handshake import WORKER_CONTEXT
 from elaswave.control.protocol.secret import job_secret
 from elaswave.control.protocol.wire import Channel, Closed, Stream
 from elaswave.errors import DeadlineExceeded, ElasWaveError, Fenced, LaunchError
-from elaswave.launch.arrival import is_spare, on_connected, take_over
+from elaswave.launch.arrival import is_spare, take_over
 from elaswave.launch.bootstrap import WORKER_ID
 from elaswave.launch.exit_report import NODE_SOCKET, this_worker
 
@@ -124,7 +124,6 @@ class NodeClient(NodeClientCore):
         except BaseException:
             client.close()
             raise
-        on_connected(client.wait_for_local_rank)
         return client
 
     def close_in_fork(self) -> None:
@@ -206,20 +205,19 @@ class NodeClient(NodeClientCore):
         """
         if not is_spare():
             return int(given_local_rank() or 0), os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
-        if self.local_rank is None:
-            self.stand_by()
-            self._wait_activated(until)
+        self.stand_by(until)
         if self.local_rank is None:
             return -1, False
         os.environ.update(rank_variables(self.local_rank, os.environ))
-        take_over(self.local_rank)
+        take_over()
         return self.local_rank, True
 
-    def stand_by(self) -> None:
-        """Tell the node that this spare can take over a rank; it joins when it has one."""
-        if not self._is_standing_by:
+    def stand_by(self, until: Callable[[], bool] = lambda: False) -> None:
+        """Tell the node that this spare can take over a rank, and wait for one; it joins afterwards."""
+        if self.local_rank is None and not self._is_standing_by:
             self._is_standing_by = True
             self._send(msg.Standby())
+        self._wait_activated(until)
 
     def _wait_activated(self, until: Callable[[], bool] = lambda: False) -> None:
         while self.local_rank is None and not until():

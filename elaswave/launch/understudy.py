@@ -1,7 +1,7 @@
-"""The understudy: a spare that lives through every step, and leaves a copy of itself behind when it gets a rank.
+"""A standby that waits before the first step leaves a fork of itself behind when it gets a rank.
 
-The spare itself becomes the worker, as it has the connection to the node, and all its threads. The copy is a fork; the
-agent adopts it as the next spare. So however many workers are lost, no line of the script runs again.
+The standby itself becomes the worker, as it has the connection to the node, and all its threads. The agent adopts the
+fork as the next standby. So however many workers fail, the beginning of the script never runs again.
 """
 
 import contextlib

@@ -158,11 +158,13 @@ class Inbox:
 
     Attributes:
         newest_peer_epoch: the newest epoch in which one of `members` has sent a frame.
+        num_progress_frames: how many of them have arrived, in any epoch.
     """
 
     def __init__(self) -> None:
         self.epoch = 0
         self.newest_peer_epoch = 0
+        self.num_progress_frames = 0
         self.members: set[str] = set()
         self.notes: dict[Key, Payload] = {}
         self._posted: dict[Key, deque[Receive]] = {}
@@ -204,6 +206,9 @@ class Inbox:
         epoch = frame.epoch
         if kind == FrameKind.READER:
             link.peer_reads_memory = link.is_on_same_host  # a worker on another host can't read this memory
+            return
+        if kind == FrameKind.PROGRESS:
+            self.num_progress_frames += 1
             return
         if kind == FrameKind.EPOCH and frame.place:
             self._links_awaiting_epoch[link.peer] = link

@@ -109,9 +109,10 @@ class FrameKind:
     LOAN = 6  # the same, of a copy that the sender keeps until it is taken
     TAKEN = 7  # 0; address of an offer of the receiver that the sender has read
     EPOCH = 8  # 0; 1: the sender waits for the receiver, and asks for its epoch if that is newer; 0: the answer
+    PROGRESS = 9  # 0; 0: the sender advances in a long task, for which the receiver may be waiting
 
 
-FRAME_KINDS = frozenset(range(FrameKind.HELLO, FrameKind.EPOCH + 1))
+FRAME_KINDS = frozenset(range(FrameKind.HELLO, FrameKind.PROGRESS + 1))
 WITH_PAYLOAD = frozenset((FrameKind.DATA, FrameKind.NOTE))  # frames that are followed by a payload
 
 

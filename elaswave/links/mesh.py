@@ -242,7 +242,8 @@ class Mesh:
         """Make progress until `done()`, which is called after every event, and every `poll_s` seconds.
 
         `what` describes the wait for reports; `needs` returns the workers whose messages are missing. Raises
-        DeadlineExceeded after `timeout_s`, by default the mesh's. Raises PeerLost when a newer view interrupts, or must
+        DeadlineExceeded after `timeout_s`, by default the mesh's since the last `announce_progress` of a peer.
+        Raises PeerLost when a newer view interrupts, or must
         be about to arrive: for `LEFT_BEHIND_S` the link to a needed worker has been closed, or another member has been
         in a newer epoch.
         """
@@ -256,6 +257,7 @@ class Mesh:
         event_count = self._link_event_count
         description = ""
         asked = set[Link]()
+        num_progress_frames = self.inbox.num_progress_frames
         try:
             while True:
                 newer_epoch = self._epoch_watch.epoch_to_await(start + waited_s, self.inbox.newest_peer_epoch, needs)
@@ -271,6 +273,9 @@ class Mesh:
                 if self._link_event_count != event_count:
                     event_count = self._link_event_count
                     last_event_s = waited_s
+                if timeout_s is None and self.inbox.num_progress_frames != num_progress_frames:
+                    num_progress_frames = self.inbox.num_progress_frames
+                    limit_s = waited_s + self.timeout_s
                 if waited_s < next_report_s:
                     continue
                 next_report_s = waited_s + REPORT_S
@@ -282,6 +287,12 @@ class Mesh:
         finally:
             if description and self.watcher is not None:
                 self.watcher.on_wait_ended()
+
+    def announce_progress(self) -> None:
+        """Tell the peers that this worker advances in a task of any length: their timeouts begin anew."""
+        for link in self.links.values():
+            if link.is_idle:
+                link.send(pack(FrameKind.PROGRESS, epoch=self.epoch))
 
     def _ask_epoch(self, peers: Iterable[str], asked: set[Link]) -> None:
         """Ask workers, once in a wait, to tell when they are in a newer epoch, or this one might never know."""

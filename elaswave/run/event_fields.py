@@ -525,6 +525,15 @@ class Spare(Event):
     """The local rank that it takes over."""
 
 
+@event(Kind.REPLAYED)
+class Replayed(Event):
+    """A new worker or a resumed run has come to the others' step, or to that of the checkpoint."""
+
+    step: int
+    replayed: int
+    """Number of the steps whose code it has run; it has skipped the others."""
+
+
 @event(Kind.VARIABLES)
 class Variables(Event):
     """A new worker or a resumed run has compared the script's variables with those of the others, or the checkpoint."""

@@ -71,6 +71,7 @@ class Kind(StrEnum):
     REST = "rest"
     DEATH = "death"
     SPARE = "spare"
+    REPLAYED = "replayed"
     VARIABLES = "variables"
     METRICS = "metrics"
     CHECKPOINT = "checkpoint"

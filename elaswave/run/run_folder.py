@@ -33,6 +33,8 @@ CONFIG_FILE = "config.json"
 EVENTS_FOLDER = "events"
 BEGAN_FILE = "began"  # a file that marks that the job has committed a step, so that it never silently starts over
 GOING_BACK_FILE = "going_back.json"  # while the workers are started again, to repeat steps that may be wrong
+REPLAY_ALL_FILE = "replay_all_steps"  # a replay that has skipped steps has gone wrong
+REPLAY_NONE_FILE = "replay_no_steps"  # so has that of all steps before the checkpoint
 SPACE_BYTES = 64 * 2**20  # free space that a run's events, logs and reports may need
 
 
@@ -228,7 +230,9 @@ def has_begun(folder: Path | None) -> bool:
 
 
 def goes_back(folder: Path | None) -> bool:
-    return folder is not None and (folder / GOING_BACK_FILE).exists()
+    """Whether workers have asked to be started again, all of them."""
+    requests = GOING_BACK_FILE, REPLAY_ALL_FILE, REPLAY_NONE_FILE
+    return folder is not None and any((folder / name).exists() for name in requests)
 
 
 def mark_begun(folder: Path | None) -> None:

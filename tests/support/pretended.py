@@ -22,4 +22,4 @@ def environment() -> dict[str, str]:
         pytest.skip("the pretended accelerator needs a C++ compiler, and there is none")
     pretend.built()
     paths = [str(FOLDER), str(FOLDER.parents[2]), str(FOLDER.parents[1]), os.environ.get("PYTHONPATH", "")]
-    return {"PYTHONPATH": ":".join(filter(None, paths)), "ELASWAVE_UNDERSTUDY_ON_HOST": "1"}
+    return {"PYTHONPATH": ":".join(filter(None, paths))}

@@ -33,7 +33,7 @@ from elaswave.launch import seal
 from elaswave.script.loop.position import position_for_framework
 from elaswave.script.loop.step import Step
 from elaswave.script.once_store import Span
-from elaswave.script.replay.shortcuts import worthless_like
+from elaswave.script.replay.shortcuts import give_zero_gradients
 
 ROLLOUTS_FOLDER = "rollouts"  # in a checkpoint: generations that later steps use
 PER_TOKEN_LOSSES = (
@@ -167,8 +167,7 @@ class Rollouts(TrainerSteps):
         take_metrics(lists)
         for inputs in step:
             if loop.replay.is_on:  # it calls no reward function either, as that may ask a server of its own
-                for parameter in filter(lambda parameter: parameter.requires_grad, loop.kept.parameters()):
-                    parameter.grad = worthless_like(parameter)
+                give_zero_gradients(loop.kept.parameters())
                 continue
             self._table = {}
             completions, tokens = self._compute_rollout(model, step, inputs)

@@ -16,11 +16,10 @@ from elaswave.base.clock import Deadline
 from elaswave.config import Collectives, Numerics
 from elaswave.errors import BenchError, ConfigError
 from elaswave.faults.scenario import FAULTS
-from elaswave.lab.bench.accelerator_parts import CONTENDERS, HIDDEN, ON_HOST_TOLD, PLAIN, SMALL, STEP_TOLD, UNALIGNED
+from elaswave.lab.bench.accelerator_parts import CONTENDERS, HIDDEN, PLAIN, SMALL, STEP_TOLD, UNALIGNED
 from elaswave.lab.bench.accelerator_strain import STRAINS
 from elaswave.lab.bench.result import PROGRESS, Metrics, Result, as_json, at_least, at_most, holds, machine, spread
 from elaswave.lab.playback import setup
-from elaswave.launch.arrival import ON_HOST
 from elaswave.launch.launch_settings import free_port
 from elaswave.run.monitor.comparison import Verdict, compare
 from elaswave.run.monitor.history import History
@@ -35,7 +34,6 @@ HALF = 0.5
 LAST = 5  # steps whose losses are compared
 JOBS: Mapping[str, tuple[str, tuple[int, ...]]] = {
     "loop": ("a loop whose workers are killed, also while a process group forms", (2, 4, 16)),
-    "understudy": ("a loop whose workers are replaced by forks of an understudy", (4, 12)),
     "script": ("convolutions with cudnn.benchmark, padded batches, a product before the join", (4,)),
     "trainer": ("a Trainer of transformers that evaluates before and while it trains", (4,)),
     "layers": ("layers", (12,)),
@@ -52,13 +50,12 @@ PARTS = (
     "layers",
     "trainer",
     "script",
-    "understudy",
     "step",
     "copies",
     "learning",
 )
 """By how much they tell, as the last ones are left out if the time is over."""
-SAME_BITS_AS = {"understudy": "loop", "sleep": "backward"}  # kinds of jobs that train what another one does
+SAME_BITS_AS = {"sleep": "backward"}  # kinds of jobs that train what another one does
 EXAMPLE = Path(__file__).parents[3] / "examples" / "sharded.py"
 EXAMPLE_STEPS = 400  # enough for NCCL to form before half of them
 SMALL_EXAMPLE_STEPS = 8
@@ -205,8 +202,6 @@ class Checks:
         if kind != "trainer" or self._by is Collectives.NCCL:  # which is the default
             carried = any(commit.collectives == self._by and commit.step > kills[-1] for commit in hurt.commits)
             self._tell(f"{kind}: {self._by} carries sums again after the last loss", carried, errors)
-        if kind == "understudy":
-            self._tell(f"{kind}: has lived through the steps without a device", ON_HOST_TOLD in shown)
         self._gpus(kind, workers, re.findall(r"gpu (\S+) (\d+)", shown))
 
     def _gpus(self, kind: str, workers: int, used: Sequence[tuple[str, str]]) -> None:
@@ -281,7 +276,7 @@ class Checks:
 
     def _train(self, kind: str, workers: int, kills: Sequence[int], by: Collectives) -> tuple[History, str]:
         script = ["-m", MODULE, "job", kind, str(workers), by, self._size]
-        return self._launch(kind, workers, script, kills, **{ON_HOST: str(int(kind == "understudy"))})
+        return self._launch(kind, workers, script, kills)
 
     def _launch(
         self, name: str, workers: int, script: Sequence[str], kills: Sequence[int] = (), **variables: str

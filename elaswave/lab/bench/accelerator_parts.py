@@ -51,7 +51,6 @@ UNALIGNED = "4 bytes further on"
 SHIFTS = {UNALIGNED: 1, "256 bytes further on": 64}  # elements of float32
 SMALL = "small"  # the size for a device that is only pretended
 STEP_TOLD = "step_ms"
-ON_HOST_TOLD = "this worker began on the host"
 
 
 def seconds(work: Callable[[], object]) -> float:
@@ -376,7 +375,6 @@ def job(kind: str, workers: int, collectives: str, *, small: bool) -> None:
             time.sleep(FORMS_S)
 
     config = config_for(small=True, steps=STEPS, collectives=collectives)
-    began_on_host = this_worker.is_on_host
     if kind == "trainer":
         _trainer(workers, after)
     elif kind in STRAINS:
@@ -398,7 +396,6 @@ def job(kind: str, workers: int, collectives: str, *, small: bool) -> None:
         command = ["nvidia-smi", "--query-compute-apps=gpu_uuid", "--format=csv,noheader"]
         used = subprocess.run(command, capture_output=True, text=True, check=False).stdout
     sys.stdout.write(f"gpu {serial or '-'} {used.count(serial) if serial else 0}\n")
-    sys.stdout.write(f"{ON_HOST_TOLD}\n" * began_on_host)
 
 
 def _is_slow(device: torch.device) -> bool:

@@ -22,7 +22,7 @@ from elaswave.launch.launcher.output import WaitNotice
 from elaswave.launch.launcher.round_runner import RoundRunner
 from elaswave.launch.launcher.script_errors import ScriptErrors
 from elaswave.launch.launcher.spares import Spares
-from elaswave.launch.launcher.worker_process import Program, empty_journal
+from elaswave.launch.launcher.worker_process import Program
 from elaswave.launch.restarts import FAILURES_MAX, Action, WorkerEnd, decide, describe_exit
 from elaswave.launch.unedited import marks
 from elaswave.run.run_folder import current_run_folder, goes_back
@@ -225,7 +225,6 @@ class LocalWorkers:
                 self._handle_exit(rank, exit_code)
             else:
                 rank.restart_at_s = SYSTEM.monotonic()
-        empty_journal()
 
     def restart_all(self, service: "NodeService") -> None:
         """This node was fenced, and has joined the job anew with this service."""

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from elaswave.base.clock import SYSTEM
 from elaswave.launch import exit_report
-from elaswave.launch.arrival import EVERY_OPERATION, SPARE
+from elaswave.launch.arrival import SPARE
 from elaswave.launch.exit_report import ExitReport
 from elaswave.launch.launcher.copies import CopyListener
 from elaswave.launch.launcher.local_ranks import LocalRanks, Rank
@@ -88,11 +88,9 @@ class Spares:
         return any(spare.is_copy or (is_training and waited_s < READY_WITHIN_S) for spare in self._spares)
 
     def note_failure(self, report: ExitReport | None) -> None:
-        """If a process has failed in its replay, so would its copies: the next begins anew, without shortcuts."""
-        if report is not None and (report.is_replaying or report.is_on_host):
+        """If a script has failed in a replay of all steps, its fork may be the reason: the next begins anew."""
+        if report is not None and report.is_replaying and report.trace:
             self._adopts_copies = False
-            for rank in self._ranks:
-                rank.environment[EVERY_OPERATION] = "1"
 
     def forget_view(self) -> None:
         """The node has joined its job anew."""

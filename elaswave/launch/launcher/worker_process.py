@@ -7,9 +7,7 @@ import os
 import secrets
 import select
 import socket
-import tempfile
 from collections.abc import Mapping, Sequence
-from functools import cache
 from typing import Any
 
 from torch.distributed.elastic.multiprocessing.subprocess_handler import SubprocessHandler
@@ -19,7 +17,6 @@ from elaswave.base.processes import kill_session, open_process
 from elaswave.launch import bootstrap, seal
 from elaswave.launch.bootstrap import WORKER_ID
 from elaswave.launch.exit_report import ERROR_FILE
-from elaswave.launch.launch_settings import JOURNAL_VARIABLE
 from elaswave.launch.launcher import copies, started_script
 from elaswave.launch.launcher.fork_server import AdoptedProcess, ForkServer
 from elaswave.launch.launcher.started_script import PYTHON, StartedScript
@@ -70,7 +67,7 @@ class WorkerProcess(SubprocessHandler):
         self.worker_id = secrets.token_hex(6)
         self._program = program
         self._copy_connection = copy
-        variables = {**env, JOURNAL_VARIABLE: _journal_path(), WORKER_ID: self.worker_id}
+        variables = {**env, WORKER_ID: self.worker_id}
         variables |= bootstrap.worker_variables(os.environ)
         variables |= program.script.variables()
         super().__init__(env=variables, **options)
@@ -123,15 +120,3 @@ class WorkerProcess(SubprocessHandler):
         for file in (self._stdout, self._stderr):
             if file is not None:
                 file.close()
-
-
-def empty_journal() -> None:
-    """No process of this node may be left that has read it."""
-    os.truncate(_journal_path(), 0)
-
-
-@cache
-def _journal_path() -> str:
-    """Where the processes of this node find their journal: a file without a name, which ends with this agent."""
-    with tempfile.TemporaryFile() as file:
-        return f"/proc/{os.getpid()}/fd/{os.dup(file.fileno())}"

@@ -1,7 +1,7 @@
 """How a new member of a loop gets the state.
 
-It lives through the steps that the others have done, see `replay`. Between two steps it gets the lines of the journal
-that it lacks, and the state when it has lived through all.
+It replays steps that the others have done, see `replay`. Between two steps it gets the lines of the journal that it
+lacks, and the state when it has replayed all.
 """
 
 from collections.abc import Collection, Sequence
@@ -17,16 +17,14 @@ from elaswave.errors import DeadlineExceeded, Differs, PeerLost
 from elaswave.links.inbox import PendingMessage
 from elaswave.run.events import Phase
 from elaswave.script.loop.workers import DIFFERS, NOTHING_MOVED
-from elaswave.script.replay import journal
 from elaswave.state import states
 
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
 
 PATIENCE_S = 0.5  # the members wait so long for new ones that are about to catch up; twice as long if it was in vain
-LINES_BYTES_MAX = 16 << 20  # of the journal that are sent at once
 POLL_S = 0.02
-READY_TAG = 0x5A06  # of the messages in which a new member tells that it has lived through all it knows
+READY_TAG = 0x5A06  # of the messages in which a new member tells that it has replayed all it knows
 MEET_TAG = 0x5A09  # of the answer, that the members are ready for it
 
 
@@ -41,7 +39,7 @@ class MemberProgress(NamedTuple):
 
 class Admission:
     """Attributes:
-    ready_signals: by worker id, the receipt of a new member's message that it has lived through all it knows.
+    ready_signals: by worker id, the receipt of a new member's message that it has replayed all it knows.
     """
 
     def __init__(self, loop: "Loop", ready_signals: dict[str, PendingMessage]) -> None:
@@ -70,7 +68,7 @@ class Admission:
     # -- the side of the members with the state ----------------------------------------------------------------
 
     def are_all_ready(self) -> bool:
-        """Whether all new members have lived through what they know of the journal."""
+        """Whether all new members have replayed what they know of the journal."""
         world = self._member.world()
         for peer in self._new_members():
             if world.members[peer] not in self.ready_signals:
@@ -91,7 +89,7 @@ class Admission:
             self._member.mesh.wait(
                 lambda: not self._not_ready(),
                 timeout_s=self._patience_s,
-                what=lambda: "new workers that live through the last steps",
+                what=lambda: "new workers that replay the last steps",
                 needs=self._not_ready,
             )
         except DeadlineExceeded:
@@ -108,7 +106,7 @@ class Admission:
     # -- the side of a new member ------------------------------------------------------------------------------
 
     def ask_to_join(self, *, can_join: bool) -> None:
-        """Having lived through all it knows, meet the others between two of their steps.
+        """Having replayed all it knows, meet the others between two of their steps.
 
         `can_join`: its script is between two steps, too.
         """
@@ -135,7 +133,7 @@ class Admission:
             workers.recover()
 
     def follow_views(self) -> None:
-        """While it lives through steps: enter the view in which the others wait for it."""
+        """While it replays: enter the view in which the others wait for it."""
         try:
             self._member.mesh.poll()
             if self._is_left_behind:
@@ -155,7 +153,7 @@ class Admission:
         replay = self._loop.replay
         world = self._member.world()
         own_progress = MemberProgress(
-            replay.journal.num_lines,
+            replay.journal.position,
             can_join,
             replay.has_replayed or replay.was_resumed,
             self._member.has_committed_step,
@@ -169,7 +167,7 @@ class Admission:
             self._pass_lines(fewest_lines)
         up_to_date = [peer for peer in self._new_members() if progress[peer].journal_lines == of_source.journal_lines]
         joining = [peer for peer in up_to_date if progress[peer].can_join]
-        has_all_lines = replay.journal.num_lines >= of_source.journal_lines
+        has_all_lines = replay.journal.position >= of_source.journal_lines
         if not self._workers.has_state and has_all_lines and world.rank not in joining:
             raise Differs(f"is not between two steps of a training loop, where the others are. {DIFFERS}")
         if joining:
@@ -177,27 +175,25 @@ class Admission:
             self._admit(joining, compares_scripts=compares_scripts, compares_data=of_source.has_job_begun)
 
     def _pass_lines(self, first_line: int) -> None:
-        world = self._member.world()
-        workers = self._workers
-        own_journal = self._loop.replay.journal
-        data = None
-        if workers.is_first:
-            lines = own_journal.lines_from(first_line, LINES_BYTES_MAX)
-            data = torch.frombuffer(bytearray(b"\n" + journal.encoded(lines)), dtype=torch.uint8)
-        data = states.broadcast(world, data, self._source())
-        if workers.has_state:
+        replay = self._loop.replay
+        own_excerpt = replay.journal.excerpt(first_line, len(replay.journal)) if self._workers.is_first else None
+        excerpt = states.broadcast(self._member.world(), own_excerpt, self._source())
+        if not self._workers.has_state:
+            replay.receive(first_line, excerpt)
+
+    def share_inherited_lines(self) -> None:
+        """In a recovery: if the run is resuming, all members get the lines at once, and replay at the same time."""
+        if not self._new_members():
             return
-        lines = journal.in_order(journal.decoded(data.numpy().tobytes()), own_journal.num_lines)
-        if not lines and own_journal.num_lines == first_line:
-            raise Differs(
-                "can't live through the steps, as the journal lacks some; was the disk for temporary files full?"
-            )
-        own_journal.accept(lines)
-        if not own_journal.is_shared or workers.on_own_node((*workers.ids, *world.members))[0] == workers.own_id:
-            own_journal.append(lines)
+        replay = self._loop.replay
+        has_lines = self._workers.is_first and replay.is_resuming and replay.has_inherited
+        own_excerpt = replay.journal.excerpt(0, len(replay.journal)) if has_lines else None
+        excerpt = states.broadcast(self._member.world(), own_excerpt, self._source())
+        if excerpt is not None and not self._workers.has_state:
+            replay.receive(0, excerpt, is_resuming=True)
 
     def _admit(self, joining: Sequence[int], *, compares_scripts: bool, compares_data: bool) -> None:
-        """Give the state to new members that have lived through all steps."""
+        """Give the state to new members that have replayed all steps."""
         loop = self._loop
         workers = self._workers
         world = self._member.world()
@@ -245,9 +241,13 @@ class Admission:
         referee = loop.rechecks.referee
         if is_late and self._workers.has_state:
             referee.note_newcomers()
-        own_state = referee.state() if self._workers.is_first else None
-        state = states.broadcast(self._member.world(), own_state, self._source())
+        own_state = [referee.state(), loop.verification.reference, loop.inspector.causes]
+        state, reference, causes = states.broadcast(
+            self._member.world(), own_state if self._workers.is_first else None, self._source()
+        )
         if joins:
+            loop.verification.reference = reference
+            loop.inspector.causes = causes
             referee.join(state, is_late=is_late)
             loop.gradients.is_proven |= is_late and loop.engine.computes_alone and referee.share > 0
 

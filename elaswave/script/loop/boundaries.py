@@ -53,6 +53,7 @@ class Boundaries:
         take_rank(member)
         if is_new_member:
             self._loop.rechecks.referee.going_back.await_others()
+            self._loop.fallback.await_others()
             workers.recover("start")
         elif workers.has_state:
             self._loop.set_members(dict.fromkeys(workers.ids))
@@ -140,14 +141,20 @@ class Boundaries:
         changed_values = loop.script.main_values.report()
         is_hurried = loop.engine.is_repeating_step
         are_ready = not is_hurried and loop.admission.are_all_ready()
-        own_report = [is_hurried, are_ready, loop.main_id == workers.own_id and changed_values]
+        own_report = [is_hurried, are_ready, loop.inspector.is_due(), loop.main_id == workers.own_id and changed_values]
         reports = exchange_reports(self._member, workers.group, own_report, partial(workers.gather, activity))
-        hurried, ready, values = zip(*reports, strict=True)
+        hurried, ready, due, values = zip(*reports, strict=True)
         loop.script.main_values.learn(values[workers.ids.index(loop.main_id)])
         loop.rechecks.is_hurried = any(hurried)
         if any(hurried):
             self._member.agreed_epoch = self._member.entered_epoch
+        if any(due) or (all(ready) and self._has_new_members):  # they skip up to here
+            loop.inspector.inspect()
         return all(ready)
+
+    @property
+    def _has_new_members(self) -> bool:
+        return len(self._workers.ids) < len(self._loop.engine.able_to_compute(self._member.world().members))
 
     def _change_members(self, are_new_members_ready: bool) -> bool:
         """Make one change; true if none was to be made, and all agree on that."""
@@ -161,7 +168,7 @@ class Boundaries:
         elif change_members(member):
             if member.has_left:
                 self._end_script()
-        elif are_new_members_ready and len(workers.ids) < len(engine.able_to_compute(member.world().members)):
+        elif are_new_members_ready and self._has_new_members:
             self._loop.admission.welcome()
         else:
             return engine.agree()

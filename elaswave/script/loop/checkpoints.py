@@ -11,12 +11,15 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from elaswave.base.device import CPU, never_used_memory, record_event
+from elaswave.config import LOOP_MODEL_NAME
 from elaswave.core.carrier import gather_rows
 from elaswave.core.checkpoints import Content, changed_settings, optimizer_settings, print_origin, why_other_training
+from elaswave.errors import ConfigError
 from elaswave.links.group import Group
 from elaswave.script.data.seeds import SCRIPT_SEED_LIMIT
 from elaswave.script.kept import Kept
 from elaswave.script.loop.state import inherit_script_state
+from elaswave.script.replay.verification import read_reference
 from elaswave.state import states
 from elaswave.state.checkpoint import folders, kept_file
 from elaswave.state.checkpoint.damage import report_damage
@@ -33,8 +36,10 @@ COPIES_SHARE = 0.8  # of the device's unused memory that copies may take; some o
 
 
 def save_if_due(loop: "Loop") -> None:
+    loop.verification.record()
     if not loop.member.checkpoints.is_due(loop.member.step):
         return
+    loop.verification.note_checkpoint()
     if loop.saver.in_background:
         loop.workers.run_together(lambda: _save(loop, lambda: loop.saver.start_saving(loop.weights_digest)))
     else:
@@ -72,8 +77,32 @@ def start_training(loop: "Loop") -> int:
         loop.batches.reseed(loop.data_seed)
     if loop.checkpoint_state is None:
         return loop.index
+    if loop.has_skipped_epochs and loop.checkpoint_state["loop"] != loop.first_index:
+        why = "is another one than `job.resume_epoch()` has found, before the data was known; name it by its path"
+        raise ConfigError(folders.RESUME_SETTING, str(loop.member.checkpoints.origin), why)
     inherit_script_state(loop, loop.checkpoint_state)
     return loop.checkpoint_state["loop"]
+
+
+def loop_to_resume(loop: "Loop") -> int:
+    """The index of the loop whose checkpoint the training will resume from; 0 for none. The data isn't known yet."""
+    member = loop.member
+    wanted = member.config.checkpoint.resume
+    if not wanted:
+        return 0
+    if wanted == folders.AUTO:
+        model = member.config.model.model_copy(update={"name": LOOP_MODEL_NAME})
+        config = member.config.model_copy(update={"model": model})
+        differs = lambda manifest: "" if _has_model(manifest, loop.kept) else "of another model"  # noqa: E731
+        origin = folders.find_resumable(config, member.run_folder, differs, member.training_index, report_damage)
+    else:
+        origin = folders.resolve(wanted, member.run_folder, report_damage)
+    return 0 if origin is None else kept_file.read(origin, fills_marks=False)["loop"]
+
+
+def _has_model(manifest: Manifest, kept: Kept) -> bool:
+    shapes = {name: tuple(shape) for name, shape in manifest.shapes.items()}
+    return all(shapes.get(name) == shape for name, shape in kept.shapes().items())
 
 
 class StateSaver:
@@ -220,6 +249,7 @@ class StateSaver:
             return None
         state = self._read(origin)
         manifest = folders.read_manifest(origin)
+        state["next_step"] = None if going_back_to else read_reference(origin)  # going back compares steps itself
         state["per_step"] = manifest.setting("training", "train_batch_size")
         for text in changed_settings(member, manifest, self._settings(script_seed)) if self.informs_user else ():
             sys.stderr.write(f"elaswave: goes on as stored: {text}\n")
@@ -235,8 +265,7 @@ class StateSaver:
 
         Some scripts have a new seed whenever they start, so only a training that has done its last step is told by it.
         """
-        shapes = {name: tuple(shape) for name, shape in manifest.shapes.items()}
-        same_model = all(shapes.get(name) == shape for name, shape in self._kept.shapes().items())
+        same_model = _has_model(manifest, self._kept)
         settings = self._settings(script_seed)
         if manifest.step < manifest.setting("training", "steps"):
             settings.pop(SEED_SETTING, None)

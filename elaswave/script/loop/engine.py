@@ -69,6 +69,7 @@ class LoopEngine(Engine):
     def release(self) -> None:
         """Nothing needs to be interrupted; but the job may have ended, or gone back."""
         self.loop.rechecks.referee.going_back.follow_others()
+        self.loop.fallback.follow_others()
         if self.member.client.newest_view.finished:
             raise Dismissed("the job was done before this worker could take part")
 
@@ -109,6 +110,7 @@ class LoopEngine(Engine):
             raise
         finally:
             if error is not None and not member.has_finished:
+                self.loop.fallback.on_error(error)
                 member.fail(error)
             member.close()
 
@@ -159,7 +161,7 @@ class LoopEngine(Engine):
     # -- for the loop: the course of a step --------------------------------------------------------------------
 
     def before_loop(self) -> None:
-        """The script has come to a loop, which it may have to live through."""
+        """The script has come to a loop, which it may have to replay."""
 
     def enter_loop(self, *, is_first_step: bool) -> None:
         """This worker has the state, and trains from here on; `is_first_step`: so do all others."""

@@ -34,6 +34,8 @@ class Files:
         self._links: dict[Path, Path] = {}  # files in this worker's own folder, and those that they stand for
         self._missed_path: Path | None = None  # own path of the last value that was saved before this worker took part
         self._missed_saves = 0
+        self._first_missed_path: Path | None = None
+        self._first_path = ""  # where the job's first value was saved, by the main worker
         self._due_checkpoints: list[Path] = []
         self._substitute_folders: dict[Path, Path] = {}  # of this worker, and those that are used in their place
         self._results_of_main: dict[str, Any] = {}  # of `on_main`, by name of the function
@@ -95,12 +97,14 @@ class Files:
         elif self._loop.is_catching_up:
             if not self._loop.step_is_abandoned:
                 self._missed_path = path
+                self._first_missed_path = self._first_missed_path or path
                 self._missed_saves += 1
         elif used := self._write(path, lambda target: self._save_value(target, value)):
             self._saved_paths = [*(other for other in self._saved_paths if other != str(used)), str(used)][
                 -WRITTEN_MAX:
             ]
             self._num_saves += 1
+            self._first_path = self._first_path or str(used)
             self._saving_run = str(self._loop.member.run_folder)
             self._unlink_deleted()
             if used != path and not self._link(used, path):
@@ -119,8 +123,17 @@ class Files:
         position = position_for_script(self._loop)
         kept_file.save(path, with_scales(value, position["step"] - position["before"], position["exponents"]))
 
+    @property
+    def has_saved(self) -> bool:
+        return self._num_saves > 0
+
     def state(self) -> dict[str, Any]:
-        return {"written": self._saved_paths, "saves": self._num_saves, "run": self._saving_run}
+        return {
+            "written": self._saved_paths,
+            "saves": self._num_saves,
+            "run": self._saving_run,
+            "first": self._first_path,
+        }
 
     def load(self, state: Mapping[str, Any] | None) -> None:
         """Older checkpoints have no such state."""
@@ -128,13 +141,14 @@ class Files:
             self._saved_paths = [*state["written"]]
             self._num_saves = state["saves"]
             self._saving_run = state["run"]
+            self._first_path = state.get("first", "")
 
     def catch_up(self) -> None:
         """A worker that was behind has the state now: give it the files of the others, if its folder is its own."""
-        missed = self._missed_path
+        missed = self._own_path_of_last_save()
         self._missed_path = None
-        if missed is None or self._missed_saves != self._num_saves:
-            return  # its last call isn't the job's last one, so their paths may differ for other reasons
+        if missed is None:
+            return
         last = Path(self._saved_paths[-1])
         if folders.is_remote(missed) or missed == last or missed.name != last.name:
             return
@@ -156,6 +170,18 @@ class Files:
         ):  # a resumed run writes nothing to the earlier one's folder
             self._substitute_folders[own_folder] = other
             self._knows_folders = True
+
+    def _own_path_of_last_save(self) -> Path | None:
+        """Where this worker's script would have put the job's last value; None if that isn't known."""
+        if self._missed_path is None or self._missed_saves == self._num_saves:
+            return self._missed_path
+        # Its last call isn't the job's last one. A replay never skips the first one, which tells the two folders.
+        own_first = self._first_missed_path
+        if not self._loop.replay.num_skipped or own_first is None or own_first == Path(self._first_path):
+            return None
+        own_folder, other = _differing_folders(own_first, Path(self._first_path))
+        last = Path(self._saved_paths[-1])
+        return own_folder / last.relative_to(other) if own_folder != own_first and other in last.parents else None
 
     def _link(self, used: Path, own_path: Path) -> bool:
         """Put a file into this worker's own folder, too, if the script has made that; false if it can't be read here.

@@ -57,9 +57,12 @@ from elaswave.script.loop.sized_steps import Steps
 from elaswave.script.loop.step import Step
 from elaswave.script.loop.trackers import Trackers
 from elaswave.script.loop.workers import ActiveWorkers, KnownWorkers
+from elaswave.script.replay.fallback import Fallback
+from elaswave.script.replay.inspection import Inspector
 from elaswave.script.replay.newcomer import Newcomer
 from elaswave.script.replay.replay import Replay, ReplayKind
 from elaswave.script.replay.steps import ReplayedSteps
+from elaswave.script.replay.verification import Verification
 from elaswave.script.variables import openings
 from elaswave.script.variables.changes import Changes
 from elaswave.script.variables.script import Script
@@ -81,6 +84,7 @@ class Loop:
 
     Attributes:
         index: number of the loop that the script is in, from 0.
+        first_index: of the script's first loop; later than 0 if it has loaded a checkpoint, or `has_skipped_epochs`.
         steps_before: number of the last step before that loop.
         next_batch: the first one of the next step; None until the loop has begun.
         older_batches_per_step: in a checkpoint that doesn't name its next batch; 0 if that is unknown.
@@ -131,6 +135,9 @@ class Loop:
         self.comparison = StateComparison(self)
         self.rechecks = Rechecks(self)
         self.replayed = ReplayedSteps(self)
+        self.inspector = Inspector(self)
+        self.verification = Verification(self)
+        self.fallback = Fallback(self)
         self.unused_gradients = UnusedGradients(self)
         self.generators = OwnGenerators()
         self.reports = Reports(member, self.workers)
@@ -140,6 +147,8 @@ class Loop:
         self.once = Once(self)
 
         self.index = -1
+        self.first_index = 0
+        self.has_skipped_epochs = False
         self.steps_before = 0
         self.next_batch: BatchPosition | None = None
         self.older_batches_per_step = 0
@@ -162,7 +171,6 @@ class Loop:
         self.is_computing = False
         self.has_stepped = False
         self.steps_by_closure = False
-        self._first_index = 0  # of a script that has loaded a checkpoint of its own
         self._step_began_s = 0.0
         self._closed_step: Step | None = None
         self._is_last_by_break = False
@@ -181,7 +189,7 @@ class Loop:
             bookmark.resume(loader, arguments["after"])
             arguments["after"] = 0
         request = LoopRequest(**arguments)
-        return Steps(self._run(loader, request), loader, request)
+        return Steps(self._run(loader, request), loader, request, self.inspector.note_entry)
 
     def _run(self, loader: Any, request: LoopRequest) -> Iterator[Step]:
         position = self._open_loop(loader, request)
@@ -304,6 +312,7 @@ class Loop:
         self.comparison.count_writes()
         self.weight_digests = self.engine.digest_weights() if self.compares_weights(step.number) else Digests()
         self.weight_digests.begin()
+        self.verification.check(step.number)
         self.kept.check_storable()
         self.unused_gradients.note_commit(step)
         self.hints.look_at_step(step)
@@ -319,6 +328,7 @@ class Loop:
         retain_freed_memory()
         self.reports.record_commit(step, self.weight_digests, result.seconds, self.rechecks.num_compared)
         self.rechecks.referee.going_back.note_commit()
+        self.replay.is_resuming = False
         self.replay.record(ReplayKind.COMMIT, is_stored=not self._is_last_by_break)  # a resumed run would break again
 
     def compares_weights(self, step: int) -> bool:
@@ -336,10 +346,10 @@ class Loop:
         self.close_left_step(resumes_script=False)
         position = bookmark.read(loader)
         if position is not None:  # new workers may find a later checkpoint; all meet in the loop with the same number
-            self._first_index = position["loop"]
+            self.first_index = position["loop"]
         if self.index < 0:
             self.script_seed = torch.initial_seed()
-        self.index = max(self._first_index, self.index + 1)
+        self.index = max(self.first_index, self.index + 1)
         self.request = request
         this_worker.computed_step = -1
         if self.member.has_finished:
@@ -375,12 +385,13 @@ class Loop:
         num_steps = self.epochs.last_step - self.epochs.steps_before  # differs if workers have loaded different states
         self.reports.update_config(self.index, self.epochs, num_steps)
         member.prepare_offer()
+        self.fallback.watch()
         self.replay.begin_training(self.workers, Newcomer(self), is_later=member.stay is not None)
         if member.view is not None:
             self.boundaries.begin_training()
 
     def _catch_up(self, position: Position | None) -> abc.Generator[Step, None, bool]:
-        """Live through the steps that the journal has of this loop; false if the others have finished it."""
+        """Replay the steps that the journal has of this loop; false if the others have finished it."""
         after = self.request.after
         last_done = position["step"] + after if position else -after or None
         if not (yield from self.replayed.offer_steps(last_done)):
@@ -397,6 +408,8 @@ class Loop:
         request = self.request
         older_values = self.inherited_script_state.get("changes")
         self.replay.end()
+        self.replayed.report()
+        self.inspector.begin_loop()
         self.member.check_placement(self.kept.parameters())
         self.boundaries.begin_loop(lambda: self._begin_with_state(position))
         unmark_denormals(self.kept.optimizers)
@@ -496,6 +509,7 @@ class Loop:
         self._note_computed_step()
         for hook in self._optimizer_hooks:
             hook.remove()
+        self.fallback.close()
         if self.workers.has_state:  # also if the replay of a resumed run has failed
             self.replay.end()
             if self.member.has_finished:
@@ -544,7 +558,6 @@ class Loop:
             if is_successor and self.is_main:
                 seal.move_to_ends()
                 self.trackers.take_over()
-        self.replay.write()
 
     @property
     def weights_digest(self) -> str:

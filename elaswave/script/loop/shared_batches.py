@@ -24,6 +24,9 @@ class SharedBatches:
         collected: after the loop, the values given to `collect`, in order of batch, on every worker.
     """
 
+    RESULTS = ("means", "totals", "collected", "number", "epoch", "ends_epoch", "batches")
+    """Attributes that count as values of the script: it may hold a step or an evaluation, and read them later."""
+
     def __init__(self, loop: "Loop") -> None:
         self._loop = loop
         self._weight = 1.0

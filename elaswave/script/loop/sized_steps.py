@@ -1,7 +1,7 @@
 """What `job.steps` returns."""
 
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Callable, Iterator
+from typing import Any, Self
 
 from torch.utils.data import IterableDataset
 
@@ -10,15 +10,31 @@ from elaswave.script.loop.step import Step
 
 
 class Steps(Iterator[Step]):
-    """The steps of a loop, and with `len()` their number, for schedulers and progress bars."""
+    """The steps of a loop, and with `len()` their number, for schedulers and progress bars.
 
-    def __init__(self, steps: Iterator[Step], loader: Any, request: LoopRequest) -> None:
+    `on_entry` is called whenever the script begins to iterate over them.
+
+    Attributes:
+        is_running: the script is asking for its next step.
+    """
+
+    def __init__(self, steps: Iterator[Step], loader: Any, request: LoopRequest, on_entry: Callable[[], None]) -> None:
         self._steps = steps
         self._loader = loader
+        self._on_entry = on_entry
         self.request = request
+        self.is_running = False
+
+    def __iter__(self) -> Self:
+        self._on_entry()
+        return self
 
     def __next__(self) -> Step:
-        return next(self._steps)
+        self.is_running = True
+        try:
+            return next(self._steps)
+        finally:
+            self.is_running = False
 
     def __len__(self) -> int:
         """Steps of the whole loop, also if some of them are done already.

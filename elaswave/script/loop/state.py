@@ -1,14 +1,20 @@
 """The state of a loop as one value: what new workers receive, checkpoints contain, and a job continues from."""
 
+from collections import Counter
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from elaswave.config import Denormals
 from elaswave.core.denormals import choose_denormals
+from elaswave.launch import seal
+from elaswave.script.variables.changes import format_paths
 from elaswave.state.numerics.digests import Digests
 
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
+
+INHERITED = ("journal", "journal_index", "skipped_paths", "causes", "values", "changes", "next_step")
+"""What a checkpoint says of the script; older ones lack some. `next_step` is a file of its own, see `verification`."""
 
 
 def state_of(loop: "Loop") -> dict[str, Any]:
@@ -57,19 +63,31 @@ def load_state(loop: "Loop", state: Mapping[str, Any]) -> None:
 
 
 def script_state_of(loop: "Loop") -> dict[str, Any]:
-    """What checkpoints have beyond `state_of`; new workers get it by living through the steps."""
-    return {"journal": loop.replay.stored(), "values": loop.script.stored()}
+    """What checkpoints have beyond `state_of`; new workers get it by a replay."""
+    return loop.replay.stored(loop.inspector.skip_to_here) | {
+        "skipped_paths": sorted(loop.script.changes.skipped_paths),
+        "causes": dict(loop.inspector.causes),
+        "values": loop.script.stored(),
+    }
 
 
 def inherit_script_state(loop: "Loop", checkpoint: Mapping[str, Any]) -> None:
     """The training goes on from a checkpoint, of which this has at least what it says of the script."""
-    loop.inherited_script_state = {name: checkpoint.get(name) for name in ("journal", "values", "changes")}
-    loop.replay.inherit(loop.inherited_script_state["journal"])
+    inherited = {name: checkpoint.get(name) for name in INHERITED}
+    loop.inherited_script_state = inherited
+    loop.script.changes.skipped_paths.update(inherited["skipped_paths"] or ())
+    loop.verification.reference = inherited["next_step"]
+    loop.replay.inherit(inherited)
+    if loop.replay.has_inherited:
+        loop.inspector.causes |= Counter(inherited["causes"] or {})
 
 
 def restore_script_state(loop: "Loop") -> None:
     """The script of a resumed run has come to the place of its checkpoint."""
     inherited = loop.inherited_script_state
     loop.inherited_script_state = {}
+    if inherited.get("causes") and loop.is_main and (loop.first_index or not loop.replay.has_inherited):
+        causes = format_paths(inherited["causes"])
+        seal.print_line(f"the resumed run may lack what the steps that it has not replayed have made of {causes}")
     loop.script.restore(inherited.get("values"), tells=loop.is_main)
     loop.script.restore_older(inherited.get("changes"), tells=loop.is_main)

@@ -103,18 +103,6 @@ class ActiveWorkers:
         return self.has_state and self.ids[0] == self.own_id
 
     @property
-    def is_first_of_node(self) -> bool:
-        """Whether this member writes the journal of its node; the main one does, as it knows the most numbers."""
-        neighbours = self.on_own_node((self._loop.main_id, *self.ids))
-        return self.has_state and neighbours[:1] == [self.own_id]
-
-    def on_own_node(self, worker_ids: Sequence[str]) -> list[str]:
-        view = self._member.view
-        node_id = self._member.client.node_id
-        neighbours = {member.worker_id for member in view.members if member.node_id == node_id} if view else set()
-        return [worker_id for worker_id in worker_ids if worker_id in neighbours]
-
-    @property
     def turn_after_main(self) -> int:
         """This member's place in the order of all: the main one is first, so it prints losses of the same batches."""
         return (self.ids.index(self.own_id) - self.ids.index(self._loop.main_id)) % len(self.ids)
@@ -241,6 +229,7 @@ class ActiveWorkers:
         self.regroup(self.in_order(active, mains[0] if mains else active[0]))
         if self.all_begin:
             self.loop_index = max(gather_json(member.world(), start_training(loop) if self.has_state else 0))
+        loop.admission.share_inherited_lines()
 
     def _continue_from_newest_agreement(self, reports: Mapping[str, Any]) -> None:
         """Batches that a member has computed before an agreement that others have passed are in the sums already."""

@@ -1,159 +1,240 @@
-"""The journal of a job: what the job has told the script, as numbered lines in a file on each machine.
+"""The journal of a job: what the job has told the script, as numbered lines. Each worker has its own, compressed.
 
-A line has the events of a whole step, or one event between two loops. Any process of the machine may append any line
-without a lock. Readers take the first whole line of each number, and pass over repeated and torn ones.
+A line has the events of a whole step, or one event between two loops. A `Skip` stands for a range of lines that need no
+replay. These lines stay, for a replay of all steps, but only a reader that needs them decompresses them.
 """
 
-import fcntl
+import gzip
 import json
-import os
-import posix
-import tempfile
-import zlib
-from collections import deque
-from collections.abc import Iterable, Iterator
-from contextlib import suppress
-from typing import Any
+from bisect import bisect_right
+from collections.abc import Iterator, Mapping, Sequence
+from operator import attrgetter
+from typing import Any, NamedTuple
 
-from elaswave.launch.launch_settings import JOURNAL_VARIABLE
+import torch
 
-RECENT = 8  # lines that every worker holds, in case the one that writes them is lost
-BLOCK_BYTES = 1 << 20
-Line = tuple[int, bytes]  # its number, from 0, and its events as JSON
+BLOCK_BYTES = 1 << 16  # of lines that are compressed together
+SKIPPED_BYTES_MAX = 64 << 20  # in a larger journal, the oldest skipped lines are dropped
+BYTES_MAX = 1 << 30  # and then the oldest of all lines
+Excerpt = Mapping[str, Any]  # lines and skips, as they are sent and stored; see `Journal.excerpt`
+_FIRST = attrgetter("first")
 
 
-def encoded(lines: Iterable[Line]) -> bytes:
-    """Each line begins with a line end, too, which parts it from one that a killed process has left unfinished."""
-    numbered = [b"%d %s" % line for line in lines]
-    return b"".join(b"\n%08x %s\n" % (zlib.crc32(text), text) for text in numbered)
+class Block(NamedTuple):
+    """The lines from `first` to before `stop`, as a gzip member; `data` is empty if they were dropped."""
+
+    first: int
+    stop: int
+    data: bytes
 
 
-def decoded(data: bytes) -> Iterator[Line]:
-    for text in data.split(b"\n"):
-        checksum, _, numbered = text.partition(b" ")
-        if numbered and checksum == b"%08x" % zlib.crc32(numbered):
-            number, _, events = numbered.partition(b" ")
-            yield int(number), events
+class Skip(NamedTuple):
+    """The lines from `first` to before `stop` have changed only values, which `data` has as compressed JSON."""
+
+    first: int
+    stop: int
+    data: bytes
+
+    @classmethod
+    def of(cls, first: int, stop: int, content: Any) -> "Skip":
+        return cls(first, stop, _compress([_as_json(content)]))
+
+    @property
+    def content(self) -> Any:
+        return json.loads(gzip.decompress(self.data))
 
 
-def in_order(lines: Iterable[Line], first: int) -> list[Line]:
-    """The lines from number `first` on, each once, up to the first one that is missing."""
-    ordered = list[Line]()
-    for line in lines:
-        if line[0] == first + len(ordered):
-            ordered.append(line)
-    return ordered
+class MissingLines(Exception):
+    """The journal had grown too large to keep them."""
 
 
 class Journal:
-    """One process's access to the journal of its machine; without an agent that has one, to a file of its own.
-
-    Attributes:
-        num_lines: lines that this process has written or lived through, or has begun to.
+    """Attributes:
+    position: number of the lines that this process has written or replayed, or has begun to.
+    size: bytes that the journal takes, compressed.
     """
 
     def __init__(self) -> None:
-        self.num_lines = 0
-        self._descriptor = -1
-        self._recent: deque[Line] = deque(maxlen=RECENT)
-        self._num_written = 0  # all lines below this number were appended by this process, or by another before it
-        self._unread: deque[Line] = deque()
-        self._position = 0  # in the file, of the first byte that was not read
+        self.position = 0
+        self.size = 0
+        self._blocks: list[Block] = []
+        self._tail: list[bytes] = []  # the lines after the last block
+        self._tail_bytes = 0
+        self._skips: list[Skip] = []
+        self._unpacked: tuple[int, list[bytes]] = -1, []  # the first line and all lines of the block that is being read
+        self._next_cleanup = SKIPPED_BYTES_MAX
 
-    def _file(self) -> int:
-        if self._descriptor < 0:
-            with suppress(KeyError, OSError):
-                self._descriptor = posix.open(os.environ[JOURNAL_VARIABLE], os.O_RDWR | os.O_APPEND)  # past a seal
-        if self._descriptor < 0:
-            self._descriptor, path = tempfile.mkstemp()
-            os.unlink(path)
-            fcntl.fcntl(self._descriptor, fcntl.F_SETFL, os.O_APPEND)
-        return self._descriptor
+    def __len__(self) -> int:
+        return self._tail_first + len(self._tail)
 
     @property
-    def is_shared(self) -> bool:
-        """Whether all processes of this node have the same file."""
-        return JOURNAL_VARIABLE in os.environ
-
-    @property
-    def size(self) -> int:
-        return os.fstat(self._file()).st_size
-
-    def close(self) -> None:
-        if self._descriptor >= 0:
-            os.close(self._descriptor)
-            self._descriptor = -1
+    def _tail_first(self) -> int:
+        return self._blocks[-1].stop if self._blocks else 0
 
     # -- writing -------------------------------------------------------------------------------------------------
 
-    def add(self, events: list[Any]) -> None:
-        self._recent.append((self.num_lines, json.dumps(events, separators=(",", ":")).encode()))
-        self.num_lines += 1
+    def write(self, events: Sequence[Any]) -> None:
+        """Add the line of what this process has just done."""
+        self.append(events)
+        self.position = len(self)
 
-    def write(self) -> None:
-        """Append the recent lines that this process hasn't, as the worker that did so before may be lost."""
-        self.append([line for line in self._recent if line[0] >= self._num_written])
-        self._num_written = self.num_lines
+    def append(self, events: Sequence[Any]) -> None:
+        """Add a line that is still to be read."""
+        self._append_line(_as_json(events))
 
-    def append(self, lines: list[Line]) -> None:
-        if lines:
-            with suppress(OSError):  # a full disk must not end the training; new workers learn that lines are missing
-                os.write(self._file(), encoded(lines))
+    def _append_line(self, line: bytes) -> None:
+        self._tail.append(line)
+        self._tail_bytes += len(line)
+        if self._tail_bytes >= BLOCK_BYTES:
+            self._close_tail()
+
+    def _close_tail(self) -> None:
+        if self._tail:
+            block = Block(self._tail_first, len(self), _compress(self._tail))
+            self._tail = []
+            self._tail_bytes = 0
+            self._append_block(block)
+
+    def _append_block(self, block: Block) -> None:
+        self._blocks.append(block)
+        self.size += len(block.data)
+        if self.size > self._next_cleanup:
+            self._drop_old_blocks()
+
+    def _drop_old_blocks(self) -> None:
+        for needs_skip, size_max in ((True, SKIPPED_BYTES_MAX), (False, BYTES_MAX)):
+            for index, block in enumerate(self._blocks):
+                if self.size <= size_max or block.stop > self.position:
+                    break
+                skip = self.skip_at(block.first)
+                if block.data and (not needs_skip or (skip is not None and skip.stop >= block.stop)):
+                    self.size -= len(block.data)
+                    self._blocks[index] = block._replace(data=b"")
+        self._next_cleanup = max(self.size, SKIPPED_BYTES_MAX) + SKIPPED_BYTES_MAX // 4
+
+    def add_skip(self, skip: Skip) -> None:
+        """It replaces the skips that lie within it."""
+        while self._skips and self._skips[-1].first >= skip.first:
+            self.size -= len(self._skips.pop().data)
+        if self._skips and self._skips[-1].stop > skip.first:  # another worker has merged its skips otherwise
+            skip = skip._replace(first=self._skips[-1].stop)
+        self._skips.append(skip)
+        self.size += len(skip.data)
 
     # -- reading -------------------------------------------------------------------------------------------------
 
     @property
     def has_unread(self) -> bool:
-        return bool(self._unread)
+        return self.position < len(self)
 
-    def accept(self, lines: Iterable[Line]) -> None:
-        """Take those of some lines that are the next to live through."""
-        self._unread.extend(in_order(lines, self.num_lines + len(self._unread)))
+    @property
+    def has_skips(self) -> bool:
+        return bool(self._skips)
 
-    def read(self, size: int) -> bool:
-        """Accept the next lines of the file, as far as it had this size; returns whether there are unread ones."""
-        length = BLOCK_BYTES
-        while not self._unread and self._position < size:
-            data = os.pread(self._file(), min(length, size - self._position), self._position)
-            whole = data.rfind(b"\n") + 1
-            if not whole and self._position + len(data) >= size:
-                break  # the line is being written
-            self.accept(decoded(data[:whole]))
-            self._position += whole
-            length = BLOCK_BYTES if whole else 2 * length
-        return self.has_unread
+    def skip_at(self, number: int) -> Skip | None:
+        """The skip that covers a line."""
+        index = bisect_right(self._skips, number, key=_FIRST) - 1
+        return self._skips[index] if index >= 0 and number < self._skips[index].stop else None
 
-    def next_line(self) -> list[Any]:
-        self._recent.append(self._unread.popleft())
-        self.num_lines += 1
-        return json.loads(self._recent[-1][1])
+    def read(self) -> list[Any]:
+        """The events of the next line; raises MissingLines."""
+        number = self.position
+        if number >= self._tail_first:
+            line = self._tail[number - self._tail_first]
+        else:
+            block = self._blocks[bisect_right(self._blocks, number, key=_FIRST) - 1]
+            if self._unpacked[0] != block.first:
+                self._unpacked = block.first, _lines_of(block)
+            line = self._unpacked[1][number - block.first]
+        self.position += 1
+        if not self.has_unread:
+            self._unpacked = -1, []
+        return json.loads(line)
 
-    def lines_from(self, first: int, bytes_max: int | None = None) -> list[Line]:
-        """The lines from a number on; fewer if the file lacks some, or once they have so many bytes."""
-        size = self.size
-        start = self._position_before(first, size)
-        length = BLOCK_BYTES if bytes_max is None else bytes_max
-        while True:
-            data = os.pread(self._file(), size - start if bytes_max is None else length, start)
-            is_to_end = start + len(data) >= size
-            lines = in_order([*decoded(data), *(self._recent if is_to_end else ())], first)
-            if first + len(lines) >= self.num_lines or (lines and not is_to_end) or (is_to_end and start == 0):
-                return lines[: self.num_lines - first]
-            # Repeated lines have misled the search, or one line is longer than what was read.
-            if is_to_end:
-                start = 0
-            else:
-                length *= 2
+    # -- from one process to another -----------------------------------------------------------------------------
 
-    def _position_before(self, number: int, size: int) -> int:
-        """A place in the file, found by bisection, where lines have lower numbers than this."""
-        low = 0
-        high = size
-        while high - low > BLOCK_BYTES // 16:
-            middle = (low + high) // 2
-            line = next(decoded(os.pread(self._file(), BLOCK_BYTES // 16, middle)), None)
-            if line is not None and line[0] < number:
-                low = middle
-            else:
-                high = middle
-        return low
+    def excerpt(self, first: int, stop: int, last_skip: Skip | None = None) -> Excerpt:
+        """The lines of a range and their skips, numbered from 0. `last_skip`: a further one, as for `add_skip`.
+
+        `lines` is a gzip file. `blocks` and `skips` give each one's range, and its bytes in `lines` and `skipped`.
+        """
+        blocks = [*self._blocks_in(first, stop)]
+        skips = [skip for skip in self._skips if last_skip is None or skip.first < last_skip.first]
+        skips = [skip for skip in (*skips, last_skip) if skip is not None and first < skip.stop <= stop]
+        return {
+            "count": stop - first,
+            "lines": _as_tensor(blocks),
+            "blocks": [(block.first - first, block.stop - first, len(block.data)) for block in blocks],
+            "skipped": _as_tensor(skips),
+            "skips": [(skip.first - first, skip.stop - first, len(skip.data)) for skip in skips],
+        }
+
+    def _blocks_in(self, first: int, stop: int) -> Iterator[Block]:
+        start = max(0, bisect_right(self._blocks, first, key=_FIRST) - 1)
+        for block in self._blocks[start:]:
+            if max(first, block.first) < min(stop, block.stop):
+                yield _cut(block, first, stop)
+        tail_first = max(first, self._tail_first)
+        if tail_first < stop:
+            lines = self._tail[tail_first - self._tail_first : stop - self._tail_first]
+            yield Block(tail_first, stop, _compress(lines))
+
+    def extend(self, first: int, excerpt: Excerpt) -> None:
+        """Take what this journal lacks of an excerpt whose line 0 has the number `first` here."""
+        assert first <= len(self)
+        if first + excerpt["count"] <= len(self):
+            return
+        num_known = len(self)
+        for start, stop, data in _parts_of(excerpt["lines"], excerpt["blocks"]):
+            if first + stop > len(self):
+                self._close_tail()
+                self._append_block(_cut(Block(first + start, first + stop, data), len(self), first + stop))
+        for start, stop, data in _parts_of(excerpt["skipped"], excerpt["skips"]):
+            if first + stop > num_known:
+                self.add_skip(Skip(first + start, first + stop, data))
+
+
+def without_skips(excerpt: Excerpt) -> Excerpt:
+    return {**excerpt, "skipped": _as_tensor([]), "skips": []}
+
+
+def excerpt_of_lines(lines: torch.Tensor) -> Excerpt:
+    """Of an older checkpoint, which has nothing but the gzip file."""
+    count = gzip.decompress(lines.numpy().tobytes()).count(b"\n")
+    return without_skips({"count": count, "lines": lines, "blocks": [(0, count, len(lines))]})
+
+
+def _as_json(value: Any) -> bytes:
+    return json.dumps(value, separators=(",", ":")).encode()
+
+
+def _compress(lines: Sequence[bytes]) -> bytes:
+    return gzip.compress(b"".join(line + b"\n" for line in lines), compresslevel=1, mtime=0)
+
+
+def _lines_of(block: Block) -> list[bytes]:
+    if not block.data:
+        raise MissingLines
+    return gzip.decompress(block.data).splitlines()
+
+
+def _cut(block: Block, first: int, stop: int) -> Block:
+    """The part of a block that lies in a range."""
+    first = max(first, block.first)
+    stop = min(stop, block.stop)
+    if (first, stop) == (block.first, block.stop) or not block.data:
+        return Block(first, stop, block.data)
+    return Block(first, stop, _compress(_lines_of(block)[first - block.first : stop - block.first]))
+
+
+def _as_tensor(parts: Sequence[Block | Skip]) -> torch.Tensor:
+    data = bytearray().join(part.data for part in parts)
+    return torch.frombuffer(data, dtype=torch.uint8) if data else torch.empty(0, dtype=torch.uint8)
+
+
+def _parts_of(joined: torch.Tensor, index: Sequence[Sequence[int]]) -> Iterator[tuple[int, int, bytes]]:
+    data = joined.numpy()
+    offset = 0
+    for first, stop, num_bytes in index:
+        yield first, stop, data[offset : offset + num_bytes].tobytes()
+        offset += num_bytes

@@ -1,16 +1,14 @@
-"""A process without the state on its way into the job: it reads its machine's journal, waits as a spare, and joins."""
+"""A process without the state on its way into the job: it waits as a standby, joins, and reports its replay."""
 
+import gc
 import os
-import select
-from collections.abc import Iterator
-from contextlib import contextmanager
+import sys
 from typing import TYPE_CHECKING
 
 import torch
 
 from elaswave.base.clock import Deadline
-from elaswave.launch import arrival, understudy
-from elaswave.launch.exit_report import this_worker
+from elaswave.launch import arrival, seal, understudy
 from elaswave.launch.node_client import NodeClient
 from elaswave.run.events import StepPart
 from elaswave.state.numerics import threads
@@ -18,7 +16,9 @@ from elaswave.state.numerics import threads
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
 
-POLL_S = 0.05  # how often a spare looks for new lines
+REPORT_EVERY_S = 0.2  # how often a replay tells the others that it advances
+PRINT_EVERY_S = 10.0
+WRITER_MODULES = ("torch.utils.tensorboard.writer", "tensorboardX.writer")
 
 
 class Newcomer:
@@ -26,9 +26,9 @@ class Newcomer:
         self._loop = loop
         self._member = loop.member
         self._workers = loop.workers
-        self._journal = loop.replay.journal
-        # A process that has a rank reads only what is there by then: it might never reach the end of a growing file.
-        self._readable_bytes: int | None = None
+        self._clock = loop.member.recorder.clock
+        self._report_at_s = 0.0
+        self._print_at_s: float | None = None
 
     @property
     def steps(self) -> int:
@@ -38,84 +38,85 @@ class Newcomer:
     def device(self) -> torch.device:
         return self._member.device
 
-    @property
-    def _is_waiting_spare(self) -> bool:
-        client = self._member.client
-        return isinstance(client, NodeClient) and arrival.is_spare() and client.local_rank is None
-
     def wait(self, *, can_join: bool) -> None:
         """Do the next thing that brings lines, or the state; `can_join`: the script is between two steps."""
-        if self._is_waiting_spare:
-            if not self._journal.read(self._journal.size):
-                self._hear_node(POLL_S)
-            return
-        if self._readable_bytes is None:
-            self._readable_bytes = self._journal.size if self._journal.is_shared else 0
-        if self._journal.read(self._readable_bytes):
-            return
-        if self._member.view is None and arrival.is_spare() and self._becomes_copy():
-            return
-        with self._at_step_zero():
-            if self._member.view is None:
-                self._readable_bytes = None  # the first worker of a resumed run has filled the file meanwhile
-                self._loop.boundaries.begin_training()
-            else:
-                self._loop.admission.ask_to_join(can_join=can_join)
+        member = self._member
+        if member.view is None and arrival.is_spare() and isinstance(member.client, NodeClient):
+            self._stand_by(member.client)
+        step = member.step
+        member.step = 0  # reports and faults know a worker without the state by this
+        if member.view is None:
+            self._loop.boundaries.begin_training()
+        else:
+            self._loop.admission.ask_to_join(can_join=can_join)
+        if not self._workers.has_state or self._loop.is_founder:
+            member.step = step
 
     def keep_up(self) -> None:
-        """Between two lines: nobody must wait for this process for long."""
+        """Between two lines: nobody must wait for this process for long, or take it for hung."""
         member = self._member
-        if self._is_waiting_spare:
-            self._hear_node(0.0)
-        elif member.view is not None:
-            member.liveness.note_point(0, StepPart.SNAPSHOT)
-            if not self._workers.has_state:
-                with self._at_step_zero():
-                    self._loop.admission.follow_views()
+        now_s = self._clock.monotonic()
+        if member.view is None or now_s < self._report_at_s:
+            return
+        self._report_at_s = now_s + REPORT_EVERY_S
+        self._print_progress(now_s)
+        member.liveness.note_point(0, StepPart.SNAPSHOT)
+        if self._loop.replay.is_resuming:  # the others may be through with the same steps, and wait
+            member.mesh.announce_progress()
+            self._loop.fallback.follow_others()
+        step = member.step
+        member.step = 0
+        self._loop.admission.follow_views()
+        member.step = step
 
-    def _hear_node(self, timeout_s: float) -> None:
-        """Raises Dismissed when the job has ended without this spare."""
-        client = self._member.client
-        assert isinstance(client, NodeClient)
-        understudy.announce_copy()
-        client.stand_by()
-        watched = select.poll()
-        watched.register(client.fileno(), select.POLLIN)
-        if watched.poll(1000 * timeout_s):
-            client.on_readable()
+    def _print_progress(self, now_s: float) -> None:
+        replay = self._loop.replay
+        if self._print_at_s is not None and now_s < self._print_at_s:
+            return
+        if self._print_at_s is not None and (self._workers.is_first or not replay.is_resuming):
+            who = "the resumed run" if replay.is_resuming else f"the new worker of rank {self._member.rank}"
+            share = replay.journal.position / len(replay.journal)
+            seal.print_line(f"{who} replays past steps: {self.steps:,} are done ({share:.0%})")
+        self._print_at_s = now_s + PRINT_EVERY_S
 
-    def _becomes_copy(self) -> bool:
+    def _stand_by(self, client: NodeClient) -> None:
+        """Wait before the first step for a rank, and leave a fork that does the same; raises Dismissed."""
+        _close_writers()
+        while True:
+            if client.local_rank is None:
+                understudy.announce_copy()
+                client.stand_by()
+            if not self._becomes_copy(client):
+                client.wait_for_local_rank()
+                return
+
+    def _becomes_copy(self, client: NodeClient) -> bool:
         """This spare is about to take its rank, and forks the next spare; true in that one."""
         member = self._member
-        client = self._member.client
-        assert isinstance(client, NodeClient)
 
         def let_go() -> None:
             member.mesh.close()
             client.close_in_fork()
 
         if not understudy.leave_copy(_prepare_fork, let_go):
-            client.wait_for_local_rank()
             return False
         client.reconnect(Deadline(member.config.elasticity.wait_for_workers_s))
         member.mesh.open(client.worker_id)
         member.mesh.attach(client.fileno(), client.on_readable)
         member.recorder.identity.update(worker_id=client.worker_id, pid=os.getpid())
-        self._readable_bytes = None
         return True
 
-    @contextmanager
-    def _at_step_zero(self) -> Iterator[None]:
-        """Reports and faults know a worker without the state by this."""
-        step = self._member.step
-        self._member.step = 0
-        yield
-        if not self._workers.has_state:
-            self._member.step = step
+
+def _close_writers() -> None:
+    """A fork would lack the thread of a `SummaryWriter`. A closed one opens a new file when it is used again."""
+    kinds = tuple(sys.modules[name].SummaryWriter for name in WRITER_MODULES if name in sys.modules)
+    for thing in gc.get_objects() if kinds else ():
+        if issubclass(type(thing), kinds):
+            thing.close()
 
 
 def _prepare_fork() -> str:
     """Returns why this process can't be forked; nothing if it can."""
-    if torch.accelerator.current_accelerator(check_available=True) is not None and not this_worker.is_on_host:
+    if torch.accelerator.current_accelerator(check_available=True) is not None:
         return "torch has an accelerator here, whose threads a copy would lack"
     return "" if threads.end_pools() else "it computes with several threads, which a copy would lack"

@@ -1,6 +1,6 @@
 """The numbers that tensors give the script between two events, by `item()`, `if tensor:` and the like.
 
-Workers note them by call site. A process that lives through the steps has untrained weights, so it gets the
+Workers note them by call site. A process that replays steps has untrained weights, so it gets the
 noted numbers at the same call sites, and decides as the others did.
 """
 

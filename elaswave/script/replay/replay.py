@@ -1,20 +1,18 @@
 """The events of a job: workers record them in the journal, and a process that was not there takes them from it."""
 
-import gzip
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any, NamedTuple
-
-import torch
 
 from elaswave.config import ScriptState
 from elaswave.errors import Differs
 from elaswave.launch import arrival, seal
 from elaswave.launch.exit_report import this_worker
-from elaswave.script.replay import numbers
-from elaswave.script.replay.journal import Journal, Line
+from elaswave.script.replay import fallback, journal, numbers
+from elaswave.script.replay.fallback import Mode
+from elaswave.script.replay.journal import Excerpt, Journal, MissingLines, Skip
 from elaswave.script.replay.newcomer import Newcomer
 from elaswave.script.replay.numbers import Noted, Numbers
 from elaswave.script.replay.shortcuts import Shortcuts
@@ -25,7 +23,7 @@ if TYPE_CHECKING:
 
 VALUE_MAX = 16 << 20  # bytes of what the job tells the script at once; of more, the journal has the shapes only
 SMALL_VALUE_MAX = 1 << 12  # the same, once the journal has grown beyond `JOURNAL_MAX`
-JOURNAL_MAX = 1 << 30
+JOURNAL_MAX = 128 << 20  # compressed
 STORED_MAX = 256 << 20  # a checkpoint has no journal that is larger, compressed
 REMEDY = "Decide by what is the same on all workers, such as step['loss'], and never by a clock. The others go on"
 
@@ -35,6 +33,7 @@ class ReplayKind(StrEnum):
     RESUMED = "resumed"  # so many lines follow that an earlier run has written
     LOOP = "loop"
     STEP = "step"
+    SKIP = "skip"  # in no line: stands for the steps of a `Skip`
     PASS = "pass"  # over the batches of a step
     COMMIT = "commit"
     END = "end"  # of a loop that was not left by `break`
@@ -47,6 +46,7 @@ ACTIVITIES = {
     ReplayKind.TRAINING: "ends the training",
     ReplayKind.LOOP: "begins a training loop",
     ReplayKind.STEP: "goes on to the next step",
+    ReplayKind.SKIP: "goes on to the next step",
     ReplayKind.PASS: "goes through the batches of the step",
     ReplayKind.COMMIT: "ends the step",
     ReplayKind.END: "ends the loop",
@@ -69,7 +69,11 @@ class Replay:
     Attributes:
         is_skipping: the journal has nothing of the script's present loop, as a run was resumed behind it without one.
         has_replayed: this process has run code of the script without the state.
-        was_resumed: this training goes on from a checkpoint.
+        was_resumed: this worker has read the checkpoint that its training resumes from, or has got all of it.
+        is_resuming: this worker replays the steps before that checkpoint, or has not committed a step since.
+        has_inherited: the journal has lines of the run that wrote the checkpoint.
+        mode: of this process's replay; chosen when it gets its first lines.
+        num_skipped: steps that its replay has skipped.
         once_samples: those of all lines that were written or read, also of lines that were passed over.
     """
 
@@ -81,21 +85,25 @@ class Replay:
         self.numbers = Numbers()
         self.shortcuts = Shortcuts()
         self.once_samples = dict[str, list[Any]]()
+        self._setting = setting
         self._is_off = setting is ScriptState.OFF
         self.is_skipping = False
         self.has_replayed = False
         self.was_resumed = False
+        self.is_resuming = False
+        self.has_inherited = False
+        self.mode = Mode.FEW
+        self.num_skipped = 0
+        self._has_mode = False
+        self._must_read_line = False  # also if a skip covers it
         self._new_events: list[ReplayEvent] = []  # of the line that is being made
-        self._events: deque[ReplayEvent] = deque()  # of the line that is being lived through
-        self._inherited_lines: list[Line] = []  # from a checkpoint, and not yet in the file
+        self._events: deque[ReplayEvent] = deque()  # of the line that is being replayed
         self._is_in_step = False
         self._is_ending = False
         self._is_unrecorded = False
         self._lenient_until = 0  # lines up to this one were made by a script that may have been another
         self._first_line = 0
         self._stored_until = 0
-        self._packed_until = 0
-        self._packed: bytearray | None = bytearray()
 
     def begin_training(self, workers: "ActiveWorkers", newcomer: Newcomer, *, is_later: bool) -> None:
         self._workers = workers
@@ -103,16 +111,16 @@ class Replay:
         self._is_ending = False
         self.is_skipping = False
         self.was_resumed = False
+        self.is_resuming = False
+        self.has_inherited = False
         numbers.activate(None if self._is_off else self.numbers)
         if is_later and workers.has_state:
             self._end_line()
             self.record(ReplayKind.TRAINING)
         elif is_later:
             self.take(ReplayKind.TRAINING)
-        self._first_line = self.journal.num_lines
-        self._stored_until = self.journal.num_lines
-        self._packed_until = self.journal.num_lines
-        self._packed = bytearray()
+        self._first_line = self.journal.position
+        self._stored_until = self.journal.position
 
     def end_training(self, *, is_last: bool) -> None:
         """`is_last`: no other training can follow in this job."""
@@ -121,11 +129,11 @@ class Replay:
         if is_last:
             self.pause()
             numbers.activate(None)
-            self.journal.close()
+            self.journal = Journal()
 
     @property
     def is_on(self) -> bool:
-        """Whether this process lives through steps, or waits for them."""
+        """Whether this process replays steps, or waits for them."""
         if self._workers is None:
             return this_worker.is_replaying
         return not self._workers.has_state or bool(self._events) or self.journal.has_unread
@@ -190,7 +198,7 @@ class Replay:
         if not self._is_in_step and not self._is_ending:
             self._end_line()
         if is_stored:
-            self._stored_until = self.journal.num_lines
+            self._stored_until = self.journal.position
 
     def hold_back_events(self) -> None:
         """The training ends. No other process is to run the rest of the script, unless a further training follows."""
@@ -198,31 +206,19 @@ class Replay:
 
     def _end_line(self) -> None:
         if self._new_events:
-            self.journal.add(self._new_events)
+            self.journal.write(self._new_events)
             self._note_samples(self._new_events)
             self._new_events = []
-            self.write()
 
-    def write(self) -> None:
-        if self._is_writer:
-            self.journal.write()
-
-    @property
-    def _is_writer(self) -> bool:
-        return self._workers is not None and (self._workers.is_first_of_node or not self.journal.is_shared)
-
-    def _write_inherited(self) -> None:
-        """Only once all have begun: until then, a new worker must offer its model as the script has made it."""
-        lines = self._inherited_lines
-        self._inherited_lines = []
-        if lines and self._is_writer:
-            self.journal.append(lines)
+    def limit_of(self, bytes_max: int) -> int:
+        """How large a value may be in the journal: smaller, once that has grown large."""
+        return bytes_max if self.journal.size < JOURNAL_MAX else SMALL_VALUE_MAX
 
     def encode(self, value: Any, bytes_max: int = VALUE_MAX) -> Any:
         """A value for an event, with tensors and arrays; see `decode`."""
         if value is None or (type(value) is list and not value):
             return value
-        return states.as_text_or_shapes(value, bytes_max if self.journal.size < JOURNAL_MAX else SMALL_VALUE_MAX)
+        return states.as_text_or_shapes(value, self.limit_of(bytes_max))
 
     def decode(self, encoded: Any) -> Any:
         return states.from_text(encoded, self._newcomer.device) if isinstance(encoded, str) else encoded
@@ -230,7 +226,7 @@ class Replay:
     # -- taking --------------------------------------------------------------------------------------------------
 
     def peek(self, *, can_join: bool = False) -> ReplayEvent | None:
-        """The next event; waits for it. None if there is none to live through, and this process has the state.
+        """The next event; waits for it. None if there is none to replay, and this process has the state.
 
         `can_join`: the script is between two steps, where the others admit new workers.
         """
@@ -238,19 +234,36 @@ class Replay:
         assert workers is not None
         while True:
             if self._events and self._events[0].kind == ReplayKind.RESUMED:
-                self._lenient_until = max(self._lenient_until, self.journal.num_lines + self._events.popleft().values)
+                self._lenient_until = max(self._lenient_until, self.journal.position + self._events.popleft().values)
             elif self._events:
                 return self._events[0]
             elif self.journal.has_unread:
-                self._write_inherited()
                 self._newcomer.keep_up()
-                line = [*map(ReplayEvent._make, self.journal.next_line())]
-                self._note_samples(line)
-                self._events.extend(event for event in line if event.kind != ReplayKind.ONCE)
+                self._events.extend(self._read_events())
             elif workers.has_state:
                 return None
             else:
                 self._newcomer.wait(can_join=can_join)
+
+    def _read_events(self) -> list[ReplayEvent]:
+        """Those of the next line, or one for the skip that covers it."""
+        may_skip = self.mode is not Mode.ALL and not self._must_read_line
+        self._must_read_line = False
+        if may_skip and (skip := self.journal.skip_at(self.journal.position)) is not None:
+            self.journal.position = skip.stop
+            return [ReplayEvent(ReplayKind.SKIP, {}, skip.content)]
+        try:
+            line = [*map(ReplayEvent._make, self.journal.read())]
+        except MissingLines:
+            raise Differs("can't replay the past steps, as the journal has grown too large to keep them") from None
+        self._note_samples(line)
+        return [event for event in line if event.kind != ReplayKind.ONCE]
+
+    def enter_skip(self, num_steps: int) -> None:
+        """The next event is a skip: replay the first of its last steps after all, and skip only the rest."""
+        self._events.clear()
+        self.journal.position -= num_steps
+        self._must_read_line = True
 
     def _note_samples(self, line: list[ReplayEvent]) -> None:
         for event in line:
@@ -269,7 +282,7 @@ class Replay:
         if self._is_off and kind not in (ReplayKind.TRAINING, ReplayKind.LOOP):
             return False
         while (event := self.peek()) is not None and event.kind != kind:
-            if self.journal.num_lines > self._lenient_until:
+            if self.journal.position > self._lenient_until:
                 of_others = ACTIVITIES[ReplayKind(event.kind)]
                 raise Differs(f"{self._describe_activity(kind)}, where the script of the others {of_others}. {REMEDY}")
             if kind in (ReplayKind.PASS, ReplayKind.EVALUATION, ReplayKind.RESULT):
@@ -287,31 +300,46 @@ class Replay:
     def skip_line(self) -> None:
         """Leave out the rest of a line, as the script has loaded a checkpoint of its own that lies behind it."""
         self._events.clear()
-        self._lenient_until = max(self._lenient_until, self.journal.num_lines + 1)
+        self._lenient_until = max(self._lenient_until, self.journal.position + 1)
 
-    # -- checkpoints ---------------------------------------------------------------------------------------------
+    # -- from other processes, and for them ----------------------------------------------------------------------
 
-    def stored(self) -> torch.Tensor | None:
-        """The lines of this training, compressed; None if they are too many, or some are missing."""
-        if self._packed is not None and self._packed_until < self._stored_until:
-            num_lines = self._stored_until - self._packed_until
-            lines = self.journal.lines_from(self._packed_until)[:num_lines]
-            self._packed += gzip.compress(b"".join(events + b"\n" for _, events in lines), compresslevel=1, mtime=0)
-            self._packed_until = self._stored_until
-            if len(lines) < num_lines or len(self._packed) > STORED_MAX:
-                self._packed = None
-        if self._is_off or not self._packed:
-            return None
-        return torch.frombuffer(bytearray(self._packed), dtype=torch.uint8)
+    def _choose_mode(self) -> None:
+        if not self._has_mode:
+            self._has_mode = True
+            self.mode = fallback.mode_for(self._setting, is_resuming=self.is_resuming)
 
-    def inherit(self, stored: torch.Tensor | None) -> None:
-        """This training goes on from a checkpoint: first live through the steps before it, if it has their lines."""
+    def receive(self, first_line: int, excerpt: Excerpt, *, is_resuming: bool = False) -> None:
+        """Take the lines of another worker; `is_resuming`: they are those of the checkpoint that it resumes from."""
+        self.is_resuming |= is_resuming
+        self.has_inherited |= is_resuming
+        self._choose_mode()
+        self.journal.extend(first_line, excerpt)
+
+    def stored(self, skip_to_here: Callable[[], Skip | None]) -> dict[str, Any]:
+        """The lines of this training, for a checkpoint; none if they are too many."""
+        if self._is_off or self._stored_until == self._first_line:
+            return {"journal": None}
+        last_skip = skip_to_here() if self._stored_until == self.journal.position else None
+        excerpt = self.journal.excerpt(self._first_line, self._stored_until, last_skip)
+        if fallback.are_skips_doubtful() or self._setting is ScriptState.REPLAY:
+            excerpt = journal.without_skips(excerpt)
+        if len(excerpt["lines"]) + len(excerpt["skipped"]) > STORED_MAX:
+            return {"journal": None}
+        return {"journal": excerpt["lines"], "journal_index": {**excerpt, "lines": None}}
+
+    def inherit(self, checkpoint: Mapping[str, Any]) -> None:
+        """This training resumes from a checkpoint: first replay the steps before it, if it has their lines."""
         self.was_resumed = True
-        if stored is None or self._is_off:
+        self.is_resuming = True
+        self._choose_mode()
+        lines = checkpoint["journal"]
+        if lines is None or self._is_off or self.mode is Mode.NONE:
             return
-        earlier = gzip.decompress(stored.numpy().tobytes()).splitlines()
-        header = f'[["{ReplayKind.RESUMED}",{{}},{len(earlier)}]]'.encode()
-        lines: list[Line] = [*enumerate([header, *earlier], self._first_line)]
-        self.journal.accept(lines)
-        self._inherited_lines = lines
-        self._stored_until = self._first_line + len(lines)
+        index = checkpoint["journal_index"]
+        excerpt = journal.excerpt_of_lines(lines) if index is None else {**index, "lines": lines}
+        if len(self.journal) == self._first_line:  # otherwise it has them from a worker that has failed since
+            self.journal.append([ReplayEvent(ReplayKind.RESUMED, {}, excerpt["count"])])
+            self.journal.extend(self._first_line + 1, excerpt)
+        self.has_inherited = True
+        self._stored_until = len(self.journal)

@@ -4,6 +4,7 @@ import copy
 import math
 import os
 from collections.abc import Generator, Iterator, Mapping
+from functools import cached_property
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
@@ -12,9 +13,10 @@ from torch.utils._pytree import tree_map
 
 from elaswave.errors import ConfigError
 from elaswave.launch import arrival
-from elaswave.launch.exit_report import this_worker
+from elaswave.run.event_fields import Replayed
 from elaswave.script.data.seeds import AFTER_BATCHES, BEFORE_BATCHES
-from elaswave.script.replay import shortcuts
+from elaswave.script.replay import fallback, shortcuts
+from elaswave.script.replay.inspection import SkippedSteps
 from elaswave.script.replay.replay import ReplayKind
 from elaswave.script.replay.stand_ins import CountingProbe
 from elaswave.script.variables.objects import is_of_product
@@ -40,6 +42,7 @@ class ReplayedSteps:
         self._stepped_optimizers: set[int] = set()  # ids of the optimizers that have their state
         self._hidden_gradients: list[tuple[torch.Tensor, torch.Tensor]] = []
         self.has_entered = False  # the journal has the beginning of the present loop
+        self._num_steps = 0  # that were replayed, and are in no event yet
 
     def offer_steps(self, last_done: int | None) -> Generator["Step", None, bool]:
         """Offer the steps that the journal has of a loop; returns whether the loop goes on, now with the state.
@@ -54,7 +57,11 @@ class ReplayedSteps:
             return not replay.is_skipping
         if last_done is not None and last_done < 0:
             last_done = loop.steps_before - last_done
+        num_before = self._num_steps
         while (event := replay.peek(can_join=True)) is not None:
+            if event.kind == ReplayKind.SKIP:
+                self._skip(SkippedSteps(*event.values), last_done or 0, has_replayed_step=self._num_steps > num_before)
+                continue
             if event.kind != ReplayKind.STEP:
                 if event.kind == ReplayKind.END:
                     replay.take(ReplayKind.END)
@@ -68,6 +75,27 @@ class ReplayedSteps:
         for parameter in loop.kept.parameters() if replay.has_replayed else ():
             parameter.grad = None
         return True
+
+    def _skip(self, skipped: SkippedSteps, last_done: int, *, has_replayed_step: bool) -> None:
+        loop = self._loop
+        replay = loop.replay
+        if skipped.step <= last_done:
+            loop.member.step = skipped.step
+            loop.script.changes.skipped_paths.update(skipped.paths)
+            replay.skip_line()
+        elif not has_replayed_step:  # the script has made its variables in a step before its own checkpoint
+            replay.enter_skip(skipped.step - max(last_done, loop.member.step))
+        else:
+            replay.take(ReplayKind.SKIP)
+            replay.num_skipped += skipped.step - loop.member.step
+            loop.inspector.apply(skipped)
+
+    def report(self) -> None:
+        """The replay is over."""
+        member = self._loop.member
+        if self._num_steps:
+            member.recorder.emit(Replayed, step=member.step, replayed=self._num_steps)
+            self._num_steps = 0
 
     def _enter(self) -> bool:
         """Find the beginning of the script's loop in the journal; false if that has nothing of it."""
@@ -90,7 +118,6 @@ class ReplayedSteps:
         loop.seed, loop.script_seed = beginning["seeds"]
         loop.batches.reseed(loop.data_seed)
         loop.script.restore_older(replay.decode(beginning["older"]), tells=False)
-        replay.shortcuts.learn(loop.kept.named_parameters().values())
         return True
 
     def _lies_before(self, kind: str, values: Any) -> bool:
@@ -114,6 +141,7 @@ class ReplayedSteps:
     def _offer(self, number: int, epoch: int, start: int, stop: int, ends_epoch: bool, size: int) -> Iterator["Step"]:
         loop = self._loop
         loop.member.step = number - 1
+        self._num_steps += 1
         loop.member.replayed_size = size
         step = loop.open_step(epoch, range(start, stop), ends_epoch=ends_epoch)
         loop.seed_generators(number, BEFORE_BATCHES)
@@ -145,19 +173,23 @@ class ReplayedSteps:
         if computes:
             stand_ins = self._stand_ins(step)
             yield from stand_ins if is_of_framework else self._probes.hand_out(stand_ins, caller)
-        if not computes or this_worker.is_on_host:
-            for parameter in filter(lambda parameter: parameter.requires_grad, loop.kept.parameters()):
-                parameter.grad = shortcuts.worthless_like(parameter)
+        else:
+            shortcuts.give_zero_gradients(loop.kept.parameters())
         step._take_journal_results(replay.take(ReplayKind.PASS))
         step.whole = True
         loop.seed_generators(step.number, step.passes, AFTER_BATCHES)
         loop.engine.after_batches()
         replay.resume()
 
+    @cached_property
+    def _is_thorough(self) -> bool:
+        """Whether to compute a batch in every step, as a replay that has left out more has failed."""
+        return arrival.EVERY_OPERATION in os.environ or fallback.are_skips_doubtful()
+
     def _script_needs_batch(self, caller: FrameType) -> bool:
         event = self._loop.replay.peek()
         has_counted = event is None or event.kind != ReplayKind.PASS or event.values[3:] != [False]
-        return has_counted or self._probes.may_count(caller) or arrival.EVERY_OPERATION in os.environ
+        return has_counted or self._probes.may_count(caller) or self._is_thorough
 
     def _stand_ins(self, step: "Step") -> Iterator[Any]:
         """The loop's first batch, as often as a script sees one: its variables exist then, and no list is empty."""

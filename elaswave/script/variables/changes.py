@@ -5,7 +5,7 @@ an average of the weights. What has changed since the first loop began, is the s
 sent. All else is each worker's own, such as a time or the sum of its own losses.
 """
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -71,11 +71,17 @@ def format_paths(paths: Iterable[str]) -> str:
 
 
 class Changes:
-    """What the script of one worker has changed since its first loop began; it outlasts the script's trainings."""
+    """What the script of one worker has changed since its first loop began; it outlasts the script's trainings.
+
+    Attributes:
+        skipped_paths: those that have changed in steps which a replay skips. They are always sent and stored: one that
+            has returned to its first value, such as a patience of 0, is another after the replay of the first step.
+    """
 
     def __init__(self, setting: ScriptState) -> None:
         self._setting = setting
         self._baseline: Baseline | None = None
+        self.skipped_paths = set[str]()
 
     def begin(self, roots: Roots, kept: Collection[int]) -> None:
         """A loop begins; `kept`: ids of the objects whose contents new workers get with the state."""
@@ -102,12 +108,14 @@ class Changes:
         paths = {short_digest(path): path for path in present.by_path}
         digests = [present.by_path[paths[number]].digest if number in paths else UNKNOWN for number in numbers]
         table = gather_rows(group, [*digests, UNKNOWN])
-        changes = None
+        message = None
         if group.rank == survivors[0]:
             columns = differing_columns([table[rank] for rank in survivors], [table[rank] for rank in newcomers])
-            changes = _changes_of(present, {paths[numbers[column]] for column in columns})
-        changes = states.broadcast(group, changes, survivors[0], device)
+            differing = {paths[numbers[column]] for column in columns}
+            message = [_changes_of(present, differing | self._skipped_in(present)), sorted(self.skipped_paths)]
+        changes, skipped_paths = states.broadcast(group, message, survivors[0], device)
         if group.rank in newcomers:
+            self.skipped_paths.update(skipped_paths)
             self._apply(present, [Change(*change) for change in changes], "a new worker", recorder, len(survivors))
 
     def stored(self, roots: Roots, kept: Collection[int]) -> list[Any] | None:
@@ -117,7 +125,8 @@ class Changes:
         present = Values(roots, kept, self._baseline)
         bytes_left = STORED_MAX
         changes = list[Any]()
-        for change in map(Change._make, _changes_of(present, present.changed(), is_part_of_whole=False)):
+        paths = {*present.changed(), *self._skipped_in(present)}
+        for change in map(Change._make, _changes_of(present, paths, is_part_of_whole=False)):
             size = sum(leaf.nbytes for leaf in tree_leaves(change.value) if isinstance(leaf, ARRAYS))
             if size > bytes_left:
                 change = change._replace(is_sent=False, value=None)
@@ -134,11 +143,57 @@ class Changes:
             present = Values(roots, kept, self._baseline)
             self._apply(present, [Change(*change) for change in stored], "the resumed run", recorder, witnesses=1)
 
+    # -- steps that a replay skips -------------------------------------------------------------------------------
+
+    def small_values(self, roots: Roots, kept: Collection[int], read_max: int) -> Values:
+        """Quick enough for an inspection. An optimizer comes with the state: it may be a wrapper of a kept one."""
+        assert self._baseline is not None
+        return Values(roots, kept, self._baseline, read_max, reads_optimizers=False)
+
+    def settable_changes(self, present: Values, digests_before: Mapping[str, int]) -> set[str]:
+        """The paths to set for all that has changed: that of a tuple in place of its entry's."""
+        assert self._baseline is not None
+        paths = set[str]()
+        for path, value in present.by_path.items():
+            if value.holder is None or value.digest in (UNKNOWN, digests_before.get(path)):
+                continue
+            settable_path = path
+            settable = value
+            while settable.holder and isinstance(settable.holder.thing, tuple) and not self._is_set_in_place(settable):
+                settable_path = settable.holder.path
+                settable = present.by_path[settable_path]
+            paths.add(settable_path)
+        return paths
+
+    def _is_set_in_place(self, value: Value) -> bool:
+        assert self._baseline is not None
+        return self._baseline.has_array(value.thing) or issubclass(type(value.thing), rng.GENERATOR_TYPES)
+
+    def note_skipped(self, present: Values, paths: Collection[str], bytes_max: int) -> list[str]:
+        """These paths have changed in skipped steps; returns their values as texts, but for larger ones."""
+        self.skipped_paths.update(paths)
+        too_long = {path for path in paths if path in present.by_path and _is_longer(present.by_path[path], bytes_max)}
+        changes = map(Change._make, _changes_of(present, {*paths} - too_long))
+        texts = (states.as_text(tuple(change), bytes_max) for change in changes if change.is_sent)
+        return [text for text in texts if text is not None]
+
+    def take_skipped(self, present: Values, paths: Collection[str], texts: Sequence[str], device: torch.device) -> None:
+        """Set what `note_skipped` has returned in another process."""
+        self.skipped_paths.update(paths)
+        self._apply(present, [Change(*states.from_text(text, device)) for text in texts], "", None, witnesses=1)
+
+    def _skipped_in(self, present: Values) -> set[str]:
+        values = present.by_path
+        return {path for path in self.skipped_paths if path in values and values[path].digest != UNKNOWN}
+
+    # -- setting values ------------------------------------------------------------------------------------------
+
     def _apply(
         self, present: Values, changes: Sequence[Change], who: str, recorder: Recorder | None, witnesses: int
     ) -> None:
         """Set the values that differ here; `who`: this process, for a warning. Without `recorder`, in silence."""
         assert self._baseline is not None
+        sets_values = self._setting is not ScriptState.NAME
         taken = list[str]()
         lacking = list[str]()
         warned_of = list[str]()
@@ -147,11 +202,9 @@ class Changes:
             value = _counterpart(present, change)
             if change.holder in replaced:
                 replaced.add(change.path)
-            elif value is None or value.digest == change.digest or self._may_be_own(change, value, witnesses):
+            elif value is None or self._is_equal(change, value) or self._may_be_own(change, value, witnesses):
                 continue
-            elif (
-                change.is_sent and self._setting is ScriptState.SHARE and _try_to_assign(value, change, self._baseline)
-            ):
+            elif change.is_sent and sets_values and _try_to_assign(value, change, self._baseline):
                 taken.append(change.path)
                 replaced.add(change.path)
             else:
@@ -167,10 +220,15 @@ class Changes:
             remedy = "if the training needs any of it, see docs/new_workers.md"
             seal.print_line(f"{who} keeps its own {format_paths(warned_of)}, which differ and aren't sent; {remedy}")
 
+    def _is_equal(self, change: Change, value: Value) -> bool:
+        """The digest of a tuple with objects tells only its length, and its entries can't be set one by one."""
+        is_whole_tuple = change.is_sent and type(change.value) is tuple and change.path in self.skipped_paths
+        return value.digest == change.digest and (not is_whole_tuple or states.is_immutable(change.value))
+
     def _may_be_own(self, change: Change, value: Value, witnesses: int) -> bool:
         """A single other worker can't show what is the same on all, of what was made since the first loop began."""
         assert self._baseline is not None
-        is_new = change.path not in self._baseline.digests
+        is_new = change.path not in self._baseline.digests and change.path not in self.skipped_paths
         return witnesses <= 1 and is_new and _is_bookkeeping_of_library(change, value)
 
 
@@ -185,6 +243,11 @@ def _is_bookkeeping_of_library(change: Change, value: Value) -> bool:
     return is_of_library and not issubclass(type(value.thing), COMPUTED) and not isinstance(change.value, COMPUTED)
 
 
+def _is_longer(value: Value, length: int) -> bool:
+    """Saves the work of encoding a long history only to find it too large."""
+    return type(value.thing) in objects.CONTAINERS and len(value.thing) > length
+
+
 def _changes_of(present: Values, paths: Collection[str], *, is_part_of_whole: bool = True) -> list[Any]:
     """Holders come before their parts. Those of a container that is sent are left out if `is_part_of_whole`."""
     changes = list[Any]()
@@ -194,7 +257,7 @@ def _changes_of(present: Values, paths: Collection[str], *, is_part_of_whole: bo
             continue
         if value.holder.path in covered:
             covered.add(path)
-        elif path in paths:
+        elif path in paths and not objects.is_elaswave_class(type(value.thing)):  # of a step, only results are sent
             changes.append(tuple(change := change_of(path, value, present.left_out)))
             if change.is_sent and is_part_of_whole:
                 covered.add(path)
@@ -212,7 +275,12 @@ def _counterpart(present: Values, change: Change) -> Value | None:
     if value is not None:
         return value if value.digest != UNKNOWN else None
     holder = present.by_path.get(change.holder)
-    if holder is None or change.is_entry or (holder.digest == UNKNOWN and holder.holder is not None):
+    if (
+        holder is None
+        or change.is_entry
+        or states.is_immutable(holder.thing)
+        or (holder.digest == UNKNOWN and holder.holder is not None)
+    ):
         return None  # the holder differs itself
     if change.name in objects.attributes_of(holder.thing):
         return None

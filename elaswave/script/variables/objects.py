@@ -33,6 +33,8 @@ ARRAYS = (torch.Tensor, np.ndarray)
 SYSTEM_RESOURCES = (IOBase, socket.socket, threading.Thread, threading.Event, threading.Condition, BaseProcess)
 SYSTEM_RESOURCES += (type(threading.Lock()), type(threading.RLock()))
 """An object that holds one of these belongs to its process: its numbers are descriptors, process ids and positions."""
+DISPLAYS = ("lightning.pytorch.callbacks.progress", "rich.")
+"""Modules of progress bars. With the number of its task but without the task, a bar fails; with neither, it works."""
 
 Roots = Mapping[str, Any]  # modules and running functions, by the beginning of the paths that lead through them
 
@@ -112,6 +114,8 @@ def attributes_of(thing: Any) -> dict[str, Any]:
         if thing.f_code.co_flags & CO_OPTIMIZED and sys.version_info < (3, 13):
             variables.clear()  # a copy that the frame keeps, and with it old values
         return attributes
+    if names := _results_of(kind):
+        return {name: value for name, value in vars(thing).items() if name in names}
     if kind is types.MethodType:
         return {"__self__": thing.__self__}
     try:
@@ -183,7 +187,7 @@ def _slots(kind: type) -> tuple[tuple[str, Any], ...]:
 
 
 @cache
-def _is_elaswave_class(kind: type) -> bool:
+def is_elaswave_class(kind: type) -> bool:
     """Whether a class is elaswave's alone, and not one of a framework that elaswave has made elastic."""
     packages = {str(base.__module__).partition(".")[0] for base in kind.__mro__}
     return PRODUCT in packages and packages - sys.stdlib_module_names == {PRODUCT}
@@ -289,7 +293,14 @@ def _can_be_reached(kind: type) -> bool:
     is_closed = issubclass(kind, (types.ModuleType, types.FrameType, Enum, np.generic, *SYSTEM_RESOURCES))
     # Groups, meshes and shards differ by rank, and the engine makes them anew.
     is_of_rank = str(kind.__module__).startswith("torch.distributed") and not issubclass(kind, torch.nn.Module)
-    return not (is_closed or is_of_rank or _is_elaswave_class(kind))
+    is_display = str(kind.__module__).startswith(DISPLAYS)
+    return not (is_closed or is_of_rank or is_display or (is_elaswave_class(kind) and not _results_of(kind)))
+
+
+@cache
+def _results_of(kind: type) -> tuple[str, ...]:
+    """A script may hold a step or an evaluation, and read these attributes later; see `SharedBatches.RESULTS`."""
+    return getattr(kind, "RESULTS", ()) if is_elaswave_class(kind) else ()
 
 
 def _belongs_to_process(reached: Reached) -> bool:

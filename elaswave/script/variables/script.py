@@ -15,6 +15,7 @@ from elaswave.script.variables.changes import Changes, format_paths
 from elaswave.script.variables.main_values import MainValues
 from elaswave.script.variables.objects import CONTAINERS, Reached, is_of_script, roots_of_script
 from elaswave.script.variables.undo import FILLED_BY_SCRIPTS, Undo, objects_of_script
+from elaswave.script.variables.values import Values
 from elaswave.state import states
 
 
@@ -58,6 +59,9 @@ class Script:
             thing.values if isinstance(thing, KeptValues) else thing for thing in kept.objects if not _has_more(thing)
         ]
         return {id(thing) for thing in (*tensors, *kept.parameters(), *kept.optimizers, *whole)}
+
+    def small_values(self, read_max: int) -> Values:
+        return self.changes.small_values(self._roots(), self._kept_ids(), read_max)
 
     def reachable_objects(self) -> Iterator[Reached]:
         return objects_of_script(self._roots(), self._kept_ids())

@@ -60,15 +60,23 @@ class Values:
     Args:
         left_out: ids of objects.
         read_max: of a larger tensor or array, only a sample is read.
+        reads_optimizers: without this, the digest of an optimizer never changes.
     """
 
     def __init__(
-        self, roots: Roots, left_out: Collection[int] = (), baseline: Baseline = NO_BASELINE, read_max: int = READ_MAX
+        self,
+        roots: Roots,
+        left_out: Collection[int] = (),
+        baseline: Baseline = NO_BASELINE,
+        read_max: int = READ_MAX,
+        *,
+        reads_optimizers: bool = True,
     ) -> None:
         self.by_path: dict[str, Value] = {}
         self.left_out = left_out
         self._baseline = baseline
         self._read_max = read_max
+        self._reads_optimizers = reads_optimizers
         self._whole: set[int] = set()  # ids of the objects that are one value
         is_early = baseline.digests.__contains__ if baseline.digests else lambda _: True
         for reached in objects.walk(roots, PARTS_MAX, left_out, self._is_entered, is_early):
@@ -116,9 +124,9 @@ class Values:
         if issubclass(type(thing), ARRAYS):
             return _digest_of_array(thing, self._read_max) if is_plain(thing) else UNKNOWN
         if issubclass(type(thing), rng.GENERATOR_TYPES):
-            return short_digest(rng.state_text(thing)) if _has_state(thing) else UNKNOWN
+            return short_digest(rng.state_text(thing)) if has_state(thing) else UNKNOWN
         if issubclass(type(thing), Optimizer):  # whose state has tensors for keys
-            return _digest_of_optimizer(thing, self._read_max)
+            return _digest_of_optimizer(thing, self._read_max) if self._reads_optimizers else short_digest("")
         if is_immutable(thing):
             return short_digest(repr(thing))
         if isinstance(reached.entries, list) and issubclass(type(thing), set | frozenset):
@@ -132,7 +140,7 @@ def short_digest(text: str | bytes) -> int:
     return int.from_bytes(hashlib.blake2b(data, digest_size=7).digest()) | 1
 
 
-def _has_state(generator: Any) -> bool:
+def has_state(generator: Any) -> bool:
     try:
         rng.state_of(generator)
     except NotImplementedError:  # it draws from the operating system

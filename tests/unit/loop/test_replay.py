@@ -1,5 +1,6 @@
 """The parts of a replay: the journal, the numbers that tensors give, and the work that is left out."""
 
+import gzip
 import json
 import os
 import random
@@ -12,51 +13,88 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import elaswave as ew
-from elaswave.launch.launch_settings import JOURNAL_VARIABLE
-from elaswave.script.replay import journal, numbers
-from elaswave.script.replay.journal import Journal
+from elaswave.script.replay import budget, journal, numbers
+from elaswave.script.replay.budget import Budget
+from elaswave.script.replay.journal import Journal, MissingLines, Skip
 from elaswave.script.replay.shortcuts import Shortcuts
 
 
-@pytest.fixture
-def journals(tmp_path, monkeypatch):
-    """Makes the journals of the processes of one node."""
-    (tmp_path / "journal").touch()
-    monkeypatch.setenv(JOURNAL_VARIABLE, str(tmp_path / "journal"))
-    monkeypatch.setattr(journal, "BLOCK_BYTES", 1 << 12)
-    made = []
-    yield lambda: made.append(Journal()) or made[-1]
-    for one in made:
-        one.close()
+def read_all(reader, *, skips):
+    """The lines, with the content of a skip in place of those that it covers."""
+    lines = []
+    while reader.has_unread:
+        if skips and (skip := reader.skip_at(reader.position)):
+            reader.position = skip.stop
+            lines.append(skip.content)
+        else:
+            lines.append(reader.read())
+    return lines
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_readers_get_each_line_once_whoever_is_killed_while_writing(journals, seed):
+def test_a_reader_gets_each_line_once_from_any_excerpts(seed, monkeypatch):
+    """Two workers, which have skipped other ranges, take turns; then the reader passes all on, as in a checkpoint."""
+    monkeypatch.setattr(journal, "BLOCK_BYTES", 1 << 10)
     draw = random.Random(seed)
-    lines = [[number, "x\n" * draw.choice([0, 3, 40, 5000])] for number in range(120)]
-    workers, understudy, read = [journals() for _ in range(40)], journals(), []
+    lines = [[number, "x\n" * draw.choice([0, 3, 40, 2000])] for number in range(120)]
+    workers, reader, read = [Journal(), Journal()], Journal(), []
     for line in lines:
         for worker in workers:
-            worker.add(line)
-        size = workers[0].size
-        workers[0].write()
-        if draw.random() < 0.2 and len(workers) > 1:
-            os.truncate(os.environ[JOURNAL_VARIABLE], draw.randint(size, workers.pop(0).size))
-            workers[0].write()
-        while draw.random() < 0.5 and understudy.read(understudy.size):
-            read.append(understudy.next_line())
-    while understudy.read(understudy.size):
-        read.append(understudy.next_line())
+            worker.write(line)
+            if draw.random() < 0.2:
+                first = max(0, len(worker) - draw.randint(1, 30))
+                first = skip.first if (skip := worker.skip_at(first)) else first
+                worker.add_skip(Skip.of(first, len(worker), {"until": len(worker)}))
+        if draw.random() < 0.2 or line is lines[-1]:
+            source, first = draw.choice(workers), draw.randint(0, len(reader))
+            reader.extend(first, source.excerpt(first, len(source)))
+            read += read_all(reader, skips=False)
     assert read == lines
 
-    first = draw.randrange(len(lines))
-    assert [json.loads(events) for _, events in workers[0].lines_from(first)] == lines[first:]
-    of_other_node = Journal()
-    while of_other_node.num_lines < len(lines):
-        of_other_node.accept(workers[0].lines_from(of_other_node.num_lines, bytes_max=1000))
-        assert of_other_node.has_unread
-        while of_other_node.has_unread:
-            assert of_other_node.next_line() == lines[of_other_node.num_lines - 1]
+    stored = reader.excerpt(0, len(reader))
+    assert [*map(json.loads, gzip.decompress(stored["lines"].numpy().tobytes()).splitlines())] == lines
+    resumed, older = Journal(), Journal()
+    resumed.extend(0, stored)
+    older.extend(0, journal.excerpt_of_lines(stored["lines"]))
+    assert read_all(older, skips=True) == lines
+    position = 0
+    for line in read_all(resumed, skips=True):
+        assert line == lines[position] if isinstance(line, list) else line["until"] > position
+        position = position + 1 if isinstance(line, list) else line["until"]
+    assert position == len(lines)
+
+
+def test_skipped_lines_are_not_unpacked_and_go_first_when_the_journal_is_full(monkeypatch):
+    monkeypatch.setattr(journal, "BLOCK_BYTES", 1 << 10)
+    monkeypatch.setattr(journal, "SKIPPED_BYTES_MAX", 1 << 14)
+    draw, worker, reader = random.Random(0), Journal(), Journal()
+    for number in range(5000):
+        worker.write([number, draw.random()])
+        if number % 100 == 99:
+            worker.add_skip(Skip.of(1, number, "skipped"))
+    assert worker.size < 1.5 * (1 << 14)
+    reader.extend(0, worker.excerpt(0, len(worker)))
+    unpacked, lines_of = [], journal._lines_of
+    monkeypatch.setattr(journal, "_lines_of", lambda block: unpacked.append(block) or lines_of(block))
+    assert [line[0] for line in read_all(reader, skips=True)] == [0, "s", 4999]
+    assert len(unpacked) == 2
+    reader.position = 0
+    with pytest.raises(MissingLines):
+        read_all(reader, skips=False)
+
+
+@pytest.mark.parametrize("cost_s", [0.001, 0.1, 5.0])
+@pytest.mark.parametrize("loop_steps", [3, 200, 10**9])
+def test_inspections_take_a_hundredth_of_the_time_at_most(cost_s, loop_steps):
+    now_s, spending, gaps_s = 0.0, Budget(began_s=0.0), []
+    for step in range(1, 10_000):
+        now_s += cost_s
+        if spending.is_due(now_s, is_useful=step % loop_steps in (1, loop_steps - 1) or budget.is_early(step)):
+            gaps_s.append(now_s - spending.last_s)
+            spending = spending.after(now_s, now_s + cost_s)
+            now_s += cost_s
+    assert spending.spent_s <= budget.ADVANCE_S + 0.01 * now_s + cost_s
+    assert max(gaps_s) <= 150 * cost_s
 
 
 def decide(loss, weights):
@@ -82,30 +120,16 @@ def test_a_replay_decides_by_the_numbers_of_the_others():
     assert found[1] == found[0] == decide(torch.tensor(5.0), torch.tensor([0, 0.1, 3]))
 
 
-def test_a_replay_leaves_out_large_operations_on_weights_but_none_on_data(monkeypatch):
-    slept = []
+def test_a_replay_leaves_out_sleeps(monkeypatch):
+    slept, shortcuts = [], Shortcuts()
     monkeypatch.setattr(time, "sleep", lambda seconds: slept.append(seconds))
-    layer = nn.TransformerEncoderLayer(256, 4, 2048, batch_first=True)
-    model = nn.Sequential(nn.Embedding(300, 256), layer, nn.LayerNorm(256), nn.Linear(256, 300))
-    tokens, data = torch.randint(300, (4, 32)), torch.randn(512, 512)
-    optimizer, shortcuts = torch.optim.AdamW(model.parameters()), Shortcuts()
-    shortcuts.learn(model.parameters())
     shortcuts.begin()
     try:
         time.sleep(3600)
-        logits = model(tokens)
-        nn.functional.cross_entropy(logits.flatten(0, 1), tokens.flatten()).backward()
-        nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-        optimizer.step()
-        right, product = (logits.argmax(-1) == tokens).sum().item(), data @ data
     finally:
         shortcuts.end()
     time.sleep(1)
     assert slept == [0, 1]
-    assert (logits.shape, logits.any().item(), type(right)) == ((4, 32, 300), False, int)
-    assert all(parameter.grad.shape == parameter.shape for parameter in model.parameters())
-    assert torch.equal(product, data @ data)
-    assert model(tokens).any()
 
 
 @pytest.mark.parametrize(("habit", "batches"), [("none", 2), ("deep counter", 10), ("late variable", 3), ("list", 10)])
@@ -115,7 +139,8 @@ def test_a_resumed_run_computes_batches_only_where_the_script_relies_on_them(hab
         model, late, total = nn.Linear(2, 1), None, 0.0
         meters = SimpleNamespace(of_training=SimpleNamespace(count=0))
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-        with ew.join(ew.load_config(None, ["--run.progress=false", *settings])) as job:
+        always = ["--run.progress=false", "--elasticity.script_state=replay"]
+        with ew.join(ew.load_config(None, [*always, *settings])) as job:
             job.keep(model, optimizer)
             for step in job.steps(DataLoader(torch.randn(40, 2), 2), batches_per_step=1, steps=steps):
                 losses, meters.of_training.count = [], 0

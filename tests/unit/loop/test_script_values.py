@@ -157,7 +157,7 @@ def test_what_is_not_sent_is_named(capsys):
     events = []
     _, newcomer = after_replay(lambda: SimpleNamespace(best=None, count=0), compute, events=events)
     assert (newcomer.best, newcomer.count) == (None, 3)
-    assert [(event["restored"], event["different"]) for event in events] == [(["count"], ["best", "best.value"])]
+    assert [(event["restored"], event["different"]) for event in events] == [(["count"], ["best"])]
     (kept,) = capsys.readouterr().err.splitlines()
     assert "keeps its own best," in kept
 

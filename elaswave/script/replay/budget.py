@@ -1,0 +1,42 @@
+"""When a worker inspects its script, so that this takes a small share of its time (pure).
+
+A replay repeats all steps between two inspections that differ, and those before the first and after the last one of a
+loop. So inspections are most useful at both ends of a loop, and early in a training, when scripts make their objects.
+"""
+
+from dataclasses import dataclass, replace
+from typing import Self
+
+SHARE = 0.01  # of a worker's time, for all inspections
+REGULAR_SHARE = 0.007  # for those that come by the clock
+ADVANCE_S = 1.0  # may be spent before it is earned, so that a short training is inspected, too
+EARLY_FACTOR = 4  # early inspections follow step 1, 4, 16, ... of a training
+REMEMBERED = 3
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Budget:
+    began_s: float
+    last_s: float = 0.0  # when the last inspection ended
+    spent_s: float = 0.0
+    costs_s: tuple[float, ...] = ()  # of the last inspections
+
+    def after(self, began_s: float, ended_s: float) -> Self:
+        cost_s = ended_s - began_s
+        costs_s = (*self.costs_s, cost_s)[-REMEMBERED:]
+        return replace(self, last_s=ended_s, spent_s=self.spent_s + cost_s, costs_s=costs_s)
+
+    def is_due(self, now_s: float, *, is_useful: bool) -> bool:
+        """`is_useful`: the worker is at one end of a loop, or at a step for which `is_early` holds."""
+        if not self.costs_s:
+            return True
+        if self.spent_s > ADVANCE_S + SHARE * (now_s - self.began_s):
+            return False
+        return is_useful or REGULAR_SHARE * (now_s - self.last_s) >= min(self.costs_s)  # the first one fills caches
+
+
+def is_early(step: int) -> bool:
+    """Whether a step is a power of `EARLY_FACTOR`."""
+    while step > 1 and step % EARLY_FACTOR == 0:
+        step //= EARLY_FACTOR
+    return step == 1

@@ -1,0 +1,256 @@
+"""Finds the steps that a replay can skip: between two steps, workers inspect what their script holds.
+
+If two inspections find the same structure, the steps between them have changed nothing but values. The journal then
+gets a skip that has these values, and adjacent skips merge. So a replay runs the first and the last step of each loop,
+and the few steps in which the script has made objects or hooks.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from elaswave.config import ScriptState
+from elaswave.launch import seal
+from elaswave.script.loop.sized_steps import Steps
+from elaswave.script.replay import budget
+from elaswave.script.replay.budget import Budget
+from elaswave.script.replay.journal import Skip
+from elaswave.script.variables import new_code, stack
+from elaswave.script.variables.changes import format_paths
+from elaswave.script.variables.structure import Structure, differing_paths, structure_of
+from elaswave.script.variables.values import Values, short_digest
+
+if TYPE_CHECKING:
+    from elaswave.script.loop.loop import Loop
+
+VALUE_MAX = 1 << 16  # bytes; a larger value is in no skip, and comes with the state
+TELL_AFTER = 4  # inspections that have found the same path changed
+TELL_SHARE = 0.5  # of the inspected steps, that this path keeps from being skipped
+CAUSES_MAX = 3  # paths that are remembered of one inspection, or named at once
+ALL_CAUSES_MAX = 100
+NEW_CODE = "code that ran for the first time"
+
+
+class Inspection(NamedTuple):
+    """What the script held before a line of the journal; it keeps nothing of that alive."""
+
+    line: int
+    step: int
+    structure: Structure
+    digests: Mapping[str, int]
+
+
+class SkippedSteps(NamedTuple):
+    """The content of a skip: where the loop stands after it, the paths that have changed, and their small values."""
+
+    step: int
+    next_batch: Sequence[int]
+    paths: Sequence[str]
+    values: Sequence[str]
+
+
+class Findings(NamedTuple):
+    """The paths whose structure, and those whose value, differs from that of the last inspection."""
+
+    structure: list[str]
+    values: set[str]
+
+
+class Inspector:
+    """Attributes:
+    causes: the paths for which steps can't be skipped, with the number of these steps.
+    """
+
+    def __init__(self, loop: "Loop") -> None:
+        self._loop = loop
+        self._clock = loop.member.recorder.clock
+        self._is_on = loop.member.config.elasticity.script_state is ScriptState.SHARE
+        self._may_be_replayed = loop.member.client.fileno() is not None  # without a launcher, only from a checkpoint
+        self._budget: Budget | None = None
+        self._framework_structure: Callable[[], Structure] | None = None
+        self._wrappers: dict[stack.Place, list[type]] = {}
+        self._last: Inspection | None = None
+        self._only_here = Findings([], set())  # of the last inspection, what other workers have not found
+        self._num_inspected_steps = 0
+        self._times_found = Counter[str]()
+        self._has_told = False
+        self._num_entries = 0
+        self.causes = Counter[str]()
+
+    def follow_framework(self, structure: Callable[[], Structure] = dict) -> None:
+        """A framework asks for the steps; the job keeps its state. `structure`: of that, what only a replay makes."""
+        self._framework_structure = structure
+
+    def note_entry(self) -> None:
+        """The script begins to iterate over the steps. If it does so again in the same loop, an outer loop advances."""
+        self._num_entries += 1
+
+    def begin_loop(self) -> None:
+        """This worker has the state, and trains from here on."""
+        self._last = None
+        if self._is_on:
+            self._budget = self._budget or Budget(began_s=self._clock.monotonic())
+            new_code.start_counting()
+
+    @property
+    def _can_inspect(self) -> bool:
+        """Whether the script is asking for a step that is neither the first nor beyond the last one of its loop."""
+        loop = self._loop
+        is_between_steps = loop.present_step is None and not (loop.is_left or loop.is_ending or loop.replay.is_on)
+        is_inside = loop.steps_before < loop.member.step < loop.epochs.last_step
+        return self._budget is not None and is_between_steps and is_inside
+
+    # -- all workers together, between two steps -----------------------------------------------------------------
+
+    def is_due(self) -> bool:
+        """Whether this worker wants an inspection; all do one if any does."""
+        step = self._loop.member.step
+        if self._budget is None or not self._can_inspect or (self._last is not None and self._last.step == step):
+            return False
+        if not (self._may_be_replayed or self._loop.member.checkpoints.are_on):
+            return False
+        is_useful = self._last is None or step + 1 == self._loop.epochs.last_step or budget.is_early(step)
+        return self._budget.is_due(self._clock.monotonic(), is_useful=is_useful)
+
+    def inspect(self) -> None:
+        """Collective; raises PeerLost, and can be repeated then.
+
+        What only some workers have changed doesn't count: a replay is never the main worker, so it would not make that.
+        """
+        loop = self._loop
+        last = self._last
+        if not self._can_inspect or (last is not None and last.line == loop.replay.journal.position):
+            loop.workers.gather("inspects its script", None)  # for a new worker, or one that was interrupted
+            return
+        assert self._budget is not None
+        loop.member.await_device()
+        began_s = self._clock.monotonic()
+        present, inspection = self._inspect_script()
+        findings = Findings([], set()) if last is None else self._compare(last, inspection, present)
+        report = last and [last.line, bool(findings.structure), [*map(short_digest, findings.values)]]
+        cost_s = self._clock.monotonic() - began_s
+        reports = loop.workers.gather("inspects its script", report)
+        began_s = self._clock.monotonic() - cost_s  # without the wait for the others
+        self._last = inspection
+        if last is not None:
+            self._conclude(last, findings, [row for row in reports if row and row[0] == last.line], present)
+        self._budget = self._budget.after(began_s, self._clock.monotonic())
+
+    def _conclude(self, last: Inspection, findings: Findings, reports: Sequence[Any], present: Values) -> None:
+        num_steps = self._loop.member.step - last.step
+        self._num_inspected_steps += num_steps
+        if all(has_other_structure for _, has_other_structure, _ in reports):
+            self._note_causes(findings.structure, num_steps)
+            return
+        changed_everywhere = set.intersection(*(set(digests) for _, _, digests in reports))
+        paths = {path for path in findings.values if short_digest(path) in changed_everywhere}
+        self._only_here = Findings(findings.structure, findings.values - paths)
+        self._loop.replay.journal.add_skip(self._skip_since(last, paths, present))
+
+    def _note_causes(self, paths: Sequence[str], num_steps: int) -> None:
+        for path in [path for path in paths if path not in self._only_here.structure][:CAUSES_MAX]:
+            if path in self.causes or len(self.causes) < ALL_CAUSES_MAX:
+                self.causes[path] += num_steps
+                self._times_found[path] += 1
+        lasting = [
+            path
+            for path, times in self._times_found.items()
+            if times >= TELL_AFTER and self.causes[path] >= TELL_SHARE * self._num_inspected_steps and path != NEW_CODE
+        ]
+        if lasting and not self._has_told:
+            self._has_told = True
+            if self._loop.is_main:
+                seal.print_line(
+                    f"new workers and resumed runs must replay all steps, as {format_paths(lasting[:CAUSES_MAX])} "
+                    "changes all the time, and is no plain value. To make them fast, compute it from step.number, or "
+                    "use numbers, tensors, lists and dicts: see docs/new_workers.md"
+                )
+
+    # -- one worker, for a checkpoint ----------------------------------------------------------------------------
+
+    def skip_to_here(self) -> Skip | None:
+        """For the steps since the last inspection, if they can be skipped, as far as this worker alone can tell."""
+        self._may_be_replayed = True
+        last = self._last
+        if last is None or last.line == self._loop.replay.journal.position or not self._can_inspect:
+            return None
+        present, inspection = self._inspect_script()
+        findings = self._compare(last, inspection, present)
+        if causes := [path for path in findings.structure if path not in self._only_here.structure]:
+            self.causes |= Counter(causes[:CAUSES_MAX] if len(self.causes) < ALL_CAUSES_MAX else ())
+            return None
+        return self._skip_since(last, findings.values - self._only_here.values, present)
+
+    # -- what is compared ----------------------------------------------------------------------------------------
+
+    def _inspect_script(self) -> tuple[Values, Inspection]:
+        loop = self._loop
+        with loop.replay.unrecorded():
+            present = loop.script.small_values(VALUE_MAX)
+            structure = structure_of(present, has_framework=self._framework_structure is not None)
+        structure |= self._structure_of_job() | (self._framework_structure or self._structure_of_stack)()
+        digests = {path: value.digest for path, value in present.by_path.items()}
+        return present, Inspection(loop.replay.journal.position, loop.member.step, structure, digests)
+
+    def _compare(self, last: Inspection, inspection: Inspection, present: Values) -> Findings:
+        changed_values = self._loop.script.changes.settable_changes(present, last.digests)
+        return Findings(differing_paths(last.structure, inspection.structure), changed_values)
+
+    def _structure_of_job(self) -> Structure:
+        """What a replay learns only from the lines themselves, or from the script's calls."""
+        loop = self._loop
+        return {
+            "job.keep": len(loop.kept.objects),
+            "job.save": loop.files.has_saved,
+            "step.once": len(loop.replay.once_samples),
+            NEW_CODE: new_code.num_instructions(),
+        }
+
+    def _structure_of_stack(self) -> Structure:
+        """An iterator around the steps advances in each; only the count of `enumerate` can be set."""
+        step = self._loop.member.step
+        place = stack.asking_place()
+        if not stack.is_plain_for(place):
+            return {"next() of the steps": step}
+        others = [kind for kind in self._wrappers_at(place) if kind is not enumerate]
+        advancing = {f"{kind.__name__}() around the steps": step for kind in others}
+        return {"the loop over the steps": (place, self._num_entries), **advancing}
+
+    def _wrappers_at(self, place: stack.Place) -> list[type]:
+        if place not in self._wrappers:
+            self._wrappers[place] = [*map(type, stack.running_wrappers(_is_running_steps))]
+        return self._wrappers[place]
+
+    # -- skips ---------------------------------------------------------------------------------------------------
+
+    def _skip_since(self, last: Inspection, paths: Collection[str], present: Values) -> Skip:
+        loop = self._loop
+        journal = loop.replay.journal
+        assert loop.next_batch is not None
+        first = last.line
+        if (adjacent := journal.skip_at(first - 1)) is not None:
+            first = adjacent.first
+            paths = {*paths, *SkippedSteps(*adjacent.content).paths}
+        with loop.replay.unrecorded():
+            values = loop.script.changes.note_skipped(present, paths, loop.replay.limit_of(VALUE_MAX))
+        content = SkippedSteps(loop.member.step, loop.next_batch, sorted(paths), values)
+        return Skip.of(first, journal.position, content)
+
+    def apply(self, skipped: SkippedSteps) -> None:
+        """In a replay: let the script be where it would be after the skipped steps."""
+        loop = self._loop
+        num_steps = skipped.step - loop.member.step
+        loop.member.step = skipped.step
+        epoch, number = skipped.next_batch
+        loop.next_batch = epoch, number
+        present = loop.script.small_values(VALUE_MAX)
+        loop.script.changes.take_skipped(present, skipped.paths, skipped.values, loop.member.device)
+        counts_steps = self._framework_structure is None and not loop.script.visible_every
+        if counts_steps and enumerate in self._wrappers_at(stack.asking_place()):
+            for wrapper in stack.running_wrappers(_is_running_steps):
+                if type(wrapper) is enumerate and (count := stack.count_of(wrapper)) is not None:
+                    count.value += num_steps
+
+
+def _is_running_steps(thing: Any) -> bool:
+    return type(thing) is Steps and thing.is_running

@@ -1,0 +1,107 @@
+"""Checks the replay of a resumed run: its first step must give the weights that the earlier run got in that step.
+
+Inspections may miss something that the script has changed. New workers are compared with the others, but a resumed run
+has nobody. So when the step after a checkpoint is done, its digest is written into that checkpoint's folder.
+"""
+
+import json
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from elaswave.core.identity import digest_of, versions
+from elaswave.errors import ConfigError
+from elaswave.launch import seal
+from elaswave.script.replay.fallback import Mode
+from elaswave.state.checkpoint import folders
+
+if TYPE_CHECKING:
+    from elaswave.script.loop.loop import Loop
+
+NEXT_STEP_FILE = "next_step.json"
+FILE_BYTES_MAX = 1 << 20
+NAMED_MAX = 3
+NO_EFFECT = ("checkpoint.", "elasticity.", "snapshot.")  # beginnings of the settings that change no bit
+Reference = Mapping[str, Any]  # the content of that file
+
+
+def read_reference(checkpoint: Path) -> Reference | None:
+    """None if the run has ended with this checkpoint, or the file is left over from another one of this name."""
+    with suppress(OSError, ValueError, KeyError, TypeError), (checkpoint / NEXT_STEP_FILE).open("rb") as file:
+        stored = json.loads(file.read(FILE_BYTES_MAX))
+        if stored["run"] == folders.run_of(checkpoint):
+            return {"step": int(stored["step"]), "digest": str(stored["digest"]), "setup": dict(stored["setup"])}
+    return None
+
+
+class Verification:
+    """Attributes:
+    reference: what the next step must give; all workers of a resumed run have it.
+    """
+
+    def __init__(self, loop: "Loop") -> None:
+        self._loop = loop
+        self._member = loop.member
+        self.reference: Reference | None = None
+        self._checkpoint_step: int | None = None  # of the last checkpoint, until its reference is written
+        self._digest = ""  # of the step after it
+
+    def _setup(self) -> dict[str, str]:
+        """Digests of all that is known to decide the bits."""
+        setup = {**self._member.identity, **versions(self._member.device_kind)}
+        return {name: digest_of(value) for name, value in setup.items() if not name.startswith(NO_EFFECT)}
+
+    # -- the run that writes checkpoints -------------------------------------------------------------------------
+
+    def note_checkpoint(self) -> None:
+        """A checkpoint of the last step was written, or is being written."""
+        if self._member.is_exact and self._member.step != self._checkpoint_step:
+            self._checkpoint_step = self._member.step
+            self._digest = ""
+
+    def record(self) -> None:
+        """After each step: write the reference of the last checkpoint, once that is complete."""
+        step = self._checkpoint_step
+        checkpoints = self._member.checkpoints
+        if step is None or not self._loop.workers.is_first:
+            return
+        if self._member.step == step + 1:
+            self._digest = self._loop.weights_digest
+        if not self._digest or checkpoints.is_writing:
+            return
+        folder = checkpoints.path_of(step)
+        with suppress(OSError):  # a full disk must not end the training
+            if folders.run_of(folder) == checkpoints.run:
+                self._checkpoint_step = None
+                reference = {"run": checkpoints.run, "step": step + 1, "digest": self._digest, "setup": self._setup()}
+                folders.write_file(folder / NEXT_STEP_FILE, json.dumps(reference))
+
+    # -- the resumed run -----------------------------------------------------------------------------------------
+
+    def check(self, step: int) -> None:
+        """The script's code of a step has run, and the step is about to count. This process may end here."""
+        reference = self.reference
+        self.reference = None
+        loop = self._loop
+        if reference is None or reference["step"] != step or not self._member.is_exact:
+            return
+        if loop.weights_digest == reference["digest"]:
+            return
+        problem = f"step {step} has given other weights than in the run that wrote the checkpoint"
+        setup = self._setup()
+        changed = [name for name in setup | reference["setup"] if setup.get(name) != reference["setup"].get(name)]
+        has_skipped = loop.replay.mode is Mode.FEW and loop.replay.journal.has_skips
+        if has_skipped and not changed:
+            loop.fallback.restart_job(problem)
+            why = f"{problem}; --elasticity.script_state=replay replays all steps before it"
+            raise ConfigError(folders.RESUME_SETTING, str(self._member.checkpoints.origin), why)
+        if not loop.is_main:
+            return
+        if not changed:
+            seal.print_line(f"{problem}, with the same script and settings: data, files or the machine may differ")
+        elif has_skipped:
+            seal.print_line(
+                f"{problem}, as expected with another {', '.join(changed[:NAMED_MAX])}. If that should change nothing, "
+                "resume with --elasticity.script_state=replay"
+            )

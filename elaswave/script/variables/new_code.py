@@ -1,0 +1,65 @@
+"""Counts the instructions of the script that have run, from Python 3.12 on.
+
+Code that runs for the first time may change what no inspection sees, such as a variable deep in a library. Each
+instruction is reported once, and costs nothing afterwards.
+"""
+
+import sys
+from types import CodeType
+from typing import Any
+
+from elaswave.script.variables import objects
+
+TOOL_IDS = (4, 3)  # the ids of `sys.monitoring` that Python reserves for no kind of tool
+_monitoring: Any = getattr(sys, "monitoring", None)
+
+
+class _Counter:
+    def __init__(self) -> None:
+        self.num_instructions = 0
+        self._tool: int | None = None
+
+    def start(self) -> None:
+        if _monitoring is None or self._tool is not None:
+            return
+        self._tool = next((tool for tool in TOOL_IDS if _monitoring.get_tool(tool) is None), None)
+        if self._tool is None:
+            return
+        events = _monitoring.events
+        _monitoring.use_tool_id(self._tool, "elaswave")
+        _monitoring.register_callback(self._tool, events.PY_START, self._on_start)
+        _monitoring.register_callback(self._tool, events.INSTRUCTION, self._on_instruction)
+        _monitoring.set_events(self._tool, events.PY_START)
+
+    def watch(self, code: CodeType) -> None:
+        if self._tool is not None:
+            _monitoring.set_local_events(self._tool, code, _monitoring.events.INSTRUCTION)
+
+    def _on_start(self, code: CodeType, _offset: int) -> Any:
+        module = sys._getframe(1).f_globals.get("__name__")
+        is_generated = code.co_filename.startswith("<")  # as by `dataclass` or `torch.compile`, in the script's module
+        if type(module) is str and not is_generated and module in sys.modules and objects.is_of_script(module):
+            self.watch(code)
+        return _monitoring.DISABLE
+
+    def _on_instruction(self, _code: CodeType, _offset: int) -> Any:
+        self.num_instructions += 1
+        return _monitoring.DISABLE
+
+
+_counter = _Counter()
+
+
+def start_counting() -> None:
+    """From now on, also in the script's functions that are running."""
+    _counter.start()
+    frame = sys._getframe(1)
+    while (frame := frame.f_back) is not None:
+        module = frame.f_globals.get("__name__")
+        if type(module) is str and objects.is_of_script(module):
+            _counter.watch(frame.f_code)
+
+
+def num_instructions() -> int:
+    """How many have run for the first time; always 0 before Python 3.12."""
+    return _counter.num_instructions

@@ -1,0 +1,324 @@
+"""What the script holds that values can't restore: which objects there are, hooks, and where its iterators stand.
+
+A worker compares its structure only with its own earlier one, so addresses and raw memory will do. An object that it
+can't see into counts as changed, unless its type is in `INERT`. So a missing entry there costs time, but a wrong one
+gives a wrong replay.
+"""
+
+import ctypes
+import gc
+import os
+import types
+import zlib
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Collection
+from contextlib import suppress
+from functools import cache, partial
+from io import IOBase
+from itertools import count
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils.data import Dataset
+
+from elaswave.script.variables import objects
+from elaswave.script.variables.objects import ARRAYS, CONTAINERS, SIMPLE_TYPES, is_of_product, is_of_script
+from elaswave.script.variables.undo import is_plain
+from elaswave.script.variables.values import UNKNOWN, Value, Values, has_state
+from elaswave.state import rng, states
+from elaswave.state.states import is_immutable
+
+Structure = dict[str, Any]  # by path; the entries are only compared for equality
+
+DATA_CONTAINERS = frozenset({list, tuple, dict, OrderedDict, deque, set, frozenset, Counter, defaultdict})
+TRANSPARENT = (*CONTAINERS, *ARRAYS, *rng.GENERATOR_TYPES, type, partial, types.SimpleNamespace, str, int, float)
+"""Types in C of which the walk sees all that they hold."""
+INERT = (
+    # parts of the interpreter
+    *("builtins.builtin_function_or_method", "builtins.method", "builtins.function", "builtins.code"),
+    *("builtins.property", "builtins.ellipsis", "builtins.NotImplementedType", "builtins.mappingproxy"),
+    *("builtins.staticmethod", "builtins.classmethod", "builtins.wrapper_descriptor", "builtins.getset_descriptor"),
+    *("builtins.frame", "weakref.", "re.", "types.", "typing.", "_abc.", "functools._lru_cache_wrapper", "operator."),
+    *("decimal.", "zoneinfo."),
+    # what belongs to the process
+    *("_thread.", "threading.", "_multiprocessing.", "multiprocessing.synchronize", "multiprocessing.context"),
+    *("torch.distributed", "torch._C._distributed"),
+    # what only writes
+    *("logging.", "tqdm.", "rich.", "torch.utils.tensorboard", "tensorboard", "wandb.", "mlflow."),
+    # data, and functions of data
+    *("tokenizers.", "sentencepiece.", "pyarrow.", "PIL.", "builtins.ImagingCore", "numpy.dtype", "numpy.ufunc"),
+    *("numpy._ArrayFunctionDispatcher", "torch.layout", "torch.memory_format"),
+)
+"""Beginnings of the names of types on whose inner state a training doesn't depend."""
+FRAMEWORKS = ("transformers.trainer", "accelerate.", "lightning.", "elaswave.integrations.", "tqdm.")
+"""Beginnings of the modules whose objects a framework's integration restores from the state that it keeps."""
+READABLE_IN_MEMORY = ("builtins", "itertools", "_collections", "collections", "_io")
+"""Modules whose types in C have all their state in their own fields, or in objects that the collector knows."""
+METHODS = "methods of classes"
+DATA_DEPTH = 16
+INNER_DEPTH = 6
+ARRAY_BYTES_MAX = 1 << 20  # of a larger array within an object that can't be restored, only the address counts
+_CACHED_FUNCTION = type(cache(len))
+_unique_numbers = count()
+
+
+def structure_of(present: Values, *, has_framework: bool) -> Structure:
+    """What must be equal at two moments, if values alone are to lead from the first to the second.
+
+    `has_framework`: one runs the loop, and its own objects are left out.
+    """
+    by_path = present.by_path
+    first_paths = {
+        id(value.thing): path for path, value in by_path.items() if value.digest != UNKNOWN or value.holder is None
+    }
+    structure = _process_state()
+    within_data = set[str]()  # paths of containers that are sent whole, and of their parts
+    of_framework = set[str]()
+    kinds = set[type]()
+    for path, value in by_path.items():
+        thing = value.thing
+        holder = value.holder
+        if has_framework and _is_of_framework(thing, is_held_by_one=holder is not None and holder.path in of_framework):
+            of_framework.add(path)
+            continue
+        kinds.add(type(thing))
+        if holder is None:
+            structure[path] = "root"
+        elif holder.path in within_data:
+            within_data.add(path)
+            is_alias = value.digest == UNKNOWN and id(thing) in first_paths
+            if is_alias and tuple not in (type(thing), type(holder.thing)):
+                structure[path] = "same as", first_paths[id(thing)]
+        elif is_immutable(thing):
+            structure[path] = value.digest if isinstance(holder.thing, tuple) else "data"  # an entry that can't be set
+        elif id(thing) in present.left_out:
+            structure[path] = "kept", id(thing), _hooks_of(thing), _beside_state(thing)
+        elif first_paths.get(id(thing), path) != path:
+            structure[path] = "same as", first_paths[id(thing)]
+        elif type(thing) in DATA_CONTAINERS and _is_data(thing, present.left_out):
+            within_data.add(path)
+            structure[path] = type(thing).__name__
+        else:
+            structure[path] = type(thing).__qualname__, _form_of(value)
+    return structure | {METHODS: _methods_of(kinds)}
+
+
+def differing_paths(before: Structure, now: Structure) -> list[str]:
+    paths = [path for path in before | now if before.get(path, ...) != now.get(path, ...)]
+    return [path for path in paths if path != METHODS] or paths  # a new object may bring a new class
+
+
+def _is_of_framework(thing: Any, *, is_held_by_one: bool) -> bool:
+    module = thing.f_globals.get("__name__", "") if type(thing) is types.FrameType else str(type(thing).__module__)
+    if module.startswith(FRAMEWORKS):
+        return True
+    return is_held_by_one and not is_of_script(module) and not issubclass(type(thing), (torch.nn.Module, Dataset))
+
+
+def _is_data(thing: Any, kept: Collection[int], depth: int = DATA_DEPTH) -> bool:
+    """Whether a value arrives in another process as what it is: a named tuple doesn't."""
+    kind = type(thing)
+    if is_immutable(thing):
+        return True
+    if id(thing) in kept:
+        return False
+    if issubclass(kind, torch.Tensor):
+        return not issubclass(kind, torch.nn.Parameter) and is_plain(thing.detach())
+    if issubclass(kind, np.ndarray):
+        return is_plain(thing)
+    if kind not in DATA_CONTAINERS or not depth:
+        return False
+    if kind is defaultdict and depth < DATA_DEPTH and thing.default_factory not in states.FACTORIES.values():
+        return False  # the outermost container is filled, and keeps its factory
+    if issubclass(kind, dict) and not all(map(is_immutable, thing)):
+        return False
+    parts = thing.values() if issubclass(kind, dict) else thing
+    return set(map(type, parts)) <= SIMPLE_TYPES or all(_is_data(part, kept, depth - 1) for part in parts)
+
+
+def _form_of(value: Value) -> Any:
+    """Of an object that is no plain data: all of it that the values of its parts don't restore."""
+    thing = value.thing
+    kind = type(thing)
+    if issubclass(kind, torch.Tensor):
+        return thing.is_leaf and (thing.requires_grad, _hooks_of(thing), _inner_state(vars(thing)))
+    if issubclass(kind, np.ndarray):
+        return _inner_state(thing.tolist()) if thing.dtype.hasobject else None
+    if issubclass(kind, torch.optim.Optimizer):
+        return _parameters_of(thing), _hooks_of(thing)
+    if issubclass(kind, rng.GENERATOR_TYPES) or objects.is_elaswave_class(kind):
+        return None
+    if (form := _form_of_code(thing)) is not NotImplemented:
+        return form
+    if _is_inert(kind):
+        return id(thing)
+    if issubclass(kind, IOBase):
+        return _inner_state(thing)
+    is_left_out = value.digest == UNKNOWN and not issubclass(kind, CONTAINERS)  # by the walk, as it holds a lock
+    if is_left_out or _has_native_state(kind):
+        return _inner_state(thing)
+    if issubclass(kind, CONTAINERS) and len(thing) > objects.LONG_CONTAINER:  # the walk may not reach all entries
+        entries = thing.values() if isinstance(thing, dict) else thing
+        parts = (part for entry in entries for part in _attributes_of(entry).values())
+        return value.digest, hash(tuple(map(id, parts)))
+    return value.digest
+
+
+def _form_of_code(thing: Any) -> Any:
+    """Of functions, classes and modules; NotImplemented for other objects."""
+    kind = type(thing)
+    if kind is types.FunctionType:
+        defaults = (*(thing.__defaults__ or ()), *(thing.__kwdefaults__ or {}).values())
+        return id(thing.__code__), [_inner_state(default) for default in defaults]
+    if kind is types.MethodType:
+        return id(thing.__func__)
+    if kind in (types.BuiltinMethodType, types.MethodWrapperType):
+        return thing.__name__, _inner_state(thing.__self__)
+    if kind is _CACHED_FUNCTION:
+        return thing.cache_info().misses
+    if issubclass(kind, type):
+        return _functions_of(thing)
+    if issubclass(kind, types.ModuleType):
+        variables = _attributes_of(thing)
+        name = variables.get("__name__", "")
+        if is_of_script(name) or is_of_product(name):
+            return None
+        # A package gets a variable for each submodule that is imported, which a replay does when it needs it.
+        return hash(tuple(id(part) for part in variables.values() if type(part) is not types.ModuleType))
+    return NotImplemented
+
+
+def _attributes_of(thing: Any) -> Any:
+    """Without running code of the object."""
+    try:
+        return object.__getattribute__(thing, "__dict__")
+    except (AttributeError, TypeError):
+        return {}
+
+
+def _functions_of(kind: type) -> list[int]:
+    return [id(part) for part in vars(kind).values() if type(part) is types.FunctionType]
+
+
+def _methods_of(kinds: Collection[type]) -> set[int]:
+    """Scripts patch classes, too. The types of data have no functions, so they may come and go."""
+    bases = {base for kind in kinds if not issubclass(kind, (*ARRAYS, *DATA_CONTAINERS)) for base in kind.__mro__}
+    return {function for base in bases if not objects.is_elaswave_class(base) for function in _functions_of(base)}
+
+
+def _beside_state(kept: Any) -> Any:
+    """Of a kept object, what its state lacks: attributes of a parameter, and functions."""
+    attributes = _attributes_of(kept)
+    if issubclass(type(kept), torch.Tensor):
+        return _inner_state(attributes, 2)
+    if issubclass(type(kept), torch.optim.Optimizer):
+        return _parameters_of(kept)
+    lists = (held[: objects.LONG_CONTAINER] if type(held) is list else [held] for held in attributes.values())
+    return [id(part.__code__) for parts in lists for part in parts if type(part) is types.FunctionType]
+
+
+def _parameters_of(optimizer: torch.optim.Optimizer) -> list[list[int]]:
+    return [[*map(id, group["params"])] for group in optimizer.param_groups]
+
+
+def _hooks_of(thing: Any) -> list[int]:
+    """The numbers of the script's hooks on a tensor or an optimizer; torch gives each new hook the next one."""
+    if issubclass(type(thing), torch.Tensor):
+        tables = [thing._backward_hooks, thing._post_accumulate_grad_hooks]
+    else:
+        tables = [table for name, table in _attributes_of(thing).items() if name.endswith("_hooks")]
+    hooks = [entry for table in tables if isinstance(table, dict) for entry in table.items()]
+    return [number for number, hook in hooks if not is_of_product(_module_of(hook))]
+
+
+def _module_of(function: Any) -> Any:
+    return getattr(function.func if isinstance(function, partial) else function, "__module__", None)
+
+
+def _inner_state(thing: Any, depth: int = INNER_DEPTH) -> Any:
+    """Of an object that values can't restore; a new number each time if it can't be seen."""
+    kind = type(thing)
+    if is_immutable(thing):
+        return repr(thing)
+    if issubclass(kind, np.ndarray):
+        return zlib.crc32(thing.tobytes()) if thing.nbytes < ARRAY_BYTES_MAX else id(thing)
+    if issubclass(kind, torch.Tensor):
+        return id(thing), 0 if thing.is_inference() else thing._version
+    if not depth or issubclass(kind, (type, types.ModuleType)) or objects.is_elaswave_class(kind) or _is_inert(kind):
+        return id(thing)
+    if issubclass(kind, rng.GENERATOR_TYPES):
+        return rng.state_text(thing) if has_state(thing) else None
+    if issubclass(kind, CONTAINERS):
+        parts = [*(thing.values() if isinstance(thing, dict) else thing)]
+        is_long = len(parts) > objects.LONG_CONTAINER
+        return hash(tuple(map(id, parts))) if is_long else [_inner_state(part, depth - 1) for part in parts]
+    if issubclass(kind, IOBase) and not _is_readable(thing):  # what is only written can't change the training
+        return None
+    if kind is types.GeneratorType:
+        if thing.gi_running or thing.gi_frame is None:  # the walk has the variables of a running one
+            return thing.gi_running
+        if is_of_product(thing.gi_frame.f_globals.get("__name__")):
+            return None
+    if not _has_native_state(kind):
+        return [_inner_state(part, depth - 1) for part in objects.attributes_of(thing).values()]
+    return _native_state(thing, depth)
+
+
+def _is_readable(file: Any) -> bool:
+    try:
+        return file.readable()
+    except (ValueError, OSError):  # it is closed
+        return False
+
+
+def _native_state(thing: Any, depth: int) -> Any:
+    kind = type(thing)
+    with suppress(TypeError, ValueError, BufferError), memoryview(thing) as memory:
+        return zlib.crc32(memory.tobytes())
+    if not any(base.__module__ in READABLE_IN_MEMORY for base in kind.__mro__[:-1]):
+        return "unseen", next(_unique_numbers)
+    fields = ctypes.string_at(id(thing) + object.__basicsize__, kind.__basicsize__ - object.__basicsize__)
+    return fields, [_inner_state(part, depth - 1) for part in gc.get_referents(thing)]
+
+
+@cache
+def _is_inert(kind: type) -> bool:
+    bases = [base for base in kind.__mro__ if base is kind or base.__module__ != "typing"]  # `Generic` says nothing
+    return any(f"{base.__module__}.{base.__qualname__}".startswith(INERT) for base in bases)
+
+
+@cache
+def _has_native_state(kind: type) -> bool:
+    """Whether its objects have fields in C, besides attributes."""
+    if issubclass(kind, TRANSPARENT):
+        return False
+    members = (member for base in kind.__mro__ if "__slots__" in vars(base) for member in vars(base).values())
+    num_slots = sum(type(member) is types.MemberDescriptorType for member in members)
+    num_known = num_slots + (kind.__weakrefoffset__ > 0) + (kind.__dictoffset__ > 0)
+    return kind.__basicsize__ > object.__basicsize__ + num_known * ctypes.sizeof(ctypes.c_void_p)
+
+
+def _process_state() -> Structure:
+    """What no variable of the script leads to."""
+    tables = [table for name, table in vars(torch.nn.modules.module).items() if name.startswith("_global_")]
+    return {
+        "os.environ": hash(frozenset(os.environb.items())),
+        "the working directory": os.getcwd(),
+        "hooks of all modules": [[*table] for table in tables if isinstance(table, dict)],
+        "settings of torch": (
+            torch.get_default_dtype(),
+            torch.is_grad_enabled(),
+            torch.is_autocast_enabled("cpu"),
+            torch.is_autocast_enabled("cuda"),
+            torch.are_deterministic_algorithms_enabled(),
+            torch.backends.cudnn.benchmark,
+            torch.backends.mkldnn.enabled,
+            _matmul_precision(),
+        ),
+    }
+
+
+def _matmul_precision() -> Any:
+    """From torch 2.9 on the older call raises if the script has used the newer setting."""
+    return getattr(torch.backends.cuda.matmul, "fp32_precision", None) or torch.get_float32_matmul_precision()
