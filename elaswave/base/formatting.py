@@ -28,6 +28,16 @@ def counted(number: int, noun: str) -> str:
     return f"{number} {noun}{'s' * (number != 1)}"
 
 
+def time_left(seconds: float) -> str:
+    """An estimate, such as `40 s`, `12 min` or `3 h 5 min`."""
+    if seconds < 99.5:
+        return f"{seconds:.0f} s"
+    hours, minutes = divmod(round(seconds / 60), 60)
+    if hours >= 48:
+        return f"{hours // 24} d {hours % 24} h"
+    return f"{hours} h {minutes} min" if hours else f"{minutes} min"
+
+
 def percent(share: float) -> str:
     return f"{100 * share:.0f} %"
 

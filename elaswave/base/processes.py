@@ -11,6 +11,7 @@ from elaswave.base import linux
 from elaswave.base.topology import MACHINE_DIGITS
 
 _STOPPED_STATES = frozenset("tT")
+_EXIT_STATUS_FIELD = 49  # field 52 in proc_pid_stat(5)
 
 
 def _stat(pid: int) -> list[str] | None:
@@ -26,6 +27,25 @@ def is_stopped(pid: int) -> bool:
     """Whether a process is in state T: stopped by a signal or a debugger."""
     fields = _stat(pid)
     return fields is not None and fields[0] in _STOPPED_STATES
+
+
+def exit_code(pid: int) -> int | None:
+    """How a process ends, as in `Popen.returncode`; known as soon as it begins to. None if it is gone, or for 0."""
+    fields = _stat(pid)
+    if fields is None or len(fields) <= _EXIT_STATUS_FIELD or fields[0] in _STOPPED_STATES:
+        return None
+    with contextlib.suppress(ValueError):
+        return os.waitstatus_to_exitcode(int(fields[_EXIT_STATUS_FIELD])) or None
+    return None
+
+
+def describe_exit(exit_code: int) -> str:
+    if exit_code >= 0:
+        return f"exit code {exit_code}"
+    try:
+        return signal.Signals(-exit_code).name
+    except ValueError:
+        return f"signal {-exit_code}"
 
 
 def parent_pid(pid: int) -> int:

@@ -10,7 +10,7 @@ from statistics import median
 from rich.console import Console
 from rich.text import Text
 
-from elaswave.base.formatting import duration
+from elaswave.base.formatting import duration, percent
 from elaswave.cli.arguments import RUNS_HELP, Parser
 from elaswave.run.monitor.console import STATE_STYLES
 from elaswave.run.monitor.recovery_text import recovery_table
@@ -53,6 +53,8 @@ def show(report: RunReport, folder: Path) -> None:
     Console().print(Text(state, style=STATE_STYLES[report.status]), soft_wrap=True)
     for name, value in facts(report):
         print(_wrapped_row(name, value, width))
+    if report.history.command:
+        print(f"{'command':<{NAME_WIDTH}}{report.history.command}")
     if trainings := describe_trainings(folder):
         print(f"{'this is':<{NAME_WIDTH}}{trainings}")
     print(f"{'report':<{NAME_WIDTH}}{folder / 'report.html'}")
@@ -66,18 +68,25 @@ def _wrapped_row(name: str, value: str, width: int) -> str:
 
 def facts(report: RunReport) -> list[tuple[str, str]]:
     ledger = report.ledger
+    run = report.history.run
     mttrs_s = report.mttrs_s
     last = ledger.steps[-1] if ledger.steps else None
     trained = f"{ledger.samples} trained, {ledger.samples_lost} lost, {ledger.duplicate_samples} twice"
     rows = [
-        ("steps", f"{report.last_step} of {report.target_steps or '?'}"),
+        ("steps", f"{report.last_step} {report.steps_text()}"),
         ("final loss", "-" if last is None or last.loss is None else f"{last.loss:.6g}"),
         (ledger.unit, trained),
     ]
     if ledger.unconfirmed_samples:
         rows.append(("", f"{ledger.unconfirmed_samples} of them confirmed only by the step's vote"))
+    if rate := report.rate_text():
+        goodput = run.goodput
+        rows.append(("rate", rate + ("" if goodput is None else f", goodput {percent(goodput)}")))
+    if report.status.is_ongoing and (left := run.time_left_text()):
+        rows.append(("time", left))
     if mttrs_s:
-        text = f"{duration(median(mttrs_s))} median, {duration(max(mttrs_s))} worst of {len(mttrs_s)}"
+        of_several = f" median, {duration(max(mttrs_s))} worst of {len(mttrs_s)}" if len(mttrs_s) > 1 else ""
+        text = duration(median(mttrs_s)) + of_several
         rows.append(("MTTR", f"{text}, from the fault to the next committed step"))
     rows.extend(
         (

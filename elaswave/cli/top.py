@@ -11,6 +11,7 @@ from rich.text import Text
 from elaswave.base.clock import SYSTEM
 from elaswave.cli.arguments import Parser
 from elaswave.run.event_files import Follower
+from elaswave.run.event_skimming import skim
 from elaswave.run.monitor.live_run import LiveRun
 from elaswave.run.monitor.runs import is_over
 from elaswave.run.monitor.top_screen import screen
@@ -39,7 +40,7 @@ def run(argv: Sequence[str]) -> int:
         name = folder.resolve().name
         return Group(screen(live_run, name, SYSTEM.wall(), height, out.width, over=is_over(live_run)), *more)
 
-    live_run.observe_all(follower.stream())
+    live_run.observe_all(skim(follower))
     if arguments.once or not sys.stdout.isatty():
         out.print(display(NON_TERMINAL_HEIGHT))
     else:

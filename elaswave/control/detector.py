@@ -69,7 +69,7 @@ AWAITED_S = 3.0  # a blocked worker reports every second which worker blocks it;
 class Evidence(StrEnum):
     """The sign by which a death was detected, fastest first."""
 
-    MUTEX = "the kernel released its lock"
+    MUTEX = "its process is ending"  # the kernel has released its lock
     EXIT = "its process ended"
     HANGUP = "its connection broke"
     LAUNCHER = "its launcher saw it end"

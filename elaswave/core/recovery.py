@@ -143,6 +143,8 @@ def report_recovery(member: Member, fields: RecoveryFields) -> None:
         phases_s=recovery.phases_s,
         choice=recovery.choice,
         epoch=view.epoch,
+        workers=len(view.members),
+        last=member.config.training.steps,
         lowest_rank=view.members[0].rank,
         plan="; ".join(filter(None, (member.engine.describe_plan(), recovery.reason_of_choice))),
         memory=member.client.memory_inode,

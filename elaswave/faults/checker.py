@@ -54,7 +54,7 @@ def _judge(record: RunRecord, reference: Mapping[int, str] | None, over: bool) -
         Rule.LEDGER: (steps, _ledger(record)),
         Rule.DIGESTS: (steps + (" and a reference" if reference is not None else ""), _digests(record, reference)),
         Rule.SURVIVORS: (workers, _survivors(record)),
-        Rule.VIEWS: (_count(record.views, "view"), _views(record)),
+        Rule.VIEWS: (_count(record.views, "membership"), _views(record)),
         Rule.PRIMARIES: (primaries, _primaries(record)),
         Rule.DEADLINES: (workers, _deadlines(record)),
     }

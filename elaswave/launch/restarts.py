@@ -6,7 +6,6 @@ replaced at once; if members fail again and again, the primary decides: see `con
 """
 
 import re
-import signal
 from dataclasses import dataclass
 from enum import StrEnum
 
@@ -109,15 +108,6 @@ def _backoff_s(failures: int) -> float:
 def error_kind_of(error: str) -> str:
     """The error without its numbers, such as sample indices or addresses, by which equal errors are recognized."""
     return re.sub(r"0x[0-9a-f]+|\d+", "0", error)
-
-
-def describe_exit(exit_code: int) -> str:
-    if exit_code >= 0:
-        return f"exit code {exit_code}"
-    try:
-        return signal.Signals(-exit_code).name
-    except ValueError:
-        return f"signal {-exit_code}"
 
 
 def shell_status(exit_code: int) -> int:

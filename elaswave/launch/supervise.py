@@ -14,9 +14,9 @@ from collections.abc import Sequence
 from types import FrameType
 
 from elaswave.base.clock import SYSTEM, Deadline
-from elaswave.base.processes import kill_session
+from elaswave.base.processes import describe_exit, kill_session
 from elaswave.launch import bootstrap, exit_report
-from elaswave.launch.restarts import JOINED_S, Action, RestartHistory, WorkerEnd, decide, describe_exit, shell_status
+from elaswave.launch.restarts import JOINED_S, Action, RestartHistory, WorkerEnd, decide, shell_status
 
 _FORWARDED_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
 _STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)

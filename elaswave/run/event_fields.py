@@ -242,6 +242,8 @@ class Commit(ByWorker):
     """Bytes sent to neighbours for snapshots since the previous step."""
     last: int | None = None
     """Number of the last step, if it differs from that in `run`."""
+    loop: int | None = None
+    """Number of the script's loop, from the second on; `last` is the last step of that loop."""
     lr: float | None = None
     mhz: int | None = None
     """Clock of the worker's device, after it was set."""
@@ -277,6 +279,7 @@ class CommitFields(TypedDict, total=False):
     """Fields of `Commit`: if the config does not know the last step, clocks are set, or not the links carry tensors."""
 
     last: int
+    loop: int
     mhz: int
     energy_j: float
     energy_nominal_j: float
@@ -303,6 +306,10 @@ class Recovered(ByWorker):
     """Lost ranks."""
     lowest_rank: int
     """The lowest rank of the view."""
+    workers: int | None = None
+    """Number of its members."""
+    last: int | None = None
+    """As in `step_committed`."""
     cause: str
     phases_s: Mapping[str, float]
     """Seconds by phase."""
@@ -510,6 +517,15 @@ class Death(Event):
     rank: int | None
     pid: int | None
     evidence: str
+    """How its process has ended, such as `SIGKILL` or `exit code 1`, its error, or why it counts as dead."""
+    silent_s: float = 0.0
+    """For a worker that hung or was stopped: how long it had made no progress."""
+
+
+class SilenceFields(TypedDict, total=False):
+    """Field of `Death` for a worker that still lived."""
+
+    silent_s: float
 
 
 @event(Kind.SPARE)

@@ -5,7 +5,7 @@ the lines around a moment are found by bisection.
 """
 
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -31,6 +31,7 @@ class _WorkerFile:
 
     def __init__(self, path: Path) -> None:
         self._path = path
+        self.worker_id = path.stem.split("-", 2)[-1]
         self.status = path.stat()
         self.size = self._last_line_end()
         self.events: dict[int, Event] = {}  # that were taken, by the offsets of their lines
@@ -137,14 +138,14 @@ def skim(follower: Follower) -> list[Event]:
     return _merged(events, files)
 
 
-def events_since(follower: Follower, t: float) -> list[Event]:
-    """The events from about a time on, and the view of that time; the follower, a new one, goes on with later ones."""
+def events_since(follower: Follower, t: float, worker_ids: Collection[str]) -> list[Event]:
+    """All events of nodes, and those of some workers from a few steps before a time on; the follower goes on, too."""
     files = _files_of_workers(follower)
     of_nodes = _events_of_nodes(follower, files)
-    older_views = [event for event in of_nodes if event.get("kind") == Kind.VIEW and time_of(event) < t]
-    for file in files:
-        file.take(file.offset_at(t), CHANGE_BYTES_MAX * 8)
-    return [*older_views[-1:], *(event for event in _merged(of_nodes, files) if time_of(event) >= t)]
+    wanted = [file for file in files if file.worker_id in worker_ids]
+    for file in wanted:
+        file.take(file.offset_at(t) - 4 * BLOCK_BYTES, file.size + 1)
+    return _merged(of_nodes, wanted)
 
 
 def _files_of_workers(follower: Follower) -> list[_WorkerFile]:

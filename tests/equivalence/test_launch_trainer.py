@@ -99,7 +99,7 @@ def check_interrupted(session: Session, terminal: Terminal) -> None:
 COMMANDS = {"launch": ["launch", "configs/train/gpt_tiny.toml", "--workers", "3"], "demo": ["demo", "--workers", "3"]}
 
 
-MOMENTS = {"import": "starting 3 workers", "formation": "view 1: 3 workers", "training": r"step \d+/"}
+MOMENTS = {"import": "starting 3 workers", "formation": r"step 0/", "training": r"step [1-9]\d*/"}
 USUAL = ("launch", "import")
 """The test of a second Ctrl-C interrupts a training; and the demo is launched as other jobs are."""
 
@@ -135,10 +135,10 @@ def test_a_second_ctrl_c_ends_at_once(session: Session):
 def test_the_demo_shows_a_recovery_and_equal_bits(session: Session, columns: int, turned: bool):
     terminal = session.run("demo", size=(40, columns))
     terminal.wait_text("fault: kill rank 2", TIMEOUT_S)
-    terminal.wait_text("back in", TIMEOUT_S)
+    terminal.wait_text("training stood still for", TIMEOUT_S)
     session.hurry.touch()
     assert terminal.wait_end(TIMEOUT_S) == 0, terminal.text
-    assert "spare activated" in terminal.text
+    assert "rank 2 died: SIGKILL" in terminal.text
     end = terminal.text[terminal.text.index("\n3. ") :]
     assert f"all {STEPS} steps are equal, bit for bit" in end
     assert f"{STEPS * MICRO_BATCHES} trained, 0 lost, 0 twice" in end

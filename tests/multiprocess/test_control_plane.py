@@ -12,6 +12,7 @@ from elaswave.base import processes
 from elaswave.base.clock import Deadline
 from elaswave.base.life_mutex import DeathWatch
 from elaswave.control.detector import Evidence, Timeouts
+from elaswave.control.node.workers import NodeWorkers
 from elaswave.control.protocol.wire import Stream
 from elaswave.errors import DeadlineExceeded, LaunchError
 
@@ -250,15 +251,19 @@ def test_stopping_the_service_fences_workers_and_leaves_nothing_behind():
     assert len(os.listdir("/proc/self/fd")) <= descriptors, "fewer when what tests before had left is gone meanwhile"
 
 
-def test_a_death_is_noticed_although_the_victim_has_much_memory():
+def test_a_death_is_noticed_although_the_victim_has_much_memory(monkeypatch):
     with Cluster() as cluster:
         service = cluster.node(workers=2)
         survivor = cluster.worker(service, 0)
         victim = cluster.worker(service, 1, TEST_RESIDENT_BYTES=str(1 << 29))
         victim.wait("joined")
+        signs = []
+        death_sign = NodeWorkers.death_sign
+        monkeypatch.setattr(NodeWorkers, "death_sign", lambda *given: signs.append(given[3]) or death_sign(*given))
         victim.kill()
         survivor.wait("view", ranks=[0])
-        assert Evidence.MUTEX in cluster.sink.wait("death")["evidence"]
+        assert signs[0] is Evidence.MUTEX
+        assert cluster.sink.wait("death")["evidence"] == "SIGKILL"
 
 
 def kept_of_workers():

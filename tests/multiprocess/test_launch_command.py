@@ -1,12 +1,17 @@
 """`elaswave launch` with toy workers: where it tells the run folder, how it stops, and what it says when it waits."""
 
 import os
+import re
 import signal
 import subprocess
 import sys
 from pathlib import Path
 
 from support.launch_job import ToyJob
+
+from elaswave.base.formatting import duration
+from elaswave.run.monitor.recoveries import recoveries
+from elaswave.run.monitor.runs import read_history
 
 LAUNCH = """
 import sys
@@ -109,7 +114,11 @@ def test_a_script_runs_with_its_own_arguments_and_loses_a_worker(job: ToyJob):
     assert job.ended(command) == 0
     shown = job.output(command)
     assert "['--workers', 'two words'] 2" in shown
-    assert "recovered from the loss of rank 1" in shown
+    (recovery,) = recoveries(read_history(job.folder / "runs/latest"))
+    _, died, stood, _ = (line for line in shown.splitlines() if line.startswith("elaswave: "))
+    assert re.fullmatch(r"elaswave: rank 1 \(pid \d+\) died: SIGKILL", died)
+    assert stood == f"elaswave: training stood still for {duration(recovery.mttr_s)}, until step 1 was done"
+    assert "view" not in shown
     assert "\x1b" not in shown, "plain lines where there is no terminal"
     assert "elaswave: finished; see: elaswave report runs/" in shown
 

@@ -7,7 +7,7 @@ from elaswave.base.topology import View
 from elaswave.control.detector import AWAITED_S, Evidence, Timeouts, examine_worker
 from elaswave.control.primary.membership import RecordEvent, lowest_free
 from elaswave.control.protocol import messages as msg
-from elaswave.run.event_fields import Death, Spare
+from elaswave.run.event_fields import Death, SilenceFields, Spare
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +50,7 @@ class Worker:
     sent_epoch: int = msg.NO_EPOCH  # epoch of the last view sent to it
     kill_at: float | None = None  # when to kill it if it has not stopped by then
     error: str = ""  # the error that it reported before its end
+    silent_s: float = 0.0  # how long it had made no progress when it was killed for that
     killed_for: str = ""  # why it was killed although it lived
     final_step: int | None = None  # of a dead worker: the last step of its training, once that has ended here
     # its last heartbeat, and when it last made progress or waited for others
@@ -253,12 +254,13 @@ class NodeWorkers:
         reason = "the job has done its last step" if self.finished else "this node is leaving the job"
         self.turn_away(now, msg.Turned(turn=msg.Turn.DISMISSED, reason=reason, worker_id=worker.worker_id))
 
-    def death_sign(self, now: float, worker_id: str, evidence: Evidence) -> None:
+    def death_sign(self, now: float, worker_id: str, evidence: Evidence, how: str = "") -> None:
+        """`how` the process ends, such as SIGKILL, if that is known."""
         worker = self._workers.get(worker_id)
         if worker is None:
             self._starting.pop(worker_id, None)
             return
-        self._on_death(now, worker, str(evidence), kill=evidence not in (Evidence.EXIT, Evidence.LAUNCHER))
+        self._on_death(now, worker, how or str(evidence), kill=evidence not in (Evidence.EXIT, Evidence.LAUNCHER))
 
     def _on_death(self, now: float, worker: Worker, evidence: str, *, kill: bool) -> None:
         del self._workers[worker.worker_id]
@@ -273,8 +275,11 @@ class NodeWorkers:
             del self._dead[next(iter(self._dead))]
         evidence = worker.error or evidence
         self._predecessors[worker.local_rank] = worker.worker_id
+        silence: SilenceFields = {"silent_s": worker.silent_s} if worker.silent_s else {}
         self.actions.append(
-            RecordEvent(Death, worker_id=worker.worker_id, rank=worker.rank, pid=worker.pid, evidence=evidence)
+            RecordEvent(
+                Death, worker_id=worker.worker_id, rank=worker.rank, pid=worker.pid, evidence=evidence, **silence
+            )
         )
         if worker.turned_away is None:
             self._fates[worker.worker_id] = msg.Fate.LOST
@@ -473,6 +478,8 @@ class NodeWorkers:
         if verdict is None:
             return
         evidence = str(verdict)
+        if worker.rank >= 0:
+            worker.silent_s = still_s if verdict is Evidence.HUNG else now - worker.heard_at
         if verdict is Evidence.HUNG:
             point = f"{worker.progress.stage} of step {worker.progress.step + 1}"
             evidence += f" ({still_s:.3g} s since {point} began; elasticity.hang_s is the least limit)"

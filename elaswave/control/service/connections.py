@@ -104,7 +104,7 @@ class WorkerConnections:
             self._service.recorder.emit(Error, message=f"worker {worker_id or worker.pid}: {error}")
         self._close(worker)
         if worker_id:
-            self._death_sign(worker_id, Evidence.HANGUP)
+            self._death_sign(worker, Evidence.HANGUP)
 
     def _on_message(self, worker: _Worker, message: msg.Message) -> None:
         now = self._now()
@@ -161,21 +161,23 @@ class WorkerConnections:
         self._read(worker)  # its last message may be that it has finished
         if not worker.stream.is_closed:
             self._close(worker)
-            self._death_sign(worker.worker_id, Evidence.HANGUP)
+            self._death_sign(worker, Evidence.HANGUP)
 
     def _on_mutex_released(self, worker: _Worker) -> None:
         if worker.worker_id and not worker.stream.is_closed:
             self._read(worker)  # messages that it sent before count
-            self._death_sign(worker.worker_id, Evidence.MUTEX)
+            self._death_sign(worker, Evidence.MUTEX)
 
     def _on_exit(self, worker: _Worker) -> None:
         self._read(worker)
         self._close(worker)
-        self._death_sign(worker.worker_id, Evidence.EXIT)
+        self._death_sign(worker, Evidence.EXIT)
 
-    def _death_sign(self, worker_id: str, evidence: Evidence) -> None:
+    def _death_sign(self, worker: _Worker, evidence: Evidence) -> None:
         now = self._now()
-        self._core.workers.death_sign(now, worker_id, evidence)
+        exit_code = processes.exit_code(worker.pid)
+        how = "" if exit_code is None else processes.describe_exit(exit_code)
+        self._core.workers.death_sign(now, worker.worker_id, evidence, how)
         self._core.advance(now)
 
 

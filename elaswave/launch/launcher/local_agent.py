@@ -23,6 +23,7 @@ from torch.distributed.elastic.multiprocessing.api import RunProcsResult, Subpro
 from elaswave.base.clock import SYSTEM, Deadline
 from elaswave.errors import Fenced, LaunchError
 from elaswave.launch import notices, spot
+from elaswave.launch.launcher.failure_lines import FailureLines
 from elaswave.launch.launcher.local_workers import LocalWorkers
 from elaswave.launch.launcher.output import WaitNotice
 from elaswave.launch.launcher.worker_process import Program, WorkerProcess
@@ -62,11 +63,16 @@ class ElasticAgent(LocalElasticAgent):
         self._notice_signals = notices.launcher_signals()
         self._spot_notice = threading.Event()
         self._why_leaving = ""  # if not for a signal
+        self._failure_lines = FailureLines()
         notices.outlast_terminal()
 
     def run(self, *args: Any, **kwargs: Any) -> RunResult:
         with contextlib.closing(self._program):  # its fork server may still import, for workers that never start
-            return super().run(*args, **kwargs)
+            try:
+                return super().run(*args, **kwargs)
+            finally:
+                for line in self._failure_lines.finish():
+                    log.warning("elaswave: %s", line)
 
     def _start_workers(self, worker_group: WorkerGroup) -> dict[int, Any]:
         # torch's context starts each worker with this function
@@ -132,12 +138,21 @@ class ElasticAgent(LocalElasticAgent):
             return RunResult(state=WorkerState.HEALTHY)
         self._update_pids(context, worker_group)
         result = super()._monitor_workers(worker_group)
+        self._show_failure_lines(context.workers)
         if result.state is WorkerState.HEALTHY:
             self._update_pids(context, worker_group)
         elif result.state is WorkerState.FAILED:
             context.workers.kill_all()
             raise LaunchError(context.workers.first_failure)  # every rank has used up its own restarts
         return result
+
+    def _show_failure_lines(self, workers: LocalWorkers) -> None:
+        if workers.rounds.keeps_processes or not log.isEnabledFor(logging.WARNING):
+            return
+        service = self._handler.node()
+        running = [rank.process.worker_id for rank in workers.ranks.active if rank.restart_at_s is None]
+        for line in self._failure_lines.poll(service.view, service.node_id, running, SYSTEM.wall()):
+            log.warning("elaswave: %s", line)
 
     def _check_other_notices(self) -> None:
         """Notices of the cloud and of other nodes act like SIGTERM, but a real one that follows is no second signal."""

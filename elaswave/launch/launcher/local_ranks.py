@@ -14,11 +14,12 @@ from torch.distributed.elastic.multiprocessing.api import ProcessFailure, RunPro
 from torch.distributed.elastic.multiprocessing.subprocess_handler import get_subprocess_handler
 
 from elaswave.base.clock import SYSTEM
+from elaswave.base.processes import describe_exit
 from elaswave.launch import exit_report
 from elaswave.launch.exit_report import ERROR_FILE, ExitReport
 from elaswave.launch.launcher.output import ErrorPrinter, OutputPaths, WorkerLogs, last_line
 from elaswave.launch.launcher.worker_process import Program, WorkerProcess
-from elaswave.launch.restarts import RestartHistory, describe_exit
+from elaswave.launch.restarts import RestartHistory
 
 if TYPE_CHECKING:
     from elaswave.control.service.node import NodeService
@@ -34,6 +35,7 @@ class Rank:
     process: WorkerProcess  # the newest one, which may have ended
     environment: dict[str, str]  # torchrun's variables for its processes
     has_joined: bool = False  # its process has been in a view
+    job_rank: int | None = None  # which it had there
     is_replacement: bool = False  # its process is not its first
     restart_count: int = 0  # spares that have taken it over don't count
     restart_at_s: float | None = None  # when to start its next process; None while it has one

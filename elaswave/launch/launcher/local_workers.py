@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from torch.distributed.elastic.multiprocessing.api import RunProcsResult, SubprocessContext
 
 from elaswave.base.clock import SYSTEM, Deadline
+from elaswave.base.processes import describe_exit
 from elaswave.control.protocol.messages import Failed
 from elaswave.errors import LaunchError
 from elaswave.launch import exit_report, seal
@@ -23,7 +24,7 @@ from elaswave.launch.launcher.round_runner import RoundRunner
 from elaswave.launch.launcher.script_errors import ScriptErrors
 from elaswave.launch.launcher.spares import Spares
 from elaswave.launch.launcher.worker_process import Program
-from elaswave.launch.restarts import FAILURES_MAX, Action, WorkerEnd, decide, describe_exit
+from elaswave.launch.restarts import FAILURES_MAX, Action, WorkerEnd, decide
 from elaswave.launch.unedited import marks
 from elaswave.run.run_folder import current_run_folder, goes_back
 
@@ -109,7 +110,8 @@ class LocalWorkers:
         view = self.ranks.service.view
         if view is not None and not rank.has_joined:
             worker_id = rank.process.worker_id
-            rank.has_joined = view.rank_of(worker_id) is not None
+            rank.job_rank = view.rank_of(worker_id)
+            rank.has_joined = rank.job_rank is not None
             if view.finished and rank.is_replacement and not rank.has_joined and worker_id not in view.departed:
                 rank.process.kill()  # it may be far from the line at which it would learn that it comes too late
                 self.ranks.retire(rank)
@@ -180,7 +182,8 @@ class LocalWorkers:
         if report is None:
             why = service.why_killed(rank.process.worker_id)
             how = f"was ended: {why}" if why else f"died: {describe_exit(exit_code)}"
-            log.warning("elaswave: %s %s", _describe(rank), how)
+            has_left = exit_code == EXIT_FENCED and not why
+            log.warning("elaswave: %s %s", _describe(rank), "has left, as it was told to" if has_left else how)
         elif exit_code == EXIT_REFUSED and rank.is_replacement and not rank.has_joined and service.error is None:
             log.warning("elaswave: %s is not replaced any more: %s", _describe(rank), report.error)
         elif exit_code == EXIT_DIFFERS:
@@ -268,4 +271,5 @@ class LocalWorkers:
 
 
 def _describe(rank: Rank) -> str:
-    return f"local rank {rank.local_rank} (pid {rank.process.pid})"
+    name = f"rank {rank.job_rank}" if rank.has_joined else f"local rank {rank.local_rank}"
+    return f"{name} (pid {rank.process.pid})"

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from elaswave.base.clock import SYSTEM, Deadline
+from elaswave.base.processes import describe_exit
 from elaswave.base.topology import View
 from elaswave.errors import LaunchError
 from elaswave.launch.exit_report import ExitReport
@@ -22,7 +23,7 @@ from elaswave.launch.launcher.local_ranks import LocalRanks, Rank
 from elaswave.launch.launcher.peers import NoPeers, Peers, announcements_in
 from elaswave.launch.launcher.rounds import Announcement, Nodes, ProcessLoss, RoundPhase
 from elaswave.launch.launcher.spares import Spares
-from elaswave.launch.restarts import Action, RestartHistory, decide, describe_exit, shell_status
+from elaswave.launch.restarts import Action, RestartHistory, decide, shell_status
 from elaswave.launch.unedited import marks, progress
 
 STOP_S = 30.0  # as with torchrun: how long a process that handles SIGTERM may take, perhaps to save a snapshot

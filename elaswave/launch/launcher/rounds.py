@@ -15,7 +15,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from enum import StrEnum
 
-from elaswave.launch.restarts import JOINED_S, WorkerEnd, describe_exit, error_kind_of
+from elaswave.base.processes import describe_exit
+from elaswave.launch.restarts import JOINED_S, WorkerEnd, error_kind_of
 
 EXIT_WRONG_USE = 2  # exit status of a script that was called with wrong arguments, as argparse has it
 EXTERNAL_SIGNALS = (

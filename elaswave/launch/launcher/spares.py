@@ -76,7 +76,7 @@ class Spares:
         self._spares.remove(spare)
         self._history = RestartHistory()
         self._ranks.assign(rank, spare.process, spare.destination)
-        log.warning("elaswave: spare (pid %d) took over local rank %d", spare.process.pid, rank.local_rank)
+        log.info("elaswave: spare (pid %d) took over local rank %d", spare.process.pid, rank.local_rank)
         return True
 
     def is_worth_waiting_for(self, waited_s: float) -> bool:

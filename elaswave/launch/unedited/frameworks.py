@@ -19,6 +19,7 @@ from elaswave.launch.exit_report import is_worker, this_worker
 from elaswave.launch.import_hooks import AfterImport
 from elaswave.launch.launch_settings import OWN_PROCESSES, RANKS_PENDING
 from elaswave.launch.unedited import marks, progress
+from elaswave.launch.unused_settings import warn_without_job
 from elaswave.run.run_folder import current_run_folder
 
 INTEGRATIONS = "elaswave.integrations"
@@ -158,3 +159,4 @@ def _before_process_group() -> None:
     if os.environ.get("RANK") == os.environ.get("TORCHELASTIC_RESTART_COUNT") == "0":
         what = "if one is lost, all start again from its last checkpoint; to train on instead, see docs/from_ddp.md"
         sys.stderr.write(f"elaswave: {script} keeps its {size} processes: {what}\n")
+        warn_without_job()

@@ -79,7 +79,7 @@ def mttr_chart(recoveries: Sequence[MeasuredRecovery]) -> Markup:
             title = f"{name}: {duration(seconds)}"
             boxes += [Box(start_s, start_s + seconds, f"seg-{name}", title, inset=6)] if seconds > 0 else []
             start_s += seconds
-        name = f"{_ranks(recovery)}, view {recovery.epoch}"
+        name = f"{_ranks(recovery)}, step {recovery.step + 1}"
         bars.append(_row(name, boxes, x, top + row * number, row, note=duration(recovery.mttr_s)))
     return figure(height, *lines, x_labels(x, height - bottom, _time_label, 6), *bars)
 
@@ -114,8 +114,8 @@ def loss_chart(report: RunReport) -> Markup:
         for name, points in (("reference", reference), ("loss", losses))
         if points
     ]
-    labels = x_labels(x, height - bottom, lambda v: f"{v:g}", 8, first="step ", whole=True)
-    marks = _fault_marks(report.recoveries, x, top, height - bottom)
+    labels = x_labels(x, height - bottom, lambda v: f"{v:,.0f}", 8, first="step ", whole=True)
+    marks = fault_marks(report.recoveries, x, top, height - bottom)
     return figure(height, markup.y_grid(x, y, lambda v: f"{v:g}"), labels, marks, *lines)
 
 
@@ -152,12 +152,12 @@ def members_chart(report: RunReport) -> Markup:
 
 
 def throughput_chart(report: RunReport) -> Markup:
-    """Tokens per second over the same time as the members; in a short run every step keeps its rate while it lasted."""
+    """The rate over the same time as the members; in a short run every step keeps its rate while it lasted."""
     start = report.history.started_t
     if len(report.rates) > STAIRCASE_STEPS_MAX:
-        points = downsample([(rate.t - start, rate.tokens_per_s) for rate in report.rates])
+        points = downsample([(rate.t - start, rate.per_s) for rate in report.rates])
     else:
-        points = [(t - start, rate.tokens_per_s) for rate in report.rates for t in (rate.t - rate.seconds, rate.t)]
+        points = [(t - start, rate.per_s) for rate in report.rates for t in (rate.t - rate.seconds, rate.t)]
     if not points:
         return empty("fewer than two steps were committed")
     height = 200.0
@@ -177,7 +177,7 @@ def throughput_chart(report: RunReport) -> Markup:
     )
 
 
-def _fault_marks(recoveries: Sequence[MeasuredRecovery], x: Axis, top: float, bottom: float) -> Markup:
+def fault_marks(recoveries: Sequence[MeasuredRecovery], x: Axis, top: float, bottom: float) -> Markup:
     """Faults in a chart over steps: one mark for all of a step, named where there is room."""
     by_step: dict[int, list[MeasuredRecovery]] = {}
     for recovery in recoveries:

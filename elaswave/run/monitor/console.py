@@ -1,8 +1,6 @@
 """A run on a terminal: the progress of `launch` and of workers."""
 
 import sys
-import textwrap
-from collections.abc import Mapping
 from typing import Any, TextIO
 
 from rich.console import Console as Terminal
@@ -12,18 +10,16 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from elaswave.base.formatting import duration
+from elaswave.base.formatting import counted, duration
 from elaswave.run.event_files import Follower
 from elaswave.run.event_reading import RawEvent
 from elaswave.run.events import Kind
 from elaswave.run.monitor.live_run import LiveRun
-from elaswave.run.monitor.recoveries import recoveries
-from elaswave.run.monitor.recovery_text import recovery_line, recovery_table
-from elaswave.run.monitor.runs import read_history
+from elaswave.run.monitor.recovery_text import recovery_table, standstill_line
 from elaswave.run.monitor.sinks import LoggingWorker
 from elaswave.run.monitor.state import Line, RunState, RunStatus, Tone
 
-STYLES = {Tone.CALM: "dim", Tone.GOOD: "green", Tone.BAD: "yellow"}
+STYLES = {Tone.CALM: "dim", Tone.GOOD: "green", Tone.BAD: "yellow", Tone.DETAIL: "dim"}
 STATE_STYLES = {
     RunStatus.STARTING: "dim",
     RunStatus.RUNNING: "green",
@@ -33,7 +29,6 @@ STATE_STYLES = {
     RunStatus.FAILED: "red",
     RunStatus.LOST: "red",
 }
-INDENT = 12  # width of the time at the beginning of a line
 PRINTED_BY_WORKERS = (Kind.WRONG, Kind.WENT_BACK, Kind.REVIEWED)  # also where no progress is shown
 GAP = 2  # between two columns
 
@@ -52,8 +47,9 @@ class PlainProgress:
             return
         try:
             is_logging_worker = self._logging_worker.is_writer_of(event)
-            line = self._run.observe(event) or self._recovery(event)
-            if line is not None and is_logging_worker and event.get("kind") not in PRINTED_BY_WORKERS:
+            line = self._run.observe(event)
+            is_news = line is not None and line.tone is not Tone.DETAIL
+            if is_news and is_logging_worker and event.get("kind") not in PRINTED_BY_WORKERS:
                 self._write(f"{line}\n")
         except (OSError, ValueError, TypeError):  # a closed stream or a malformed event: print nothing more
             self._is_broken = True
@@ -67,17 +63,6 @@ class PlainProgress:
 
     def close(self) -> None:
         self._is_broken = True
-
-    def _recovery(self, event: RawEvent) -> Line | None:
-        """A line about a recovery; its phases begin when this worker notices the loss, in reports with the fault."""
-        phases_s = event.get("phases_s")
-        if event.get("kind") != Kind.RECOVERY or not event.get("lost") or not isinstance(phases_s, Mapping):
-            return None
-        lost = ", ".join(str(rank) for rank in event["lost"])
-        phases = "  ".join(f"{name} {1e3 * seconds:.0f}" for name, seconds in phases_s.items())
-        total_ms = 1e3 * sum(phases_s.values())
-        text = f"recovered from the loss of rank {lost}, {total_ms:.0f} ms after noticing it: {phases}"
-        return Line(t=self._run.elapsed_s, text=text)
 
 
 class Console:
@@ -111,11 +96,12 @@ class Console:
     def finish(self, *, table: bool = True) -> None:
         while self.tick():
             pass
+        was_live = self._live is not None
         self.close()
-        self._out.write(f"{self.run.summary()}\n")
-        if table:
-            all_recoveries = recoveries(read_history(self._follower.run_folder))
-            self._out.write(f"\n{recovery_table(all_recoveries, self._width())}\n")
+        if was_live:  # its display is gone
+            self._out.write(f"{self.run.summary()}\n")
+        if table and self.run.recoveries:
+            self._out.write(f"\n{recovery_table(tuple(self.run.recoveries), self._width())}\n")
         self._out.flush()
 
     def _width(self) -> int:
@@ -123,11 +109,11 @@ class Console:
 
     def _show_event(self, event: RawEvent) -> None:
         line = self.run.observe(event)
-        if line is not None and not (self._live and event.get("kind") == Kind.STEP_COMMITTED):
+        is_in_display = self._live is not None and event.get("kind") == Kind.STEP_COMMITTED
+        if line is not None and line.tone is not Tone.DETAIL and not is_in_display:
             self._print_line(line)
         for recovery in self.run.measure(event):
-            text = textwrap.fill(recovery_line(recovery), self._width() - INDENT, subsequent_indent=" " * INDENT)
-            self._print_line(Line(t=self.run.elapsed_s, text=text, tone=Tone.GOOD))
+            self._print_line(Line(t=self.run.newest_event_t, text=standstill_line(recovery), tone=Tone.GOOD))
 
     def _print_line(self, line: Line) -> None:
         if self._live is not None:
@@ -139,23 +125,24 @@ class Console:
     def _display(self) -> Group:
         run = self.run
         if run.epoch == 0:
-            return Group(Text("starting: the workers import torch and find each other ...", style="dim"))
-        state = Text(f"{len(run.ranks)} workers  view {run.epoch}", style="dim")
+            return Group(Text(run.describe(RunStatus.STARTING), style="dim"))
+        state = Text(counted(len(run.ranks), "worker"), style="dim")
         if run.paused:
             state.append("  paused: waiting for workers", style="yellow")
         if run.recoveries:
             last = run.recoveries[-1]
             ranks = ", ".join(str(rank) for rank in last.lost_ranks)
             state.append(f"  last recovery: rank {ranks} ({last.cause}), {duration(last.mttr_s)}", style="green")
-        return Group(headline(run, 40), state)
+        return Group(headline(run, 20), state)
 
 
-def headline(run: RunState, bar_width: int) -> Table:
+def headline(run: RunState, bar_width: int, *, is_ongoing: bool = True) -> Table:
     row = Table.grid(padding=(0, GAP))
     row.add_row(
-        Text(f"step {run.step}/{run.total_steps or '?'}", style="bold"),
+        Text(run.step_text(), style="bold"),
         ProgressBar(total=max(run.total_steps, run.step, 1), completed=run.step, width=bar_width),
         Text("loss -" if run.loss is None else f"loss {run.loss:.4f}"),
-        Text("" if run.tokens_per_s is None else f"{run.tokens_per_s:,.0f} tokens/s"),
+        Text(run.pace.rate_text()),
+        Text(run.time_left_text() if is_ongoing else ""),
     )
     return row

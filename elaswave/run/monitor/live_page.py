@@ -1,19 +1,20 @@
 """A live job as a web page: the grid of ranks, curves and recoveries, drawn anew every second."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from datetime import UTC, datetime
 
-from elaswave.base.formatting import duration, percent
+from elaswave.base.formatting import counted, duration, percent, time_left
 from elaswave.run.monitor import markup
-from elaswave.run.monitor.charts import LEGEND, mttr_chart
+from elaswave.run.monitor.charts import LEGEND, fault_marks, mttr_chart
 from elaswave.run.monitor.live_run import LiveRun
 from elaswave.run.monitor.markup import LEFT, RIGHT, WIDTH, Markup, document, el, figure, join, path, section
+from elaswave.run.monitor.recoveries import MeasuredRecovery
 from elaswave.run.monitor.recovery_text import recovery_line
 from elaswave.run.monitor.state import RankState
 
 REFRESH_MS = 1000
-HEIGHT = 190.0
-TOP = 12.0
+HEIGHT = 208.0
+TOP = 30.0
 BOTTOM = 30.0
 CELL = 54.0  # width of a rank in the grid, which is as high as half of that
 GAP = 6.0
@@ -52,8 +53,8 @@ def live_part(run: LiveRun, now_t: float, *, over: bool = False) -> str:
         el("p", headline[:1].upper() + headline[1:], class_="state bad" if state.is_bad else "state"),
         _tiles(run, is_ongoing=state.is_ongoing),
         section("Ranks", "", _grid(run, now_t, ended=not state.is_ongoing)),
-        section("Loss", "", _curve(run.losses, lambda v: f"{v:g}", from_zero=False)),
-        section("Tokens per second", "", _curve(run.rates, lambda v: f"{v:,.0f}", from_zero=True)),
+        section("Loss", "", _curve(run.losses, tuple(run.recoveries), from_zero=False)),
+        section(f"{run.pace.unit.capitalize()} per second", "", _curve(run.rates, (), from_zero=True)),
     ]
     if run.recoveries:
         last = el("p", recovery_line(run.recoveries[-1]), class_="note")
@@ -65,24 +66,29 @@ def live_part(run: LiveRun, now_t: float, *, over: bool = False) -> str:
 
 
 def _tiles(run: LiveRun, *, is_ongoing: bool) -> Markup:
-    step_remark = f"of {run.total_steps:,}{', finished' if run.finished else ''}" if run.total_steps else ""
-    tiles = [
-        ("Step", f"{run.step:,}", step_remark),
-        ("Loss", "-" if run.loss is None else f"{run.loss:.4f}", ""),
-        ("Workers", f"{len(run.ranks)}", f"view {run.epoch}, {len(run.spare_pids)} spares waiting")
-        if is_ongoing
-        else ("Views", f"{run.epoch}", "memberships of the run"),
-        ("A step takes", duration(run.step_s), ""),
-        ("Goodput", "-" if run.goodput is None else percent(run.goodput), "of the time since the first step"),
-        ("Recoveries", f"{len(run.mttrs_s)}", f"slowest {duration(max(run.mttrs_s, default=None))}"),
-    ]
+    of_loop = f"loop {run.loop} ends at" if run.loop > 1 else "of"
+    step_remark = f"{of_loop} {run.total_steps:,}" if run.total_steps else ""
+    rate, _, unit = run.pace.rate_text().partition(" ")
+    slowest = f"slowest {duration(max(run.mttrs_s))}" if run.mttrs_s else ""
+    tiles = [("Step", f"{run.step:,}", step_remark)]
+    if is_ongoing and (left_s := run.left_s) is not None:
+        tiles.append(("Time left", time_left(left_s), "in this loop" if run.loop > 1 else ""))
+    if run.loss is not None:
+        tiles.append(("Loss", f"{run.loss:.4f}", ""))
+    if rate:
+        tiles.append(("Rate", rate, unit))
+    if is_ongoing:
+        tiles.append(("Workers", f"{len(run.ranks)}", f"{counted(len(run.spare_pids), 'spare')} waiting"))
+    if run.goodput is not None:
+        tiles.append(("Goodput", percent(run.goodput), "since the first step"))
+    tiles.append(("Recoveries", f"{len(run.mttrs_s)}", slowest))
     return el("dl", *(markup.tile(*tile) for tile in tiles), class_="tiles")
 
 
 def _grid(run: LiveRun, now_t: float, *, ended: bool) -> Markup:
     slots = sorted(run.rank_states.values(), key=lambda slot: (slot.stage or 0, slot.rank))[:RANKS_MAX]
     if not slots:
-        return markup.empty("the workers import torch and find each other")
+        return markup.empty("no worker has joined yet")
     across = int(WIDTH // (CELL + GAP))
     row_height = CELL / 2 + GAP
     cells = []
@@ -108,7 +114,7 @@ def _cell(slot: RankState, state: str, x: float, y: float) -> Markup:
     return join([box, el("text", f"{slot.rank}", x=x + CELL / 2, y=y + CELL / 4 + 4, class_="in-rank")])
 
 
-def _curve(points: Sequence[tuple[float, float]], show: Callable[[float], str], *, from_zero: bool) -> Markup:
+def _curve(points: Sequence[tuple[float, float]], recoveries: Sequence[MeasuredRecovery], *, from_zero: bool) -> Markup:
     if len(points) < 2:
         return markup.empty("not enough steps yet")
     values = [value for _, value in points]
@@ -119,4 +125,6 @@ def _curve(points: Sequence[tuple[float, float]], show: Callable[[float], str], 
     y = markup.Axis(low if from_zero else low - pad, high + pad, HEIGHT - BOTTOM, TOP)
     steps = markup.x_labels(x, HEIGHT - BOTTOM, lambda v: f"{v:,.0f}", 8, whole=True)
     line = el("path", d=path([(x(step), y(value)) for step, value in points]), class_="loss", fill="none")
-    return figure(HEIGHT, markup.y_grid(x, y, show), steps, line)
+    shown = [recovery for recovery in recoveries if x.low <= recovery.step + 1 <= x.high]
+    marks = fault_marks(shown, x, TOP, HEIGHT - BOTTOM)
+    return figure(HEIGHT, markup.y_grid(x, y, lambda v: f"{v:,g}"), steps, marks, line)

@@ -11,6 +11,7 @@ from typing import Any, cast
 from elaswave.base.clock import SYSTEM, Clock
 from elaswave.errors import LaunchError
 from elaswave.run.event_files import Follower
+from elaswave.run.event_skimming import skim
 from elaswave.run.monitor.live_page import live_page, live_part
 from elaswave.run.monitor.live_run import LiveRun
 from elaswave.run.monitor.prometheus import metrics_text
@@ -18,6 +19,7 @@ from elaswave.run.monitor.runs import is_over
 
 REQUESTS_MAX = 32  # answered at once; others are turned away
 REQUEST_TIMEOUT_S = 10.0
+IDLE_S = 600.0
 
 
 class RunPages:
@@ -33,6 +35,16 @@ class RunPages:
         self.name = run_folder.name
         self._follower = Follower(run_folder)
         self._run = LiveRun()
+        self._read_t = float("-inf")
+
+    def _catch_up(self) -> None:
+        """After a long time without a visitor there may be too many new events to read them all."""
+        now_t = self._clock.wall()
+        if now_t - self._read_t > IDLE_S:
+            self._open(self._follower.run_folder)
+            self._run.observe_all(skim(self._follower))
+        self._run.observe_all(self._follower.stream())
+        self._read_t = now_t
 
     def answer(self, path: str) -> tuple[str, bytes] | None:
         """Type and body of what is at a path; None if there is nothing. Raises LaunchError if a package is missing."""
@@ -43,7 +55,7 @@ class RunPages:
                 self._open(present_folder)
             if path == "/":
                 return "text/html; charset=utf-8", live_page(self.name).encode()
-            self._run.observe_all(self._follower.stream())
+            self._catch_up()
             if path == "/metrics":
                 return "text/plain; version=0.0.4; charset=utf-8", metrics_text(self._run, self.name)
             now_t = self._clock.wall()
@@ -62,6 +74,8 @@ def status(run: LiveRun, now_t: float, *, over: bool = False) -> dict[str, Any]:
         "total_steps": run.total_steps,
         "loss": run.loss,
         "tokens_per_s": run.tokens_per_s,
+        "steps_per_s": run.pace.steps_per_s,
+        "left_s": run.left_s if state.is_ongoing else None,
         "view": run.epoch,
         "paused": run.paused,
         "finished": run.finished,

@@ -3,7 +3,8 @@
 from datetime import UTC, datetime
 from statistics import median
 
-from elaswave.base.formatting import duration, milliseconds, percent, size
+from elaswave.base.formatting import counted, duration, milliseconds, percent, size
+from elaswave.config import DEEPSPEED_MODEL_NAME, LOOP_MODEL_NAME
 from elaswave.run.event_fields import COLUMNS
 from elaswave.run.events import Phase
 from elaswave.run.monitor import charts
@@ -20,7 +21,7 @@ PICTURES_MAX = 3  # recoveries whose steps and plan are drawn
 _FAULT_SOURCE = {
     "fault": "as it was injected",
     "death": "from the first evidence of the death",
-    "silence": "from the last step before the host fell silent",
+    "silence": "from when the worker or its host fell silent",
     "phase": "from the survivor's first phase",
 }
 
@@ -75,7 +76,7 @@ def _headline(report: RunReport) -> str:
 
 def _lead(report: RunReport) -> str:
     died = sum(len(recovery.lost_ranks) for recovery in report.recoveries)
-    first = f"{report.last_step:,} steps on {_first_worker_count(report)} workers. "
+    first = f"{report.last_step:,} steps on {counted(_first_worker_count(report), 'worker')}. "
     if not died:
         return first + "No worker was lost."
     middle = f"{died} worker{'s' * (died != 1)} died"
@@ -101,7 +102,7 @@ def _tiles(report: RunReport) -> Markup:
         tiles.append(tile("MTTR", duration(mttrs_s[0]), "fault to next committed step"))
     about = f"{ledger.samples:,} trained, {twice} twice"
     tiles.append(tile(f"{ledger.unit.capitalize()} lost", f"{lost:,}", about, "bad" if lost or twice else "good"))
-    target = f"of {report.target_steps:,}" if report.target_steps else "no target known"
+    target = report.steps_text() if report.target_steps else "no target known"
     tiles.append(tile("Steps committed", f"{report.last_step:,}", target, "bad" if report.status.is_bad else ""))
     if (comparison := report.comparison) is not None:
         about = f"of {comparison.common_steps:,} steps, to the unharmed run"
@@ -112,8 +113,10 @@ def _tiles(report: RunReport) -> Markup:
         about = f"of {len(steps):,} losses and digests"
         tiles.append(tile("Ranks agree on", f"{agree:,}", about, "bad" if ledger.disagreements else "good"))
     if report.rates:
-        rate = median(rate.tokens_per_s for rate in report.rates)
-        tiles.append(tile("Throughput", f"{rate:,.0f}", "tokens/s, median step"))
+        rate, _, unit = report.rate_text().partition(" ")
+        tiles.append(tile("Throughput", rate, f"{unit}, median step"))
+    if (goodput := report.history.run.goodput) is not None and report.recoveries:
+        tiles.append(tile("Goodput", percent(goodput), "since the first step"))
     if steps and steps[-1].loss is not None:
         first = "-" if steps[0].loss is None else f"{steps[0].loss:.4f}"
         tiles.append(tile("Final loss", f"{steps[-1].loss:.4f}", f"from {first}"))
@@ -132,7 +135,7 @@ def _members(report: RunReport) -> Markup:
         "A rank is a slot; the worker is the process that holds it.",
         legend("k-", MEMBERS_LEGEND),
         charts.members_chart(report),
-        el("h3", "Tokens per second, step by step"),
+        el("h3", f"{report.rate_unit.capitalize()} per second, step by step"),
         charts.throughput_chart(report),
     )
 
@@ -151,7 +154,8 @@ def _recoveries(report: RunReport) -> Markup:
         spent = map(milliseconds, (*phases, recovery.redo_s, recovery.mttr_s, recovery.stall_s))
         lost = f"rank {', '.join(map(str, recovery.lost_ranks))}"
         time_rows.append([str(recovery.epoch), lost, recovery.cause, str(recovery.step + 1), *spent])
-        rates = ("-" if rate is None else f"{rate:,.0f}" for rate in rate_around(report.rates, recovery.epoch))
+        around = rate_around(report.rates, recovery.epoch, "per_s")
+        rates = ("-" if rate is None else f"{rate:,.0f}" if rate >= 100 else f"{rate:.3g}" for rate in around)
         plan = recovery.plan + (
             f" (overtaken by view {recovery.superseded_by})" if recovery.superseded_by is not None else ""
         )
@@ -159,7 +163,7 @@ def _recoveries(report: RunReport) -> Markup:
         cost_rows.append(
             [str(recovery.epoch), source, *rates, _recomputed_text(recovery), size(recovery.bytes_moved), plan]
         )
-    cost_header = ["view", "time of fault", "tokens/s before", "after", "recomputed", "moved", "plan"]
+    cost_header = ["view", "time of fault", f"{report.rate_unit}/s before", "after", "recomputed", "moved", "plan"]
     return section(
         "Recoveries",
         note,
@@ -314,15 +318,16 @@ def _table_of_workers(report: RunReport) -> Markup:
 
 def _reproduce(report: RunReport) -> Markup:
     history = report.history
-    command = f"elaswave launch run.toml --workers {_first_worker_count(report)}" + " --faults faults.toml" * bool(
-        history.faults
-    )
-    pieces = [el("pre", history.command or command)]
-    if history.config:
+    is_of_script = history.setting("model", "name") in (LOOP_MODEL_NAME, DEEPSPEED_MODEL_NAME)
+    faults = " --faults faults.toml" if history.faults else ""
+    from_files = "" if is_of_script else f"elaswave launch run.toml --workers {_first_worker_count(report)}{faults}"
+    pieces = [el("pre", command)] if (command := history.command or from_files) else []
+    if history.config and not is_of_script:  # a script has its own model, data and optimizer
         pieces.append(collapsible("run.toml", el("pre", config_toml(history.config))))
     if history.faults:
         pieces.append(collapsible("faults.toml", el("pre", faults_toml(history.faults))))
-    return section("Run it again", "The same settings and the same faults.", *pieces)
+    note = "The command that has started it." if history.command else "The same settings and the same faults."
+    return section("Run it again", note, *pieces) if pieces else Markup("")
 
 
 def _first_worker_count(report: RunReport) -> int:

@@ -261,8 +261,9 @@ def _fault_time(
     workers = {member.worker_id for member in lost}
     if (silent_t := _silence_start_t(history, workers)) is not None:
         return silent_t, "silence"
-    if deaths := [death.t for death in history.deaths if death.worker_id in workers and death.t <= until_t]:
-        return min(deaths), "death"
+    if deaths := [death for death in history.deaths if death.worker_id in workers and death.t <= until_t]:
+        first = min(deaths, key=lambda death: death.t - death.silent_s)
+        return first.t - first.silent_s, "silence" if first.silent_s else "death"
     epochs = {report.epoch for report in survivors}
     starts = [span.t0 for spans in phases.values() for span in spans if span.epoch in epochs]
     return (min(starts), "phase") if starts else (None, "unknown")

@@ -8,14 +8,19 @@ from elaswave.run.monitor.recoveries import MeasuredRecovery
 
 WORTH_TELLING_S = 0.0005  # shorter phases are left out of the line about a recovery
 
-HEADER = ("view", "lost", "why", "step", "again", *(str(phase) for phase in Phase), "redo", "MTTR ms")
+HEADER = ("failed", "why", "step", "again", *(str(phase) for phase in Phase), "redo", "MTTR ms")
+
+
+def standstill_line(recovery: MeasuredRecovery) -> str:
+    """For the output of a job, which has just said who has died."""
+    return f"training stood still for {duration(recovery.mttr_s)}, until step {recovery.step + 1} was done"
 
 
 def recovery_line(recovery: MeasuredRecovery) -> str:
     ranks = ", ".join(str(rank) for rank in recovery.lost_ranks)
     parts = [*recovery.phases_s.items(), ("redo", recovery.redo_s or 0.0)]
     phases = ", ".join(f"{name} {1e3 * seconds:.0f}" for name, seconds in parts if seconds >= WORTH_TELLING_S)
-    return f"back in {duration(recovery.mttr_s)} after the loss of rank {ranks} ({recovery.cause}): {phases} ms"
+    return f"back in {duration(recovery.mttr_s)} after the failure of rank {ranks} ({recovery.cause}): {phases} ms"
 
 
 def recovery_table(recoveries: Sequence[MeasuredRecovery], width: int | None = None) -> str:
@@ -24,7 +29,6 @@ def recovery_table(recoveries: Sequence[MeasuredRecovery], width: int | None = N
         return "no worker was lost"
     rows = [
         (
-            str(recovery.epoch),
             " ".join(f"rank {rank}" for rank in recovery.lost_ranks),
             recovery.cause,
             str(recovery.step + 1),
@@ -35,7 +39,7 @@ def recovery_table(recoveries: Sequence[MeasuredRecovery], width: int | None = N
         )
         for recovery in recoveries
     ]
-    wide = text_table(HEADER, rows, left=(1, 2))
+    wide = text_table(HEADER, rows, left=(0, 1))
     if width is None or max(map(len, wide.splitlines())) <= width:
         return wide
     turned = (zip(HEADER, *part, strict=True) for part in _groups_that_fit(rows, width))

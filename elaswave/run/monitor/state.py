@@ -2,15 +2,18 @@
 
 import math
 import re
+import time
 from collections import Counter, deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from statistics import median
 
+from elaswave.base.formatting import counted, time_left
 from elaswave.config import ENDLESS
 from elaswave.run.event_reading import RawEvent, as_mapping, is_time
 from elaswave.run.events import BY_SCRIPT, GOES_BACK, PHASES, Kind
+from elaswave.run.monitor.pace import USUAL_STEPS, Pace, Point
 
 LEFT_AT_THE_END = frozenset(("finished", BY_SCRIPT))  # reasons of workers that leave a finished job
 STOPPED_BY_SIGNAL = 128  # higher exit statuses mean that a signal stopped the job
@@ -18,8 +21,6 @@ LINES_MAX = 50  # limit of kept messages
 POINTS_MAX = 4000  # limit of points per curve; above it the curve is reduced to half, without losing its peaks
 ERRORS_MAX = 32  # number of last errors that are not repeated
 STEP_LINE_INTERVAL_S = 1.0  # minimum time between two lines about steps, by the events' timestamps
-RATE_STEPS = 8  # number of recent steps over which the shown rate is measured
-USUAL_STEPS = 50  # number of recent steps whose median is the usual step time
 SILENT_STEPS = 10.0
 SILENT_S = 5.0
 """A worker is shown as silent after this many usual step times and this many seconds without a commit."""
@@ -48,18 +49,19 @@ class Tone(StrEnum):
     CALM = "calm"
     GOOD = "good"
     BAD = "bad"
+    DETAIL = "detail"  # for the displays of a run, not for the output of the job
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Line:
-    """A message, `t` seconds after the first event."""
+    """A message, with the wall time of its event."""
 
     t: float
     text: str
     tone: Tone = Tone.CALM
 
     def __str__(self) -> str:
-        return f"[{self.t:7.2f} s] {self.text}"
+        return f"[{time.strftime('%H:%M:%S', time.localtime(self.t))}] {self.text}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,7 +105,10 @@ class RankState:
 class RunState:
     """What is known of a run, as of its newest event; inside a worker, from the worker's own events."""
 
-    total_steps: int = 0  # of the whole run, 0 when unknown
+    total_steps: int = 0  # of the whole run, 0 when unknown; of a script with several loops, up to this one's end
+    loop: int = 1  # number of the script's loop
+    num_workers: int = 0
+    pace: Pace = field(default_factory=Pace)
     started_t: float = 0.0  # time of the first event; 0 before it
     newest_event_t: float = 0.0  # time of the newest event
     step: int = 0  # newest committed step
@@ -122,7 +127,7 @@ class RunState:
     checkpoint_step: int = 0  # of the newest checkpoint, 0 for none
     lines: deque[Line] = field(default_factory=lambda: deque(maxlen=LINES_MAX))  # without those about steps
     losses: list[tuple[float, float]] = field(default_factory=list)  # by step; a limited number of points
-    rates: list[tuple[float, float]] = field(default_factory=list)  # the same, in tokens per second
+    rates: list[tuple[float, float]] = field(default_factory=list)  # the same, per second in the unit of `pace`
     rechecked: int = 0  # batches that a second worker has computed, with the same result
     wrong_results: int = 0  # that were found, whatever their cause
     faulty_workers: list[str] = field(
@@ -140,11 +145,10 @@ class RunState:
     _newest_epoch: int = 0
     _leave_reasons: set[str] = field(default_factory=set)
     _dead_workers: set[str] = field(default_factory=set)
+    _left_workers: set[str] = field(default_factory=set)
     _recent_errors: deque[str] = field(default_factory=lambda: deque(maxlen=ERRORS_MAX))
-    _recent_tokens: deque[tuple[float, int]] = field(default_factory=lambda: deque(maxlen=RATE_STEPS + 1))
     _step_times_s: deque[float] = field(default_factory=lambda: deque(maxlen=USUAL_STEPS))
-    _first_commit: tuple[int, float] | None = None  # step and time
-    _last_commit_t: float = 0.0
+    _last_line_step: int = 0
     _last_line_t: float = float("-inf")
 
     def observe_all(self, events: Iterable[RawEvent]) -> None:
@@ -168,7 +172,7 @@ class RunState:
         if text_and_tone is None:
             return None
         text, tone = text_and_tone
-        line = Line(t=max(0.0, t - self.started_t), text=text, tone=tone)
+        line = Line(t=float(t), text=text, tone=tone)
         if kind != Kind.STEP_COMMITTED:
             self.lines.append(line)
         return line
@@ -204,11 +208,12 @@ class RunState:
         return RunStatus.WAITING if self.paused else RunStatus.RUNNING
 
     def describe(self, state: RunStatus) -> str:
-        step = f"step {self.step}" + (f" of {self.total_steps}" if self.total_steps else "")
+        knows_end = self.total_steps and (self.loop == 1 or state is RunStatus.FINISHED)
+        step = f"step {self.step}" + (f" of {self.total_steps}" if knows_end else "")
         after = f"after {step}" if self.step else "before its first step"
         match state:
             case RunStatus.STARTING:
-                return "starting: the workers import torch and find each other"
+                return f"starting: {self.describe_start()}"
             case RunStatus.RUNNING | RunStatus.WAITING:
                 return (f"{state}, {step} is done" if self.step else str(state)) + self._describe_servers()
             case RunStatus.FINISHED if self.total_steps > self.step:
@@ -226,32 +231,41 @@ class RunState:
         what = "waits for a generation server" if self.awaits_server else "lost generation servers"
         return f"; {what}: {', '.join(sorted(self.lost_servers))}"
 
+    def describe_start(self) -> str:
+        nodes = f"{counted(len(self.agents), 'node')} up; " if self.agents else ""
+        return f"{nodes}waiting for the workers to load the script, and for missing nodes"
+
     def summary(self) -> str:
-        parts = [f"step {self.step}" + (f"/{self.total_steps}" if self.total_steps else "")]
-        if self.loss is not None:
-            parts.append(f"loss {self.loss:.4f}")
-        if (rate := self.tokens_per_s) is not None:
-            parts.append(f"{rate:,.0f} tokens/s")
-        if self.ranks:
-            parts.append(_count_workers(self.ranks))
-        return "  ".join([*parts, f"view {self.epoch}"])
+        loss = "" if self.loss is None else f"loss {self.loss:.4f}"
+        workers = counted(self.num_workers, "worker") if self.num_workers else ""
+        return "  ".join(filter(None, (self.step_text(), loss, self.pace.rate_text(), self.time_left_text(), workers)))
+
+    def step_text(self) -> str:
+        """A script may have further loops, which nobody knows of before they begin."""
+        if not self.total_steps:
+            return f"step {self.step}"
+        if self.loop == 1:
+            return f"step {self.step}/{self.total_steps}"
+        return f"step {self.step} (loop {self.loop} ends at {self.total_steps})"
+
+    def time_left_text(self) -> str:
+        if (seconds := self.left_s) is None:
+            return ""
+        return f"{time_left(seconds)} left" + (" in it" if self.loop > 1 else "")
+
+    @property
+    def left_s(self) -> float | None:
+        """Until `total_steps` are done, at the present pace."""
+        steps_per_s = self.pace.steps_per_s
+        return (self.total_steps - self.step) / steps_per_s if steps_per_s and self.total_steps > self.step else None
 
     @property
     def finished(self) -> bool:
         return 0 < self.total_steps <= self.step
 
     @property
-    def elapsed_s(self) -> float:
-        return self.newest_event_t - self.started_t
-
-    @property
     def tokens_per_s(self) -> float | None:
-        """Rate over the last steps of the current view; None before the second step, or if tokens are not reported."""
-        if len(self._recent_tokens) < 2:
-            return None
-        seconds = self._recent_tokens[-1][0] - self._recent_tokens[0][0]
-        tokens = sum(n for _, n in list(self._recent_tokens)[1:])
-        return tokens / seconds if seconds > 0 and tokens else None
+        return self.pace.tokens_per_s
 
     @property
     def step_s(self) -> float | None:
@@ -259,11 +273,7 @@ class RunState:
 
     @property
     def goodput(self) -> float | None:
-        """The time of all steps at the usual pace, as a share of the time since the first; None before two steps."""
-        if self._first_commit is None or self.step_s is None or self._last_commit_t <= self._first_commit[1]:
-            return None
-        first_step, first_t = self._first_commit
-        return min(1.0, (self.step - first_step) * self.step_s / (self._last_commit_t - first_t))
+        return self.pace.goodput
 
     @property
     def members(self) -> list[RankState]:
@@ -312,8 +322,8 @@ class RunState:
     def _on_run(self, event: RawEvent) -> tuple[str, Tone]:
         steps = int(as_mapping(as_mapping(event.get("config")).get("training")).get("steps") or 0)
         self.total_steps = (steps if steps < ENDLESS else 0) or self.total_steps
-        of = f", {self.total_steps} steps" if self.total_steps else ""
-        return f"run {event.get('name', '')}: {event.get('workers', '?')} workers{of}", Tone.CALM
+        self.num_workers = int(event.get("workers") or 0)
+        return f"started with {counted(self.num_workers, 'worker')}", Tone.DETAIL
 
     def _on_view(self, event: RawEvent) -> tuple[str, Tone] | None:
         epoch = int(event["epoch"])
@@ -323,19 +333,21 @@ class RunState:
         self._newest_epoch = epoch
         self._num_members = len(members)
         self.primary_node_id = str(event.get("node_id", ""))
+        known_ends = {*self._dead_workers, *self._left_workers, *(worker_id for _, worker_id, _ in members)}
+        has_unexplained_end = any(slot.worker_id not in known_ends for slot in self.members)  # such as with its node
         for slot in self.rank_states.values():
             slot.is_member = False
         for member in members:
             self._rank_state_held_by(*member)
         if self.finished:
             return None
-        fewer = len(members) < len(self.ranks)
+        self.num_workers = len(members) or self.num_workers
         self.epoch = epoch
         self.ranks = tuple(rank for rank, *_ in members)
         self.paused = bool(event.get("paused"))
-        self._recent_tokens.clear()
-        state = _count_workers(self.ranks) + (", paused" if self.paused else "")
-        return f"view {epoch}: {state}; {event.get('reason', '')}", Tone.BAD if self.paused or fewer else Tone.CALM
+        text = f"{counted(len(members), 'worker')}{', paused' * self.paused}; {event.get('reason', '')}"
+        has_stopped = not members and bool(self._leave_reasons)
+        return text, Tone.BAD if has_unexplained_end or (self.paused and not has_stopped) else Tone.DETAIL
 
     def _on_step_committed(self, event: RawEvent) -> tuple[str, Tone] | None:
         step = int(event["step"])
@@ -350,20 +362,21 @@ class RunState:
             self.rechecked += int(event.get("rechecked") or 0)
             self.total_steps = int(event.get("last") or self.total_steps)
             self.loss = None if event.get("loss") is None else float(event["loss"])
-            self._recent_tokens.append((t, int(event.get("tokens") or 0)))
-            self._first_commit = self._first_commit or (step, t)
-            self._last_commit_t = t
+            self.loop = int(event.get("loop") or self.loop)
+            self.pace.note_step(Point(t, step, int(event.get("epoch", 0)), int(event.get("tokens") or 0)))
             if not self._newest_epoch:  # inside a worker there are no views
                 self.epoch = int(event.get("epoch", 0))
             if self.loss is not None:
                 self.losses = _appended(self.losses, (float(step), self.loss))
-            if (rate := self.tokens_per_s) is not None:
+            if (rate := self.pace.recent_rate) is not None:
                 self.rates = _appended(self.rates, (float(step), rate))
         if isinstance(event.get("rank"), int):
             self._worker_committed(self._rank_state(event["rank"]), event)
-        if not is_new or (step != self.total_steps and t - self._last_line_t < STEP_LINE_INTERVAL_S):
+        is_last = step == self.total_steps and self.loop == 1
+        if not is_new or not (is_last or t - self._last_line_t >= STEP_LINE_INTERVAL_S):
             return None
         self._last_line_t = t
+        self._last_line_step = step
         return self.summary(), Tone.CALM
 
     def _worker_committed(self, slot: RankState, event: RawEvent) -> None:
@@ -382,6 +395,10 @@ class RunState:
 
     def _on_recovery(self, event: RawEvent) -> None:
         slot = self._rank_state(event["rank"])
+        if not self._newest_epoch:  # inside a worker, which may have joined late
+            last_step = int(event.get("last") or ENDLESS)
+            self.total_steps = last_step if last_step < ENDLESS else self.total_steps
+            self.num_workers = int(event.get("workers") or self.num_workers)
         stage = event.get("stage")
         slot.phase = ""
         slot.copied_ranks = frozenset(event.get("keeps") or ())
@@ -401,26 +418,27 @@ class RunState:
             return None
         slot.remark = f"joined after step {self.step}"
         step = max(self.step, int(event.get("step") or 0))  # a newcomer has not committed any step yet
-        return f"rank {slot.rank} joined after step {step} (pid {slot.pid})", Tone.GOOD
+        return f"rank {slot.rank} joined after step {step} (pid {slot.pid})", Tone.DETAIL
 
     def _on_left(self, event: RawEvent) -> tuple[str, Tone] | None:
+        self._left_workers.add(str(event.get("worker_id")))
         if event.get("reason") == GOES_BACK:
             return None
         self._leave_reasons.add(str(event.get("reason", "")))
         self.step = max(self.step, int(event.get("step", 0)))  # a run that resumes after its last step commits none
+        if self.finished and self.loop > 1 and self._last_line_step < self.step:  # now it is known to be the last
+            self._last_line_step = self.step
+            return self.summary(), Tone.CALM
         if self.finished:
             return None
-        return (
-            f"rank {event['rank']} left after step {event.get('step', self.step)}: {event.get('reason', '')}",
-            Tone.CALM,
-        )
+        return f"rank {event['rank']} left after step {event.get('step', self.step)}: {event['reason']}", Tone.DETAIL
 
     def _on_death(self, event: RawEvent) -> tuple[str, Tone] | None:
         self.spare_pids.discard(event.get("pid", 0))
         rank = event.get("rank")
         evidence = event.get("evidence", "")
         if rank is not None and not self._rank_state(rank).is_faulty:
-            self._rank_state(rank).remark = f"lost: {evidence}"
+            self._rank_state(rank).remark = f"died: {evidence}"
         if event["worker_id"] in self._dead_workers or self.finished:
             return None
         self._dead_workers.add(event["worker_id"])
@@ -431,7 +449,7 @@ class RunState:
             self.spare_pids.add(int(event["pid"]))
             return None
         self.spare_pids.discard(int(event["pid"]))
-        return f"spare activated (pid {event['pid']})", Tone.CALM
+        return f"spare activated (pid {event['pid']})", Tone.DETAIL
 
     def _on_fault(self, event: RawEvent) -> tuple[str, Tone]:
         more = as_mapping(event.get("more"))
@@ -518,10 +536,6 @@ class RunState:
     def _on_ended(self, event: RawEvent) -> None:
         self._exit_status = int(event["status"])
         self._missed_faults = tuple(map(str, event.get("missed_faults") or ()))
-
-
-def _count_workers(ranks: tuple[int, ...]) -> str:
-    return f"{len(ranks)} worker{'s' * (len(ranks) != 1)}"
 
 
 def _appended(points: list[tuple[float, float]], point: tuple[float, float]) -> list[tuple[float, float]]:

@@ -160,6 +160,11 @@ class Rate:
     seconds: float
     tokens_per_s: float
 
+    @property
+    def per_s(self) -> float:
+        """In tokens, or in steps where no tokens are reported."""
+        return self.tokens_per_s or 1 / self.seconds
+
 
 def rates(steps: Sequence[CommittedStep]) -> tuple[Rate, ...]:
     return tuple(
@@ -177,9 +182,9 @@ def median_rate_by_epoch(measured: Sequence[Rate]) -> Mapping[int, float]:
     return {epoch: median(values[1:]) for epoch, values in by_epoch.items() if len(values) > 1}
 
 
-def rate_around(measured: Sequence[Rate], epoch: int) -> tuple[float | None, float | None]:
-    """Median tokens per second of the last steps before a view and of the first full ones in it."""
+def rate_around(measured: Sequence[Rate], epoch: int, name: str = "tokens_per_s") -> tuple[float | None, float | None]:
+    """The median of a rate, by its name, in the last steps before a view and in the first full ones in it."""
     before = [rate for rate in measured if rate.epoch < epoch]
-    same = [rate.tokens_per_s for rate in before if rate.epoch == before[-1].epoch][-RATE_STEPS:]
-    after = [rate.tokens_per_s for rate in measured if rate.epoch == epoch][1 : RATE_STEPS + 1]
+    same = [getattr(rate, name) for rate in before if rate.epoch == before[-1].epoch][-RATE_STEPS:]
+    after = [getattr(rate, name) for rate in measured if rate.epoch == epoch][1 : RATE_STEPS + 1]
     return (median(same) if same else None, median(after) if after else None)

@@ -14,6 +14,7 @@ from elaswave.run.events import Phase
 from elaswave.run.monitor import steps
 from elaswave.run.monitor.comparison import Comparison, Verdict, compare
 from elaswave.run.monitor.history import History
+from elaswave.run.monitor.pace import steps_rate_text
 from elaswave.run.monitor.recoveries import Healing, MeasuredRecovery, PlannedChange, changes, healings, recoveries
 from elaswave.run.monitor.state import RunStatus
 from elaswave.run.monitor.steps import Ledger, Rate, ledger, rates
@@ -165,6 +166,31 @@ class RunReport:
         return target if isinstance(target, int) and target < ENDLESS else None
 
     @property
+    def rate_unit(self) -> str:
+        return self.history.run.pace.unit
+
+    @property
+    def steps_per_s(self) -> float | None:
+        """In the median step."""
+        return 1 / median(rate.seconds for rate in self.rates) if self.rates else None
+
+    def rate_text(self) -> str:
+        """Of the median step; empty if there is none."""
+        if (steps_per_s := self.steps_per_s) is None:
+            return ""
+        if self.rate_unit == "steps":
+            return steps_rate_text(steps_per_s)
+        return f"{median(rate.tokens_per_s for rate in self.rates):,.0f} tokens/s"
+
+    def steps_text(self) -> str:
+        """What to write behind the last step."""
+        run = self.history.run
+        if not self.target_steps:
+            return "of ?"
+        is_between_loops = run.loop > 1 and self.status is not RunStatus.FINISHED
+        return f"(loop {run.loop} ends at {self.target_steps})" if is_between_loops else f"of {self.target_steps}"
+
+    @property
     def last_step(self) -> int:
         return self.ledger.steps[-1].step if self.ledger.steps else 0
 
@@ -200,7 +226,7 @@ class RunReport:
         for recovery in self.recoveries:
             if recovery.mttr_s is None:
                 ranks = ", ".join(map(str, recovery.lost_ranks))
-                failures.append(f"the job did not recover from the loss of rank {ranks} in view {recovery.epoch}")
+                failures.append(f"the job did not recover from the failure of rank {ranks} in step {recovery.step + 1}")
         return tuple(failures)
 
 
@@ -261,7 +287,9 @@ def as_json(report: RunReport) -> dict[str, Any]:
         "state": str(report.status),
         "ok": not report.failures,
         "failures": report.failures,
+        "command": history.command,
         "config": history.config,
+        "goodput": history.run.goodput,
         "steps": _steps(report),
         "samples_lost": report.ledger.samples_lost,
         "digest": _digest(report),
@@ -312,6 +340,7 @@ def _steps(report: RunReport) -> dict[str, Any]:
         "missing_steps": step_ledger.gaps,
         "disagreeing_steps": step_ledger.disagreements,
         "attempted_again": [step.step for step in step_ledger.steps if step.attempts > 1],
+        "steps_per_s": report.steps_per_s,
         "tokens_per_s": median([rate.tokens_per_s for rate in report.rates]) if report.rates else None,
         "tokens_per_s_by_epoch": steps.median_rate_by_epoch(report.rates),
         "losses": [step.loss for step in step_ledger.steps],

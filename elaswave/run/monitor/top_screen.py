@@ -18,7 +18,7 @@ NEWS_MAX = 5  # number of shown messages
 COLUMNS = ("rank", "state", "step", "time", "stage", "layers", "parts", "device", "clock", "pid", "last news")
 LEFT_ALIGNED = ("state", "layers", "device", "last news")  # left-aligned columns
 OMITTED_FIRST = ("parts", "clock", "layers", "stage", "device", "time")  # omitted on a narrow screen, in this order
-NO_CLOCK = "-"  # shown for a worker whose clock isn't set; the column is omitted if there are no others
+NO_VALUE = "-"  # a column that has nothing else is omitted
 NEWS_WIDTH = 16  # minimum width of the last column
 
 
@@ -33,12 +33,20 @@ def screen(run: LiveRun, name: str, now_t: float, height: int, width: int = 120,
         (slot, run.activity_of(slot, now_t, ended=not state.is_ongoing)) for _, slot in sorted(run.rank_states.items())
     ]
     facts = Text("   ".join(_facts(run, over)), style="dim")
-    return Group(title, headline(run, 30), facts, Text(), _grid(rows, room, width), Text(), *last, *news[-NEWS_MAX:])
+    return Group(
+        title,
+        headline(run, 20 if width < 100 else 30, is_ongoing=state.is_ongoing),
+        facts,
+        Text(),
+        _grid(rows, room, width),
+        Text(),
+        *last,
+        *news[-NEWS_MAX:],
+    )
 
 
 def _facts(run: LiveRun, over: bool) -> list[str]:
     facts = [] if over else [f"workers {len(run.ranks)}", f"spares waiting {len(run.spare_pids)}"]
-    facts.append(f"view {run.epoch}")
     if run.step_s is not None:
         facts.append(f"a step takes {duration(run.step_s)}")
     if run.goodput is not None:
@@ -71,8 +79,7 @@ def _columns_that_fit(rows: Sequence[Mapping[str, Text]], width: int) -> dict[st
     """The columns that fit on the screen, with their widths; the last one gets the remaining space."""
     *others, last = COLUMNS
     needed = {column: max([len(column), *(len(row[column]) for row in rows)]) for column in others}
-    if all(row["clock"].plain == NO_CLOCK for row in rows):
-        del needed["clock"]
+    needed = {column: cells for column, cells in needed.items() if any(row[column].plain != NO_VALUE for row in rows)}
 
     def left() -> int:
         return width - sum(needed.values()) - GAP * (len(needed) + 1)
@@ -80,7 +87,7 @@ def _columns_that_fit(rows: Sequence[Mapping[str, Text]], width: int) -> dict[st
     for column in OMITTED_FIRST:
         if left() < NEWS_WIDTH:
             needed.pop(column, None)
-    return {**needed, last: max(NEWS_WIDTH, left())}
+    return {**needed, last: max(NEWS_WIDTH, left())} if any(row[last] for row in rows) else needed
 
 
 def _cells(slot: RankState, state: str) -> dict[str, Text]:
@@ -94,7 +101,7 @@ def _cells(slot: RankState, state: str) -> dict[str, Text]:
         ", ".join(str(a) if b == a + 1 else f"{a}-{b - 1}" for a, b in slot.layers) or "-",
         "-" if slot.micro_batches is None else f"{slot.micro_batches}",
         f"{slot.device} {size(slot.device_bytes)}{busy}" if slot.device else "cpu",
-        NO_CLOCK if slot.mhz is None else f"{slot.mhz} MHz",
+        NO_VALUE if slot.mhz is None else f"{slot.mhz} MHz",
         "-" if slot.pid is None else f"{slot.pid}",
         slot.remark,
     )

@@ -96,7 +96,10 @@ class Reports:
         return {} if len(step.batches) == self._batches_per_step else {"of": len(step.batches)}
 
     def _end_fields(self) -> CommitFields:
-        """The last step of the loop, if it is known and the config says something else."""
+        """Which loop it is, and its last step, if it is known and the config says something else."""
         epochs = self._epochs
         is_new = self._loop_index or epochs.ends_with_data or epochs.last_step != self._first_last_step
-        return {"last": epochs.last_step} if is_new and epochs.last_step - epochs.steps_before < ENDLESS else {}
+        fields: CommitFields = {"loop": self._loop_index + 1} if self._loop_index else {}
+        if is_new and epochs.last_step - epochs.steps_before < ENDLESS:
+            fields["last"] = epochs.last_step
+        return fields

@@ -4,6 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from elaswave.base.processes import describe_exit
 from elaswave.launch.restarts import (
     BACKOFF_MAX_S,
     FAILURES_MAX,
@@ -11,7 +12,6 @@ from elaswave.launch.restarts import (
     RestartHistory,
     WorkerEnd,
     decide,
-    describe_exit,
     shell_status,
 )
 

@@ -27,7 +27,7 @@ def test_every_rank_has_its_state():
     seen = run_of(run, run.now - 0.01)
     states = {slot.rank: seen.activity_of(slot, run.now) for slot in seen.rank_states.values()}
     assert states == {0: "training", 1: "free", 2: "training", 3: "training"}
-    assert seen.rank_states[1].remark == "lost: robust mutex"
+    assert seen.rank_states[1].remark == "died: robust mutex"
     assert seen.rank_states[2].remark == "joined after step 11"
     assert [one.lost_ranks for one in seen.recoveries] == [(2,), (1,)]
     assert len(seen.mttrs_s) == 2
@@ -40,7 +40,7 @@ def test_clocks_have_a_column_where_the_job_sets_any():
     seen, shown = run_of(run), Console(file=io.StringIO(), width=200)
     shown.print(screen(seen, "run", run.now, 40))
     assert "device" in shown.file.getvalue()
-    assert "clock" not in shown.file.getvalue()
+    assert not {"clock", "stage", "layers"} & set(shown.file.getvalue().split())
     seen.rank_states[1].mhz = 1100
     shown.print(screen(seen, "run", run.now, 40))
     assert "clock" in shown.file.getvalue()
@@ -81,7 +81,7 @@ def test_top_shows_a_run_on_a_terminal_until_it_is_interrupted(tmp_path):
     command = [str(Path(sys.executable).parent / "elaswave"), "top", str(folder)]
     shown = Terminal(command, cwd=tmp_path, env={"PATH": "/usr/bin:/bin"}, size=(30, 120))
     try:
-        shown.wait_text(r"(?s)step 20/20.*recoveries 2.*back in .* after the loss of rank 1", timeout_s=60)
+        shown.wait_text(r"(?s)step 20/20.*recoveries 2.*back in .* after the failure of rank 1", timeout_s=60)
         shown.type(CTRL_C)
         assert shown.wait_end(30) == 0
         assert shown.raw.rindex(SHOWS_CURSOR) > shown.raw.rindex(HIDES_CURSOR)

@@ -4,6 +4,7 @@ import io
 import os
 import re
 import select
+import time
 from collections.abc import Iterator
 
 import pytest
@@ -12,7 +13,7 @@ from support.events import Kill, MadeUpRun, write_run
 from elaswave.run.event_files import Follower
 from elaswave.run.monitor.console import Console, PlainProgress
 from elaswave.run.monitor.history import build_history
-from elaswave.run.monitor.state import RunState, Tone
+from elaswave.run.monitor.state import RunState, RunStatus, Tone
 from elaswave.run.run_folder import read_config, write_config
 
 KILLS = [Kill(rank=2, step=8, replaced_at=12)]
@@ -43,13 +44,12 @@ def test_plain_lines_are_few_and_tell_what_matters(tmp_path, monkeypatch):
     progress = [line for line in lines if re.search(r"\] step \d+/40  loss \d", line)]
     assert 4 <= len(progress) <= 8
     assert "step 40/40" in progress[-1]
-    assert "4 workers  view 3" in progress[-1]
+    assert progress[-1].endswith("tokens/s  4 workers")
+    assert re.search(r"tokens/s  \d s left  4 workers", progress[-2])
     assert sum("fault: kill rank 2 (pid 4194306) at step 8" in line for line in lines) == 1
-    assert sum("rank 2 died: robust mutex" in line for line in lines) == 1
-    assert sum("view 2: 3 workers; lost rank 2" in line for line in lines) == 1
-    assert sum("rank 2 joined after step 11" in line for line in lines) == 1
-    assert sum("] back in 213 ms after the loss of rank 2 (kill)" in line for line in lines) == 1
-    table = lines[lines.index(next(line for line in lines if line.startswith("view  lost"))) :]
+    others = [line.partition("] ")[2] for line in lines if line.startswith("[") and line not in progress]
+    assert others[1:] == ["rank 2 died: robust mutex", "training stood still for 213 ms, until step 8 was done"]
+    table = lines[lines.index(next(line for line in lines if line.startswith("failed"))) :]
     assert table[2].split()[-1] == "213"
     assert len(console.run.recoveries) == 1
 
@@ -88,10 +88,10 @@ def test_the_last_table_is_made_of_all_events_of_the_folder(tmp_path, monkeypatc
     assert "step 20/20" in out.getvalue()
 
 
-def test_a_quiet_run_says_so(tmp_path):
+def test_a_quiet_run_prints_nothing_but_progress(tmp_path):
     out = io.StringIO()
     Console(Feed(tmp_path, MadeUpRun(steps=3)), out, 3).finish()
-    assert "no worker was lost" in out.getvalue()
+    assert [line.split()[1:3] for line in out.getvalue().splitlines()] == [["step", "1/3"], ["step", "3/3"]]
 
 
 def test_a_recovery_without_an_end_is_not_waited_for_forever(tmp_path):
@@ -154,7 +154,7 @@ def test_a_worker_with_the_lowest_rank_speaks_for_all():
         sink.close()
         spoken[rank] = out.getvalue()
     assert "step 1/30" in spoken[0]
-    assert "recovered from the loss of rank 0, 50 ms after noticing it: detect 10" in spoken[1]
+    assert all("] step " in line for line in spoken[1].splitlines())
     assert "step 30/30" in spoken[1]
     assert spoken[2] == ""
 
@@ -178,8 +178,7 @@ def test_members_that_go_after_the_last_step_are_no_news(tmp_path):
     out, run = io.StringIO(), MadeUpRun(steps=3)
     run.emit("view", epoch=2, members=[], reason="finished rank 0", paused=False)
     Console(Feed(tmp_path, run), out, 3).finish()
-    assert "view 2" not in out.getvalue()
-    assert "4 workers  view 1" in out.getvalue()
+    assert out.getvalue().endswith("4 workers\n")
 
 
 def test_a_paused_view_is_shown_as_such():
@@ -187,7 +186,7 @@ def test_a_paused_view_is_shown_as_such():
         {"t": 1.0, "kind": "view", "epoch": 2, "members": [], "paused": True, "reason": "one left"}
     )
     assert line is not None
-    assert (line.text, line.tone) == ("view 2: 0 workers, paused; one left", Tone.BAD)
+    assert (line.text, line.tone) == ("0 workers, paused; one left", Tone.BAD)
 
 
 def test_settings_of_a_run_are_written_and_read(tmp_path):
@@ -199,8 +198,8 @@ def test_settings_of_a_run_are_written_and_read(tmp_path):
 def test_a_locale_that_lacks_letters_gets_others_in_their_place():
     out = io.TextIOWrapper(io.BytesIO(), encoding="ascii", write_through=True)
     sink = PlainProgress(3, out)
-    sink.emit({"t": 1.0, "kind": "run", "rank": 0, "worker_id": "a", "name": "größer", "workers": 2})
-    assert b"run gr\\xf6\\xdfer: 2 workers" in out.buffer.getvalue()
+    sink.emit({"t": 1.0, "kind": "error", "rank": 0, "worker_id": "a", "message": "größer"})
+    assert b"gr\\xf6\\xdfer" in out.buffer.getvalue()
 
 
 def test_the_cursor_stays_until_the_first_look(tmp_path):
@@ -219,3 +218,38 @@ def test_a_run_that_resumes_after_its_last_step_ends_there():
     left = {"t": 2.0, "kind": "left", "rank": 0, "worker_id": "w0", "pid": 1, "step": 10, "reason": "finished"}
     assert progress.observe(left) is None
     assert progress.summary().startswith("step 10/10")
+
+
+def commits(steps, **fields):
+    return [
+        {"t": 9.0 + step, "kind": "step_committed", "rank": 0, "step": step, "epoch": 1, **fields} for step in steps
+    ]
+
+
+def test_a_worker_that_joins_late_knows_the_last_step_and_the_time_of_day():
+    out = io.StringIO()
+    sink = PlainProgress(0, out)
+    entered = {"t": 50.0, "kind": "recovery", "rank": 0, "lowest_rank": 0, "workers": 3, "last": 800}
+    for event in (entered, *commits([41, 42])):
+        sink.emit(event)
+    clock = time.strftime("%H:%M:%S", time.localtime(51.0))
+    assert out.getvalue().splitlines()[-1] == f"[{clock}] step 42/800  1.0 steps/s  13 min left  3 workers"
+
+
+def test_the_end_of_a_later_loop_is_not_shown_as_that_of_the_training():
+    run = RunState(total_steps=15)
+    run.observe_all([*commits(range(1, 16)), *commits([16, 17], loop=2, last=30)])
+    assert run.summary() == "step 17 (loop 2 ends at 30)  1.0 steps/s  13 s left in it"
+    assert run.describe(RunStatus.STOPPED) == "stopped as asked after step 17"
+
+
+def test_goodput_counts_what_changes_of_members_cost_and_nothing_else():
+    run = RunState()
+    speeding_up = [event | {"t": 100 * event["step"] ** 0.5} for event in commits(range(1, 401))]
+    run.observe_all(speeding_up)
+    assert run.goodput == 1
+    run.observe(speeding_up[-1] | {"t": 2102.5, "step": 401, "epoch": 2})
+    assert run.goodput == pytest.approx(0.95, abs=0.001)
+    run.observe({"t": 2103.0, "kind": "went_back", "to": 300, "epoch": 2, "message": ""})
+    run.observe_all(event | {"t": 4100.0 - 2.5 * (402 - event["step"])} for event in commits(range(301, 403), epoch=3))
+    assert run.goodput == pytest.approx(1 - 2095 / 4000, abs=0.001)

@@ -31,6 +31,6 @@ def test_no_loss_is_one_sentence():
 
 def test_the_line_leaves_out_what_took_no_time():
     line = recovery_line(FOUND[0])
-    assert line.startswith("back in 213 ms after the loss of rank 2 (kill): detect ")
+    assert line.startswith("back in 213 ms after the failure of rank 2 (kill): detect ")
     assert " 0 " not in line.partition(": ")[2]
     assert line.endswith(" ms")

@@ -102,7 +102,13 @@ def test_a_browser_draws_ranks_curves_and_recoveries(page, tmp_path):
         timeout=90,
         check=True,
     )
-    for text in ("rank 2: done", "Tokens per second", "back in 213 ms after the loss of rank 2", 'class="loss"'):
+    for text in (
+        "rank 2: done",
+        "Tokens per second",
+        "back in 213 ms after the failure of rank 2",
+        'class="fault"',
+        'class="loss"',
+    ):
         assert text in done.stdout
 
 

@@ -1,0 +1,93 @@
+"""How fast a run goes, and how much of its time changes of members have cost."""
+
+from collections import deque
+from dataclasses import dataclass, field
+from itertools import pairwise
+from statistics import median
+from typing import NamedTuple
+
+RATE_STEPS = 8  # number of recent steps over which the rate of tokens, and that of the curves, is measured
+USUAL_STEPS = 50  # number of recent steps whose median is the usual time of a step
+MARK_INTERVAL_S = 1.0
+MARKS_MAX = 20  # the rate of steps is measured over so many such intervals, so that the time left is steady
+
+
+class Point(NamedTuple):
+    t: float
+    step: int
+    epoch: int = 0
+    tokens: int = 0
+
+
+@dataclass(slots=True)
+class Pace:
+    """Gets the first commit of each step; of a long run, perhaps only of some steps."""
+
+    _recent: deque[Point] = field(default_factory=lambda: deque(maxlen=RATE_STEPS + 1))  # in the newest view
+    _marks: deque[Point] = field(default_factory=lambda: deque(maxlen=MARKS_MAX))
+    _intervals_s: deque[float] = field(default_factory=lambda: deque(maxlen=USUAL_STEPS))
+    _first_t: float = 0.0
+    _furthest: Point | None = None
+    _lost_s: float = 0.0
+
+    def note_step(self, point: Point) -> None:
+        if self._recent and self._recent[-1].epoch != point.epoch:
+            self._recent.clear()
+            self._marks.clear()
+        self._recent.append(point)
+        if not self._marks or point.t - self._marks[-1].t >= MARK_INTERVAL_S:
+            self._marks.append(point)
+        furthest = self._furthest
+        if furthest is None:
+            self._first_t = point.t
+        elif point.step <= furthest.step:
+            return  # repeated after going back: the step that gets further accounts for the time
+        elif point.epoch == furthest.epoch:
+            self._intervals_s.append((point.t - furthest.t) / (point.step - furthest.step))
+        else:
+            usual_s = median(self._intervals_s) if self._intervals_s else 0.0
+            self._lost_s += max(0.0, point.t - furthest.t - (point.step - furthest.step) * usual_s)
+        self._furthest = point
+
+    @property
+    def goodput(self) -> float | None:
+        """The share of the time since the first step in which no change of members has held the training up."""
+        if self._furthest is None or self._furthest.t <= self._first_t:
+            return None
+        return max(0.0, 1.0 - self._lost_s / (self._furthest.t - self._first_t))
+
+    @property
+    def tokens_per_s(self) -> float | None:
+        """None before the second step of a view, or if tokens are not reported."""
+        if len(self._recent) < 2 or not self._recent[-1].tokens:
+            return None
+        seconds = self._recent[-1].t - self._recent[0].t
+        tokens = sum(point.tokens * (point.step - before.step) for before, point in pairwise(self._recent))
+        return tokens / seconds if seconds > 0 else None
+
+    @property
+    def steps_per_s(self) -> float | None:
+        return _steps_per_s(self._marks[0], self._recent[-1]) if self._recent else None
+
+    @property
+    def recent_rate(self) -> float | None:
+        """Of the last few steps: in tokens per second, or in steps where no tokens are reported."""
+        return self.tokens_per_s or (_steps_per_s(self._recent[0], self._recent[-1]) if self._recent else None)
+
+    @property
+    def unit(self) -> str:
+        return "tokens" if self._recent and self._recent[-1].tokens else "steps"
+
+    def rate_text(self) -> str:
+        """Empty if it isn't known."""
+        if (tokens_per_s := self.tokens_per_s) is not None:
+            return f"{tokens_per_s:,.0f} tokens/s"
+        return "" if (steps_per_s := self.steps_per_s) is None else steps_rate_text(steps_per_s)
+
+
+def _steps_per_s(first: Point, last: Point) -> float | None:
+    return (last.step - first.step) / (last.t - first.t) if last.t > first.t and last.step > first.step else None
+
+
+def steps_rate_text(steps_per_s: float) -> str:
+    return f"{steps_per_s:,.1f} steps/s" if steps_per_s >= 1 else f"{1 / steps_per_s:,.1f} s/step"
