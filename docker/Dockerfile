@@ -1,4 +1,5 @@
-# ElasWave with torch for CPUs or, with another TORCH, for GPUs; the entry point is torchrun.
+# ElasWave with PyPI's torch, which on Linux is the build for CUDA (several GB) and also runs without a GPU. TORCH names
+# another release or the URL of a wheel, such as one for CPUs only. The entry point is torchrun.
 #
 #   docker build -f docker/Dockerfile -t elaswave .
 FROM python:3.11-slim

@@ -12,11 +12,11 @@ if (($# > 0)); then
 fi
 
 host=host$((RANDOM % 4 + 1))
-# process 1 is the host's agent, which starts workers with `python -u`; the image has no ps
+# process 1 is the host's agent, and a worker writes events under its rank, which a spare lacks; the image has no ps
 # shellcheck disable=SC2016
 "${compose[@]}" exec --no-TTY "$host" bash -c '
     for process in /proc/[0-9]*; do
-        if grep --quiet "^PPid:.1$" "$process/status" && grep --quiet --null-data --line-regexp -- -u "$process/cmdline"; then
+        if grep --quiet "^PPid:.1$" "$process/status" && readlink "$process"/fd/* | grep --quiet /events/rank-; then
             workers+=("${process##*/}")
         fi
     done 2> /dev/null

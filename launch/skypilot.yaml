@@ -5,8 +5,9 @@
 #   sky jobs launch launch/skypilot.yaml --secret ELASWAVE_SECRET \
 #       --env TRAIN="train.py --epochs 3" --env ELASWAVE_CHECKPOINT_FOLDER=s3://bucket/my-job
 #
-# That folder needs a requirements.txt with elaswave[remote], the package for the store, such as s3fs, and what the script
-# imports. A script that saves snapshots of its own must put them into a bucket, too: add it under file_mounts.
+# That folder needs a copy of ElasWave's source in elaswave-source/, and a requirements.txt with the line
+# ./elaswave-source[remote], the package for the store, such as s3fs, and what the script imports.
+# A script that saves snapshots of its own must put them into a bucket, too: add it under file_mounts.
 name: elaswave
 
 num_nodes: 2

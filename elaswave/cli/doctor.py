@@ -4,6 +4,7 @@
 """
 
 import json
+import os
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
 from enum import StrEnum
@@ -14,9 +15,10 @@ from elaswave.base.formatting import size
 from elaswave.base.releases import PYTHON, TORCH, TORCH_FOR_FSDP, TRANSFORMERS_REMEDY, release_of, transformers_problem
 from elaswave.cli import preflight
 from elaswave.cli.arguments import Parser
-from elaswave.cli.machine import Machine, inspect_machine
+from elaswave.cli.machine import NOBODY_LISTENS, Machine, inspect_machine
 from elaswave.control.protocol.secret import NO_FILE
 from elaswave.launch.launch_settings import seeds_of
+from elaswave.run.run_folder import PARENT_VARIABLE, RUNS
 
 OPEN_FILES_MIN = 256  # with fewer, a job of some dozen workers can't connect all of them
 OPEN_FILES_GOOD = 4096
@@ -156,10 +158,13 @@ def _network(machine: Machine) -> Iterator[Finding]:
     remedy = "with several hosts, connect this one; jobs on a single host need only loopback"
     yield _warning_if("network", problem, remedy, " and ".join(machine.families))
     # a job needs to reach one node; others may not have been started yet
-    check = _failure_if if all(problem for _, problem in machine.endpoint_problems) else _warning_if
+    is_any_host_up = any(problem in ("", NOBODY_LISTENS) for _, problem in machine.endpoint_problems)
+    check = _warning_if if is_any_host_up else _failure_if
     for node, problem in machine.endpoint_problems:
         remedy = "use a name that all hosts know (pods get theirs when they start), and open the port in the firewall"
-        yield check(f"node {node}", problem, remedy, "its host answers at that port")
+        if problem == NOBODY_LISTENS:
+            remedy = "nothing, before the job has started; otherwise compare the port with that of --rdzv-endpoint"
+        yield check(f"node {node}", problem, remedy, "a program listens at that port")
     remedy = "set ELASWAVE_SECRET or ELASWAVE_SECRET_FILE, the same for all processes of a job"
     check = _warning_if if machine.secret_problem.startswith(NO_FILE) and not machine.endpoint_problems else _failure_if
     yield check("secret", machine.secret_problem, remedy, "exists, or is created on first use")
@@ -233,7 +238,10 @@ def run(argv: Sequence[str]) -> int:
     parser.add_integer("--port", "P", "also check whether a job can listen on this port")
     about = "also check whether this host reaches these nodes, as --rdzv-endpoint"
     parser.add_argument("--endpoint", metavar="HOST:PORT,...", help=about)
-    parser.add_argument("--runs", default="runs", metavar="FOLDER", help="parent of all run folders (default: runs)")
+    parent = os.environ.get(PARENT_VARIABLE) or RUNS
+    parser.add_argument(
+        "--runs", default=parent, metavar="FOLDER", help="parent of all run folders (default: $ELASWAVE_RUNS, or runs)"
+    )
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     parser.add_integer("--burn-in", "SECONDS", "also test for so long whether all cores and accelerators compute right")
     args = parser.parse_args(list(argv))

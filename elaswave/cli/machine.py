@@ -24,6 +24,7 @@ from elaswave.links.link import PROBE_BYTES
 
 CGROUP_ROOT = Path("/sys/fs/cgroup")
 OWN_CGROUPS = Path("/proc/self/cgroup")
+NOBODY_LISTENS = "its host is up; no node listens at that port"  # which is right before the job has started
 CONNECT_TIMEOUT_S = 2.0
 HUGE_PAGES = Path("/sys/kernel/mm/transparent_hugepage/enabled")
 CLOCK_SOURCE = Path("/sys/devices/system/clocksource/clocksource0/current_clocksource")
@@ -232,7 +233,7 @@ def _connect_to_loopback() -> None:
 
 
 def _problem_of_seed(seed: Address) -> str:
-    """Why a node can't be reached. A host that refuses the connection is reached: its node may not have started yet."""
+    """Why a node can't be reached; empty if something listens there."""
     if problem := _error_of(lambda: socket.getaddrinfo(*seed, type=socket.SOCK_STREAM)):
         return f"its name has no address: {problem}"
     if not tcp.own_address([seed]):
@@ -240,7 +241,7 @@ def _problem_of_seed(seed: Address) -> str:
     try:
         socket.create_connection(seed, CONNECT_TIMEOUT_S).close()
     except ConnectionRefusedError:
-        return ""
+        return NOBODY_LISTENS
     except OSError as error:
         return f"no answer ({error.strerror or error}): the host is down, or a firewall drops the packets"
     return ""

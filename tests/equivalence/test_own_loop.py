@@ -154,7 +154,8 @@ def test_a_loop_is_left_and_gone_on_with(job: TrainJob, tmp_path: Path):
     plain = [*kept, f"--checkpoint.folder={tmp_path / 'plain'}"]
     told = alone("interrupted", *plain, status=128 + signal.SIGINT)
     assert "SIGINT: ending after the current step" in told
-    assert f"resume={tmp_path / 'plain' / 'step-00000006'}" in told
+    assert "stopped after step 6 of " in told
+    assert f" interrupted {' '.join(plain)}\n" in told.partition("To resume: ")[2], "the same command finds it"
     again = alone("images", *plain)
     assert "step 6 " not in again
     assert bits(again) == bits(whole)

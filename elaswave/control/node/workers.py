@@ -362,8 +362,8 @@ class NodeWorkers:
         worker = self._workers.get(self._activated.pop(local_rank, ""))
         return None if worker is None else (worker.pid, worker.worker_id)
 
-    def leave(self, now: float, *, is_interrupt: bool = False) -> None:
-        """Ask every member to leave at its next step boundary; dismiss spares and newcomers."""
+    def leave(self, now: float, *, is_interrupt: bool = False, at_once: bool = False) -> None:
+        """Ask every member to leave at its next step boundary, or `at_once`; dismiss spares and newcomers."""
         if self.leaving:
             return
         self.leaving = True
@@ -371,6 +371,9 @@ class NodeWorkers:
         for worker in list(self._workers.values()):
             if worker.rank >= 0 and worker.progress.stage == msg.RESTS:
                 self._record_planned_end(worker, msg.Fate.DEPARTED)
+            elif worker.rank >= 0 and not worker.has_ended and at_once:
+                self._dismiss(now, worker)
+                self._fates[worker.worker_id] = msg.Fate.DEPARTED
             elif worker.rank >= 0 and not worker.has_ended:
                 self.actions.append(ToWorker(worker.worker_id, msg.LeaveSoon(is_interrupt=is_interrupt)))
             else:

@@ -355,9 +355,14 @@ class NodeService:
         """The spare that replaces a process that died, as (pid, worker id); activates one if needed. Call it once."""
         return self._call_in_thread(lambda core, now: core.workers.spare_for(now, local_rank))
 
-    def leave(self, deadline: Deadline, *, is_interrupt: bool = False) -> None:
-        """Planned leave: ask every local worker to leave at its next step boundary; at the deadline, kill the rest."""
-        self._call_in_thread(lambda core, now: core.workers.leave(now, is_interrupt=is_interrupt))
+    def leave(self, deadline: Deadline, *, is_interrupt: bool = False, at_once: bool = False) -> None:
+        """Planned leave: ask every local worker to leave at its next step boundary; at the deadline, kill the rest.
+
+        `at_once`: no step is under way, as the job waits for workers.
+        """
+        self._call_in_thread(lambda core, now: core.workers.leave(now, is_interrupt=is_interrupt, at_once=at_once))
+        if at_once and self.view is None:
+            return  # none of them is a member, so no view will confirm it
         with contextlib.suppress(ElasWaveError):
             self.wait(lambda: self._has_left, deadline, "leave")
             return

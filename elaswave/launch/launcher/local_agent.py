@@ -200,8 +200,11 @@ class ElasticAgent(LocalElasticAgent):
     def _leave(self, context: PerRankContext) -> None:
         timeout_s = self._handler.settings.leave_timeout_s
         received = self._notice.signal or signal.SIGTERM
+        view = self._handler.node().view
+        has_steps = not context.workers.rounds.keeps_processes
+        is_waiting = has_steps and (view is None or (view.paused and not view.finished))
         if not self._handler.has_parent_launcher:
-            when = "" if context.workers.rounds.keeps_processes else " after the current step"
+            when = " after the current step" if has_steps and not is_waiting else ""
             hint = "" if self._why_leaving else "; repeat it to end at once"
             why = self._why_leaving or received.name
             log.warning("elaswave: %s: leaving%s (at most %.0f s)%s", why, when, timeout_s, hint)
@@ -211,7 +214,7 @@ class ElasticAgent(LocalElasticAgent):
         context.workers.kill_newcomers()
         is_interrupt = self._notice.signal == signal.SIGINT
         is_at_rest = self._handler.node().at_rest()
-        self._handler.node().leave(Deadline(timeout_s), is_interrupt=is_interrupt)
+        self._handler.node().leave(Deadline(timeout_s), is_interrupt=is_interrupt, at_once=is_waiting)
         if is_interrupt and is_at_rest:  # behind its training, a script reads no messages
             for rank in context.workers.ranks:
                 rank.process.send_signal(signal.SIGINT)

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from elaswave.cli.doctor import Level, judge
-from elaswave.cli.machine import CGROUP_ROOT, Machine
+from elaswave.cli.machine import CGROUP_ROOT, NOBODY_LISTENS, Machine
 from elaswave.cli.main import main
 
 GOOD = Machine(
@@ -85,6 +85,7 @@ def test_a_good_machine_has_nothing_to_mend():
         ("host name", Level.WARNING, {"host_name_problem": "Name or service not known"}),
         ("network", Level.WARNING, {"families": ()}),
         ("node a:1", Level.FAILURE, {"endpoint_problems": (("a:1", "its name has no address"),)}),
+        ("node a:1", Level.WARNING, {"endpoint_problems": (("a:1", NOBODY_LISTENS),)}),
         ("node a:1", Level.WARNING, {"endpoint_problems": (("a:1", "its name has no address"), ("b:1", ""))}),
         ("secret", Level.FAILURE, {"secret_problem": "others may read it"}),
         ("port 29500", Level.FAILURE, {"port_problem": "Address already in use"}),

@@ -202,6 +202,15 @@ def test_a_leaving_node_lets_members_finish_their_step_and_needs_nobody_new(node
     assert node.done(Kill) == ["b"], "who has left, or was sent away, ends by itself"
 
 
+def test_members_of_a_job_that_waits_are_dismissed_and_do_not_count_as_dead(node: Node) -> None:
+    node.workers.leave(node.now, at_once=True)
+    assert node.done(Turned) == ["a", "b"]
+    node.workers.death_sign(node.now, "a", Evidence.EXIT)
+    assert node.workers.report().fates == {"a": Fate.DEPARTED, "b": Fate.DEPARTED}
+    node.view()
+    assert node.workers.has_left
+
+
 def test_a_leaving_node_does_not_wait_for_scripts_behind_their_training(node: Node) -> None:
     assert not node.workers.at_rest
     node.workers.on_message(node.now, "a", Pulse(step=9, stage=RESTS))
