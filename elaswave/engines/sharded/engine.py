@@ -106,7 +106,7 @@ class ShardedEngine(LoopEngine):
         if remainder or partners < 1:
             why = f"can't divide {dist.get_world_size()} workers; give one of their divisors"
             raise ConfigError("job.mesh", f"tp={partners}", why)
-        device = torch.accelerator.current_accelerator() or torch.device("cpu")
+        device = torch.accelerator.current_accelerator(check_available=True) or torch.device("cpu")
         return init_device_mesh(device.type, (data_parallel, partners), mesh_dim_names=("dp", "tp"))
 
     def keep(self, thing: Any, copies: int | None) -> None:

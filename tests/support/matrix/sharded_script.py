@@ -23,6 +23,7 @@ def main():
     x = torch.randn(128, 8)
     loader = DataLoader(TensorDataset(x, (x[:, 0] > 0).long()), 4, shuffle=True)
     with ew.join() as job:
+        assert job.mesh().device_type == "cpu"  # also with a torch that is built for CUDA
         with torch.device("meta"):
             model = nn.Sequential(nn.Linear(8, 17), nn.Tanh(), nn.Dropout(0.2), nn.Linear(17, 8), nn.Linear(8, 2))
         policy = MixedPrecisionPolicy(torch.bfloat16, torch.float32, output_dtype=torch.float32)
