@@ -404,6 +404,8 @@ class Job(Handle, _Inner):
         target = folders.parse_path(path, "job.save").absolute()
         if not self._has_begun:
             self._save_before_training(target, value)
+        elif self.member.has_finished and value is not None and not hasattr(self.member.engine, "loop"):
+            self._outside_training.save(target, lambda path: kept_file.save(path, value))
         elif self.member.has_finished:
             loop_of(self).files.save_after_training(self._outside_training, target, value)
         else:
@@ -446,6 +448,15 @@ class Job(Handle, _Inner):
 
     # -- layers ------------------------------------------------------------------------------------------------
 
+    def _layers_to_train(self, call: str, *, needs_model: bool) -> "LayersEngine":
+        engine = layers_of(self)
+        if self.member.has_finished:
+            why = "has ended with its loop over job.attempts(); start a further training with a command of its own"
+            raise ConfigError(call, "this job", why)
+        if needs_model and engine.model is None:
+            raise ConfigError(call, "no model", "call job.pipeline(model, dataset) first")
+        return engine
+
     def pipeline(self, model: object, dataset: "Dataset | Source", *, loss: "LossSum | None" = None) -> "ModelHandle":
         """Register the model and its data. This worker computes the layers and micro-batches that the plan gives it.
 
@@ -461,7 +472,7 @@ class Job(Handle, _Inner):
         """
         from elaswave.engines.layers.handles import ModelHandle
 
-        return ModelHandle(layers_of(self), model, dataset, loss=loss)
+        return ModelHandle(self._layers_to_train("job.pipeline", needs_model=False), model, dataset, loss=loss)
 
     def shard(
         self,
@@ -487,7 +498,8 @@ class Job(Handle, _Inner):
         """
         from elaswave.engines.layers.handles import OptimizerHandle
 
-        return OptimizerHandle(layers_of(self), make, model, groups=groups, schedule=schedule)
+        engine = self._layers_to_train("job.shard", needs_model=True)
+        return OptimizerHandle(engine, make, model, groups=groups, schedule=schedule)
 
     def attempts(self) -> "Iterator[Attempt]":
         """Offer every step until it is committed. A warm spare waits in here until it is needed.
@@ -497,7 +509,7 @@ class Job(Handle, _Inner):
         """
         from elaswave.engines.layers.handles import Attempt
 
-        engine = layers_of(self)
+        engine = self._layers_to_train("job.attempts", needs_model=True)
         return offer_steps(self.member, lambda: Attempt(engine))
 
     # -- the end -----------------------------------------------------------------------------------------------

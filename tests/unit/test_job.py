@@ -31,6 +31,31 @@ def test_a_job_trains_either_layers_or_a_loop():
             job.pipeline(net, data, loss=nn.MSELoss(reduction="sum"))
 
 
+def test_around_the_training_of_layers_calls_work_or_are_refused(tmp_path):
+    net, data = nn.Sequential(nn.Linear(2, 1)), TensorDataset(torch.ones(8, 2), torch.ones(8, 1))
+    optimizer = torch.optim.SGD(net.parameters(), lr=0.1)
+    sizes = ["--training.steps=1", "--training.train_batch_size=2", "--training.micro_batch_size=1"]
+
+    def use(why: str, *refused) -> None:
+        assert job.on_main(lambda: 3) == 3
+        job.save(tmp_path / "value.pt", why)
+        assert torch.load(tmp_path / "value.pt") == why
+        for call in (job.attempts, lambda: job.shard(optimizer, net), *refused):
+            with pytest.raises(ConfigError, match=why):
+                call()
+
+    with ew.join(ew.load_config(None, ["--run.progress=false", *sizes])) as job:
+        use(r"call job.pipeline\(model, dataset\) first")
+        model = job.pipeline(net, data, loss=nn.MSELoss())
+        sharded = job.shard(optimizer, model)
+        for attempt in job.attempts():
+            with attempt:
+                model.forward_backward(attempt.micro_batches)
+                sharded.step()
+        use("has ended", lambda: job.pipeline(net, data))
+    use("has ended", lambda: job.pipeline(net, data))
+
+
 def test_it_may_be_left_without_training():
     with ew.join(quiet()) as job:
         pass
