@@ -22,6 +22,7 @@ EXPECTED = {  # at each place; of a text, its beginning
     "on_main that fails": [True] * 4,
     "on_stop": [None] * 4,
     "position": ["refused: job.position = 'before job.steps'", 2, 4, 4],
+    "resume_epoch": [0, *["refused: job.resume_epoch"] * 3],
     "save": PLACES,
     "save that fails": [True] * 4,
     "save without a value": ["refused: job.save", 2, 4, 4],

@@ -86,6 +86,7 @@ def use_all(job, place, *, trains=False):
         "on_main that fails": lambda: failing_work(job),
         "on_stop": lambda: job.on_stop(str),
         "position": lambda: job.position["step"],
+        "resume_epoch": lambda: None if sys.argv[1:] else job.resume_epoch(),  # a resumed run keeps both loops
         "save": lambda: saved_value(job, place),
         "save that fails": lambda: failing_save(job),
         "save without a value": lambda: saved_checkpoint(job, place),

@@ -9,7 +9,7 @@ import elaswave as ew
 from elaswave.errors import ConfigError
 
 TOLD = {"device", "is_main", "loss", "member", "rank", "size", "step"}
-OF_LOOPS = {"keep", "mesh", "on_main", "on_stop", "position", "save", "share", "steps"}
+OF_LOOPS = {"keep", "mesh", "on_main", "on_stop", "position", "resume_epoch", "save", "share", "steps"}
 OF_LAYERS = {"attempts", "pipeline", "shard"}
 
 
