@@ -1,7 +1,7 @@
 """`elaswave report`: shows what happened in a run, and writes report.json, report.html and trace.json."""
 
-import json
 import shutil
+import sys
 import textwrap
 from collections.abc import Sequence
 from pathlib import Path
@@ -15,7 +15,7 @@ from elaswave.cli.arguments import RUNS_HELP, Parser
 from elaswave.run.monitor.console import STATE_STYLES
 from elaswave.run.monitor.recovery_text import recovery_table
 from elaswave.run.monitor.runs import write_report
-from elaswave.run.monitor.summary import RunReport, as_json, carriers_text, devices_text, energy_text, rechecks_text
+from elaswave.run.monitor.summary import RunReport, carriers_text, devices_text, energy_text, json_parts, rechecks_text
 from elaswave.run.run_folder import describe_trainings, find_run
 
 EPILOG = """\
@@ -39,7 +39,7 @@ def run(argv: Sequence[str]) -> int:
     reference = find_run(args.reference, args.runs) if args.reference else None
     report = write_report(folder, reference)
     if args.json:
-        print(json.dumps(as_json(report), allow_nan=False))
+        sys.stdout.writelines(json_parts(report))
     else:
         show(report, folder)
     return int(report.status.is_bad or bool(report.unmet_faults))

@@ -3,7 +3,7 @@
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import islice, pairwise
 
 from elaswave.base.formatting import duration, percent
 from elaswave.run.events import Phase
@@ -11,7 +11,7 @@ from elaswave.run.monitor import markup
 from elaswave.run.monitor.markup import LEFT, RIGHT, WIDTH, Axis, Markup, el, empty, figure, join, path, x_labels
 from elaswave.run.monitor.recoveries import MeasuredRecovery
 from elaswave.run.monitor.state import downsample
-from elaswave.run.monitor.steps import CommittedStep
+from elaswave.run.monitor.steps import PART_STEPS, Ledger
 from elaswave.run.monitor.summary import RunReport
 from elaswave.run.monitor.timeline import BACKWARD, FORWARD, RECOVERY, SHARED, WEIGHTS, RankPlan, Window
 
@@ -98,8 +98,8 @@ def _time_label(seconds: float) -> str:
 
 def loss_chart(report: RunReport) -> Markup:
     """Loss by step, faults marked; the reference run lies under it as a broad pale line."""
-    losses = _losses(report.ledger.steps)
-    reference = _losses(report.reference.steps) if report.reference else []
+    losses = _losses(report.ledger)
+    reference = _losses(report.reference) if report.reference else []
     if not losses:
         return empty("no step was committed")
     height = 300.0
@@ -238,8 +238,13 @@ def _time_ticks(x: Axis, y: float) -> Markup:
     return x_labels(Axis(x.low / size, x.high / size, x.start, x.end), y, lambda v: f"{v:g} {unit}", 8)
 
 
-def _losses(steps: Sequence[CommittedStep]) -> list[tuple[float, float]]:
-    return [(float(step.step), step.loss) for step in steps if step.loss is not None and math.isfinite(step.loss)]
+def _losses(ledger: Ledger) -> list[tuple[float, float]]:
+    """Of a long run fewer points, with every peak."""
+    points = ((float(step), loss) for step, loss, _ in ledger.results() if loss is not None and math.isfinite(loss))
+    kept = list[tuple[float, float]]()
+    while part := list(islice(points, PART_STEPS)):
+        kept += downsample(part, max(2, 4800 * len(part) // ledger.num_steps)) if ledger.folded else part
+    return kept
 
 
 def _with_si_prefix(value: float) -> str:

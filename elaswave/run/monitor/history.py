@@ -9,13 +9,16 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import accumulate
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from elaswave.run import event_fields
 from elaswave.run.event_fields import ClocksApplied, Commit, Death, Recovered, Span, ViewChange, WentBack, Wrong
 from elaswave.run.event_reading import RawEvent, as_integer, as_mapping, is_time, read, time_of
 from elaswave.run.events import Kind
 from elaswave.run.monitor.state import RunState
+
+if TYPE_CHECKING:  # it imports numpy
+    from elaswave.run.monitor.folding import FoldedSteps
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -76,6 +79,7 @@ class History:
     wrong: tuple[Wrong, ...] = ()
     went_back: tuple[WentBack, ...] = ()
     notes: tuple[Note, ...] = ()
+    folded: "FoldedSteps | None" = None  # of a long run: ordinary steps that `commits` and `spans` lack
     skipped: int = 0  # number of invalid events
 
     def setting(self, section: str, key: str) -> Any:

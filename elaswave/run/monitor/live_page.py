@@ -69,7 +69,6 @@ def _tiles(run: LiveRun, *, is_ongoing: bool) -> Markup:
     of_loop = f"loop {run.loop} ends at" if run.loop > 1 else "of"
     step_remark = f"{of_loop} {run.total_steps:,}" if run.total_steps else ""
     rate, _, unit = run.pace.rate_text().partition(" ")
-    slowest = f"slowest {duration(max(run.mttrs_s))}" if run.mttrs_s else ""
     tiles = [("Step", f"{run.step:,}", step_remark)]
     if is_ongoing and (left_s := run.left_s) is not None:
         tiles.append(("Time left", time_left(left_s), "in this loop" if run.loop > 1 else ""))
@@ -80,8 +79,7 @@ def _tiles(run: LiveRun, *, is_ongoing: bool) -> Markup:
     if is_ongoing:
         tiles.append(("Workers", f"{len(run.ranks)}", f"{counted(len(run.spare_pids), 'spare')} waiting"))
     if run.goodput is not None:
-        tiles.append(("Goodput", percent(run.goodput), "since the first step"))
-    tiles.append(("Recoveries", f"{len(run.mttrs_s)}", slowest))
+        tiles.append(("Goodput", percent(run.goodput), counted(len(run.mttrs_s), "failure")))
     return el("dl", *(markup.tile(*tile) for tile in tiles), class_="tiles")
 
 

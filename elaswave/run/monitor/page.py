@@ -109,14 +109,14 @@ def _tiles(report: RunReport) -> Markup:
         tone = "good" if comparison.verdict is Verdict.EQUAL else "bad"
         tiles.append(tile("Bitwise equal", f"{comparison.equal_steps:,}", about, tone))
     elif steps:
-        agree = len(steps) - len(ledger.disagreements)
-        about = f"of {len(steps):,} losses and digests"
+        agree = ledger.num_steps - len(ledger.disagreements)
+        about = f"of {ledger.num_steps:,} losses and digests"
         tiles.append(tile("Ranks agree on", f"{agree:,}", about, "bad" if ledger.disagreements else "good"))
     if report.rates:
         rate, _, unit = report.rate_text().partition(" ")
-        tiles.append(tile("Throughput", rate, f"{unit}, median step"))
-    if (goodput := report.history.run.goodput) is not None and report.recoveries:
-        tiles.append(tile("Goodput", percent(goodput), "since the first step"))
+        goodput = report.history.run.goodput
+        about = f"{unit}, median step" + ("" if goodput is None else f"; goodput {percent(goodput)}")
+        tiles.append(tile("Throughput", rate, about))
     if steps and steps[-1].loss is not None:
         first = "-" if steps[0].loss is None else f"{steps[0].loss:.4f}"
         tiles.append(tile("Final loss", f"{steps[-1].loss:.4f}", f"from {first}"))
@@ -198,6 +198,8 @@ def _steps_around(report: RunReport) -> list[Markup]:
 
 
 def _recomputed_text(recovery: MeasuredRecovery | Healing) -> str:
+    if not (recovery.recomputed or recovery.recomputed_share):  # a loop doesn't record it
+        return "-"
     return f"{percent(recovery.recomputed_share)} of a step, in {recovery.recomputed} micro-batches"
 
 

@@ -32,7 +32,7 @@ def recovery_table(recoveries: Sequence[MeasuredRecovery], width: int | None = N
             " ".join(f"rank {rank}" for rank in recovery.lost_ranks),
             recovery.cause,
             str(recovery.step + 1),
-            percent(recovery.recomputed_share),
+            percent(recovery.recomputed_share) if recovery.recomputed_share else "-",
             *(milliseconds(recovery.phases_s.get(str(phase))) for phase in Phase),
             milliseconds(recovery.redo_s),
             milliseconds(recovery.mttr_s),

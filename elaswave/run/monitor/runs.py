@@ -3,6 +3,8 @@
 import json
 import os
 import select
+from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -18,6 +20,7 @@ if TYPE_CHECKING:  # not every worker and command needs them
     from elaswave.run.monitor.summary import RunReport
 
 LOOPBACK = ("127.0.0.1", "::1")
+LONG_BYTES = 32 << 20  # of events, from which a report folds ordinary steps
 SILENT_S = 60.0  # a run on other machines counts as ended when it has written no event for this long
 
 
@@ -27,6 +30,26 @@ def read_history(run_folder: str | Path) -> "History":
 
     folder = Path(run_folder)
     return build_history(Follower(folder).stream(), read_config(folder))
+
+
+def read_long_history(run_folder: Path, bytes_min: int = LONG_BYTES) -> "History":
+    """As `read_history`, but the ordinary steps of a long run are folded."""
+    from elaswave.run.monitor.history import build_history
+    from elaswave.run.monitor.steps import micro_batches_per_step
+
+    paths = Follower(run_folder).files()
+    config = read_config(run_folder)
+    micro_batches = micro_batches_per_step(config)
+    with suppress(OSError):  # a spare's file has just got its final name
+        if micro_batches is not None and sum(path.stat().st_size for path in paths) > bytes_min:
+            from elaswave.run.monitor.folding import Irregular, fold
+
+            with suppress(Irregular):
+                events, folded = fold(paths, micro_batches)
+                history = build_history(events, config)
+                history.run.rechecked += folded.rechecked
+                return replace(history, folded=folded)
+    return read_history(run_folder)
 
 
 def is_over(run: "RunState") -> bool:
@@ -54,14 +77,19 @@ def _is_running(agent: "Agent") -> bool | None:
 def write_report(run_folder: str | Path, reference: str | Path | None = None) -> "RunReport":
     """Write report.json, report.html and trace.json; the reference is a run of the same config without faults."""
     from elaswave.run.monitor.page import page
-    from elaswave.run.monitor.summary import as_json, build_report
+    from elaswave.run.monitor.summary import build_report, json_parts
     from elaswave.run.monitor.trace import trace
 
     folder = Path(run_folder)
-    history = read_history(run_folder)
+    history = read_long_history(folder) if reference is None else read_history(folder)  # a comparison needs all steps
     compared = None if reference is None else read_history(reference)
     report = build_report(history, compared, over=is_over(history.run))
-    write_file(folder / "report.json", json.dumps(as_json(report), indent=1, allow_nan=False) + "\n")
+
+    def write_json(path: Path) -> None:
+        with path.open("w", encoding="utf-8") as file:
+            file.writelines(json_parts(report, indent=1))
+
+    write_file(folder / "report.json", write_json)
     write_file(folder / "trace.json", json.dumps(trace(history)) + "\n")
     write_file(folder / "report.html", page(report))
     return report

@@ -1,18 +1,25 @@
 """The steps of a run: that no micro-batch was lost or counted twice, and their speed."""
 
+import heapq
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import islice, pairwise
+from itertools import chain, islice, pairwise
 from statistics import median
+from typing import TYPE_CHECKING, Any
 
 from elaswave.config import LOOP_MODEL_NAME
 from elaswave.run.event_fields import Commit
+from elaswave.run.event_reading import as_mapping
 from elaswave.run.monitor.history import History
+
+if TYPE_CHECKING:
+    from elaswave.run.monitor.folding import FoldedSteps
 
 # one wrong number in a file must not exhaust the memory
 GAPS_MAX = 1000
 MICRO_BATCHES_MAX = 1 << 20
+PART_STEPS = 1 << 14  # folded steps that are turned into Python's values at a time
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,7 +40,8 @@ class CommittedStep:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Ledger:
-    steps: tuple[CommittedStep, ...]
+    steps: tuple[CommittedStep, ...]  # without folded ones, which are never the first or the last
+    folded: "FoldedSteps | None" = None
     gaps: tuple[int, ...]  # steps between the first and the last that no rank committed; the first `GAPS_MAX` of them
     num_gaps: int  # their number
     samples_per_micro_batch: int  # 1 if the config is unknown; then samples are micro-batches
@@ -41,8 +49,18 @@ class Ledger:
     unit: str = "samples"  # "samples", or "batches" in a loop written by the user, whose batches may differ in size
 
     @property
+    def num_steps(self) -> int:
+        return len(self.steps) + (self.folded.count if self.folded else 0)
+
+    def results(self) -> Iterator[tuple[int, float | None, str | None]]:
+        """Number, loss and digest of every step, in order."""
+        folded = chain.from_iterable(self.folded.parts(PART_STEPS) if self.folded else ())
+        return heapq.merge(((step.step, step.loss, step.digest) for step in self.steps), folded)
+
+    @property
     def samples(self) -> int:
-        return self.samples_per_micro_batch * sum(step.micro_batches for step in self.steps)
+        folded = self.folded.micro_batches if self.folded else 0
+        return self.samples_per_micro_batch * (folded + sum(step.micro_batches for step in self.steps))
 
     @property
     def duplicate_samples(self) -> int:
@@ -63,19 +81,27 @@ class Ledger:
         return tuple(step.step for step in self.steps if not step.do_ranks_agree)
 
 
+def micro_batches_per_step(config: Mapping[str, Any]) -> int | None:
+    size, batch = (as_mapping(config.get("training")).get(key) for key in ("micro_batch_size", "train_batch_size"))
+    expected = batch // size if isinstance(size, int) and isinstance(batch, int) and size > 0 else None
+    return expected if expected is not None and expected <= MICRO_BATCHES_MAX else None
+
+
 def ledger(history: History) -> Ledger:
     size = history.setting("training", "micro_batch_size")
-    batch = history.setting("training", "train_batch_size")
-    expected = batch // size if isinstance(size, int) and isinstance(batch, int) and size > 0 else None
-    expected = expected if expected is not None and expected <= MICRO_BATCHES_MAX else None
+    expected = micro_batches_per_step(history.config)
     groups: dict[int, list[Commit]] = {}
     for commit in history.commits:
         groups.setdefault(commit.step, []).append(commit)
     numbers = range(min(groups), max(groups) + 1) if groups else range(0)
+    folded = history.folded
+    gaps = (number for number in numbers if number not in groups and not (folded and folded.has(number)))
+    num_gaps = numbers.stop - numbers.start - len(groups) - (folded.count if folded else 0)
     return Ledger(
         steps=tuple(_step(history, number, commits, expected) for number, commits in sorted(groups.items())),
-        gaps=tuple(islice((number for number in numbers if number not in groups), GAPS_MAX)),
-        num_gaps=numbers.stop - numbers.start - len(groups),
+        folded=folded,
+        gaps=tuple(islice(gaps, min(num_gaps, GAPS_MAX))),
+        num_gaps=num_gaps,
         samples_per_micro_batch=size if isinstance(size, int) else 1,
         micro_batches_per_step=expected,
         unit="batches" if history.setting("model", "name") == LOOP_MODEL_NAME else "samples",

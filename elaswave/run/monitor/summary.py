@@ -1,9 +1,13 @@
 """All results of a run, and `report.json`, which has them as plain values."""
 
+import json
+import math
+import secrets
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
+from itertools import islice
 from statistics import fmean, median
 from typing import Any
 
@@ -49,10 +53,12 @@ def energy_of(history: History) -> Energy | None:
     commits = {(commit.worker_id, commit.step): commit for commit in history.commits if commit.energy_j is not None}
     if not commits:
         return None
+    folded = history.folded
     return Energy(
-        joules=sum(commit.energy_j or 0.0 for commit in commits.values()),
-        nominal_joules=sum(commit.energy_nominal_j or 0.0 for commit in commits.values()),
-        steps=len({step for _, step in commits}),
+        joules=(folded.energy_j if folded else 0.0) + sum(commit.energy_j or 0.0 for commit in commits.values()),
+        nominal_joules=(folded.energy_nominal_j if folded else 0.0)
+        + sum(commit.energy_nominal_j or 0.0 for commit in commits.values()),
+        steps=len({step for _, step in commits}) + (folded.count if folded else 0),
         simulated=any(clock.simulated for clock in history.clocks),
         refused=sum(clock.mhz != clock.asked_mhz for clock in history.clocks),
     )
@@ -110,8 +116,10 @@ def devices_text(devices: tuple[Device, ...]) -> str:
 def carriers_text(history: History) -> str:
     """What carried the gradient sums, such as `nccl in 95 of 120 steps, else links`; empty: links only."""
     carried = {commit.step: commit.collectives for commit in history.commits if commit.collectives}
-    counts = [f"{kind} in {count}" for kind, count in Counter(carried.values()).most_common()]
-    number = len({commit.step for commit in history.commits})
+    folded = history.folded
+    steps_by_kind = Counter(carried.values()) + (folded.collectives if folded else Counter[str]())
+    counts = [f"{kind} in {count}" for kind, count in steps_by_kind.most_common()]
+    number = len({commit.step for commit in history.commits}) + (folded.count if folded else 0)
     return f"{', '.join(counts)} of {number} steps, else links" if counts else ""
 
 
@@ -250,8 +258,30 @@ def build_report(history: History, reference: History | None = None, *, over: bo
     )
 
 
+def json_parts(report: RunReport, indent: int | None = None) -> Iterator[str]:
+    """The text of `report.json`, in pieces: it has the loss and the digest of every step, which may be millions."""
+    values = _without_lists_of_steps(report)
+    place = secrets.token_hex()
+    values["steps"] |= {"losses": place, "digests": place}
+    *texts, end = json.dumps(values, indent=indent, allow_nan=False).split(f'"{place}"')
+    for column, text in enumerate(texts, start=1):
+        yield f"{text}["
+        entries = (result[column] for result in report.ledger.results())
+        separator = ""
+        while part := list(islice(entries, steps.PART_STEPS)):
+            finite = [None if type(entry) is float and not math.isfinite(entry) else entry for entry in part]
+            yield separator + json.dumps(finite)[1:-1]
+            separator = ", "
+        yield "]"
+    yield f"{end}\n"
+
+
 def as_json(report: RunReport) -> dict[str, Any]:
     """Content of `report.json`; numbers that JSON does not have become null."""
+    return json.loads("".join(json_parts(report)))
+
+
+def _without_lists_of_steps(report: RunReport) -> dict[str, Any]:
     history = report.history
     mttrs_s = report.mttrs_s
     shares = [recovery.recomputed_share for recovery in report.recoveries]
@@ -329,7 +359,7 @@ def as_json(report: RunReport) -> dict[str, Any]:
 def _steps(report: RunReport) -> dict[str, Any]:
     step_ledger = report.ledger
     return {
-        "number": len(step_ledger.steps),
+        "number": step_ledger.num_steps,
         "last": report.last_step,
         "target": report.target_steps,
         "final_loss": step_ledger.steps[-1].loss if step_ledger.steps else None,
@@ -343,8 +373,6 @@ def _steps(report: RunReport) -> dict[str, Any]:
         "steps_per_s": report.steps_per_s,
         "tokens_per_s": median([rate.tokens_per_s for rate in report.rates]) if report.rates else None,
         "tokens_per_s_by_epoch": steps.median_rate_by_epoch(report.rates),
-        "losses": [step.loss for step in step_ledger.steps],
-        "digests": [step.digest for step in step_ledger.steps],
     }
 
 

@@ -6,6 +6,7 @@ from typing import Any
 
 import torch
 
+from elaswave.base.formatting import counted
 from elaswave.base.topology import View
 from elaswave.core.engine import Engine, StepResult
 from elaswave.core.identity import job_identity
@@ -74,7 +75,7 @@ class LoopEngine(Engine):
             raise Dismissed("the job was done before this worker could take part")
 
     def describe_plan(self) -> str:
-        return f"{len(self.loop.workers.ids)} workers share the batches of a step"
+        return f"the batches of a step are shared out to {counted(len(self.loop.workers.ids), 'worker')}"
 
     def restore(self, times: dict[str, float], *, is_intact: bool) -> RecoveryFields | None:
         return self.loop.workers.restore(times)
