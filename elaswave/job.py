@@ -13,6 +13,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed import device_mesh, distributed_c10d
 
+from elaswave.base.patches import Patch
 from elaswave.base.releases import check_torch_for_fsdp
 from elaswave.config import Config
 from elaswave.core import joining, session, stay
@@ -42,6 +43,21 @@ if TYPE_CHECKING:  # an engine is imported when the script first uses it
     from elaswave.script.loop.loop import Loop
     from elaswave.script.loop.step import Step
     from elaswave.state.zero.schema import ChooseOptions, MakeOptimizer
+
+PROCESS_GROUP = Patch(
+    name="process-group",
+    replaces=(
+        "torch.distributed:init_process_group",
+        "torch.distributed.distributed_c10d:init_process_group",
+        "torch.distributed.device_mesh:init_process_group",
+    ),
+    reason=(
+        "`fully_shard` and device meshes need a default process group whose members can change. Other calls reach "
+        "torch's function."
+    ),
+    tested="torch",
+    switch="None; it acts only when a script makes a device mesh or shards a model.",
+)
 
 Kind = TypeVar("Kind", "ReplicatedEngine", "LayersEngine", "ShardedEngine")
 
@@ -102,6 +118,7 @@ def _provide_group(member: Member) -> None:
         elif type(member.engine) is not sharded:
             raise ConfigError("fully_shard", "the model", "call it before job.keep")
 
+    PROCESS_GROUP.check()
     device_mesh.init_process_group = distributed_c10d.init_process_group = begin
     if "torch.distributed.fsdp" in sys.modules and _knows_fully_shard():
         begin()

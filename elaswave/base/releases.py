@@ -1,5 +1,6 @@
 """The releases of Python and torch that work: `pyproject.toml` accepts the same, and `make matrix` tests them."""
 
+import platform
 import re
 from importlib import metadata
 from typing import NamedTuple
@@ -19,7 +20,7 @@ class Releases(NamedTuple):
         return self.oldest <= release <= self.newest
 
     def __str__(self) -> str:
-        return "{}.{} to {}.{}".format(*self.oldest, *self.newest)
+        return " to ".join(dict.fromkeys("{}.{}".format(*release) for release in self))
 
     def requirement(self, package: str) -> str:
         """For pip."""
@@ -31,6 +32,18 @@ TORCH = Releases((2, 7), (2, 16))
 """The oldest is the first whose torchrun loads rendezvous handlers from entry points."""
 TORCH_FOR_FSDP = Releases((2, 13), TORCH.newest)
 """Resharding in place sets private fields of FSDP2. One that a later release adds would keep a stale value."""
+TESTED = {
+    "python": PYTHON,
+    "torch": TORCH,
+    "torch for fully_shard": TORCH_FOR_FSDP,
+    "transformers": Releases((5, 20), (5, 27)),
+    "accelerate": Releases((1, 16), (1, 16)),
+    "lightning": Releases((2, 6), (2, 6)),
+    "deepspeed": Releases((0, 19), (0, 19)),
+    "trl": Releases((1, 20), (1, 20)),
+    "safetensors": Releases((0, 4), (0, 8)),
+}
+"""What is patched or subclassed; the first word is the name of its package."""
 TRANSFORMERS_REMEDY = "install transformers 5.25 or newer, or a newer torch"
 
 
@@ -53,6 +66,8 @@ def check_torch_for_fsdp(version: str) -> None:
 
 def installed(package: str) -> str | None:
     """The version of a package, without importing it."""
+    if package == "python":
+        return platform.python_version()
     try:
         return metadata.version(package)
     except metadata.PackageNotFoundError:

@@ -12,7 +12,16 @@ from functools import partial
 from pathlib import Path
 
 from elaswave.base.formatting import size
-from elaswave.base.releases import PYTHON, TORCH, TORCH_FOR_FSDP, TRANSFORMERS_REMEDY, release_of, transformers_problem
+from elaswave.base.patches import declared_patches
+from elaswave.base.releases import (
+    PYTHON,
+    TORCH,
+    TORCH_FOR_FSDP,
+    TRANSFORMERS_REMEDY,
+    installed,
+    release_of,
+    transformers_problem,
+)
 from elaswave.cli import preflight
 from elaswave.cli.arguments import Parser
 from elaswave.cli.machine import NOBODY_LISTENS, Machine, inspect_machine
@@ -60,6 +69,20 @@ _warning_if = partial(_finding_if, Level.WARNING)
 
 def judge(machine: Machine) -> tuple[Finding, ...]:
     return (*_software(machine), *_kernel(machine), *_network(machine), *_resources(machine))
+
+
+def patch_findings() -> Iterator[Finding]:
+    """Only a release that a patch was not tested with is imported, to look for its targets."""
+    problems = []
+    patches = [(patch, version) for _, patch in declared_patches() if (version := installed(patch.package))]
+    for patch, version in patches:
+        if not patch.is_tested_with(version):
+            target = patch.missing_target()
+            state = f"has no {target}, which {patch.name} needs" if target else "is not tested"
+            problems.append(Finding("patches", Level.WARNING, f"{patch.package} {version} {state}", patch.remedy))
+    yield from dict.fromkeys(problems) or [
+        Finding("patches", Level.OK, f"all {len(patches)} have their tested releases")
+    ]
 
 
 def _software(machine: Machine) -> Iterator[Finding]:
@@ -249,6 +272,7 @@ def run(argv: Sequence[str]) -> int:
         preflight.check_port(args.port)
     seeds = [] if args.endpoint is None else seeds_of(args.endpoint, 2)
     findings = judge(inspect_machine(Path(args.runs).absolute(), args.port, seeds))
+    findings += tuple(patch_findings())
     if args.burn_in is not None and not any(
         finding.level is Level.FAILURE for finding in findings if finding.what == "torch"
     ):

@@ -35,6 +35,12 @@ class ScriptState(StrEnum):
     REPLAY = "replay"
     NAME = "name"
     OFF = "off"
+    EXPLICIT = "explicit"
+
+    @property
+    def is_off(self) -> bool:
+        """Whether a new worker gets only what was given to `job.keep`."""
+        return self in (ScriptState.OFF, ScriptState.EXPLICIT)
 
 
 class Elasticity(Section):
@@ -96,7 +102,8 @@ class Elasticity(Section):
     script_state: Annotated[ScriptState, Field(repr=False)] = ScriptState.SHARE
     """New workers and resumed runs [replay](new_workers.md) past steps of your script, and its variables are compared.
     `share` skips the steps that have changed only values, and sends what differs. `replay` runs all steps. `name` runs
-    all, and only names what differs. `off` leaves out the steps and the comparison."""
+    all, and only names what differs. `off` leaves out the steps and the comparison. `explicit` is `off`, and
+    [never looks into the script](patches.md#one-switch)."""
     recheck: Annotated[float, Field(ge=0, le=1, repr=False)] = 0.01
     """Share of the batches that a second worker computes, too, to find [wrong results](wrong_results.md); 0: none.
     Unless you set it, it holds only on CPUs, with several workers and exact sums."""

@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from types import FrameType
 
 from elaswave.base.clock import Deadline
+from elaswave.base.patches import Patch
 from elaswave.config import ENDLESS
 from elaswave.core.joining import SoloClient
 from elaswave.core.member import Member
@@ -19,6 +20,14 @@ from elaswave.launch.exit_report import this_worker
 from elaswave.links.group import Group
 from elaswave.run.event_fields import Left, Stopped
 from elaswave.run.events import BY_SCRIPT
+
+LOOP_EXIT = Patch(
+    name="loop-exit",
+    reads=("types:FrameType.f_lasti",),
+    reason="Only the instruction that a frame is at tells a `break` out of `job.steps` from an error.",
+    tested="python",
+    switch="Write your own loop inside `with ew.join() as job:`. For pipeline stages, don't `break`.",
+)
 
 _DROPS_ITERATOR = frozenset({"POP_TOP", "POP_ITER"})
 
@@ -139,6 +148,11 @@ def leave_with_block(member: Member, error: BaseException | None) -> None:
         raise member.error_at_loop_exit
 
 
+def is_generator_left_by_choice() -> bool:
+    """As `is_left_by_choice`, for a generator that is being closed and asks."""
+    return is_left_by_choice(sys._getframe(1).f_back)
+
+
 def is_left_by_choice(frame: FrameType | None) -> bool:
     """Whether a loop, in this frame, whose iterator is being closed was left by `break` or `return`, not by an error.
 
@@ -147,6 +161,7 @@ def is_left_by_choice(frame: FrameType | None) -> bool:
     """
     if frame is None or frame.f_lasti < 0:
         return False
+    LOOP_EXIT.check()
     return dis.opname[frame.f_code.co_code[frame.f_lasti]] in _DROPS_ITERATOR
 
 

@@ -17,7 +17,7 @@ from elaswave.core.member import Member, Probe
 from elaswave.core.recheck import entry
 from elaswave.core.stay import end_stay, next_training
 from elaswave.errors import ConfigError, DeadlineExceeded, Dismissed
-from elaswave.launch import unused_settings
+from elaswave.launch import late_compiler, unused_settings
 from elaswave.launch.exit_report import this_worker
 from elaswave.launch.launch_settings import with_launcher_settings
 from elaswave.launch.node_client import BIND, NodeClient
@@ -109,6 +109,7 @@ def join(config: Config, *, recorder: Recorder | None = None, probe: Probe | Non
     process has trained layers before, after which a job ends.
     """
     config = with_launcher_settings(config, os.environ, next_training())
+    late_compiler.install()
     pin_threads(config.training.threads, exactly=config.training.numerics is not Numerics.FAST)
     if (stay := end_stay()) is None:
         connections = connect(config)

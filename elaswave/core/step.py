@@ -44,7 +44,7 @@ def offer_steps(member: Member, make_attempt: Callable[[], Attempt]) -> Iterator
             try:
                 yield make_attempt()
             except GeneratorExit:
-                if ending.is_left_by_choice(sys._getframe().f_back):
+                if ending.is_generator_left_by_choice():
                     ending.leave_loop(member)
                 raise
     except Dismissed as dismissed:

@@ -12,11 +12,20 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from elaswave.base.device import ShardSlot
+from elaswave.base.patches import Patch
 from elaswave.state.zero.optimizer import ShardedOptimizer
 from elaswave.state.zero.schema import MASTER
 
 if TYPE_CHECKING:
     from elaswave.faults.kinds import Wrong
+
+FAULTY_PROCESSOR = Patch(
+    name="faulty-processor",
+    reads=("torch.library:Library._destroy", "torch._C:_dispatch_key_for_device"),
+    reason="An injected fault registers wrong kernels for matrix products, or spoils the optimizer's step.",
+    tested="torch",
+    switch="Only while a fault of the kind `wrong` is injected.",
+)
 
 PRODUCTS = ("mm", "addmm", "bmm")
 FACTOR = 1.125
@@ -30,6 +39,7 @@ def set_faults(device: torch.device, faults: Sequence["Wrong"]) -> None:
     """These faults act from now on, and no others."""
     if [*faults] == _faults:
         return
+    FAULTY_PROCESSOR.check()
     _installed.close()
     _faults[:] = faults
     for fault in faults:

@@ -20,7 +20,14 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from elaswave.errors import ConfigError
 from elaswave.integrations import launched
-from elaswave.integrations.batchwise import POSITION_FILE, BatchwiseTraining, Loader, read_position, write_position
+from elaswave.integrations.batchwise import (
+    POSITION_FILE,
+    BatchwiseTraining,
+    Loader,
+    read_position,
+    refuse_explicit_state,
+    write_position,
+)
 from elaswave.integrations.launched import role
 from elaswave.integrations.releases import check_releases
 from elaswave.job import Job
@@ -52,6 +59,7 @@ class Accelerator(accelerate.Accelerator):
         if launched.is_hiding_deferred:
             launched.hide_launcher()
         launched.check_launcher()
+        refuse_explicit_state(job)
         for name, why in REFUSED_ARGUMENTS.items():
             if more.get(name) is not None:
                 raise ConfigError(f"Accelerator.{name}", type(more[name]).__name__, why)

@@ -3,7 +3,7 @@
 import copy
 import json
 import math
-import sys
+import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -11,16 +11,19 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader
 
+from elaswave.config import Config, ScriptState
 from elaswave.errors import ConfigError
 from elaswave.integrations import launched
 from elaswave.integrations.launched import role
 from elaswave.integrations.script_loop import ScriptLoop
 from elaswave.integrations.shared_outputs import SharedOutputs
 from elaswave.job import Job, loop_of
+from elaswave.launch.launch_settings import with_launcher_settings
 from elaswave.script.data import bookmark
 from elaswave.script.data.streams import NO_BATCH
 from elaswave.script.loop.idle import batches_of
 from elaswave.script.loop.step import Step
+from elaswave.script.variables.objects import frames_above
 
 POSITION_FILE = "elaswave.json"  # file with the position of the training, beside the states that a framework saves
 POSITION_FORMAT = 1
@@ -28,6 +31,14 @@ LEFT_TOO_SOON = (
     "ends the function of the training loop, and this worker has a further batch in the step; write the `break` or "
     "`return` on one line of its own, outside of `with` and `finally`"
 )
+
+
+def refuse_explicit_state(job: Job | None) -> None:
+    """Call this before a job is joined: an unedited script then keeps its processes."""
+    config = with_launcher_settings(Config(), os.environ) if job is None else job.member.config
+    if config.elasticity.script_state is ScriptState.EXPLICIT:
+        why = "can't let a loop of Accelerate or Fabric take a failed worker's batches; use off, or job.steps"
+        raise ConfigError("elasticity.script_state", "explicit", why)
 
 
 class BatchwiseTraining:
@@ -71,7 +82,7 @@ class BatchwiseTraining:
     def batches(self, loader: DataLoader, skipped: int, to_device: Callable[[Any], Any]) -> Iterator[Any]:
         """This worker's batches; `skipped`: those that the script leaves out at the start, counted for one worker."""
         role.pass_barrier()
-        script_loop = ScriptLoop(sys._getframe())
+        script_loop = ScriptLoop(next(frames_above(0)))
         epoch = self._unfinished_epoch or self._epoch_batches(loader, skipped)
         self._unfinished_epoch = None
         for batch in epoch:

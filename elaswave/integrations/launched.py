@@ -21,6 +21,7 @@ from accelerate.state import PartialState
 
 from elaswave.base.clock import Deadline
 from elaswave.base.device import visible_device_name
+from elaswave.base.patches import Patch
 from elaswave.config import Config
 from elaswave.core.joining import wait_for_local_rank
 from elaswave.core.stay import leave_at_exit
@@ -33,6 +34,23 @@ from elaswave.launch.arrival import hidden_variables, starts_as_main
 from elaswave.launch.unedited import marks
 from elaswave.run.run_folder import current_run_folder
 from elaswave.script.loop.position import position_for_framework
+
+ACCELERATE_ROLES = Patch(
+    name="accelerate-roles",
+    replaces=(
+        "accelerate.state:PartialState.is_main_process",
+        "accelerate.state:PartialState.is_local_main_process",
+        "accelerate.state:PartialState.is_last_process",
+        "accelerate.state:PartialState.main_process_first",
+        "accelerate.state:PartialState.local_main_process_first",
+        "accelerate.state:PartialState.wait_for_everyone",
+    ),
+    reason="Each worker looks like the only process to Accelerate, so all would log and save, and none would wait.",
+    tested="accelerate",
+    switch=(
+        "Don't import `elaswave.integrations` or `elaswave.auto`; for an unedited script, `ELASWAVE_OWN_PROCESSES=1`."
+    ),
+)
 
 LAUNCHER_VARIABLES = (
     *("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_RANK", "GROUP_WORLD_SIZE"),
@@ -276,6 +294,7 @@ def replace_roles(kind: Any, roles: tuple[str, ...], **barriers: Any) -> None:
         setattr(kind, name, method)
 
 
+ACCELERATE_ROLES.check()
 replace_roles(
     PartialState,
     ("is_main_process", "is_local_main_process", "is_last_process"),

@@ -15,13 +15,31 @@ from lightning.pytorch.trainer.connectors import accelerator_connector
 from lightning_utilities.core.rank_zero import rank_zero_only
 from torch.utils.data import DataLoader
 
+from elaswave.base.patches import Patch
 from elaswave.errors import ConfigError
 from elaswave.integrations import launched
-from elaswave.integrations.batchwise import BatchwiseTraining, Loader
+from elaswave.integrations.batchwise import BatchwiseTraining, Loader, refuse_explicit_state
 from elaswave.integrations.launched import role
 from elaswave.integrations.lightning_trainer import TrainerStrategy, device_of, seed_of_lightning
 from elaswave.integrations.releases import check_releases
 from elaswave.job import Job
+
+LIGHTNING_CONNECTORS = Patch(
+    name="lightning-connectors",
+    replaces=(
+        "lightning.pytorch.trainer.connectors.accelerator_connector:_AcceleratorConnector.__init__",
+        "lightning.fabric.connector:_Connector.__init__",
+        "lightning.fabric:Fabric.rank_zero_first",
+    ),
+    reason=(
+        "Lightning would choose DDP, and refuse more devices than one worker sees. Fabric's scheduler gets a "
+        "subclass that steps once in a step."
+    ),
+    tested="lightning",
+    switch=(
+        "Don't import `elaswave.integrations` or `elaswave.auto`; for an unedited script, `ELASWAVE_OWN_PROCESSES=1`."
+    ),
+)
 
 __all__ = ["FabricStrategy", "TrainerStrategy"]
 
@@ -41,6 +59,7 @@ class FabricStrategy(SingleDeviceStrategy):
 
     def __init__(self, accumulate: int = 1, job: Job | None = None, **more: Any) -> None:
         launched.check_launcher()
+        refuse_explicit_state(job)
         super().__init__(**more)
         self.job = launched.hold_job(job, seed_of_lightning())
         self.__training = BatchwiseTraining(self.job, accumulate, "fabric.backward")
@@ -194,6 +213,7 @@ def rank_zero_first(fabric: Fabric, local: bool = False) -> Iterator[None]:
         yield
 
 
+LIGHTNING_CONNECTORS.check()
 _rank_zero_first = Fabric.rank_zero_first
 Fabric.rank_zero_first = rank_zero_first  # type: ignore[method-assign]
 check_releases("lightning", [TrainerStrategy, FabricStrategy], own_methods=("open_step", "evaluate"))

@@ -27,6 +27,7 @@ from lightning_utilities.core.rank_zero import rank_zero_only
 from torch.utils._pytree import keystr, tree_flatten_with_path, tree_map
 from torch.utils.data import DataLoader, IterableDataset
 
+from elaswave.base.patches import Patch
 from elaswave.config import ENDLESS
 from elaswave.errors import ConfigError, WorkersDiffer
 from elaswave.integrations import launched
@@ -41,6 +42,19 @@ from elaswave.script.loop.position import go_on
 from elaswave.script.loop.step import Step
 from elaswave.state.numerics.digests import digest_of_all, flat
 from elaswave.state.states import storable
+
+LIGHTNING_LOOPS = Patch(
+    name="lightning-loops",
+    replaces=("lightning.fabric.utilities.rank_zero:rank_zero_only.rank",),
+    reason=(
+        "The worker that logs changes after a failure. Copies of validation loaders get a subclass that shares out "
+        "their batches."
+    ),
+    tested="lightning",
+    switch=(
+        "Don't import `elaswave.integrations` or `elaswave.auto`; for an unedited script, `ELASWAVE_OWN_PROCESSES=1`."
+    ),
+)
 
 REFUSED_CALLBACKS: dict[type, str] = {  # not elastic, and what to do
     callbacks.GradientAccumulationScheduler: "use Trainer(accumulate_grad_batches=...)",
@@ -231,6 +245,7 @@ class TrainerStrategy(SingleDeviceStrategy):
     """Makes a Trainer elastic; `job`: by default a new one, which ends with `fit`."""
 
     def __init__(self, job: Job | None = None, **more: Any) -> None:
+        LIGHTNING_LOOPS.check()
         launched.check_launcher()
         super().__init__(**more)
         self.job: Any = job

@@ -6,8 +6,7 @@ from collections.abc import Collection, Iterator
 from importlib import metadata
 from inspect import Parameter
 
-from packaging.requirements import Requirement
-
+from elaswave.base.releases import TESTED, release_of
 from elaswave.errors import ConfigError
 from elaswave.integrations.launched import starts_as_main
 
@@ -19,31 +18,14 @@ def check_releases(package: str, classes: Collection[type], own_methods: Collect
     not expected to have `own_methods`.
     """
     version = metadata.version(package)
-    tested = _tested_releases(package)
-    if tested is None or tested.specifier.contains(version, prereleases=True):
+    if TESTED[package].include(release_of(version)):
         return
+    tested = TESTED[package].requirement(package)
     for kind in classes:
         for problem in _incompatibilities(kind, own_methods):
             raise ConfigError(package, version, f"{problem}, which elaswave replaces; install '{tested}'")
     if starts_as_main():
         sys.stderr.write(f"elaswave: {package} {version} is not tested with this release; {tested} is\n")
-
-
-def _tested_releases(package: str) -> Requirement | None:
-    """The requirement of our extra with the package's name; None if this package's metadata is missing."""
-    try:
-        lines = metadata.requires("elaswave") or ()
-    except metadata.PackageNotFoundError:
-        return None
-    for requirement in map(Requirement, lines):
-        if (
-            requirement.name == package
-            and requirement.marker is not None
-            and requirement.marker.evaluate({"extra": package})
-        ):
-            requirement.marker = None
-            return requirement
-    return None
 
 
 def _incompatibilities(kind: type, own_methods: Collection[str]) -> Iterator[str]:

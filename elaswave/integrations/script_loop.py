@@ -16,14 +16,27 @@ from functools import cache, cached_property
 from types import CodeType, FrameType, GeneratorType
 from typing import Any
 
+from elaswave.base.patches import Patch
 from elaswave.core.ending import is_left_by_choice
 from elaswave.script.variables.stack import count_of
+
+SCRIPT_LOOP = Patch(
+    name="script-loop",
+    reads=("sys:settrace", "types:FrameType.f_lineno", "gc:get_objects"),
+    reason=(
+        "With Accelerate and Fabric, the script's loop runs again for the batches of a failed worker. This sets the "
+        "count of its `enumerate`, and takes back a `break` by tracing."
+    ),
+    tested="python",
+    switch="`elasticity.script_state=explicit`: such a script is refused, or keeps its processes if it is unedited.",
+)
 
 
 class ScriptLoop:
     """The loop that takes batches from a generator; `frame` is that of the generator, while it runs."""
 
     def __init__(self, frame: FrameType | None) -> None:
+        SCRIPT_LOOP.check()
         self._generator_frame_ids: set[int] = set()  # ids of the frames between the loop and the loader, such as tqdm's
         while frame is not None and frame.f_code.co_flags & inspect.CO_GENERATOR:
             self._generator_frame_ids.add(id(frame))

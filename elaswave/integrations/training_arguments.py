@@ -8,9 +8,26 @@ from typing import Any
 import torch
 from transformers import TrainingArguments
 
+from elaswave.base.patches import Patch
 from elaswave.errors import ConfigError
 from elaswave.integrations import launched
 from elaswave.integrations.trl.schedule import divide_generation_batch
+
+TRAINING_ARGUMENTS = Patch(
+    name="training-arguments",
+    replaces=(
+        "transformers.training_args:TrainingArguments.__post_init__",
+        "transformers.training_args:TrainingArguments._setup_devices",
+        "transformers.training_args:TrainingArguments.should_log",
+        "transformers.training_args:TrainingArguments.should_save",
+        "transformers.training_args:TrainingArguments.main_process_first",
+    ),
+    reason="The arguments would create a process group of fixed size, and let every worker log and save.",
+    tested="transformers",
+    switch=(
+        "Don't import `elaswave.integrations` or `elaswave.auto`; for an unedited script, `ELASWAVE_OWN_PROCESSES=1`."
+    ),
+)
 
 __all__ = ["TrainingArguments"]
 
@@ -42,6 +59,7 @@ def post_init(args: Any) -> None:
     divide_generation_batch(args, launched.initial_workers())
 
 
+TRAINING_ARGUMENTS.check()
 _post_init = TrainingArguments.__post_init__
 TrainingArguments.__post_init__ = post_init  # type: ignore[method-assign]
 _choose_device = TrainingArguments._setup_devices.func

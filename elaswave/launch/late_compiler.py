@@ -14,6 +14,16 @@ from importlib.machinery import ModuleSpec, PathFinder
 from types import FunctionType, ModuleType
 from typing import Any
 
+from elaswave.base.patches import Patch
+
+LATE_COMPILER = Patch(
+    name="late-compiler",
+    replaces=("torch.optim:*.step", "torch.optim:Optimizer.zero_grad", "torch.optim:Optimizer.add_param_group"),
+    reason="torch's optimizers import its compiler at their first use, which doubles the start of a worker.",
+    tested="torch",
+    switch="Import `torch._dynamo`: from then on, torch's own code runs.",
+)
+
 COMPILER = "torch._dynamo"
 OPTIMIZERS = "torch.optim"
 CACHED_CALLEE = "__dynamo_disable"
@@ -56,6 +66,7 @@ class _OptimizersFinder(MetaPathFinder):
 
 
 def _bypass_wrappers(optimizers: ModuleType) -> None:
+    LATE_COMPILER.check()
     for wrapper in vars(optimizers.Optimizer).values():
         method = getattr(wrapper, "__wrapped__", None)
         if method is not None and not hasattr(method, CACHED_CALLEE):

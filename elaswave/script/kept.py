@@ -14,7 +14,7 @@ from elaswave.base.device import Read, fetch_all
 from elaswave.core.identity import option_texts, shapes_identity, text_of
 from elaswave.errors import ConfigError
 from elaswave.script.variables.objects import attributes_of, set_attribute
-from elaswave.state import states
+from elaswave.state import rng, states
 from elaswave.state.numerics.digests import Digests, digest_of_all, flat, start_digest_of_all
 
 LOOSE = "loose"
@@ -57,6 +57,18 @@ class KeptAttributes:
             set_attribute(self.owner, name, value)
 
 
+class KeptGenerator:
+    def __init__(self, generator: Any) -> None:
+        self._generator = generator
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"generator": rng.state_of(self._generator)}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        if "generator" in state:  # older checkpoints have only the attributes of a `random.Random`
+            rng.set_state(self._generator, state["generator"])
+
+
 @contextmanager
 def _keeping_group_objects(kept_object: Any) -> Iterator[None]:
     """An optimizer that loads a state makes new parameter groups, but the script may hold the old ones."""
@@ -85,7 +97,7 @@ class Kept:
         self.modules: list[nn.Module] = []
         self.optimizers: list[Optimizer] = []
         self.buffer_rules: dict[str, str] = {}  # see `Job.keep`
-        self._given: list[Any] = []
+        self.given: list[Any] = []  # as the script has them
         self._checked_optimizers: set[int] = set()
         self._checked_values: dict[Any, Any] = {}
         self._digested_apart: dict[str, nn.Parameter] = {}
@@ -96,13 +108,15 @@ class Kept:
 
     def add(self, kept_object: Any) -> bool:
         """Keep an object; returns false if it is kept already."""
-        if any(kept is kept_object for kept in self._given):
+        if any(kept is kept_object for kept in self.given):
             return False
         stateful = KeptValues(kept_object) if isinstance(kept_object, dict) else kept_object
+        if isinstance(kept_object, rng.GENERATOR_TYPES):
+            stateful = KeptGenerator(kept_object)
         if not (hasattr(stateful, "state_dict") and hasattr(stateful, "load_state_dict")):
             stateful = KeptAttributes(kept_object)
             if isinstance(kept_object, type | FunctionType) or not stateful.state_dict():
-                why = "has no state: keep models, optimizers, schedulers, dicts, or objects with attributes"
+                why = "has no state: keep models, optimizers, schedulers, generators, dicts, or objects with attributes"
                 raise ConfigError("job.keep", type(kept_object).__name__, why)
         if isinstance(kept_object, nn.Module):
             _check_module(kept_object, takes_sharded=self.takes_sharded)
@@ -110,7 +124,7 @@ class Kept:
             self._models.append([*kept_object.parameters()])
         if isinstance(kept_object, Optimizer):
             self.optimizers.append(kept_object)
-        self._given.append(kept_object)
+        self.given.append(kept_object)
         self.objects.append(stateful)
         return True
 
@@ -121,10 +135,10 @@ class Kept:
         # a wrapper's state includes its optimizer's; a scheduler's does not
         wrappers = [
             kept_object
-            for kept_object in self._given
+            for kept_object in self.given
             if not isinstance(kept_object, LRScheduler) and hasattr(kept_object, "__dict__")
         ]
-        candidates = [*self._given, *(value for kept_object in wrappers for value in vars(kept_object).values())]
+        candidates = [*self.given, *(value for kept_object in wrappers for value in vars(kept_object).values())]
         names = self.names_by_id()
         parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
         trained_name = next((names[id(parameter)] for parameter in parameters if id(parameter) in names), "")

@@ -27,7 +27,7 @@ for module in (fcntl, os, signal):
 @pytest.fixture(scope="module")
 def sources(tmp_path_factory) -> Path:
     folder = tmp_path_factory.mktemp("sources")
-    for name in ("pyproject.toml", "README.md"):
+    for name in ("pyproject.toml", "README.md", "elaswave_torchrun.py"):
         shutil.copy(ROOT / name, folder)
     for name in ("elaswave", "configs"):
         shutil.copytree(ROOT / name, folder / name, symlinks=True, ignore=BUILT)
@@ -47,7 +47,7 @@ def test_the_wheel_has_every_file_of_the_package_and_no_other(sources, wheel):
         os.path.relpath(os.path.join(folder, name), sources)
         for folder, _, names in os.walk(sources / "elaswave", followlinks=True)
         for name in names
-    }
+    } | {"elaswave_torchrun.py"}
     packed = {name for name in zipfile.ZipFile(wheel).namelist() if ".dist-info/" not in name}
     compiled = {name for name in packed if name.endswith(".so")}
     programs_in_c = {name for name in wanted if name.endswith(".c")}
@@ -69,6 +69,8 @@ def test_demo_and_report_work_from_the_installed_wheel_with_the_python_of_conda(
 
     where = "import os, elaswave; print(elaswave.__file__, hasattr(os, 'pidfd_open'))"
     assert run(sys.executable, "-c", where).split() == [str(site / "elaswave/__init__.py"), "False"]
+    unrelated = "import sys, torch.distributed.run; print(*sorted(name for name in sys.modules if 'elaswave' in name))"
+    assert "elaswave" not in run(sys.executable, "-c", unrelated).split(), "other jobs under torchrun are left alone"
     command = site / "bin/elaswave"
     assert "bitwise equal" in run(command, "demo", "--workers", "3")
     (wounded,) = (tmp_path / "runs").glob("*demo*")

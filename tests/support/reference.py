@@ -18,6 +18,8 @@ from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
 
 import elaswave
+from elaswave.base.patches import declared_patches
+from elaswave.base.releases import TESTED
 from elaswave.cli.arguments import Parser
 from elaswave.cli.main import COMMANDS, module_of
 from elaswave.config import Config
@@ -272,6 +274,56 @@ def _prose(thing: Any) -> str:
     return "\n".join(lines)
 
 
+PATCHES_HEAD = """# Patches
+
+ElasWave finds a script's state by itself, and makes frameworks elastic without edits. For that it replaces some
+functions of other libraries, and looks into running code. This page lists all of it. It is generated from the
+declarations in the code, and a test fails for a patch that has none.
+
+A patch is applied only in processes that need it. If a release lacks one of its targets, one error names the release
+to install. `elaswave doctor` checks all patches, and warns of releases that they were not tested with.
+
+`import elaswave` changes nothing in torch outside of a worker. It only sets two variables unless they are set,
+`CUBLAS_WORKSPACE_CONFIG` and `FLASH_ATTENTION_DETERMINISTIC`, as kernels read them once. torchrun with another backend
+doesn't import it at all.
+
+## One switch
+
+```
+elaswave run --elasticity.script_state=explicit train.py
+```
+
+The state of the job is then what `job.keep` got, or what the Trainer and Lightning's `Trainer` keep. No frame of the
+script is read or written, nothing is traced, and no step is replayed. A job with failures is still bitwise identical to
+one without, if the script follows these rules:
+
+- Give `job.keep` all that changes from step to step and matters: counters in a dict, averages, random generators.
+  A batch that is computed again changes other variables twice.
+- Write the loop inside `with ew.join() as job:`.
+- Loops of Accelerate and Fabric can't go on after a failure. If they are unedited, all processes start again.
+
+Generators that only the script's variables hold get other numbers than without the switch, so keep the setting when
+you resume.
+
+## All patches
+"""
+
+
+def patches_page() -> str:
+    parts = [PATCHES_HEAD]
+    for path, patch in declared_patches():
+        rows = {
+            "in": f"`elaswave/{path}`",
+            "replaces": ", ".join(f"`{target.replace(':', '.')}`" for target in patch.replaces),
+            "relies on": ", ".join(f"`{target.replace(':', '.')}`" for target in patch.reads),
+            "tested with": f"{patch.package.replace('python', 'Python')} {TESTED[patch.tested]}",
+            "switch": patch.switch,
+        }
+        items = "".join(f"- **{name}** {text}\n" for name, text in rows.items() if text)
+        parts.append(f"### {patch.name}\n\n{patch.reason}\n\n{items}")
+    return "\n".join(parts)
+
+
 HEADINGS = {"Args:": "Arguments", "Returns:": "Returns", "Raises:": "Errors", "Attributes:": "Attributes"}
 HANDLES = {"job": elaswave.Job, "step": Step, "evaluation": Evaluation}
 
@@ -279,6 +331,7 @@ PAGES = {
     "api.md": api_page,
     "commands.md": commands_page,
     "events.md": events_page,
+    "patches.md": patches_page,
     "scenarios.md": scenarios_page,
     "settings.md": settings_page,
 }

@@ -11,7 +11,7 @@ from support.matrix.environments import ROOT
 from torch.distributed.fsdp import fully_shard
 
 import elaswave as ew
-from elaswave.base.releases import PYTHON, TORCH
+from elaswave.base.releases import PYTHON, TESTED, TORCH
 from elaswave.cli import preflight
 from elaswave.cli.main import main
 from elaswave.errors import ConfigError
@@ -28,6 +28,8 @@ def install_torch(version: str, monkeypatch: pytest.MonkeyPatch, transformers: s
 def test_pip_accepts_the_releases_that_doctor_does():
     assert TORCH.requirement("torch") in PROJECT["dependencies"]
     assert SpecifierSet(PROJECT["requires-python"]) == SpecifierSet(PYTHON.requirement(""))
+    for package in ("transformers", "accelerate", "lightning"):
+        assert TESTED[package].requirement(package) in PROJECT["optional-dependencies"][package]
 
 
 @pytest.mark.parametrize("version", ["2.7.0", "2.12.1+cu130", "2.17.0a0+git1234", "3.0.0"])

@@ -14,6 +14,7 @@ import torch
 import torch.distributed as dist
 from torch.utils._pytree import tree_leaves
 
+from elaswave.base.patches import Patch
 from elaswave.core.member import WORLD
 from elaswave.errors import ConfigError
 from elaswave.launch.late_compiler import import_compiler
@@ -23,6 +24,14 @@ from elaswave.state.rng import key_of
 
 if TYPE_CHECKING:
     from elaswave.engines.deepspeed.training import Training
+
+DEEPSPEED_GROUPS = Patch(
+    name="deepspeed-groups",
+    replaces=("deepspeed.comm.comm:cdb", "deepspeed.utils.groups:_WORLD_GROUP"),
+    reason="DeepSpeed keeps its process groups in module variables, and has no call that drops them after a failure.",
+    tested="deepspeed",
+    switch="Only with ElasWave's DeepSpeed engine; run the script unedited instead.",
+)
 
 
 class EngineProxy:
@@ -196,6 +205,7 @@ def disconnect() -> None:
     if not dist.is_initialized():
         return
     deepspeed = import_deepspeed()
+    DEEPSPEED_GROUPS.check()
     dist.destroy_process_group()
     deepspeed.comm.comm.cdb = None
     groups = deepspeed.utils.groups

@@ -11,8 +11,17 @@ from typing import Any
 
 from elaswave.base.bundled import path_or_bundled
 from elaswave.base.encoding import read_text
+from elaswave.base.patches import Patch
 from elaswave.engines.deepspeed.engine import import_deepspeed
 from elaswave.errors import ConfigError
+
+DEEPSPEED_CONFIG = Patch(
+    name="deepspeed-config",
+    replaces=("deepspeed.runtime.config:dist",),
+    reason="For the moment of a check, DeepSpeed judges a config for each number of workers that the job may have.",
+    tested="deepspeed",
+    switch="Only with ElasWave's DeepSpeed engine; run the script unedited instead.",
+)
 
 STAGE_ADVICE = "use 1 or 2: a stock engine is elastic with ZeRO stage 1 and 2"
 REFUSED_KEYS = {  # by dotted key: why it is refused, and what to do
@@ -344,6 +353,7 @@ def validate(settings: Mapping[str, Any], batch: Batch, sizes: Iterable[int]) ->
     import_deepspeed()
     from deepspeed.runtime import config as deepspeed_config
 
+    DEEPSPEED_CONFIG.check()
     real_dist = deepspeed_config.dist
     logger = logging.getLogger("DeepSpeed")
     level = logger.level

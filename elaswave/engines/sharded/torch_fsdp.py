@@ -27,9 +27,27 @@ from torch.distributed.tensor._dtensor_spec import DTensorSpec, TensorMeta
 from torch.distributed.tensor.debug import _clear_sharding_prop_cache
 from torch.distributed.tensor.placement_types import _StridedShard
 
+from elaswave.base.patches import Patch
 from elaswave.engines.sharded.grid import ALONG, Grid
 from elaswave.errors import ConfigError
 from elaswave.state.states import WHOLE, ShardedLeaf
+
+FSDP_RESHARDING = Patch(
+    name="fsdp-resharding",
+    reads=(
+        "torch.distributed.fsdp._fully_shard._fsdp_param_group:FSDPParamGroup",
+        "torch.distributed.fsdp._fully_shard._fsdp_common:FSDPMeshInfo",
+        "torch.distributed._mesh_layout:_MeshLayout",
+        "torch.distributed.tensor:DTensor._local_tensor",
+        "gc:get_objects",
+    ),
+    reason=(
+        "torch can't reshard a model in place. This sets the private fields of FSDP2's units, device meshes and "
+        "DTensors, changes their classes, and searches the heap for them."
+    ),
+    tested="torch for fully_shard",
+    switch="Only in a job that uses `fully_shard` or `job.mesh`; run the script unedited instead.",
+)
 
 BACKEND = "elaswave"
 Unit = Any  # torch's FSDPParamGroup: parameters that are gathered together
@@ -48,6 +66,7 @@ def rows_of(length: int, parts: int, index: int) -> range:
 
 def make_group(group: dist.ProcessGroup) -> None:
     """Make this torch's default process group; that takes no messages."""
+    FSDP_RESHARDING.check()
     if dist.is_initialized():
         dist.destroy_process_group()
     if BACKEND not in dist.Backend.backend_list:

@@ -20,7 +20,31 @@ from torch.distributed.tensor import DTensor, Replicate, placement_types
 from torch.nn.utils import clip_grad
 
 from elaswave.base.device import copy_to_device
+from elaswave.base.patches import Patch
 from elaswave.engines.sharded.torch_fsdp import own_rows, part_of, with_rows
+
+SHARDED_OPERATIONS = Patch(
+    name="sharded-operations",
+    replaces=(
+        "torch.distributed.tensor:DTensor.full_tensor",
+        "torch.distributed.tensor:DTensor._op_dispatcher._custom_op_handlers",
+        "torch.distributed.tensor.placement_types:mesh_scatter",
+        "torch.distributed.tensor.placement_types:mesh_broadcast",
+        "torch.nn.utils.clip_grad:_get_total_norm",
+        "torch.distributed.checkpoint.state_dict:_maybe_full_or_cpu_state_dict",
+        "torch.distributed.checkpoint.state_dict_saver:_save_state_dict",
+        "torch.distributed.checkpoint.state_dict_saver:async_save",
+        "torch.distributed.checkpoint.state_dict_loader:_load_state_dict",
+    ),
+    reason=(
+        "Norms, sums and random numbers of sharded tensors would depend on the number of workers, and gathers and "
+        "saves would wait for a failed one. `async_save` blocks."
+    ),
+    tested="torch for fully_shard",
+    switch="Only in a job that uses `fully_shard` or `job.mesh`; run the script unedited instead.",
+)
+
+SHARDED_OPERATIONS.check()
 
 aten = torch.ops.aten
 Result = TypeVar("Result")

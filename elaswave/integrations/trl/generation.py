@@ -11,9 +11,23 @@ from typing import Any
 
 from trl.generation import vllm_generation
 
+from elaswave.base.patches import Patch
 from elaswave.integrations.trl.pool import ServerPool
 from elaswave.integrations.trl.server import Weights
 from elaswave.launch.import_hooks import replace_everywhere
+
+TRL_GENERATION = Patch(
+    name="trl-generation",
+    replaces=("trl.generation.vllm_generation:VLLMGeneration",),
+    reason=(
+        "TRL talks to one generation server, from the main worker alone, by collectives. Online DPO's `VLLMClient` "
+        "is replaced, too."
+    ),
+    tested="trl",
+    switch=(
+        "Don't import `elaswave.integrations` or `elaswave.auto`; for an unedited script, `ELASWAVE_OWN_PROCESSES=1`."
+    ),
+)
 
 
 class AlwaysMain:
@@ -118,4 +132,5 @@ def _generate_for(trainer: Any, *args: Any, **more: Any) -> Any:
     return type(trainer)._generate_vllm_server(duplicate, *args, **more)
 
 
+TRL_GENERATION.check()
 replace_everywhere({id(vllm_generation.VLLMGeneration): Generation})

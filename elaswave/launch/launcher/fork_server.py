@@ -31,12 +31,25 @@ from types import CodeType
 from typing import Any, ClassVar, NoReturn
 
 from elaswave.base.fork_channel import receive_message, send_message
+from elaswave.base.patches import Patch
 from elaswave.base.processes import kill_session, open_process, parent_pid
-from elaswave.launch import bootstrap, exit_report
+from elaswave.launch import bootstrap, exit_report, late_compiler
 from elaswave.launch.exit_report import NODE_SOCKET
 from elaswave.launch.launch_settings import COUNTS_WITH_NVML
 from elaswave.launch.launcher import started_script
 from elaswave.launch.launcher.started_script import PYTHON, UNKNOWN_VARIABLE, StartedScript
+
+FORK_SERVER = Patch(
+    name="fork-server",
+    replaces=("os:environ.__class__", "typing:_SpecialForm.__getitem__"),
+    reads=("weakref:finalize._registry",),
+    reason=(
+        "Workers are forks of a process that has imported their libraries. It notes which variables these imports "
+        "read, keeps the order of unions as a new interpreter would, and spares workers the slow exit of torch."
+    ),
+    tested="python",
+    switch="`ELASWAVE_FORK_SERVER=0`: each worker starts an interpreter.",
+)
 
 PRELOADED_MODULES = (
     "torch",
@@ -91,6 +104,7 @@ class _WatchedEnvironment(type(os.environ)):  # type: ignore[misc]
 
 def import_early(script_modules: Sequence[str]) -> frozenset[str]:
     """Import what the workers need. Returns the names of the environment variables that this has read."""
+    FORK_SERVER.check()
     plain_class = type(os.environ)
     os.environ.__class__ = _WatchedEnvironment
     os.environ[COUNTS_WITH_NVML] = "1"
@@ -179,6 +193,7 @@ def become_worker(
     sys.excepthook = sys.__excepthook__
     if NODE_SOCKET in os.environ:
         exit_report.install()
+        late_compiler.install()
     torch.default_generator.seed()  # else all workers would draw the same random numbers
     numpy.random.seed()
 

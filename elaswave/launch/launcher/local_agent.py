@@ -21,6 +21,7 @@ from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElas
 from torch.distributed.elastic.multiprocessing.api import RunProcsResult, SubprocessContext
 
 from elaswave.base.clock import SYSTEM, Deadline
+from elaswave.base.patches import Patch
 from elaswave.errors import Fenced, LaunchError
 from elaswave.launch import notices, spot
 from elaswave.launch.launcher.failure_lines import FailureLines
@@ -30,6 +31,20 @@ from elaswave.launch.launcher.worker_process import Program, WorkerProcess
 
 if TYPE_CHECKING:
     from elaswave.launch.rendezvous import ElasticRendezvous
+
+TORCHRUN_AGENT = Patch(
+    name="torchrun-agent",
+    replaces=(
+        "torch.distributed.launcher.api:LocalElasticAgent",
+        "torch.distributed.elastic.multiprocessing.api:get_subprocess_handler",
+    ),
+    reason=(
+        "torchrun's agent restarts all workers when one fails; this one replaces that worker. With a torch that "
+        "lacks a name of `torch_contract.py`, it isn't used."
+    ),
+    tested="torch",
+    switch="`ELASWAVE_FORCE_SUPERVISE=1`: torch's agent stays, and each worker gets a supervisor.",
+)
 
 EXIT_AFTER_LEAVE_S = 5.0  # how long workers may take to exit after they have left
 WAIT_FOR_OTHERS_S = (
@@ -255,4 +270,5 @@ def make_agent(spec: WorkerSpec, *args: Any, **kwargs: Any) -> LocalElasticAgent
 
 def install() -> None:
     """Make torchrun use our agent; call this before `launch_agent` looks the class up."""
+    TORCHRUN_AGENT.check()
     launcher.LocalElasticAgent = make_agent  # type: ignore[misc,assignment]

@@ -10,9 +10,31 @@ from pathlib import Path
 from typing import Any
 
 from elaswave.base.kernels import library
+from elaswave.base.patches import Patch
 from elaswave.launch.import_hooks import AfterImport, replace_everywhere
 from elaswave.launch.seal import descriptors
 from elaswave.launch.seal.folder import SandboxFolder
+
+WRITE_SANDBOX = Patch(
+    name="write-sandbox",
+    reads=("gc:get_objects",),
+    reason=(
+        "A standby, a replacement or a resumed run repeats code of the script. Until it takes part, its calls of "
+        "libc's functions for files go to a library of ElasWave, and the heap is searched for open files to flush."
+    ),
+    tested="python",
+    switch=(
+        "Only in such processes. Without it they would overwrite the script's files, so it has no switch of its own."
+    ),
+)
+
+SANDBOXED_SAFETENSORS = Patch(
+    name="sandboxed-safetensors",
+    replaces=("safetensors:serialize_file",),
+    reason="It renames its file by a system call of its own, which the write sandbox doesn't see.",
+    tested="safetensors",
+    switch="As write-sandbox.",
+)
 
 STREAMS = (1, 2)
 FOLDER_VARIABLE = "ELASWAVE_SEAL"  # `base/kernels/seal.c` reads these two
@@ -54,6 +76,7 @@ def begin(job_paths: Sequence[str], began_file: Path | None = None, timeout_s: f
     _is_replaying = False
     _job_paths = job_paths
     if library.load(library.SEAL) is not None:
+        WRITE_SANDBOX.check()
         os.environ[TIMEOUT_VARIABLE] = str(round(timeout_s))
         _use_folder(SandboxFolder.create(job_paths, may_create=True, began_file=began_file))
         _watch_safetensors()
@@ -130,7 +153,7 @@ def _watch_safetensors() -> None:
 
 
 def _patch_safetensors(module_name: str) -> None:
-    """It renames its file by a system call of its own, which the library doesn't see."""
+    SANDBOXED_SAFETENSORS.check()
     plain_serialize_file = sys.modules[module_name].serialize_file
 
     @wraps(plain_serialize_file)

@@ -11,9 +11,21 @@ from collections.abc import Callable
 from functools import wraps
 from typing import Any, NamedTuple
 
+from elaswave.base.patches import Patch
 from elaswave.launch.exit_report import is_worker
 from elaswave.launch.import_hooks import AfterImport
 from elaswave.launch.unedited import frameworks
+
+FIRST_USE = Patch(
+    name="first-use",
+    reads=("sys:meta_path",),
+    reason=(
+        "A script that names elaswave may yet train with a plain `Trainer`, `TrainingArguments`, `Accelerator` or "
+        "`Fabric`. Their constructors are wrapped until the script joins a job or makes one of them."
+    ),
+    tested="python",
+    switch="Join the job before you import the framework.",
+)
 
 
 class Entry(NamedTuple):
@@ -61,6 +73,7 @@ def _watch_module(name: str) -> None:
 
 
 def _watch(entry: Entry) -> None:
+    FIRST_USE.check()
     plain = getattr(sys.modules[entry.module], entry.name)
     plain_method = getattr(plain, entry.method)
 

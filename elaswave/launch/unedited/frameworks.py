@@ -12,6 +12,7 @@ import os
 import sys
 from typing import Any
 
+from elaswave.base.patches import Patch
 from elaswave.errors import ConfigError, LaunchError
 from elaswave.launch.arrival import is_spare
 from elaswave.launch.bootstrap import EXIT_FENCED
@@ -21,6 +22,39 @@ from elaswave.launch.launch_settings import OWN_PROCESSES, RANKS_PENDING
 from elaswave.launch.unedited import marks, progress
 from elaswave.launch.unused_settings import warn_without_job
 from elaswave.run.run_folder import current_run_folder
+
+FRAMEWORK_CLASSES = Patch(
+    name="framework-classes",
+    reads=("sys:meta_path",),
+    reason=(
+        "In an unedited script, `Trainer`, `Seq2SeqTrainer` and `Accelerator` become their elastic subclasses: in "
+        "all modules that know them, and as the bases of other classes."
+    ),
+    tested="python",
+    switch="`ELASWAVE_OWN_PROCESSES=1`: the script keeps its processes, and all start again after a failure.",
+)
+
+GROUP_WATCH = Patch(
+    name="group-watch",
+    replaces=("torch.distributed.distributed_c10d:rendezvous", "torch.distributed.distributed_c10d:_get_default_group"),
+    reason=(
+        "The agent must know whether an unedited script creates a process group: then all its processes start again "
+        "after a failure."
+    ),
+    tested="torch",
+    switch="Only in unedited scripts; start them with another `--rdzv-backend`.",
+)
+
+DEEPSPEED_WATCH = Patch(
+    name="deepspeed-watch",
+    replaces=("deepspeed.comm.comm:mpi_discovery",),
+    reason=(
+        "DeepSpeed looks for MPI where an elastic framework has hidden the launcher; the script keeps its processes "
+        "instead."
+    ),
+    tested="deepspeed",
+    switch="As group-watch.",
+)
 
 INTEGRATIONS = "elaswave.integrations"
 LAUNCHED = f"{INTEGRATIONS}.launched"  # imports accelerate, and every integration imports it
@@ -85,6 +119,7 @@ def _install_integration(name: str) -> None:
 
 def replace_class(plain: type, elastic: type) -> None:
     """Use another class in place of `plain`: in modules that know it by name, and below classes derived from it."""
+    FRAMEWORK_CLASSES.check()
     for name, module in list(sys.modules.items()):
         for attribute, value in list(getattr(module, "__dict__", {}).items()):
             if value is plain and not name.startswith(f"{INTEGRATIONS}."):
@@ -97,6 +132,7 @@ def replace_class(plain: type, elastic: type) -> None:
 
 def _watch_groups(name: str) -> None:
     """Notice when this worker creates torch's default process group, or misses it; `name` is `C10D`."""
+    GROUP_WATCH.check()
     module: Any = sys.modules[name]
     plain_rendezvous = module.rendezvous
     default_group = module._get_default_group
@@ -122,6 +158,7 @@ def _watch_deepspeed(name: str) -> None:
     plain_discovery = getattr(module, "mpi_discovery", None)
     if plain_discovery is None:
         return
+    DEEPSPEED_WATCH.check()
 
     def mpi_discovery(*arguments: Any, **options: Any) -> Any:
         _refuse_group_if_elastic()

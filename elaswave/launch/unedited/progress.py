@@ -14,8 +14,19 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
+from elaswave.base.patches import Patch
 from elaswave.launch.bootstrap import WORKER_ID
 from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
+
+FILES_READ = Patch(
+    name="files-read",
+    reads=("sys:addaudithook",),
+    reason=(
+        "After an error, the files that an unedited script opens tell whether it has resumed from a newer checkpoint."
+    ),
+    tested="python",
+    switch="Only after a restart for an error; `--max-restarts=0`.",
+)
 
 ROUND_BEFORE = "ELASWAVE_ROUND_BEFORE"  # wall times at which the round before began, and this one
 FOLDER = "snapshots-read"
@@ -45,6 +56,7 @@ def watch() -> None:
                 seen.add((status.st_dev, status.st_ino))  # first, as reading it below is such an event, too
                 _append_digest(digests_file, arguments[0], status.st_size)
 
+    FILES_READ.check()
     sys.addaudithook(on_event)
 
 

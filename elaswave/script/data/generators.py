@@ -16,16 +16,29 @@ from contextlib import contextmanager, suppress
 from functools import cache
 from inspect import CO_OPTIMIZED
 from itertools import islice
-from traceback import walk_stack
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 
-from elaswave.script.variables.objects import attributes_of, is_of_product
+from elaswave.base.patches import Patch
+from elaswave.script.variables.objects import attributes_of, frames_above, is_of_product
 from elaswave.state import rng
 from elaswave.state.rng import GENERATOR_TYPES, GLOBAL_GENERATORS, key_of, restoring, state_text
+
+GENERATOR_SEARCH = Patch(
+    name="generator-search",
+    reads=("gc:get_referents",),
+    reason=(
+        "Random generators in models, data sets, samplers and the script's variables are seeded for each batch; else "
+        "a batch would depend on its worker."
+    ),
+    tested="python",
+    switch=(
+        "`elasticity.script_state=explicit` leaves out the script's variables: give their generators to `job.keep`."
+    ),
+)
 
 LEAVES = (str, bytes, int, float, type(None), torch.Tensor, np.ndarray, np.generic, CodeType, ModuleType)
 ENTRIES_MAX = 256  # a longer container is taken to hold samples, unless one of so many entries leads to a generator
@@ -41,6 +54,7 @@ class OwnGenerators:
 
     def find(self, roots: Mapping[str, Any], seeded_otherwise: Iterable[Any] = ()) -> bool:
         """Take the generators that can be reached from these objects; returns whether any is new."""
+        GENERATOR_SEARCH.check()
         left_out = {*GLOBAL_GENERATORS, *seeded_otherwise}
         known_keys = self.keys
         self.keys = {}
@@ -86,7 +100,7 @@ class HeldObject(NamedTuple):
 def script_variables() -> dict[str, Any]:
     """The variables of the script's running code, from the outermost function inwards."""
     variables = dict[str, Any]()
-    for frame, _ in reversed([*walk_stack(sys._getframe())]):
+    for frame in reversed([*frames_above(0)]):
         code = frame.f_code
         if not _is_installed(code.co_filename) and not is_of_product(frame.f_globals.get("__name__")):
             frame_variables = dict(_named_by(code, frame.f_globals))

@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
+from elaswave.base.patches import Patch
 from elaswave.errors import ConfigError
 from elaswave.launch import child_signals
 from elaswave.launch.bootstrap import die_with_parent
@@ -19,6 +20,14 @@ from elaswave.script.data.seeds import DATA, seed_all
 from elaswave.state import states
 from elaswave.state.numerics.threads import are_flushed, flush
 from elaswave.state.rng import GLOBAL_GENERATORS, restoring, state_text
+
+STREAM_SHARDS = Patch(
+    name="stream-shards",
+    replaces=("torch.utils.data._utils.worker:_worker_info",),
+    reason="In a loader's process, `datasets` would split the shards of a stream a second time.",
+    tested="torch",
+    switch="Only for streams of `datasets`; without effect with `num_workers=0`.",
+)
 
 REPORT_EVERY = 8  # batches of a lane, or steps, after which workers report the position of a stream
 STATE_BYTES_MAX = 64 << 10  # data with larger states is read from its start instead of resumed
@@ -285,6 +294,7 @@ class Lane:
     """Every n-th shard of a stream, repeated without end; `epoch`: of the first pass."""
 
     def __init__(self, data: Any, index: int, lanes: int, epoch: int, state: Sequence[Any] | None) -> None:
+        STREAM_SHARDS.check()
         torch.utils.data._utils.worker._worker_info = None  # otherwise `datasets` would split the shards again
         if get_worker_info() is not None:
             why = f"can't be read in loader processes with torch {torch.__version__}; set num_workers=0"

@@ -1,9 +1,7 @@
 """Lines for the user where a loop runs on, but probably not as its author means it. Each is told once."""
 
 import math
-import sys
 from collections.abc import Iterable, Sequence
-from traceback import walk_stack
 from typing import TYPE_CHECKING
 
 from elaswave.launch import seal
@@ -39,8 +37,8 @@ class Hints:
         self._is_for_script = True
 
     def begin_loop(self) -> None:
-        modules = (frame.f_globals.get("__name__", "") for frame, _ in walk_stack(sys._getframe()))
-        caller = next(module for module in modules if not module.startswith((*LOOP_PACKAGES, "elaswave.job")))
+        modules = (frame.f_globals.get("__name__", "") for frame in self._loop.script.frames())
+        caller = next((module for module in modules if not module.startswith((*LOOP_PACKAGES, "elaswave.job"))), "")
         self._is_for_script = not caller.startswith("elaswave.")
 
     def is_due(self, topic: str) -> bool:

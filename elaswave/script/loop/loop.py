@@ -280,7 +280,7 @@ class Loop:
             yield step
         except GeneratorExit:
             self.is_left = True
-            if not self.member.is_in_with_block and is_left_by_choice(_frame_of_script()):
+            if not self.member.is_in_with_block and is_left_by_choice(_frame_of_script(self.script.frames())):
                 with errors_end_worker(self.member):
                     self.end(is_early=True)
             raise
@@ -342,6 +342,9 @@ class Loop:
         if self.is_in_step:
             why = "begins inside another training loop; evaluate with job.share(loader), or end the first loop before"
             raise ConfigError("job.steps", f"step {self.member.step + 1}", why)
+        if self.script.is_explicit and not self.member.is_in_with_block:
+            why = "can't tell a `break` from an error without looking into the script; write `with ew.join() as job:`"
+            raise ConfigError("elasticity.script_state", "explicit", why)
         self.replay.pause()
         self.close_left_step(resumes_script=False)
         position = bookmark.read(loader)
@@ -366,7 +369,8 @@ class Loop:
         self.unused_gradients.begin_loop()
         self.kept.begin_loop()
         self._attribute_generators = list(generators_of([*self.kept.modules, loader.dataset]))
-        self.generators.find({"modules": self.kept.modules, **script_variables()}, self._attribute_generators)
+        variables = {"kept": self.kept.given} if self.script.is_explicit else script_variables()
+        self.generators.find({"modules": self.kept.modules, **variables}, self._attribute_generators)
         self._first_epoch_size = self.batches.size(request.first_epoch)
         self.epochs = request.epochs_after(self.member.step, self._first_epoch_size)
         self.next_batch = position.get("place") if position else None
@@ -613,9 +617,6 @@ class Loop:
         self.replayed.after_optimizer()
 
 
-def _frame_of_script() -> FrameType | None:
+def _frame_of_script(frames: Iterator[FrameType]) -> FrameType | None:
     """The frame whose `for` is closing the steps of a loop."""
-    frame: FrameType | None = sys._getframe(1)
-    while frame is not None and frame.f_globals["__name__"].startswith(LOOP_PACKAGES):
-        frame = frame.f_back
-    return frame
+    return next((frame for frame in frames if not frame.f_globals["__name__"].startswith(LOOP_PACKAGES)), None)

@@ -42,8 +42,10 @@ class Computation:
     samples: Samples = field(default_factory=dict)
 
 
-def _line_of(caller: FrameType) -> str:
+def _line_of(caller: FrameType | None) -> str:
     """By the text of the line, and by those of its callers."""
+    if caller is None:
+        return ""
     text = linecache.getline(caller.f_code.co_filename, caller.f_lineno).strip()
     return f"{zlib.crc32(text.encode(errors='replace')):x} {call_site_of(caller)}"
 
@@ -104,7 +106,7 @@ class Once:
         self._loop.seed_generators(ONCE_SEEDS, *position)
         self._loop.generators.seed(self._loop.seed, ONCE_SEEDS, *position)
 
-    def for_script(self, work: Callable[[], Any], caller: FrameType) -> Any:
+    def for_script(self, work: Callable[[], Any], caller: FrameType | None) -> Any:
         """See `Step.once`."""
         loop = self._loop
         line = self._key(_line_of(caller))

@@ -4,11 +4,10 @@ A worker computes the batch of another one before its own, and the script sees n
 with the reports of the pass, so nothing of a step counts before they have been compared.
 """
 
-import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from traceback import walk_stack
+from types import FrameType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from elaswave.base.device import PendingRead
@@ -111,7 +110,7 @@ class Rechecks:
         self._checks = self._checks_of(step, num_batches)
         if (disputed := self.referee.docket.inquiry) is not None:
             self._checks = NO_CHECKS
-            self._log = OperationLog(_place_in_script)
+            self._log = OperationLog(lambda: _place_in_script(self._loop.script.frames()))
             self.pending = [Recheck(disputed), Recheck(disputed), Recheck(disputed, self._log)]
         else:
             self.pending = [*map(Recheck, self.batches_in(step, num_batches))] if self._checks.batches else []
@@ -261,8 +260,8 @@ def _joint_digests(team: Sequence[Mapping[str, Sequence[int]]], number: str) -> 
     return [*map(combine, zip(*(of_partner[number] for of_partner in team), strict=True))]
 
 
-def _place_in_script() -> str:
-    for frame, line in walk_stack(sys._getframe()):
+def _place_in_script(frames: Iterable[FrameType]) -> str:
+    for frame in frames:
         if is_of_script(frame.f_globals.get("__name__", "")):
-            return f"{Path(frame.f_code.co_filename).name}:{line}"
+            return f"{Path(frame.f_code.co_filename).name}:{frame.f_lineno}"
     return ""

@@ -2,7 +2,6 @@
 
 import copy
 import math
-import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -87,7 +86,7 @@ class Step(SharedBatches):
         Whoever computes the batch again, after a loss or to compare gradients, gets the first result in place of a new
         one, and a replay gets a sample. Results are tensors, arrays, numbers, texts, and lists and dicts of them.
         """
-        return self._loop.once.for_script(work, sys._getframe(1))
+        return self._loop.once.for_script(work, next(self._loop.script.frames(), None))
 
     def _journal_entry(self) -> list[int]:
         return [self.number, self.epoch, self.batches.start, self.batches.stop, self.ends_epoch, self._loop.member.size]
@@ -96,9 +95,10 @@ class Step(SharedBatches):
 
     def __iter__(self) -> Iterator[Any]:
         loop = self._loop
-        caller = sys._getframe(1)
+        caller = next(loop.script.frames(), None)
         openings.note_until_batches(is_on=False)
         if loop.replay.is_on:
+            assert caller is not None  # an explicit state has no replay
             yield from loop.replayed.batches(self, caller)
             return
         loop.replay.pause()

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import torch
 
 from elaswave.base.clock import Deadline
+from elaswave.base.patches import Patch
 from elaswave.launch import arrival, seal, understudy
 from elaswave.launch.node_client import NodeClient
 from elaswave.run.events import StepPart
@@ -15,6 +16,14 @@ from elaswave.state.numerics import threads
 
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
+
+STANDBY_WRITERS = Patch(
+    name="standby-writers",
+    reads=("gc:get_objects",),
+    reason="A standby closes its TensorBoard writers, found on the heap: its fork would lack their threads.",
+    tested="python",
+    switch="`--spares 0`.",
+)
 
 REPORT_EVERY_S = 0.2  # how often a replay tells the others that it advances
 PRINT_EVERY_S = 10.0
@@ -109,6 +118,7 @@ class Newcomer:
 
 def _close_writers() -> None:
     """A fork would lack the thread of a `SummaryWriter`. A closed one opens a new file when it is used again."""
+    STANDBY_WRITERS.check()
     kinds = tuple(sys.modules[name].SummaryWriter for name in WRITER_MODULES if name in sys.modules)
     for thing in gc.get_objects() if kinds else ():
         if issubclass(type(thing), kinds):

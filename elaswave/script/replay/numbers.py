@@ -19,7 +19,25 @@ from typing import Any
 import numpy as np
 import torch
 
-METHODS = ("item", "tolist", "numpy", "__float__", "__int__", "__bool__", "__index__")
+from elaswave.base.patches import Patch
+
+TENSOR_READS = Patch(
+    name="tensor-reads",
+    replaces=(
+        "torch:Tensor.item",
+        "torch:Tensor.tolist",
+        "torch:Tensor.numpy",
+        "torch:Tensor.__float__",
+        "torch:Tensor.__int__",
+        "torch:Tensor.__bool__",
+        "torch:Tensor.__index__",
+    ),
+    reason="A replay has untrained weights, and must take the branches that the workers took.",
+    tested="torch",
+    switch="`elasticity.script_state=off` or `explicit`.",
+)
+
+METHODS = tuple(target.rpartition(".")[2] for target in TENSOR_READS.replaces)
 DEPTH = 6  # callers that make up a call site: a library asks for all its numbers in one line
 ELEMENTS_MAX = 1 << 18  # that are noted between two events; a new worker computes further ones itself
 Noted = Mapping[str, list[Any]]  # values by call site, in the order in which they were given
@@ -109,6 +127,7 @@ def activate(numbers: Numbers | None) -> None:
     global _active, _is_installed
     _active = numbers
     if numbers is not None and not _is_installed:
+        TENSOR_READS.check()
         _is_installed = True
         for name in METHODS:
             setattr(torch.Tensor, name, _intercepted(getattr(torch.Tensor, name)))

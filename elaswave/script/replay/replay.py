@@ -86,7 +86,7 @@ class Replay:
         self.shortcuts = Shortcuts()
         self.once_samples = dict[str, list[Any]]()
         self._setting = setting
-        self._is_off = setting is ScriptState.OFF
+        self._is_off = setting.is_off
         self.is_skipping = False
         self.has_replayed = False
         self.was_resumed = False
@@ -129,7 +129,6 @@ class Replay:
         if is_last:
             self.pause()
             numbers.activate(None)
-            self.journal = Journal()
 
     @property
     def is_on(self) -> bool:

@@ -12,7 +12,16 @@ from contextlib import ExitStack
 import numpy as np
 import torch
 
+from elaswave.base.patches import Patch
 from elaswave.launch.import_hooks import replace_everywhere
+
+REPLAY_SLEEP = Patch(
+    name="replay-sleep",
+    replaces=("time:sleep",),
+    reason="A replay doesn't wait where the script sleeps.",
+    tested="python",
+    switch="`elasticity.script_state=off` or `explicit`.",
+)
 
 
 class Shortcuts:
@@ -48,6 +57,7 @@ class _Sleep:
     def skip(is_skipped: bool) -> None:
         _Sleep.is_skipped = is_skipped
         if not isinstance(time.sleep, _Sleep):
+            REPLAY_SLEEP.check()
             replace_everywhere({id(time.sleep): _Sleep(time.sleep)})
 
 

@@ -20,9 +20,9 @@ def form_of(value: Any) -> Any:
     return value if kind in COUNTED else (kind, len(value)) if kind in CONTAINERS else kind
 
 
-def forms_in(frame: FrameType) -> list[Any]:
+def forms_in(frame: FrameType | None) -> list[Any]:
     """Of a frame's own variables. It is quick, so that workers can compare them around every loop over batches."""
-    return [*map(form_of, attributes_of(frame).values())]
+    return [] if frame is None else [*map(form_of, attributes_of(frame).values())]
 
 
 class CountingProbe:

@@ -85,7 +85,7 @@ class Changes:
 
     def begin(self, roots: Roots, kept: Collection[int]) -> None:
         """A loop begins; `kept`: ids of the objects whose contents new workers get with the state."""
-        if self._baseline is None and self._setting is not ScriptState.OFF:
+        if self._baseline is None and not self._setting.is_off:
             self._baseline = Values(roots, kept).as_baseline()
 
     def compare(

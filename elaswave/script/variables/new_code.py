@@ -8,7 +8,19 @@ import sys
 from types import CodeType
 from typing import Any
 
+from elaswave.base.patches import Patch
 from elaswave.script.variables import objects
+
+NEW_CODE = Patch(
+    name="new-code",
+    reads=("sys:_getframe",),
+    reason=(
+        "From Python 3.12 on, `sys.monitoring` tells when code of the script runs for the first time; that step "
+        "isn't skipped."
+    ),
+    tested="python",
+    switch="Any `elasticity.script_state` but `share`.",
+)
 
 TOOL_IDS = (4, 3)  # the ids of `sys.monitoring` that Python reserves for no kind of tool
 _monitoring: Any = getattr(sys, "monitoring", None)
@@ -52,6 +64,7 @@ _counter = _Counter()
 
 def start_counting() -> None:
     """From now on, also in the script's functions that are running."""
+    NEW_CODE.check()
     _counter.start()
     frame = sys._getframe(1)
     while (frame := frame.f_back) is not None:

@@ -21,8 +21,20 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
+from elaswave.base.patches import Patch
 from elaswave.state import rng
 from elaswave.state.states import IMMUTABLE_TYPES, is_immutable
+
+SCRIPT_VARIABLES = Patch(
+    name="script-variables",
+    reads=("sys:_getframe", "types:FrameType.f_locals", "ctypes:pythonapi"),
+    reason=(
+        "What the script holds outside of `job.keep` is compared, stored and sent to new workers, and put back after "
+        "a batch that ran twice. This reads and sets the variables of running functions."
+    ),
+    tested="python",
+    switch="`elasticity.script_state=explicit`. With `off`, they are read but never set.",
+)
 
 PRODUCT = __name__.partition(".")[0]
 STANDARD_LIBRARY = sysconfig.get_path("stdlib")
@@ -51,11 +63,17 @@ def is_of_product(module: Any) -> bool:
     return type(module) is str and module.partition(".")[0] == PRODUCT
 
 
+def frames_above(depth: int) -> Iterator[types.FrameType]:
+    """The frame that is `depth` calls above the one that asks, and then its callers."""
+    SCRIPT_VARIABLES.check()
+    return (frame for frame, _ in walk_stack(sys._getframe(depth + 1)))
+
+
 def running_frames() -> Iterator[tuple[str, types.FrameType]]:
     """The functions that are running, wherever they are defined, with names that are the same on all workers."""
     names = list[str]()
     main = vars(sys.modules["__main__"])
-    for frame, _ in walk_stack(sys._getframe()):
+    for frame in frames_above(0):
         if not frame.f_code.co_flags & CO_OPTIMIZED:
             if frame.f_globals is main:
                 return  # what lies above has started the script

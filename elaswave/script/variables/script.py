@@ -1,6 +1,7 @@
 """What one training knows of the script's own variables and objects."""
 
 from collections.abc import Iterator, Sequence
+from types import FrameType
 from typing import Any
 
 import torch
@@ -13,7 +14,7 @@ from elaswave.script.kept import Kept, KeptValues
 from elaswave.script.variables import older_checkpoints
 from elaswave.script.variables.changes import Changes, format_paths
 from elaswave.script.variables.main_values import MainValues
-from elaswave.script.variables.objects import CONTAINERS, Reached, is_of_script, roots_of_script
+from elaswave.script.variables.objects import CONTAINERS, Reached, frames_above, is_of_script, roots_of_script
 from elaswave.script.variables.undo import FILLED_BY_SCRIPTS, Undo, objects_of_script
 from elaswave.script.variables.values import Values
 from elaswave.state import states
@@ -21,6 +22,7 @@ from elaswave.state import states
 
 class Script:
     """Attributes:
+    is_explicit: no frame of the script is read.
     loader: of the present loop.
     visible_every: a script that gets a step's batches one by one sees only one of so many in a row, those that all
         workers had at the start: so it counts the same on each of them, also when others are lost. 0: it sees all.
@@ -28,7 +30,8 @@ class Script:
     """
 
     def __init__(self, setting: ScriptState, changes: Changes, kept: Kept, recorder: Recorder) -> None:
-        self._is_off = setting is ScriptState.OFF
+        self._is_off = setting.is_off
+        self.is_explicit = setting is ScriptState.EXPLICIT
         self.changes = changes
         self._kept = kept
         self._recorder = recorder
@@ -49,7 +52,11 @@ class Script:
         self.changes.begin(self._roots(), self._kept_ids())
 
     def _roots(self) -> dict[str, Any]:
-        return roots_of_script() | {"job.steps(loader)": self.loader}
+        return {} if self._is_off else roots_of_script() | {"job.steps(loader)": self.loader}
+
+    def frames(self) -> Iterator[FrameType]:
+        """The caller of the function that asks, and then its callers; none if the script's state is explicit."""
+        return iter(()) if self.is_explicit else frames_above(2)
 
     def _kept_ids(self) -> set[int]:
         """Of the objects whose contents new workers get with the state."""

@@ -10,7 +10,19 @@ from collections.abc import Callable
 from types import CodeType, FrameType, GeneratorType
 from typing import Any
 
+from elaswave.base.patches import Patch
 from elaswave.script.variables.objects import is_of_product
+
+LOOP_INSPECTION = Patch(
+    name="loop-inspection",
+    reads=("types:FrameType.f_lasti", "gc:get_objects", "gc:get_referents"),
+    reason=(
+        "Steps can be skipped only if no iterator has advanced in them. This reads the memory of iterators, finds "
+        "those around `job.steps`, and sets the count of an `enumerate` after a skip."
+    ),
+    tested="python",
+    switch="Any `elasticity.script_state` but `share`.",
+)
 
 WRAPPERS = frozenset({enumerate, zip, map, filter, *filter(inspect.isclass, vars(itertools).values())})
 """Iterators in C that take their items from other ones."""
@@ -21,6 +33,7 @@ Place = tuple[tuple[CodeType, int], ...]  # the instructions that are asking for
 
 def asking_place() -> Place:
     """Generators such as tqdm's, and then the function with the loop."""
+    LOOP_INSPECTION.check()
     place = list[tuple[CodeType, int]]()
     frame: FrameType | None = sys._getframe()
     while frame is not None:

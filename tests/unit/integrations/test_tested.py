@@ -34,7 +34,7 @@ def test_another_release_with_the_same_methods_is_only_told(package, monkeypatch
     assert capsys.readouterr().err == ""
     monkeypatch.setattr(metadata, "version", lambda name: "99.1")
     check_releases(package, ours, new)
-    assert f"{package} 99.1 is not tested with this release; {package}<" in capsys.readouterr().err
+    assert f"{package} 99.1 is not tested with this release; {package}>=" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
@@ -42,7 +42,7 @@ def test_another_release_with_the_same_methods_is_only_told(package, monkeypatch
     [
         (
             {"_run_epochs": lambda self: None},
-            r"transformers = '99.1': has no Ours._run_epoch, .*install 'transformers<",
+            r"transformers = '99.1': has no Ours._run_epoch, .*install 'transformers>=",
         ),
         ({"_run_epoch": lambda self, model: None}, "calls Ours._run_epoch in another way"),
         ({"_run_epoch": lambda self, model, epoch, more: None}, ""),

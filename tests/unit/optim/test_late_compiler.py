@@ -19,6 +19,7 @@ def step():
 step()
 assert "torch._dynamo" not in sys.modules
 """
+AS_WORKER = "import os; os.environ['ELASWAVE_NODE_SOCKET'] = 'none'\n"
 COMPILED = """
 traced = torch.compile(lambda x: (optimizers[0].zero_grad(), x + 1)[1], backend="eager")
 assert traced(torch.ones(1)) == 2
@@ -28,6 +29,9 @@ step()
 """
 
 
-@pytest.mark.parametrize(("imports", "then"), [("import elaswave, torch", ""), ("import torch, elaswave", COMPILED)])
+@pytest.mark.parametrize(
+    ("imports", "then"),
+    [(f"{AS_WORKER}import elaswave, torch", ""), ("import torch, elaswave; elaswave.join()", COMPILED)],
+)
 def test_the_compiler_waits_until_something_is_compiled(imports, then):
     subprocess.run([sys.executable, "-c", SCRIPT.format(imports=imports) + then], check=True, timeout=120)

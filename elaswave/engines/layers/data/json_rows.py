@@ -28,7 +28,7 @@ def extract_column(files: Iterable[tuple[Path, Path]], column: str, target: Path
             for row in _rows(file, in_utf8):
                 names |= dict.fromkeys(row)
                 # rows keep their numbers, so that one without a value is named later
-                print(json.dumps({name: value for name, value in row.items() if is_wanted(name)}), file=output)
+                output.write(json.dumps({name: value for name, value in row.items() if is_wanted(name)}) + "\n")
     if names and not any(map(is_wanted, names)):
         raise ConfigError("data.column", column, f"use one of {', '.join(names)}")
     return bool(names)
