@@ -149,10 +149,8 @@ def _resume_override(config: Config) -> tuple[str, ...]:
         return (f"--checkpoint.resume={os.path.abspath(config.checkpoint.resume)}",)  # DeepSpeed's; workers check it
     folder = folders.resolve(config.checkpoint.resume, damage=report_damage)
     manifest = folders.read_manifest(folder)
-    changed = folders.check_manifest(manifest, config, folder)
+    folders.check_manifest(manifest, config, folder)  # workers warn of what may differ
     say(f"resuming after step {manifest.step} of {config.training.steps}, from {short_path(folder)}")
-    for text in changed:
-        say(f"a setting differs from the checkpoint's, so the bits will differ: {text}")
     return (f"--checkpoint.resume={folder}",)
 
 

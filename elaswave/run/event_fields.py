@@ -583,6 +583,8 @@ class Error(Event):
     message: str
     ended: bool | None = None
     """The node has left the job with this error."""
+    is_warning: bool | None = None
+    """Nothing has failed."""
     reason: str | None = None
     damaged: str | None = None
     """`own shard`, `copy of shard` or `weights`; the next three fields give the exact place."""

@@ -90,7 +90,8 @@ def load_checkpoint(engine: "LayersEngine", shards: LocalShards, folder: Path) -
         changed = (*changed, f"data.corpus = {engine.member.data_identity!r}, was {manifest.corpus!r}")
     if shards.index == 0:
         for text in changed:
-            engine.member.recorder.emit(Error, message=f"resumed with another setting, the bits will differ: {text}")
+            message = f"resumed with another setting, the bits will differ: {text}"
+            engine.member.recorder.emit(Error, message=message, is_warning=True)
     target = shards.optimizer.staging()
     spans = engine.stage.layers.table.named_spans()
     read_into(folder, list(pieces(spans, shards.layout.ranges(shards.index), target.tensors)))

@@ -262,7 +262,8 @@ def _note(event: RawEvent) -> Note:
     match kind:
         case Kind.ERROR:
             fields = read(event_fields.Error, event)
-            return Note(t=t, kind="damage" if fields.damaged else "error", rank=rank, text=fields.message)
+            name = "damage" if fields.damaged else "warning" if fields.is_warning else "error"
+            return Note(t=t, kind=name, rank=rank, text=fields.message)
         case Kind.SLOW:
             fields = read(event_fields.Slow, event)
             return Note(t=t, kind="slow", rank=fields.target_rank, text=fields.message)

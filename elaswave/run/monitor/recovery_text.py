@@ -1,11 +1,13 @@
 """Recoveries as a line or a table of plain text."""
 
+import textwrap
 from collections.abc import Iterator, Sequence
 
 from elaswave.base.formatting import duration, milliseconds, percent, text_table
 from elaswave.run.events import Phase
 from elaswave.run.monitor.recoveries import MeasuredRecovery
 
+CAUSE_WIDTH = 50  # in the table; the page has the whole cause
 WORTH_TELLING_S = 0.0005  # shorter phases are left out of the line about a recovery
 
 HEADER = ("failed", "why", "step", "again", *(str(phase) for phase in Phase), "redo", "MTTR ms")
@@ -30,7 +32,7 @@ def recovery_table(recoveries: Sequence[MeasuredRecovery], width: int | None = N
     rows = [
         (
             " ".join(f"rank {rank}" for rank in recovery.lost_ranks),
-            recovery.cause,
+            textwrap.shorten(recovery.cause, CAUSE_WIDTH, placeholder=" ..."),
             str(recovery.step + 1),
             percent(recovery.recomputed_share) if recovery.recomputed_share else "-",
             *(milliseconds(recovery.phases_s.get(str(phase))) for phase in Phase),

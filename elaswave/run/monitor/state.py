@@ -530,6 +530,8 @@ class RunState:
         if (same := _ERROR_CLASS_PREFIX.sub("", message)) in self._recent_errors:
             return None
         self._recent_errors.append(same)
+        if event.get("is_warning"):
+            return f"warning: {message}", Tone.BAD
         who = "" if event.get("rank") is None else f"rank {event['rank']}: "
         return f"error: {who}{message}", Tone.BAD
 

@@ -1,0 +1,38 @@
+"""One agent tells a failure on any node, and its figure is that of the report."""
+
+from support.events import START_T, Kill, MadeUpRun, worker_id, write_run
+
+from elaswave.base.topology import View, ViewMember
+from elaswave.launch.launcher.failure_lines import FailureLines
+from elaswave.run.monitor.recoveries import recoveries
+from elaswave.run.monitor.recovery_text import standstill_line
+from elaswave.run.monitor.runs import read_history
+from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
+
+
+def view(epoch, ranks, reason=""):
+    members = [
+        ViewMember(rank=rank, worker_id=worker_id(rank), node_id="ab"[rank // 2], host_id="h", pid=1) for rank in ranks
+    ]
+    return View(epoch=epoch, members=tuple(members), reason=reason)
+
+
+def test_the_node_of_the_lowest_survivor_tells_each_failure_after_the_death(tmp_path, monkeypatch):
+    folder = write_run(
+        tmp_path / "run", MadeUpRun(steps=30, kills=[Kill(rank=2, step=5), Kill(rank=0, step=20)]).events
+    )
+    monkeypatch.setenv(RUN_FOLDER_VARIABLE, str(folder))
+    first, second = map(standstill_line, recoveries(read_history(folder)))
+    views = [view(1, range(4)), *[view(2, [0, 1, 3], "lost rank 2: SIGSEGV")] * 2]
+
+    def lines_of(node_id, agent):
+        return [line for t, seen in enumerate(views) for line in agent.poll(seen, node_id, (), START_T + t)]
+
+    assert lines_of("b", FailureLines()) == []
+    assert lines_of("a", FailureLines())[:2] == ["rank 2 on another node died: SIGSEGV", first]
+
+    agent = FailureLines()
+    for t, seen in enumerate([views[1], *[view(3, [1, 3])] * 2]):
+        assert not list(agent.poll(seen, "a", [worker_id(0)], START_T + t)), "its agent has yet to say how it died"
+    assert list(agent.poll(view(3, [1, 3]), "a", (), START_T + 3)) == [second]
+    assert not list(agent.finish())
