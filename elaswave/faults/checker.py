@@ -147,8 +147,9 @@ def _lost_commits(record: RunRecord) -> Iterator[str]:
 
 
 def _is_starting_again(record: RunRecord, recovery: Event) -> bool:
-    """Whether a worker that was started to go back enters its first view, where it has not read the checkpoint yet."""
-    return recovery["step"] == 0 and any(back["epoch"] < recovery["epoch"] for back in record.all(Kind.WENT_BACK))
+    """Whether a worker that resumes or goes back enters its first view, where it has not read the checkpoint yet."""
+    goes_back = any(back["epoch"] < recovery["epoch"] for back in record.all(Kind.WENT_BACK))
+    return recovery["step"] == 0 and (goes_back or bool(record.settings.checkpoint.resume))
 
 
 def _digests(record: RunRecord, reference: Mapping[int, str] | None) -> Iterator[str]:
