@@ -3,13 +3,12 @@
 import json
 import os
 import re
-import sys
 from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
 from support import replay_cases, warm
-from support.replay_cases import ALL, CASES, UNSEEN, Case, replayed_steps
+from support.replay_cases import ALL, CASES, SEES_NEW_CODE, UNSEEN, Case, replayed_steps
 from support.torchrun_job import ROOT, TrainJob
 from support.training import fault
 
@@ -249,6 +248,6 @@ def test_each_front_end_replays_as_few_steps_late_as_early(front_end, new_job, t
     assert results == expected
     results, (late, _) = run("late", **resuming(tmp_path / "early", 360))
     assert results == expected
-    if not has_loop_for_each_epoch and sys.version_info < (3, 12):  # new code counts anew in each process
+    if not has_loop_for_each_epoch and not SEES_NEW_CODE:  # which also marks the first step of a main worker
         assert early == early_worker == late_worker == late <= 64
     assert max(late, late_worker) <= 150

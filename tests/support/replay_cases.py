@@ -47,6 +47,8 @@ STEPS = 'job.steps(loader, batches_per_step=int(os.environ.get("BATCHES", 1)), s
 FIRST = 1  # steps that a resumed run replays: the first alone,
 ONCE = FIRST + INSPECTED_EVERY  # also those between the two inspections around step 10,
 ALL = RESUMED_STEP  # or all
+SEES_NEW_CODE = sys.version_info >= (3, 12)
+NEW_BRANCH = ONCE if SEES_NEW_CODE else FIRST
 
 
 class Case(NamedTuple):
@@ -66,12 +68,15 @@ BY_COUNT = "f = 1 + i / 100"
 BY_NEXT = "f = 1 + next(c) / 100"
 BY_CALL = "f = 1 + up() / 100"
 SILENT_BAR = "from tqdm import tqdm\nsink = open(os.devnull, 'w')"
+TABLE = "import pandas\nc = pandas.DataFrame({'w': np.arange(50) / 999, 'name': [*map(str, range(50))]})"
 CASES = {
     # -- values
     "plain": Case(FIRST),
     "counter": Case(FIRST, "k += 1; f = 1 + k / 100", "k = 0"),
     "back_to_start": Case(FIRST, "k = (k + 1) % 14; f = 1 + k / 100", "k = 0"),
-    "previous_step": Case(FIRST, "last = step", "last = None", "if last: f = 1 + last['loss']"),
+    "previous_step": Case(
+        INSPECTED_EVERY if SEES_NEW_CODE else FIRST, "last = step", "last = None", "if last: f = 1 + last['loss']"
+    ),
     "closure": Case(
         FIRST, BY_CALL, "def make():\n k = 0\n def up():\n  nonlocal k\n  k += 1\n  return k\n return up\nup = make()"
     ),
@@ -91,9 +96,9 @@ CASES = {
     "own_generators": Case(
         FIRST, "f = 1 + g.random() + r.random()", "g = np.random.default_rng(0); r = random.Random(0)"
     ),
-    "swap": Case(FIRST, "if n == 10: p, q = q, p\nf = p[0]", "p, q = [1.0], [2.0]"),
+    "swap": Case(NEW_BRANCH, "if n == 10: p, q = q, p\nf = p[0]", "p, q = [1.0], [2.0]"),
     "averaged_model": Case(
-        FIRST,
+        NEW_BRANCH,
         "if n > 9: c.update_parameters(model)\nf = 1 + float(c(x[:4]).detach().mean())",
         "c = torch.optim.swa_utils.AveragedModel(model)",
     ),
@@ -104,8 +109,13 @@ CASES = {
     ),
     "counter_object": Case(FIRST, "c[n % 3] += 1; f = 1 + c[0] / 100", "c = collections.Counter()"),
     "large_array": Case(FIRST, "c[n * 7 + 1] += 1; f = float(c.sum() - 199_900) / 100", "c = np.ones(200_000)"),
-    "eval_mode": Case(FIRST, "if n == 10: model.eval()", "model[1] = nn.Dropout(0.3)"),
+    "eval_mode": Case(NEW_BRANCH, "if n == 10: model.eval()", "model[1] = nn.Dropout(0.3)"),
+    "bar_for_each_evaluation": Case(FIRST, "for k in (bar := tqdm(range(2), file=sink)): f += k / 100", SILENT_BAR),
+    "table_that_is_read": Case(FIRST, "f = 1 + c['w'][n] + c.iloc[n].w + c.loc[n, 'w'] + len(c.name[n]) / 9", TABLE),
+    "mapped_file": Case(FIRST, "f = 1 + c[n] / 300", "import mmap\nc = mmap.mmap(-1, 1 << 30)"),
+    "compiled_model": Case(FIRST, setup="model = torch.compile(model, backend='eager')"),
     # -- something is made once
+    "table_that_is_changed": Case(ONCE, "if n == 10: c.loc[35, 'w'] = 1.0\nf = 1 + c['w'][n]", TABLE),
     "evaluation": Case(
         ONCE,
         "if n % 10 == 0:\n test = job.share(DataLoader(x, 24))\n for t in test: test.log(v=model(t).mean())\n"
@@ -135,6 +145,11 @@ CASES = {
         "if n == 10: c[-1].w = 2.0",
         "class R:\n def __init__(self): self.w = 1.0\nc = [R() for _ in range(12_000)]",
         "f = c[-1].w",
+    ),
+    "hook_in_large_model": Case(
+        ONCE,
+        "if n == 10: model[1][-1][-1].register_forward_hook(lambda m, i, o: o / 2)",
+        "model[1] = nn.Sequential(*(nn.Sequential(*(nn.Identity() for _ in range(40))) for _ in range(40)))",
     ),
     "array_of_objects": Case(
         ONCE, "if n == 10: c[0][0] = 2.0", "c = np.array([[1.0], None], dtype=object)", "f = c[0][0]"
@@ -208,7 +223,7 @@ CASES = {
 IN_LIBRARY = {"setup": "import email.utils\nemail.utils.level = 1.0", "before": "f = email.utils.level"}
 UNSEEN = Case(ALL, "email.utils.level = 1.0 + (n >= 10)", **IN_LIBRARY)
 """No inspection sees a variable in a submodule of a library."""
-if sys.version_info >= (3, 12):
+if SEES_NEW_CODE:
     CASES["new_code"] = Case(ONCE, "if n == 10: email.utils.level = 2.0", **IN_LIBRARY)
 
 
@@ -249,9 +264,9 @@ def inspect_regularly(every: int = INSPECTED_EVERY) -> None:
     from elaswave.script.replay.inspection import Inspector
 
     def is_due(self):
-        step = self._loop.member.step
-        is_new = self._can_inspect and (self._last is None or self._last.step != step)
-        return is_new and (self._last is None or step % every == 0 or step + 1 == self._loop.epochs.last_step)
+        step, last_step = self._loop.member.step, getattr(self._last, "step", None)
+        reasons = last_step is None, step % every == 0, step + 1 == self._loop.epochs.last_step
+        return all([self._can_inspect, last_step != step, any(reasons)])  # without branches, which would be new code
 
     Inspector.is_due = is_due
 

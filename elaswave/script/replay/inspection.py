@@ -76,6 +76,8 @@ class Inspector:
         self._has_told = False
         self._num_entries = 0
         self.causes = Counter[str]()
+        if self._is_on:
+            new_code.start_counting()  # before the replay, whose code isn't new afterwards
 
     def follow_framework(self, structure: Callable[[], Structure] = dict) -> None:
         """A framework asks for the steps; the job keeps its state. `structure`: of that, what only a replay makes."""
@@ -90,7 +92,6 @@ class Inspector:
         self._last = None
         if self._is_on:
             self._budget = self._budget or Budget(began_s=self._clock.monotonic())
-            new_code.start_counting()
 
     @property
     def _can_inspect(self) -> bool:
@@ -187,7 +188,7 @@ class Inspector:
         loop = self._loop
         with loop.replay.unrecorded():
             present = loop.script.small_values(VALUE_MAX)
-            structure = structure_of(present, has_framework=self._framework_structure is not None)
+            structure = structure_of(present, loop.kept.modules, has_framework=self._framework_structure is not None)
         structure |= self._structure_of_job() | (self._framework_structure or self._structure_of_stack)()
         digests = {path: value.digest for path, value in present.by_path.items()}
         return present, Inspection(loop.replay.journal.position, loop.member.step, structure, digests)

@@ -11,7 +11,7 @@ import os
 import types
 import zlib
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from functools import cache, partial
 from io import IOBase
@@ -34,39 +34,49 @@ Structure = dict[str, Any]  # by path; the entries are only compared for equalit
 DATA_CONTAINERS = frozenset({list, tuple, dict, OrderedDict, deque, set, frozenset, Counter, defaultdict})
 TRANSPARENT = (*CONTAINERS, *ARRAYS, *rng.GENERATOR_TYPES, type, partial, types.SimpleNamespace, str, int, float)
 """Types in C of which the walk sees all that they hold."""
+OF_PROCESS = (
+    *("_thread.", "threading.", "_multiprocessing.", "multiprocessing.synchronize", "multiprocessing.context"),
+    *("torch.distributed", "torch._C._distributed"),  # the engine makes them anew when the members change
+    *("logging.", "tqdm.", "rich.", "torch.utils.tensorboard", "tensorboard", "wandb.", "mlflow."),  # they only write
+    *("torch.cuda.streams", "torch.Stream", "torch.Event", "torch.profiler", "torch._C._profiler"),
+    *("pandas._libs.internals.BlockValuesRefs", "pandas._libs.index."),  # caches, which reading changes
+)
+"""Beginnings of the names of types of which one object serves a training as well as another."""
 INERT = (
+    *OF_PROCESS,
     # parts of the interpreter
     *("builtins.builtin_function_or_method", "builtins.method", "builtins.function", "builtins.code"),
     *("builtins.property", "builtins.ellipsis", "builtins.NotImplementedType", "builtins.mappingproxy"),
     *("builtins.staticmethod", "builtins.classmethod", "builtins.wrapper_descriptor", "builtins.getset_descriptor"),
     *("builtins.frame", "weakref.", "re.", "types.", "typing.", "_abc.", "functools._lru_cache_wrapper", "operator."),
-    *("decimal.", "zoneinfo."),
-    # what belongs to the process
-    *("_thread.", "threading.", "_multiprocessing.", "multiprocessing.synchronize", "multiprocessing.context"),
-    *("torch.distributed", "torch._C._distributed"),
-    # what only writes
-    *("logging.", "tqdm.", "rich.", "torch.utils.tensorboard", "tensorboard", "wandb.", "mlflow."),
+    *("decimal.", "zoneinfo.", "datetime.", "_json.", "_struct.", "_regex."),
+    *("builtins.PyCapsule", "pybind11_builtins.pybind11_detail_function_record"),  # what a function in C is bound to
     # data, and functions of data
     *("tokenizers.", "sentencepiece.", "pyarrow.", "PIL.", "builtins.ImagingCore", "numpy.dtype", "numpy.ufunc"),
-    *("numpy._ArrayFunctionDispatcher", "torch.layout", "torch.memory_format"),
+    *("numpy._ArrayFunctionDispatcher", "torch.layout", "torch.memory_format", "torch.finfo", "torch.iinfo"),
+    *("builtins.CoreBPE", "builtins.safe_open", "h5py."),
 )
-"""Beginnings of the names of types on whose inner state a training doesn't depend."""
+"""The same for types on whose inner state a training doesn't depend: it only counts which object it is."""
 FRAMEWORKS = ("transformers.trainer", "accelerate.", "lightning.", "elaswave.integrations.", "tqdm.")
 """Beginnings of the modules whose objects a framework's integration restores from the state that it keeps."""
-READABLE_IN_MEMORY = ("builtins", "itertools", "_collections", "collections", "_io")
-"""Modules whose types in C have all their state in their own fields, or in objects that the collector knows."""
+READABLE_IN_MEMORY = ("builtins", "itertools", "_collections", "collections", "_io", "pandas._libs")
+"""Beginnings of the modules whose types in C have all their state in their fields, or in what they refer to."""
 METHODS = "methods of classes"
+MODULES = "the modules of the model, or their hooks"
 DATA_DEPTH = 16
 INNER_DEPTH = 6
-ARRAY_BYTES_MAX = 1 << 20  # of a larger array within an object that can't be restored, only the address counts
+MEMORY_MAX = 16 << 20  # of a larger array or buffer within an object that can't be restored, a sample is read
+SAMPLE = 1 << 12  # elements
 _CACHED_FUNCTION = type(cache(len))
 _unique_numbers = count()
 
 
-def structure_of(present: Values, *, has_framework: bool) -> Structure:
+def structure_of(present: Values, models: Iterable[torch.nn.Module], *, has_framework: bool) -> Structure:
     """What must be equal at two moments, if values alone are to lead from the first to the second.
 
-    `has_framework`: one runs the loop, and its own objects are left out.
+    Args:
+        models: those that are kept. The walk may end before it has seen all modules of a large one.
+        has_framework: one runs the loop, and its own objects are left out.
     """
     by_path = present.by_path
     first_paths = {
@@ -74,14 +84,17 @@ def structure_of(present: Values, *, has_framework: bool) -> Structure:
     }
     structure = _process_state()
     within_data = set[str]()  # paths of containers that are sent whole, and of their parts
-    of_framework = set[str]()
+    of_library = set[str]()  # paths of the objects of the framework and the process, and of what these hold
     kinds = set[type]()
     for path, value in by_path.items():
         thing = value.thing
         holder = value.holder
-        if has_framework and _is_of_framework(thing, is_held_by_one=holder is not None and holder.path in of_framework):
-            of_framework.add(path)
+        is_inside_library = holder is not None and holder.path in of_library and not _is_of_training(thing)
+        if is_inside_library or (has_framework and _module_name_of(thing).startswith(FRAMEWORKS)):
+            of_library.add(path)
             continue
+        if _is_named_in(OF_PROCESS, type(thing)) and not _is_of_training(thing):
+            of_library.add(path)
         kinds.add(type(thing))
         if holder is None:
             structure[path] = "root"
@@ -101,19 +114,21 @@ def structure_of(present: Values, *, has_framework: bool) -> Structure:
             structure[path] = type(thing).__name__
         else:
             structure[path] = type(thing).__qualname__, _form_of(value)
-    return structure | {METHODS: _methods_of(kinds)}
+    return structure | {METHODS: _methods_of(kinds), MODULES: [*map(_modules_of, models)]}
 
 
 def differing_paths(before: Structure, now: Structure) -> list[str]:
     paths = [path for path in before | now if before.get(path, ...) != now.get(path, ...)]
-    return [path for path in paths if path != METHODS] or paths  # a new object may bring a new class
+    return [path for path in paths if path not in (METHODS, MODULES)] or paths  # the others say more
 
 
-def _is_of_framework(thing: Any, *, is_held_by_one: bool) -> bool:
-    module = thing.f_globals.get("__name__", "") if type(thing) is types.FrameType else str(type(thing).__module__)
-    if module.startswith(FRAMEWORKS):
-        return True
-    return is_held_by_one and not is_of_script(module) and not issubclass(type(thing), (torch.nn.Module, Dataset))
+def _module_name_of(thing: Any) -> str:
+    return thing.f_globals.get("__name__", "") if type(thing) is types.FrameType else str(type(thing).__module__)
+
+
+def _is_of_training(thing: Any) -> bool:
+    """Whether an object counts, whichever library holds it."""
+    return is_of_script(_module_name_of(thing)) or issubclass(type(thing), (torch.nn.Module, Dataset))
 
 
 def _is_data(thing: Any, kept: Collection[int], depth: int = DATA_DEPTH) -> bool:
@@ -151,9 +166,7 @@ def _form_of(value: Value) -> Any:
         return None
     if (form := _form_of_code(thing)) is not NotImplemented:
         return form
-    if _is_inert(kind):
-        return id(thing)
-    if issubclass(kind, IOBase):
+    if _is_named_in(INERT, kind) or issubclass(kind, IOBase):
         return _inner_state(thing)
     is_left_out = value.digest == UNKNOWN and not issubclass(kind, CONTAINERS)  # by the walk, as it holds a lock
     if is_left_out or _has_native_state(kind):
@@ -182,7 +195,7 @@ def _form_of_code(thing: Any) -> Any:
     if issubclass(kind, types.ModuleType):
         variables = _attributes_of(thing)
         name = variables.get("__name__", "")
-        if is_of_script(name) or is_of_product(name):
+        if is_of_script(name) or is_of_product(name) or name == "sys":  # whose streams and hooks libraries replace
             return None
         # A package gets a variable for each submodule that is imported, which a replay does when it needs it.
         return hash(tuple(id(part) for part in variables.values() if type(part) is not types.ModuleType))
@@ -205,6 +218,15 @@ def _methods_of(kinds: Collection[type]) -> set[int]:
     """Scripts patch classes, too. The types of data have no functions, so they may come and go."""
     bases = {base for kind in kinds if not issubclass(kind, (*ARRAYS, *DATA_CONTAINERS)) for base in kind.__mro__}
     return {function for base in bases if not objects.is_elaswave_class(base) for function in _functions_of(base)}
+
+
+def _modules_of(model: torch.nn.Module) -> int:
+    forms = []
+    for module in model.modules():
+        tables = module._forward_hooks, module._forward_pre_hooks, module._backward_hooks, module._backward_pre_hooks
+        forward = getattr(vars(module).get("forward"), "__code__", "forward" in vars(module))
+        forms.append((type(module), forward, *(number for table in tables for number in table)))
+    return hash(tuple(forms))
 
 
 def _beside_state(kept: Any) -> Any:
@@ -236,23 +258,21 @@ def _module_of(function: Any) -> Any:
     return getattr(function.func if isinstance(function, partial) else function, "__module__", None)
 
 
-def _inner_state(thing: Any, depth: int = INNER_DEPTH) -> Any:
-    """Of an object that values can't restore; a new number each time if it can't be seen."""
+def _inner_state(thing: Any, depth: int = INNER_DEPTH, seen: dict[int, Any] | None = None) -> Any:
+    """Of an object that values can't restore; a new number each time if it can't be seen into."""
     kind = type(thing)
     if is_immutable(thing):
         return repr(thing)
     if issubclass(kind, np.ndarray):
-        return zlib.crc32(thing.tobytes()) if thing.nbytes < ARRAY_BYTES_MAX else id(thing)
+        return thing.shape, _checksum_of(thing)
     if issubclass(kind, torch.Tensor):
         return id(thing), 0 if thing.is_inference() else thing._version
-    if not depth or issubclass(kind, (type, types.ModuleType)) or objects.is_elaswave_class(kind) or _is_inert(kind):
+    if _is_named_in(OF_PROCESS, kind) or objects.is_elaswave_class(kind):
+        return None
+    if not depth or issubclass(kind, (type, types.ModuleType)) or _is_named_in(INERT, kind):
         return id(thing)
     if issubclass(kind, rng.GENERATOR_TYPES):
         return rng.state_text(thing) if has_state(thing) else None
-    if issubclass(kind, CONTAINERS):
-        parts = [*(thing.values() if isinstance(thing, dict) else thing)]
-        is_long = len(parts) > objects.LONG_CONTAINER
-        return hash(tuple(map(id, parts))) if is_long else [_inner_state(part, depth - 1) for part in parts]
     if issubclass(kind, IOBase) and not _is_readable(thing):  # what is only written can't change the training
         return None
     if kind is types.GeneratorType:
@@ -260,9 +280,36 @@ def _inner_state(thing: Any, depth: int = INNER_DEPTH) -> Any:
             return thing.gi_running
         if is_of_product(thing.gi_frame.f_globals.get("__name__")):
             return None
+    seen = {} if seen is None else seen  # holds the objects, so that no id is used again
+    if id(thing) in seen:
+        return "seen"
+    seen[id(thing)] = thing
+    fields, parts = _fields_and_parts(thing)
+    if len(parts) > objects.LONG_CONTAINER and issubclass(kind, CONTAINERS):
+        return hash(tuple(map(id, parts)))
+    return fields, [_inner_state(part, depth - 1, seen) for part in parts]
+
+
+def _fields_and_parts(thing: Any) -> tuple[Any, list[Any]]:
+    """What an object holds in its own memory, and the objects that it refers to."""
+    kind = type(thing)
+    if issubclass(kind, CONTAINERS):
+        entries: Any = objects.entries_of(thing)
+        return None, [*entries.values()] if isinstance(entries, dict) else entries
     if not _has_native_state(kind):
-        return [_inner_state(part, depth - 1) for part in objects.attributes_of(thing).values()]
-    return _native_state(thing, depth)
+        return None, [*objects.attributes_of(thing).values()]
+    with suppress(TypeError, ValueError, BufferError), memoryview(thing) as memory:
+        return _checksum_of(np.frombuffer(memory, np.uint8)), []
+    if not any(base.__module__.startswith(READABLE_IN_MEMORY) for base in kind.__mro__[:-1]):
+        return ("unseen", next(_unique_numbers)), []
+    fields = ctypes.string_at(id(thing) + object.__basicsize__, kind.__basicsize__ - object.__basicsize__)
+    return fields, gc.get_referents(thing)
+
+
+def _checksum_of(array: np.ndarray) -> int:
+    """Of an array of objects, that of their addresses."""
+    sample = array if array.nbytes <= MEMORY_MAX else array.flat[:: 1 + array.size // SAMPLE]
+    return zlib.crc32(sample.tobytes())
 
 
 def _is_readable(file: Any) -> bool:
@@ -272,20 +319,10 @@ def _is_readable(file: Any) -> bool:
         return False
 
 
-def _native_state(thing: Any, depth: int) -> Any:
-    kind = type(thing)
-    with suppress(TypeError, ValueError, BufferError), memoryview(thing) as memory:
-        return zlib.crc32(memory.tobytes())
-    if not any(base.__module__ in READABLE_IN_MEMORY for base in kind.__mro__[:-1]):
-        return "unseen", next(_unique_numbers)
-    fields = ctypes.string_at(id(thing) + object.__basicsize__, kind.__basicsize__ - object.__basicsize__)
-    return fields, [_inner_state(part, depth - 1) for part in gc.get_referents(thing)]
-
-
 @cache
-def _is_inert(kind: type) -> bool:
+def _is_named_in(beginnings: tuple[str, ...], kind: type) -> bool:
     bases = [base for base in kind.__mro__ if base is kind or base.__module__ != "typing"]  # `Generic` says nothing
-    return any(f"{base.__module__}.{base.__qualname__}".startswith(INERT) for base in bases)
+    return any(f"{base.__module__}.{base.__qualname__}".startswith(beginnings) for base in bases)
 
 
 @cache
