@@ -4,6 +4,7 @@ Code that runs for the first time may change what no inspection sees, such as a 
 instruction is reported once, and costs nothing afterwards.
 """
 
+import atexit
 import sys
 from types import CodeType
 from typing import Any
@@ -42,6 +43,8 @@ class _Counter:
         _monitoring.register_callback(self._tool, events.PY_START, self._on_start)
         _monitoring.register_callback(self._tool, events.INSTRUCTION, self._on_instruction)
         _monitoring.set_events(self._tool, events.PY_START)
+        # Finalizers still run when Python has cleared the globals that the callback needs.
+        atexit.register(_monitoring.set_events, self._tool, events.NO_EVENTS)
 
     def watch(self, code: CodeType) -> None:
         if self._tool is not None:
