@@ -7,11 +7,12 @@ from pathlib import Path
 import pytest
 import torch
 from packaging.specifiers import SpecifierSet
-from support.matrix.environments import ROOT
+from support.matrix.environments import ENVIRONMENTS, ROOT
+from support.matrix.jobs import JOBS
 from torch.distributed.fsdp import fully_shard
 
 import elaswave as ew
-from elaswave.base.releases import PYTHON, TESTED, TORCH
+from elaswave.base.releases import PYTHON, TESTED, TORCH, release_of
 from elaswave.cli import preflight
 from elaswave.cli.main import main
 from elaswave.errors import ConfigError
@@ -30,6 +31,15 @@ def test_pip_accepts_the_releases_that_doctor_does():
     assert SpecifierSet(PROJECT["requires-python"]) == SpecifierSet(PYTHON.requirement(""))
     for package in ("transformers", "accelerate", "lightning"):
         assert TESTED[package].requirement(package) in PROJECT["optional-dependencies"][package]
+
+
+def test_the_matrix_has_every_python_and_the_manual_every_cell():
+    pythons = sorted(release_of(environment.python) for environment in ENVIRONMENTS)
+    assert pythons == [(3, minor) for minor in range(PYTHON.oldest[1], PYTHON.newest[1] + 1)]
+    manual = (ROOT / "docs/releases.md").read_text()
+    for job in JOBS:
+        cells = ("refused" if job in environment.refuses else "passed" for environment in ENVIRONMENTS)
+        assert f"| job: {job} | {' | '.join(cells)} |" in manual
 
 
 @pytest.mark.parametrize("version", ["2.7.0", "2.12.1+cu130", "2.17.0a0+git1234", "3.0.0"])
