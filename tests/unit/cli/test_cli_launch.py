@@ -85,3 +85,14 @@ def test_a_stopped_job_is_continued_only_from_a_checkpoint_of_its_own(
     assert (
         f"elaswave launch {config_file} --workers 2 --checkpoint.folder={kept} --checkpoint.resume=" in told
     ) == saved
+
+
+def test_the_variable_says_where_runs_are_unless_a_setting_does(tmp_path: Path, monkeypatch):
+    config = tmp_path / "plain.toml"
+    config.write_text("[training]\nsteps = 5\n")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("ELASWAVE_RUNS", "elsewhere")
+    for words, parent in (([], "elsewhere"), (["--run.folder=chosen"], "chosen")):
+        assert main(["launch", str(config), "--workers", "2", *words]) == 0
+        assert (tmp_path / parent / "latest").is_dir()
+    assert not (tmp_path / "runs").exists()
