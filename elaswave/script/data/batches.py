@@ -19,7 +19,7 @@ from elaswave.script.data import streams
 from elaswave.script.data.epochs import BatchPosition
 from elaswave.script.data.generators import OwnGenerators
 from elaswave.script.data.order import Order
-from elaswave.script.data.permutations import is_plain
+from elaswave.script.data.permutations import LARGE_SAMPLES, is_plain
 from elaswave.script.data.seeds import DATA, generators_of, seed_all
 from elaswave.script.data.streams import Prefetcher, ShardedStream, Upcoming, WholeStream, no_batches_error
 from elaswave.script.variables.values import digest_of
@@ -152,6 +152,12 @@ class Batches:
             for leaf in tree_leaves(data.probe(number)):
                 digest.update(_bytes_of(leaf))
         return digest.hexdigest()[:16]
+
+    def shuffle_ahead(self, epoch: int) -> None:
+        """In a new worker, before the others wait for it: a large permutation takes seconds, and is remembered."""
+        if is_plain(self._loader.batch_sampler) and len(self._loader.batch_sampler.sampler) >= LARGE_SAMPLES:
+            Order.drawn(self._loader, self._seed, 0).first_and_last()  # for `identity`
+            Order.drawn(self._loader, self._seed, epoch).get(0)
 
     def get(self, position: BatchPosition) -> Any:
         if self.stream:
