@@ -9,10 +9,22 @@ import sys
 from collections.abc import Iterator, Sequence
 from typing import Any
 
+from elaswave.base.patches import Patch
 from elaswave.config import DEEPSPEED_MODEL_NAME, LOOP_MODEL_NAME, Config
 from elaswave.config.given import Given, given_to_launcher, loaded, settings_among
 from elaswave.errors import ConfigError
 from elaswave.launch.command import Command
+
+WATCHED_ARGUMENTS = Patch(
+    name="watched-arguments",
+    replaces=("sys:argv",),
+    reason=(
+        "A setting behind the name of a script that never reads its arguments would be lost in silence. `sys.argv` "
+        "becomes a list that notes whether it is read."
+    ),
+    tested="python",
+    switch="Only if settings stand behind the script's name; put them before it.",
+)
 
 _OF_ANY_JOB = (
     *("checkpoint.", "elasticity.", "run.", "snapshot.copies"),
@@ -46,7 +58,10 @@ class WatchedArguments(list[str]):
 
 def script_arguments(words: Sequence[str]) -> list[str]:
     """The value for `sys.argv`; a plain list unless some of the words look like settings."""
-    return WatchedArguments(words) if any(settings_among(words)) else list(words)
+    if not any(settings_among(words)):
+        return list(words)
+    WATCHED_ARGUMENTS.check()
+    return WatchedArguments(words)
 
 
 def peek_arguments() -> list[str]:

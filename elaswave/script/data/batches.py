@@ -155,7 +155,8 @@ class Batches:
 
     def shuffle_ahead(self, epoch: int) -> None:
         """In a new worker, before the others wait for it: a large permutation takes seconds, and is remembered."""
-        if is_plain(self._loader.batch_sampler) and len(self._loader.batch_sampler.sampler) >= LARGE_SAMPLES:
+        batch_sampler: Any = self._loader.batch_sampler
+        if is_plain(batch_sampler) and len(batch_sampler.sampler) >= LARGE_SAMPLES:
             Order.drawn(self._loader, self._seed, 0).first_and_last()  # for `identity`
             Order.drawn(self._loader, self._seed, epoch).get(0)
 
