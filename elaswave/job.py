@@ -22,9 +22,11 @@ from elaswave.core.member import Member, Probe
 from elaswave.core.step import offer_steps
 from elaswave.errors import ConfigError
 from elaswave.faults.injector import open_probe
+from elaswave.launch import successor
 from elaswave.launch.launch_settings import checkpoint_folder_without_launcher, with_launcher_settings
 from elaswave.run.events import Phase, Recorder
 from elaswave.run.monitor.sinks import Logger
+from elaswave.script.loop.main_tasks import main_tasks
 from elaswave.script.loop.outside_training import OutsideTraining
 from elaswave.script.loop.position import position_for_script
 from elaswave.state.checkpoint import folders, kept_file
@@ -263,10 +265,13 @@ class Job(Handle, _Inner):
 
     @property
     def is_main(self) -> bool:
-        """Whether this worker prints for all; if it is lost, another one does."""
-        from elaswave.script.variables import openings
+        """Whether this worker logs and saves for all; if it fails, another one does.
 
-        return self.member.engine.note_answer(openings.note_answer(self._is_main()))
+        Ask it where you need it, and don't store the answer. If the script asks before its first batch, the others
+        wait for one start of the script when the main worker fails: see docs/main_worker.md.
+        """
+        main_tasks.claim(do_all_wait=False)
+        return self.member.engine.note_answer(successor.note_answer(self._is_main(), is_of_script=True))
 
     def _is_main(self) -> bool:
         member = self.member
@@ -275,7 +280,7 @@ class Job(Handle, _Inner):
             return is_main
         if member.view is None or (member.stay is not None and type(member.engine) is Engine):
             return member.starts_as_main
-        return member.rank == member.view.members[0].rank
+        return member.client.worker_id == (member.view.main or member.view.members[0].worker_id)
 
     @property
     def _has_begun(self) -> bool:

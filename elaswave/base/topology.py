@@ -44,6 +44,14 @@ def failure_domains(members: Sequence[ViewMember]) -> tuple[str, ...]:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Successor:
+    """A process that is being started to become the main worker."""
+
+    node_id: str
+    replaces: str  # id of the worker whose local rank it gets: the main worker, or one that makes room
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class View:
     """An agreed membership."""
 
@@ -56,6 +64,8 @@ class View:
     term: int = 0  # how often the primary has changed
     coming: tuple[int, ...] = ()  # ranks without a worker that their node is about to replace, ascending
     relinks: int = 0  # how often live members had to reopen connections; all enter such a view at once
+    main: str = ""  # id of the worker that has run the script's setup as the main one; empty: any member can be it
+    successor: Successor | None = None  # is on its way, as `main` is no member any more
 
     def worker_ids(self) -> tuple[str, ...]:
         return tuple([member.worker_id for member in self.members])

@@ -63,7 +63,9 @@ def let_leave(member: Member, leaving: Collection[str], *, replaced: bool = Fals
     deadline = Deadline(timeout_s, member.recorder.clock)
     while set(leaving) & set(client.newest_view.worker_ids()):
         client.wait_view(member.newest_epoch(), deadline)
-    recover(member, client.newest_view.reason, member.views.at_boundary(member.newest_epoch()))
+    target = member.views.at_boundary(member.newest_epoch())
+    awaits_successor = target is not None and target.paused and target.successor is not None
+    recover(member, client.newest_view.reason, None if awaits_successor else target)
 
 
 def _stop_job(member: Member, group: Group) -> None:

@@ -59,6 +59,11 @@ class Engine:
         """The script has asked whether this is the main worker; returns the answer that it gets."""
         return is_main
 
+    @property
+    def has_whole_state(self) -> bool:
+        """Whether this worker could write a checkpoint without the others."""
+        return False
+
     # -- a step: see `core.step` -------------------------------------------------------------------------------
 
     def reduce(self) -> None:

@@ -132,7 +132,7 @@ def _comparable_value(value: str) -> str:
 
     What else exists at a path must not matter, as the job creates files there before further workers join.
     """
-    path = Path(value).expanduser()
+    path = Path(os.path.expanduser(value))  # which leaves a word such as Hydra's `~logger` as it is
     if path.suffix.lower() in SETTINGS_SUFFIXES:
         with contextlib.suppress(OSError):
             if path.stat().st_size <= CONTENT_BYTES_MAX:

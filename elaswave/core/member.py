@@ -5,6 +5,7 @@ import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Unpack
 
@@ -14,7 +15,7 @@ from elaswave.base import device
 from elaswave.base.device import Usage
 from elaswave.base.kernels import in_torch
 from elaswave.base.topology import View
-from elaswave.config import DEEPSPEED_MODEL_NAME, Collectives, Config, Numerics
+from elaswave.config import DEEPSPEED_MODEL_NAME, Collectives, Config, Numerics, ScriptState
 from elaswave.core.carrier import Carrier
 from elaswave.core.checkpoints import Checkpoints
 from elaswave.core.engine import Engine
@@ -24,7 +25,7 @@ from elaswave.core.liveness import Liveness
 from elaswave.core.replacements import Timings
 from elaswave.core.views import WorkerViews
 from elaswave.errors import ConfigError, Dismissed, Faulty
-from elaswave.launch import arrival, exit_report
+from elaswave.launch import arrival, exit_report, successor
 from elaswave.launch.bootstrap import EXIT_DIFFERS, EXIT_FENCED, EXIT_REFUSED
 from elaswave.launch.exit_report import exit_status_of, report_of, this_worker
 from elaswave.launch.unedited import first_use
@@ -97,6 +98,10 @@ class Member:
         self.stay = stay
         self.stays_in_job = False
         self.starts_as_main = _is_first_process(client) if stay is None else stay.is_main
+        successor.setup.is_explicit = config.elasticity.script_state is ScriptState.EXPLICIT
+        successor.setup.is_of_main = self.starts_as_main
+        if stay is not None or not successor.setup.is_running:
+            successor.begin_setup(0 if stay is None else stay.training_index)
         self.training_index = 0 if stay is None else stay.training_index
         self.views = WorkerViews() if stay is None else stay.views
         self.data_identity = ""
@@ -255,6 +260,9 @@ class Member:
         self.recorder.emit(Metrics, step=self.step, **values)
 
     def _on_view(self, view: View) -> None:
+        has_device = view.successor is not None and view.member(view.successor.replaces) is None
+        if has_device and self.engine.takes_newcomers:  # the main worker's successor takes part in the interrupted step
+            view = replace(view, paused=True)
         interrupting_epoch = self.views.note_received(view)
         self.timings.note_view(view)
         if interrupting_epoch is not None:

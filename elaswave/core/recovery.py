@@ -13,7 +13,13 @@ from elaswave.core.carrier import gather_rows
 from elaswave.core.choice import Choice
 from elaswave.core.joining import patience_for_others_s
 from elaswave.core.member import WORLD, Member
-from elaswave.core.replacements import PATIENCE, choose_replacement, merge_timings, wait_for_replacements
+from elaswave.core.replacements import (
+    PATIENCE,
+    choose_replacement,
+    make_room_if_chosen,
+    merge_timings,
+    wait_for_replacements,
+)
 from elaswave.errors import PeerLost
 from elaswave.launch import bootstrap
 from elaswave.links.group import GroupSpec
@@ -90,6 +96,7 @@ def _enter_view(
     if fields is not None:
         report_recovery(member, fields)
     _warn_of_one_machine(member, view)
+    make_room_if_chosen(member.client, is_last=member.liveness.is_last, at_once=engine.has_whole_state)
     return None
 
 

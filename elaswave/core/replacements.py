@@ -12,9 +12,12 @@ from elaswave.base.topology import View, absent_from, lost_between
 from elaswave.core.carrier import gather_rows
 from elaswave.core.choice import Choice, Outlook, decide
 from elaswave.core.views import at_boundary
-from elaswave.errors import DeadlineExceeded
+from elaswave.errors import DeadlineExceeded, Fenced
+from elaswave.launch import exit_report, successor
+from elaswave.launch.node_client import NodeClient
 
 if TYPE_CHECKING:
+    from elaswave.core.joining import Client
     from elaswave.core.member import Member
 
 REMEMBERED = 8  # number of last steps, recoveries and arrivals whose median is taken
@@ -135,3 +138,22 @@ def wait_for_replacements(member: "Member", view: View, limit_s: float) -> View 
             return None
         with suppress(DeadlineExceeded):
             member.client.wait_view(member.newest_epoch(), Deadline(POLL_S, member.recorder.clock))
+
+
+def make_room_if_chosen(client: "Client", *, is_last: bool, at_once: bool) -> None:
+    """Leave the job, if the main worker's node is gone, and its successor is to have this worker's device.
+
+    Args:
+        is_last: no other member has the state.
+        at_once: the others have all of it, so this process can end here; otherwise it leaves after the step.
+    """
+    chosen = client.newest_view.successor
+    if chosen is None or chosen.replaces != client.worker_id or client.is_leaving or not isinstance(client, NodeClient):
+        return
+    if is_last:
+        client.refuse_successor()
+        return
+    successor.request_successor()
+    if at_once:
+        exit_report.exit_with(Fenced("the main worker's node is gone, and this worker makes room for its successor"))
+    client.ask_to_leave()

@@ -10,7 +10,7 @@ from elaswave.base.plugins import import_named
 from elaswave.config import Config
 from elaswave.core import stay
 from elaswave.errors import ConfigError
-from elaswave.launch import bootstrap, exit_report
+from elaswave.launch import arrival, bootstrap, exit_report
 from elaswave.launch.launch_settings import FOLLOWED_VARIABLE
 from elaswave.run.event_files import JsonlSink
 from elaswave.run.events import Recorder, Sink
@@ -37,6 +37,7 @@ def connect_to_launcher() -> None:
     """Connect this process to its launcher: it ends with it, reports errors to it, and logs to the job's W&B run."""
     bootstrap.die_with_parent()
     exit_report.install()
+    arrival.seal_if_successor()
     if folder := os.environ.get(RUN_FOLDER_VARIABLE):
         if training := stay.next_training():
             later_folder = f"{os.environ.setdefault(FIRST_RUN_FOLDER, folder)}{LATER_TRAINING}{training + 1}"

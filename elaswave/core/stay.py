@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from elaswave.base.topology import View
 from elaswave.core.member import Offer
 from elaswave.core.views import WorkerViews
-from elaswave.launch import exit_report
+from elaswave.launch import exit_report, successor
 from elaswave.launch.exit_report import this_worker
 from elaswave.launch.node_client import NodeClient
 from elaswave.links.mesh import Mesh
@@ -31,9 +31,18 @@ class Stay:
     last_recovery: "Recovery | None"
     engine_state: Any  # what the engine keeps from one training to the next
     has_state: bool  # it has trained to the end; a new worker has only followed the script
-    is_main: bool  # it is the main worker when the next training begins
     successors: tuple[str, ...]  # ids of the main worker, and of those that take over from it, in this order
     pid: int = field(default_factory=os.getpid)  # children of the process inherit this
+
+    @property
+    def is_main(self) -> bool:
+        """Whether this is the main worker in the setup of the next training."""
+        view = self.client.view
+        if successor.setup.needs_successor or successor.is_successor():
+            return True
+        if view is None or view.main or not self.has_state:
+            return False
+        return next(filter(view.member, self.successors), None) == self.client.worker_id
 
 
 _stay: Stay | None = None

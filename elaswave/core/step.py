@@ -17,7 +17,7 @@ from elaswave.core.joining import take_rank
 from elaswave.core.member import Member
 from elaswave.core.recovery import rearrange, recover
 from elaswave.errors import Damaged, Dismissed, PeerLost
-from elaswave.launch import seal
+from elaswave.launch import seal, successor
 from elaswave.links.group import Group
 
 Attempt = TypeVar("Attempt")
@@ -34,6 +34,8 @@ def offer_steps(member: Member, make_attempt: Callable[[], Attempt]) -> Iterator
         member.engine.prepare()
         take_rank(member)
         seal.end()
+        if successor.is_successor():
+            successor.request_successor()
         member.engine.begin()
         recover(member, "start")
         while not member.has_left:
@@ -54,6 +56,7 @@ def offer_steps(member: Member, make_attempt: Callable[[], Attempt]) -> Iterator
 
 def begin_attempt(member: Member) -> None:
     member.finish_line.attempted_step = member.step + 1
+    successor.setup.is_running = False
 
 
 def finish_step(member: Member) -> None:

@@ -31,6 +31,7 @@ from elaswave.integrations.batchwise import (
 from elaswave.integrations.launched import role
 from elaswave.integrations.releases import check_releases
 from elaswave.job import Job
+from elaswave.launch import successor
 
 __all__ = ["Accelerator"]
 
@@ -82,7 +83,8 @@ class Accelerator(accelerate.Accelerator):
 
     def __take_over(self) -> None:
         """The main process was lost, and this one is its successor: open the trackers here."""
-        if self.__tracker_arguments is not None:
+        has_own_trackers = successor.is_successor() and self.trackers
+        if self.__tracker_arguments is not None and not has_own_trackers:
             args, more = self.__tracker_arguments
             super().init_trackers(*args, **more)
 
@@ -91,6 +93,11 @@ class Accelerator(accelerate.Accelerator):
         if role.claim_main_task():
             super().init_trackers(*args, **more)
         self.__tracker_arguments = args, more
+
+    def log(self, *args: Any, **more: Any) -> None:
+        """See accelerate. If the main process fails before it has logged this, the next one does."""
+        if not self.log_with or role.claim_main_task(do_all_wait=False):
+            super().log(*args, **more)
 
     def on_main_process(self, function: Callable[..., Any] | None = None) -> Callable[..., Any]:
         """See accelerate, which would run the function on every worker, as each looks like the only process."""

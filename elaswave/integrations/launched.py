@@ -6,13 +6,15 @@ variables are removed from the environment before such a framework looks, and re
 
 import fcntl
 import itertools
+import json
 import os
 import socket
 import sys
 import tempfile
 import time
+from collections import Counter
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -21,19 +23,23 @@ from accelerate.state import PartialState
 
 from elaswave.base.clock import Deadline
 from elaswave.base.device import visible_device_name
+from elaswave.base.files import write_file
 from elaswave.base.patches import Patch
-from elaswave.config import Config
+from elaswave.config import Config, ScriptState
 from elaswave.core.joining import wait_for_local_rank
-from elaswave.core.stay import leave_at_exit
+from elaswave.core.stay import current_stay, leave_at_exit
 from elaswave.errors import ConfigError, DeadlineExceeded
 from elaswave.integrations.role import Role
 from elaswave.job import Job, loop_of
 from elaswave.job import join as join_job
-from elaswave.launch import arrival
+from elaswave.launch import arrival, successor
 from elaswave.launch.arrival import hidden_variables, starts_as_main
+from elaswave.launch.exit_report import is_worker
+from elaswave.launch.launch_settings import elasticity_of
 from elaswave.launch.unedited import marks
-from elaswave.run.run_folder import current_run_folder
+from elaswave.run.run_folder import EVENTS_FOLDER, current_run_folder, has_begun
 from elaswave.script.loop.position import position_for_framework
+from elaswave.script.replay.numbers import call_site_of
 
 ACCELERATE_ROLES = Patch(
     name="accelerate-roles",
@@ -89,6 +95,8 @@ def hide_launcher() -> None:
     if not has_launcher() or is_launcher_hidden():
         return
     marks.note_elastic()
+    arrival.seal_if_successor()
+    successor.setup.is_explicit |= elasticity_of({}, os.environ).script_state is ScriptState.EXPLICIT
     count = torch.cuda.device_count()
     if count > 1 and arrival.is_spare() and LOCAL_RANK not in os.environ:
         wait_for_local_rank()
@@ -146,7 +154,7 @@ def join(seed: int | None) -> Job:
     if seed is not None:  # otherwise the seed that the script has given to torch counts
         config = config.model_copy(update={"training": config.training.model_copy(update={"seed": seed})})
     global _is_announced
-    if unedited_script and not _is_announced and starts_as_main():
+    if unedited_script and not _is_announced and starts_as_main() and not successor.is_successor():
         sys.stderr.write(
             f"elaswave: {unedited_script} trains elastically as it is: if a worker is lost, the others go on\n"
         )
@@ -264,6 +272,40 @@ def prepare_once(*, everywhere: bool = False, patience_s: float = PATIENCE_S) ->
             file.write("done\n")
             return
     yield False
+
+
+NAME_TIMEOUT_S = 60.0  # after which a worker that is so far ahead of the main one chooses the name
+_name_numbers = Counter[str]()
+
+
+def name_of_main_worker(own_name: str) -> str:
+    """Outside of a training: the main worker's name of a folder at this place, which may have the time in it."""
+    run = current_run_folder()
+    is_training = not successor.setup.is_running and current_stay() is None
+    if run is None or not is_worker() or is_training or successor.setup.is_explicit:
+        return own_name
+    call_site = call_site_of(sys._getframe(1))
+    _name_numbers[call_site] += 1
+    key = f"{call_site}-{_name_numbers[call_site]}"
+    is_near_main = hidden_variables.get("GROUP_RANK", "0") == "0" or len([*run.glob(f"{EVENTS_FOLDER}/node-*")]) > 1
+    must_wait = is_near_main and not role.is_main() and not has_begun(run)
+    deadline = Deadline(NAME_TIMEOUT_S if must_wait else 0.0)
+    while stored_value(key, None, may_store=False) is None and not deadline.passed():
+        time.sleep(POLL_S)
+    return stored_value(key, own_name, may_store=not arrival.is_spare())
+
+
+def stored_value(name: str, value: Any, *, may_store: bool) -> Any:
+    """The JSON value that a process of this job has stored first under a name; `value` if none has."""
+    if (run := current_run_folder()) is None or not is_worker():
+        return value
+    path = run / PREPARED_FOLDER / f"{name}.json"
+    with suppress(OSError):
+        if may_store and not path.exists():
+            path.parent.mkdir(exist_ok=True)
+            write_file(path, json.dumps(value), overwrites=False)
+        return json.loads(path.read_text(encoding="utf-8"))
+    return value
 
 
 def _try_lock(file: int) -> bool:

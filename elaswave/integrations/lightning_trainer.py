@@ -20,7 +20,7 @@ import torch
 from lightning.fabric.accelerators import CPUAccelerator
 from lightning.fabric.utilities.data import has_len
 from lightning.pytorch import callbacks
-from lightning.pytorch.loggers import CSVLogger, MLFlowLogger
+from lightning.pytorch.loggers import CSVLogger, MLFlowLogger, TensorBoardLogger
 from lightning.pytorch.strategies import SingleDeviceStrategy
 from lightning.pytorch.trainer.states import TrainerFn, TrainerStatus
 from lightning_utilities.core.rank_zero import rank_zero_only
@@ -34,6 +34,7 @@ from elaswave.integrations import launched
 from elaswave.integrations.launched import role
 from elaswave.integrations.shared_outputs import PLAIN, SharedOutputs, callable_modules
 from elaswave.job import Job, loop_of
+from elaswave.launch import successor
 from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
 from elaswave.script.data.streams import NO_BATCH
 from elaswave.script.loop import trackers
@@ -65,6 +66,7 @@ REFUSED_CALLBACKS: dict[type, str] = {  # not elastic, and what to do
 }
 KEPT_BY_JOB = frozenset({"loops", "optimizer_states", "lr_schedulers"})  # parts of a checkpoint
 WEIGHT_REFERENCE = "elaswave.kept"  # key of a dict that stands for a weight of the module, which is kept, too
+LOGGER_PLACES = ("_save_dir", "_root_dir", "_version")  # attributes of Lightning's loggers
 SEED_VARIABLE = "PL_GLOBAL_SEED"  # where `seed_everything` stores its seed
 
 
@@ -101,14 +103,29 @@ def run_ids_of(loggers: Sequence[Any]) -> dict[str, str]:
     return {trackers.MLFLOW: ids[0]} if ids else trackers.open_run_ids()
 
 
+def share_log_folders(loggers: Sequence[Any], *, is_main: bool) -> None:
+    """Let loggers have the folders of the first main worker: a script may name them by the time."""
+    own_places = [
+        {name: os.fspath(value) if isinstance(value, os.PathLike) else value for name, value in places}
+        for places in ([item for item in vars(logger).items() if item[0] in LOGGER_PLACES] for logger in loggers)
+    ]
+    first_places = launched.stored_value("loggers", own_places, may_store=is_main)
+    for logger, own_place, place in zip(loggers, own_places, first_places, strict=False):
+        if place != own_place and place.keys() == own_place.keys():
+            vars(logger).update(place)
+            if isinstance(logger, CSVLogger | TensorBoardLogger):
+                logger._experiment = None
+
+
 def take_over_logs(loggers: Sequence[Any], runs: Mapping[str, str]) -> None:
     """Continue another worker's logs: a new CSVLogger would remove existing rows, one of MLflow start a new run."""
     for logger in loggers:
-        if isinstance(logger, MLFlowLogger) and logger._run_id is None:
-            logger._run_id = runs.get(trackers.MLFLOW)
+        if isinstance(logger, MLFlowLogger) and (logger._run_id is None or successor.is_successor()):
+            logger._run_id = runs.get(trackers.MLFLOW, logger._run_id)
         if isinstance(logger, CSVLogger):
             path = Path(logger.log_dir) / "metrics.csv"
             rows = list(csv.DictReader(path.open(newline=""))) if path.is_file() else []
+            path.unlink(missing_ok=True)
             logger.experiment.metrics[:0] = rows
             logger.experiment.save()  # it has removed the file, and may never log again
 
@@ -218,6 +235,7 @@ class Progress:
         if loops:
             fit.load_state_dict(loops)
             _clear_restart_flags(fit)
+        if loops and fit._data_fetcher is not None:  # the main worker's successor may take over after the training
             fit._data_fetcher.fetched = fit.epoch_loop.batch_progress.current.ready
 
 
@@ -279,13 +297,16 @@ class TrainerStrategy(SingleDeviceStrategy):
     def __take_over(self) -> None:
         """The main worker was lost, and this one is its successor."""
         self.__update_role()
+        share_log_folders(self.trainer.loggers, is_main=False)
         take_over_logs(self.trainer.loggers, loop_of(self.job).trackers.run_ids)
 
     @property
     def is_global_zero(self) -> bool:
-        """No waiting for the main worker while the Trainer runs: it asks at every batch, and writes no files itself."""
+        """A running Trainer doesn't wait for the main worker: it asks at every batch, and writes no files itself."""
         is_running = self.lightning_module is not None and self.trainer.state.status == TrainerStatus.RUNNING
-        return role.is_main() if is_running else role.claim_main_task()
+        if is_running and not successor.is_script_asking():
+            return role.is_main()
+        return role.claim_main_task(do_all_wait=not is_running)
 
     @property
     def root_device(self) -> torch.device:
@@ -294,7 +315,7 @@ class TrainerStrategy(SingleDeviceStrategy):
     def setup_environment(self) -> None:
         super().setup_environment()
         self.trainer._data_connector.prepare_data = self.__prepare_data
-        self.trainer._logger_connector.log_eval_end_metrics = self.__log_results
+        self.trainer._logger_connector.log_metrics = self.__log_metrics
         if not self.__is_fitting:
             return
         refuse_inelastic_options(self.trainer, self.lightning_module)
@@ -309,6 +330,8 @@ class TrainerStrategy(SingleDeviceStrategy):
         for logger in self.trainer.loggers:  # a new worker would otherwise log to a folder with the next version
             if (folder := os.environ.get(RUN_FOLDER_VARIABLE)) and getattr(logger, "_version", "") is None:
                 logger._version = Path(folder).name
+        if role.is_main():
+            share_log_folders(self.trainer.loggers, is_main=True)
 
     def __prepare_data(self) -> None:
         """Replaces the Trainer's call of `prepare_data`: one process of a machine does it, or one of all."""
@@ -322,11 +345,13 @@ class TrainerStrategy(SingleDeviceStrategy):
                 type(connector).prepare_data(connector)
                 self.local_rank = before
 
-    def __log_results(self, metrics: Any) -> None:
-        """Replaces the call that logs an evaluation: if the main worker was lost in that, its successor logs it."""
+    def __log_metrics(self, *args: Any, **more: Any) -> None:
+        """Replaces the call that gives numbers to the loggers: if the main worker fails in it, the next one logs."""
         connector = self.trainer._logger_connector
-        role.claim_main_task()
-        type(connector).log_eval_end_metrics(connector, metrics)
+        if self.trainer.loggers:
+            role.claim_main_task(do_all_wait=False)
+            self.__update_role()
+        type(connector).log_metrics(connector, *args, **more)
         role.pass_barrier()
 
     def setup(self, trainer: Any) -> None:
@@ -380,8 +405,13 @@ class TrainerStrategy(SingleDeviceStrategy):
         self.lightning_module.log = self.__log
         loop_of(job).steps_by_closure = True
         loop_of(job).inspector.follow_framework(partial(_logged_names, trainer))
+        loop_of(job).after_handover = partial(self.__after_handover, progress)
         loop_of(job).trackers.find_run_ids = partial(run_ids_of, trainer.loggers)
         loaders[0].begin(steps, progress)
+        self.__update_role()
+
+    def __after_handover(self, progress: Progress) -> None:
+        progress.resume()
         self.__update_role()
 
     def __resume(self, saved: dict[str, Any], loader: DataLoader) -> int | None:
@@ -501,7 +531,10 @@ class TrainerStrategy(SingleDeviceStrategy):
     def broadcast(self, obj: Any, src: int = 0) -> Any:
         """The main worker's value, such as whether a file exists, or time is up."""
         is_between_batches = self.job is not None and loop_of(self.job).is_between_batches
-        return self.job.on_main(lambda: obj) if is_between_batches and isinstance(obj, PLAIN) else obj
+        if is_between_batches and isinstance(obj, PLAIN):
+            return self.job.on_main(lambda: obj)
+        is_name = isinstance(obj, str | Path) and successor.setup.is_running  # such as that of the checkpoints' folder
+        return type(obj)(launched.name_of_main_worker(str(obj))) if is_name else obj
 
     def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:
         return self.broadcast(decision)

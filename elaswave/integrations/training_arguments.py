@@ -55,6 +55,8 @@ def post_init(args: Any) -> None:
     """The configs of TRL call this before they derive their own sizes."""
     if launched.has_launcher():
         _refuse_sharding(args)
+    if isinstance(args.output_dir, str):  # a script may name it by the time at which its process starts
+        args.output_dir = launched.name_of_main_worker(args.output_dir)
     _post_init(args)
     divide_generation_batch(args, launched.initial_workers())
 

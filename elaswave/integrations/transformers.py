@@ -30,10 +30,10 @@ from elaswave.integrations.trainer.scales import Scales, saved_scales
 from elaswave.integrations.training_arguments import TrainingArguments
 from elaswave.integrations.trl import rollouts
 from elaswave.job import Job, loop_of
+from elaswave.launch import successor
 from elaswave.run.run_folder import current_run_folder
 from elaswave.script.loop.position import go_on
 from elaswave.script.loop.step import Step
-from elaswave.script.variables import openings
 
 __all__ = ["Elastic", "Seq2SeqTrainer", "Trainer"]
 
@@ -99,7 +99,6 @@ class Elastic(_AnyTrainer):
     def __take_over(self) -> None:
         """The main worker was lost, and this one is its successor: only that had progress bars and loggers open."""
         self.__update_role()
-        openings.note_answer(True)
         set_verbosity(self.args.get_process_log_level())
         handler = self.callback_handler
         all_callbacks = self.callback_handler.callbacks
@@ -189,6 +188,7 @@ class Elastic(_AnyTrainer):
             sampler.initial_seed = self.args.seed  # by default it is torch's last seed, which a new worker lacks
         loop_of(job).replayed.needs_batches = False
         loop_of(job).inspector.follow_framework()
+        loop_of(job).after_handover = self.__progress.resume
         position = self.__scales.position
         epoch = None if position is None else go_on(loop_of(job), loader, position)
         self.__steps = job.steps(
@@ -200,9 +200,7 @@ class Elastic(_AnyTrainer):
         )
         self.__first_step = next(self.__steps, None)
         name_tensorboard_folder(self.callback_handler.callbacks, self.args.output_dir)
-        self.__update_role()
-        if not self.state.is_world_process_zero:  # callbacks open their files by these next
-            self.__set_process_zero(openings.NotMain())
+        self.__set_process_zero(successor.Answer(role.is_main()))  # callbacks open their files by these next
         epochs_trained = epochs if self.__first_step is None else self.__first_step.epoch
         return epochs_trained, 0  # the Trainer skips no steps of the epoch: the job does
 
@@ -242,7 +240,10 @@ class Elastic(_AnyTrainer):
             norm, rate = self.__update_weights(model)
             self.state.global_step += 1
             self.state.epoch = epoch + step.batches.stop / steps_in_epoch
+            role.claim_main_task(do_all_wait=False)  # callbacks may write
+            self.__update_role()
             self.control = self.callback_handler.on_step_end(self.args, self.state, self.control)
+            role.pass_barrier()
             log_save_evaluate()
             if step.ends_epoch or self.control.should_training_stop:
                 break

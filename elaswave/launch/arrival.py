@@ -6,7 +6,7 @@ from pathlib import Path
 
 from elaswave.base.clock import Deadline
 from elaswave.errors import DeadlineExceeded
-from elaswave.launch import seal
+from elaswave.launch import seal, successor
 from elaswave.launch.exit_report import ERROR_FILE, exit_with, is_worker, this_worker
 from elaswave.launch.launch_settings import OWN_PROCESSES, elasticity_of
 from elaswave.run.run_folder import BEGAN_FILE, current_run_folder, has_begun, of_first_training
@@ -16,6 +16,7 @@ EVERY_OPERATION = "ELASWAVE_REPLAY_EVERY_OPERATION"  # a replay runs all steps, 
 POLL_S = 0.05
 
 hidden_variables: dict[str, str] = {}  # of the launcher, which frameworks must not find in the environment
+_arrived_pid = 0  # the process that has called `seal_if_late`
 
 
 def is_spare() -> bool:
@@ -35,7 +36,14 @@ def is_late() -> bool:
 
 def starts_as_main() -> bool:
     """Whether this process is the main one until it is in its job; a spare or a later worker is not."""
-    return os.environ.get("RANK", hidden_variables.get("RANK", "0")) == "0" and not is_late()
+    is_first_rank = os.environ.get("RANK", hidden_variables.get("RANK", "0")) == "0"
+    return successor.is_successor() or (is_first_rank and not is_late())
+
+
+def seal_if_successor() -> None:
+    """Before it is told that it is the main worker: a supervisor or a shell script starts it without a seal."""
+    if successor.is_successor() and _arrived_pid != os.getpid():
+        seal_if_late()
 
 
 def job_paths() -> list[str]:
@@ -47,6 +55,9 @@ def job_paths() -> list[str]:
 
 def seal_if_late() -> None:
     """Call this before the script's first line. A script that keeps its own processes starts anew, as a whole."""
+    global _arrived_pid
+    _arrived_pid = os.getpid()
+    successor.begin_setup(0)
     if is_worker() and is_late() and not os.environ.get(OWN_PROCESSES):
         folder = first_folder()
         seal.begin(job_paths(), folder and folder / BEGAN_FILE, _first_step_timeout_s())

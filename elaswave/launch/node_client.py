@@ -20,6 +20,7 @@ from elaswave.control.protocol.handshake import WORKER_CONTEXT
 from elaswave.control.protocol.secret import job_secret
 from elaswave.control.protocol.wire import Channel, Closed, Stream
 from elaswave.errors import DeadlineExceeded, ElasWaveError, Fenced, LaunchError
+from elaswave.launch import successor
 from elaswave.launch.arrival import is_spare, take_over
 from elaswave.launch.bootstrap import WORKER_ID
 from elaswave.launch.exit_report import NODE_SOCKET, this_worker
@@ -48,6 +49,7 @@ class NodeClientCore:
     is_interrupted: bool = False  # the reason for that is Ctrl-C
     ready_spares: int = 0  # on this node
     view: View | None = None  # the newest one
+    succession: msg.Succession | None = None  # what a successor has last heard, before it joins
     stop_error: ElasWaveError | None = None  # why this worker must stop; None while it may go on
     on_view: Callable[[View], None] | None = None  # called with every new view
     memory_inode: int = 0  # of the page of its life mutex, which identifies its process's memory; 0 for none
@@ -64,6 +66,8 @@ class NodeClientCore:
             case msg.LeaveSoon(is_interrupt=is_interrupt):
                 self.is_leaving = True
                 self.is_interrupted |= is_interrupt
+            case msg.Succession():
+                self.succession = message
             case msg.Spares(ready=ready):
                 self.ready_spares = ready
             case msg.Turned(turn=turn, reason=reason):
@@ -124,6 +128,7 @@ class NodeClient(NodeClientCore):
         except BaseException:
             client.close()
             raise
+        successor.on_connected(lambda: client._send(msg.IsMain()))
         return client
 
     def close_in_fork(self) -> None:
@@ -287,6 +292,10 @@ class NodeClient(NodeClientCore):
     def depart(self, *, replace: bool = False) -> None:
         """Leave by the next view, which interrupts no other worker; `replace`: a spare takes over the rank in it."""
         self._send(msg.Depart(replace=replace))
+
+    def refuse_successor(self) -> None:
+        """This worker can't make room for the main worker's successor."""
+        self._send(msg.NoSuccessor())
 
     def ask_to_leave(self, signal: int = 0) -> None:
         """Leave at the next step boundary, as if the node had asked for it; a new worker may take over the rank."""

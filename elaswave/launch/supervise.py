@@ -15,8 +15,9 @@ from types import FrameType
 
 from elaswave.base.clock import SYSTEM, Deadline
 from elaswave.base.processes import describe_exit, kill_session
-from elaswave.launch import bootstrap, exit_report
+from elaswave.launch import bootstrap, exit_report, successor
 from elaswave.launch.restarts import JOINED_S, Action, RestartHistory, WorkerEnd, decide, shell_status
+from elaswave.run.run_folder import current_run_folder
 
 _FORWARDED_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
 _STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
@@ -28,6 +29,7 @@ class Supervisor:
         self._max_restarts = max_restarts
         self._child: subprocess.Popen[bytes] | None = None
         self._stop_signal: int | None = None
+        self._successor_variables: dict[str, str] = {}  # if the next process is to be the main worker
 
     def run(self) -> int:
         """Run the command; returns the exit status of the last worker: after a signal, 128 plus its number."""
@@ -55,12 +57,14 @@ class Supervisor:
         started_s = SYSTEM.monotonic()
         if (file := os.environ.get(exit_report.ERROR_FILE)) and os.path.exists(file):
             os.remove(file)  # the previous worker's error report
+        worker_id = secrets.token_hex(6)
         environment = {
             **os.environ,
             **bootstrap.worker_variables(os.environ),
+            **self._successor_variables,
             bootstrap.SUPERVISED: "1",
             bootstrap.PARENT_PID: str(os.getpid()),
-            bootstrap.WORKER_ID: secrets.token_hex(6),
+            bootstrap.WORKER_ID: worker_id,
             "TORCHELASTIC_RESTART_COUNT": str(restarts),
         }
         environment.pop(bootstrap.WORKER_PID, None)
@@ -71,6 +75,9 @@ class Supervisor:
         self._kill_group(signal.SIGKILL)  # its leftover children; it isn't reaped yet, so its pid can't be reused
         exit_code = self._child.wait()
         self._child = None
+        self._successor_variables = successor.variables_after(
+            worker_id, self._successor_variables, current_run_folder()
+        )
         return exit_code, SYSTEM.monotonic() - started_s
 
     def _forward(self, number: int, _frame: FrameType | None) -> None:

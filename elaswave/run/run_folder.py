@@ -35,6 +35,7 @@ BEGAN_FILE = "began"  # a file that marks that the job has committed a step, so 
 GOING_BACK_FILE = "going_back.json"  # while the workers are started again, to repeat steps that may be wrong
 REPLAY_ALL_FILE = "replay_all_steps"  # a replay that has skipped steps has gone wrong
 REPLAY_NONE_FILE = "replay_no_steps"  # so has that of all steps before the checkpoint
+SUCCESSION_FOLDER = "succession"  # what the main worker and a survivor leave for its successor
 SPACE_BYTES = 64 * 2**20  # free space that a run's events, logs and reports may need
 
 

@@ -44,7 +44,7 @@ def files_in(folder: Path):
 
 
 def test_forks_of_the_understudy_replace_any_number_of_workers(job: TrainJob, tmp_path: Path):
-    """Two main workers are lost, and no line of the script runs again; a resumed run lives through the steps, too."""
+    """Only the main worker's successor runs the script from its first line; a resumed run replays the steps, too."""
     healthy, wounded = tmp_path / "healthy", tmp_path / "wounded"
     healthy.mkdir()
     wounded.mkdir()
@@ -62,7 +62,7 @@ def test_forks_of_the_understudy_replace_any_number_of_workers(job: TrainJob, tm
     assert set(job.output(agent).splitlines()) >= set(alone.stdout.splitlines()), job.story()
     assert len(set(RESULT.findall(job.output(agent)))) == 1, job.story()
     assert files_in(wounded) == expected
-    assert (wounded / "starts").read_text().count("line 1") == 4, job.story()
+    assert (wounded / "starts").read_text().count("line 1") == 5, job.story()
 
     resume = f"--checkpoint.resume={tmp_path / 'checkpoints/step-00000014'}"
     resumed = warm.run([UNTIDY, resume], timeout_s=100, OUT=str(healthy), RESUMES="1")

@@ -4,6 +4,7 @@ import contextlib
 import csv
 import ctypes
 import fcntl
+import gc
 import gzip
 import logging
 import os
@@ -213,6 +214,7 @@ def test_a_log_goes_on_at_its_end_when_its_process_becomes_the_main_one(mode, ca
             log = csv.writer(file)
             log.writerow(["step"])
             os.write(1, b"hidden\n")
+            gc.freeze()
             seal.tighten([])
             seal.end()
             os.write(1, b"shown\n")

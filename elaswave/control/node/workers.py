@@ -42,6 +42,8 @@ class Worker:
     heard_at: float
     join: msg.Join | None = None  # its join message; None before
     stands_by: bool = False  # a spare that joins only after it was activated
+    is_main: bool = False  # it has sent `IsMain`
+    ends_script: bool = False  # a successor that runs the code after a training, for which it need not join
     rank: int = -1  # in the newest view that contains it; -1 before any
     replaces: str = ""  # worker id of the worker that it replaces, or empty
     fate: msg.Fate | None = None  # how it has ended, when that was planned
@@ -90,6 +92,13 @@ class _StartingProcess:
     killed: bool = False
 
 
+@dataclass(frozen=True, slots=True)
+class _AwaitedSuccessor:
+    main: str  # the worker that it follows as the main one
+    local_rank: int
+    since: float
+
+
 FENCE_GRACE_S = 1.0  # a fenced worker may take this long to end by itself before it is killed
 EVIDENCE_MAX = 256
 DEAD_MAX = 64  # dead workers that are kept until the launcher reports how they ended
@@ -124,6 +133,10 @@ class NodeWorkers:
     _barred_ranks: set[int] = field(default_factory=set)  # local ranks that get no spare
     _reported_num_starting: int = 0
     _node_as_member: msg.WorkerRecord | None = None  # see `announce`
+    _view: View | None = None
+    _main: str = ""  # see `msg.Report` for these two
+    _no_successor_for: str = ""
+    _awaited: _AwaitedSuccessor | None = None  # the one that this node's launcher is to start
 
     def announce(self, member: msg.WorkerRecord) -> None:
         """Let the node itself be the one member for all its processes, which don't join; again for a new address."""
@@ -149,6 +162,8 @@ class NodeWorkers:
             evidence=dict(self._evidence),
             expected_workers=0 if self.leaving else self.expected_workers,
             coming=self._reported_num_starting,
+            main=self._main,
+            no_successor_for=self._no_successor_for,
         )
 
     @property
@@ -196,8 +211,18 @@ class NodeWorkers:
                     worker.progressed_at = now
                 worker.progress = message
                 self._note_progress(worker)
+                worker.ends_script |= worker.is_main and message.stage == msg.RESTS
+            case msg.IsMain():
+                worker.is_main = True
+                self._main = worker_id
+                self._tell_successor()
+                self.report_is_due = True
+            case msg.NoSuccessor():
+                self.give_up_successor()
             case msg.Join():
                 worker.join = message
+                if self._awaited is not None and worker.local_rank == self._awaited.local_rank and not worker.is_main:
+                    self.give_up_successor()
                 self._on_ready(now, worker)
                 self.report_is_due = True
             case msg.Standby():
@@ -209,7 +234,9 @@ class NodeWorkers:
                 self.actions.append(ToPrimary(replace(message, by=worker_id)))
             case msg.Depart():
                 self._record_planned_end(worker, message.fate)
-                if message.replace:
+                if message.fate is not msg.Fate.FINISHED:
+                    self._await_successor_of(now, worker)
+                if message.replace and not self._is_kept_for_successor(worker.local_rank):
                     self._activate_spare(now, worker.local_rank)
             case msg.Failed(bars_place=True):
                 worker.error = message.error[:EVIDENCE_MAX]
@@ -219,6 +246,8 @@ class NodeWorkers:
                 failed = replace(message, worker_id=worker_id)
                 self.actions.append(ToPrimary(failed))  # so that the others know it before they see the worker gone
             case msg.Bye():
+                if worker.ends_script and worker.join is None:
+                    worker.fate = msg.Fate.DEPARTED
                 self._on_death(now, worker, "it closed its connection", kill=False)
             case _:
                 pass
@@ -285,8 +314,43 @@ class NodeWorkers:
             self._fates[worker.worker_id] = msg.Fate.LOST
             self._evidence[worker.worker_id] = evidence
         self.report_is_due = True
-        if worker.join is not None:
+        self._await_successor_of(now, worker)
+        if worker.join is not None and not (worker.is_main or self._is_kept_for_successor(worker.local_rank)):
             self._activate_spare(now, worker.local_rank)
+
+    def _await_successor_of(self, now: float, worker: Worker) -> None:
+        """Before any view tells of it, as a spare would take the rank at once."""
+        if worker.is_main and worker.rank >= 0:
+            self._awaited = _AwaitedSuccessor(worker.worker_id, worker.local_rank, now)
+
+    def _is_kept_for_successor(self, local_rank: int) -> bool:
+        return self._awaited is not None and self._awaited.local_rank == local_rank
+
+    def give_up_successor(self) -> None:
+        """The successor that this node was to start doesn't come: a survivor must take over."""
+        if self._awaited is not None:
+            self._no_successor_for = self._awaited.main
+            self._awaited = None
+            self.report_is_due = True
+
+    def _follow_succession(self, now: float, view: View) -> None:
+        self._view = view
+        successor = view.successor
+        if successor is None and self._awaited is not None and view.member(self._awaited.main) is None:
+            self._awaited = None
+        elif successor is not None and view.main != self._no_successor_for:
+            making_room = self._workers.get(successor.replaces) or self._dead.get(successor.replaces)
+            if making_room is not None and (self._awaited is None or self._awaited.main != view.main):
+                self._awaited = _AwaitedSuccessor(view.main, making_room.local_rank, now)
+        self._tell_successor()
+
+    def _tell_successor(self) -> None:
+        """Only once the view knows that its predecessor has ended."""
+        view = self._view
+        worker = self._workers.get(self._main)
+        is_view_stale = view is not None and self._awaited is not None and view.member(self._awaited.main) is not None
+        if worker is not None and worker.join is None and not is_view_stale:
+            self.actions.append(ToWorker(worker.worker_id, msg.Succession(view=view)))
 
     def _activate_spare(self, now: float, local_rank: int) -> None:
         spare = next(iter(self._idle_spares()), None)
@@ -394,6 +458,7 @@ class NodeWorkers:
             elif worker.rank >= 0:
                 reason = f"view {view.epoch} does not contain it: {view.reason}"
                 self.turn_away(now, msg.Turned(turn=msg.Turn.FENCED, reason=reason, worker_id=worker.worker_id))
+        self._follow_succession(now, view)
         members = set(view.worker_ids())
         if self._node_as_member is not None and self._node_as_member.worker_id in members:
             self._node_as_member = replace(self._node_as_member, member=True)
@@ -440,6 +505,9 @@ class NodeWorkers:
             self._check_worker(now, worker)
         for worker_id, start in self._starting.items():
             self._check_start(now, worker_id, start)
+        is_overdue = self._awaited is not None and now - self._awaited.since >= self.timeouts.start_timeout_s
+        if is_overdue and self._main not in self._workers:  # one that has connected has its own timeouts
+            self.give_up_successor()
         self.report_is_due |= self._num_starting != self._reported_num_starting
 
     def _check_start(self, now: float, worker_id: str, process: _StartingProcess) -> None:
@@ -461,7 +529,7 @@ class NodeWorkers:
                 worker.kill_at = None
                 self.actions.append(Kill(worker.pid))
             return
-        joined = worker.join is not None or worker.stands_by
+        joined = worker.join is not None or worker.stands_by or worker.ends_script
         still_s = now - worker.progressed_at
         silent = not joined or now - worker.heard_at >= 2 * self.timeouts.heartbeat_s
         if not silent and not worker.is_overdue(now):

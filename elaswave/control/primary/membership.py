@@ -12,6 +12,7 @@ from typing import Any, ParamSpec
 
 from elaswave.base.topology import CUT_OFF, LOOPBACK_ONLY, View, ViewMember, is_loopback
 from elaswave.control.detector import Standing
+from elaswave.control.primary.succession import Succession, succession_after
 from elaswave.control.protocol.messages import Message, NodeEntry, Report, Terms, Vacancy, WorkerRecord
 from elaswave.run.events import TypedEvent
 
@@ -65,6 +66,7 @@ class Changes:
     electors: Mapping[str, Status] = field(default_factory=dict)
     unreachable: frozenset[str] = frozenset()  # members that must reconnect
     addresses: Mapping[str, Mapping[str, object]] = field(default_factory=dict)  # new ones of members, by worker id
+    has_news_of_main: bool = False  # it has become known, or so has that its successor doesn't come
 
     @property
     def lost(self) -> bool:
@@ -72,7 +74,7 @@ class Changes:
 
     @property
     def any(self) -> bool:
-        return bool(self.joiners or self.unreachable or self.addresses) or any(
+        return bool(self.joiners or self.unreachable or self.addresses or self.has_news_of_main) or any(
             status is not Status.ALIVE for status in self.statuses.values()
         )
 
@@ -95,7 +97,24 @@ def changes_in(state: MembershipState) -> Changes:
     )
     unreachable = frozenset(worker_id for worker_id in state.unreachable if statuses.get(worker_id) is Status.ALIVE)
     addresses = _new_addresses(view, state)
-    return Changes(statuses=statuses, joiners=joiners, electors=electors, unreachable=unreachable, addresses=addresses)
+    return Changes(
+        statuses=statuses,
+        joiners=joiners,
+        electors=electors,
+        unreachable=unreachable,
+        addresses=addresses,
+        has_news_of_main=_succession(state, view.members) != (view.main, view.successor),
+    )
+
+
+def _succession(state: MembershipState, members: Sequence[ViewMember]) -> Succession:
+    reports = {node_id: node.report for node_id, node in state.nodes.items()}
+    usable_nodes = {
+        node_id
+        for node_id, node in state.nodes.items()
+        if node.standing is Standing.PENDING or (node.standing is Standing.LIVE and node.report.expected_workers)
+    }
+    return succession_after(state.view, members, reports, usable_nodes)
 
 
 def _new_addresses(view: View, state: MembershipState) -> dict[str, Mapping[str, object]]:
@@ -232,9 +251,9 @@ def _first_view(state: MembershipState) -> tuple[View | None, str]:
         return None, missing
     members = tuple(_member(rank, node, worker) for rank, (node, worker) in enumerate(_ready_workers(state)))
     reason = f"formed with {counted(len(members), 'worker')} on {counted(len(_live_nodes(state)), 'node')}"
-    view = View(
-        epoch=state.next_epoch, members=members, reason=reason, paused=len(members) < state.min_workers, term=state.term
-    )
+    paused = len(members) < state.min_workers
+    main, _ = _succession(state, members)
+    view = View(epoch=state.next_epoch, members=members, reason=reason, paused=paused, term=state.term, main=main)
     return view, reason
 
 
@@ -251,18 +270,29 @@ def _successor_of(old: View, state: MembershipState, changes: Changes) -> View:
     still_free = [vacancy for vacancy in free if vacancy.rank not in ranks.values()]
     finished = old.finished or Status.FINISHED in changes.statuses.values()
     members = tuple(sorted([*staying, *joined], key=lambda member: member.rank))
+    main, successor = (old.main, None) if finished else _succession(state, members)
+    # A successor joins only when the others have finished their step, so they must not pause for lack of it.
+    awaits_successor = successor is not None and len(members) + 1 >= state.min_workers
     return replace(
         old,
         epoch=state.next_epoch,
         members=members,
-        reason=reason_for(old, state, changes, joined),
+        reason=reason_for(old, state, changes, joined) or _news_of_main(main, members),
         departed=old.departed | left,
-        paused=len(members) < state.min_workers and not finished,
+        paused=len(members) < state.min_workers and not (finished or awaits_successor),
+        main=main,
+        successor=successor,
         finished=finished,
         term=state.term,
         coming=() if finished else coming_ranks(state, still_free),
         relinks=old.relinks + bool(changes.unreachable),
     )
+
+
+def _news_of_main(main: str, members: Sequence[ViewMember]) -> str:
+    if (rank := next((member.rank for member in members if member.worker_id == main), None)) is not None:
+        return f"rank {rank} is the main worker"
+    return "the main worker's successor starts on another node" if main else "the main worker gets no successor"
 
 
 def _member(rank: int, node: NodeState, worker: WorkerRecord) -> ViewMember:

@@ -1,7 +1,7 @@
 """All messages of the control plane, and the validation of received ones.
 
-worker --> node      WorkerHello, Standby, Join, Pulse, Suspect, Await, Depart, Failed, Bye
-node   --> worker    WorkerWelcome, Activate, Spares, NewView, LeaveSoon, Turned
+worker --> node      WorkerHello, Standby, IsMain, Join, Pulse, Suspect, Await, Depart, Failed, NoSuccessor, Bye
+node   --> worker    WorkerWelcome, Activate, Spares, Succession, NewView, LeaveSoon, Turned
 node   --> primary   NodeHello, Report, Pulse, Suspect, Await, Failed, Resend, StopJob, Bye
 primary --> node     NodeWelcome, Redirect, Roster, NewView, Turned, Pulse, StopJob
 primary --> seed     Claim
@@ -17,7 +17,7 @@ from elaswave.base.topology import View, ViewMember
 from elaswave.control.protocol.codec import from_json, to_json
 from elaswave.errors import Dismissed, ElasWaveError, Fenced, LaunchError, ProtocolError, RefusedError
 
-VERSION = 7  # both ends of a connection must have the same version
+VERSION = 8  # both ends of a connection must have the same version
 NO_EPOCH = -1  # stands for the epoch of a view where there is none, or none is known
 
 _ID = re.compile(r"[0-9a-f]{12}")
@@ -163,6 +163,8 @@ class Report(Message):
     evidence: Mapping[str, str] = field(default_factory=dict)
     expected_workers: int = 0  # how many workers the node is configured to run; 0 once it is leaving
     coming: int = 0  # how many processes live that are not ready yet, and may load data or a model for long
+    main: str = ""  # the last local worker that has sent `IsMain`, also if it has ended
+    no_successor_for: str = ""  # a main worker whose successor this node will not start
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -281,6 +283,23 @@ class WorkerWelcome(Message):
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Standby(Message):
     """A spare waits for its activation before it joins, because its next actions depend on the rank."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class IsMain(Message):
+    """The worker runs the script's setup as the main worker, so no spare can replace it."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NoSuccessor(Message):
+    """The worker can't make room for the main worker's successor."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Succession(Message):
+    """To a successor that is no member yet: the newest view, if there is one."""
+
+    view: View | None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

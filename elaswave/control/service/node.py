@@ -320,6 +320,10 @@ class NodeService:
     def withdraw(self, fate: Fate) -> None:
         self._post_to_thread(lambda core, now: core.workers.withdraw(fate))
 
+    def give_up_successor(self) -> None:
+        """The launcher starts no successor of the main worker."""
+        self._post_to_thread(lambda core, now: core.workers.give_up_successor())
+
     def stop_job(self) -> None:
         """Tell all nodes to leave."""
         self._post_to_thread(lambda core, now: core.stop_job(now))

@@ -160,7 +160,7 @@ class ShardedEngine(LoopEngine):
 
     @property
     def is_main(self) -> bool | None:
-        return self.loop.is_main if self.kept.objects else None
+        return super().is_main if self.kept.objects else None
 
     # -- the state ---------------------------------------------------------------------------------------------
 
@@ -414,7 +414,8 @@ class ShardedEngine(LoopEngine):
         """
         loop = self.loop
         state = self.rows.present_state()
-        if self.rows.has_changed(state) or self.unkept.find(state.tensors):
+        awaits_main = self.member.client.newest_view.successor is not None  # who is to take part in this step
+        if awaits_main or self.rows.has_changed(state) or self.unkept.find(state.tensors):
             return not self.abandon_step()
         assert loop.present_step is not None
         loop.buffers.end_batch(None)  # undoes what the interrupted batch has changed

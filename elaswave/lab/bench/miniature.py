@@ -20,7 +20,7 @@ from elaswave.control.service.node import NodeService
 from elaswave.errors import BenchError
 from elaswave.faults.scenario import FAULTS
 from elaswave.lab.bench.forked import FORK, Child
-from elaswave.launch import bootstrap
+from elaswave.launch import bootstrap, successor
 from elaswave.launch.launch_settings import TRAINER_MODULE
 from elaswave.launch.launcher.fork_server import AdoptedProcess, ForkServer
 from elaswave.launch.launcher.started_script import StartedScript
@@ -108,6 +108,7 @@ class MiniJob:
         self._free_local_rank = workers - guests
         self.running: dict[int, int] = {}  # local rank of each worker that has not ended, by pid; nodes share none
         self.statuses: list[int] = []
+        self._last_started: dict[int, tuple[str, dict[str, str]]] = {}  # worker id and variables, by local rank
 
     def _make_node(self, seed: tuple[str, int], workers: int) -> NodeService:
         self._num_nodes += 1
@@ -137,7 +138,10 @@ class MiniJob:
         node = self._nodes.get(local_rank, self.service)
         size = max(self._workers, local_rank + 1)
         rank = {"LOCAL_RANK": str(local_rank), "RANK": str(local_rank), "WORLD_SIZE": str(size)}
-        environment = {**self._env, **node.worker_env(), **rank, **env}
+        of_successor = successor.variables_after(*self._last_started.get(local_rank, ("", {})), self.folder)
+        worker_id = {bootstrap.WORKER_ID: secrets.token_hex(6)}
+        environment = {**self._env, **node.worker_env(), **rank, **worker_id, **of_successor, **env}
+        self._last_started[local_rank] = environment[bootstrap.WORKER_ID], of_successor
         pid = self._starter.start(self._words, environment, self.folder / "workers.log").pid
         self.running[pid] = local_rank
         return pid
@@ -186,6 +190,8 @@ class MiniJob:
                 self.spawn(local_rank)
             elif status > 0:
                 raise BenchError(f"{self.folder.name}: a worker ended with {status}\n{self.log()}")
+            elif (view := self.service.view) is not None and view.main == self._last_started[local_rank][0]:
+                self._nodes.get(local_rank, self.service).give_up_successor()
         return read_history(self.folder)
 
     def show_stacks(self) -> None:

@@ -39,6 +39,7 @@ class Rank:
     is_replacement: bool = False  # its process is not its first
     restart_count: int = 0  # spares that have taken it over don't count
     restart_at_s: float | None = None  # when to start its next process; None while it has one
+    successor_variables: dict[str, str] = field(default_factory=dict)  # if its process is to be the main worker
     history: RestartHistory = field(default_factory=RestartHistory)
 
 
@@ -99,7 +100,7 @@ class LocalRanks:
         rank.environment["TORCHELASTIC_RESTART_COUNT"] = str(rank.restart_count)
         destination = self.logs.for_restart(rank.local_rank, rank.restart_count)
         try:
-            process = self.start_process(rank, {}, destination)
+            process = self.start_process(rank, rank.successor_variables, destination)
         except OSError as error:
             log.warning("elaswave: cannot start a worker for local rank %d: %s", rank.local_rank, error)
             rank.restart_at_s = SYSTEM.monotonic() + RETRY_START_S

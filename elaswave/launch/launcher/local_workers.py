@@ -14,7 +14,7 @@ from elaswave.base.clock import SYSTEM, Deadline
 from elaswave.base.processes import describe_exit
 from elaswave.control.protocol.messages import Failed
 from elaswave.errors import LaunchError
-from elaswave.launch import exit_report, seal
+from elaswave.launch import exit_report, seal, successor
 from elaswave.launch.bootstrap import EXIT_DIFFERS, EXIT_FENCED, EXIT_GOES_BACK, EXIT_ORPHAN, EXIT_REFUSED
 from elaswave.launch.exit_report import ExitReport
 from elaswave.launch.launch_settings import OWN_PROCESSES
@@ -72,6 +72,7 @@ class LocalWorkers:
         for rank in self.ranks:
             if rank in self.ranks.active:  # the check of an earlier one may have retired it
                 self._check_rank(rank)
+        self._check_successor()
         if not self.ranks.active:
             problem = self._script_errors.why_job_has_failed()
             result = self.ranks.close(has_job_failed=self._has_job_failed or self._has_failed_after_loop)
@@ -83,6 +84,15 @@ class LocalWorkers:
         self._show_wait_notice()
         self.rounds.poll()
         return None
+
+    def _check_successor(self) -> None:
+        """Tell the job if it waits for a successor of the main worker that this node will not start."""
+        service = self.ranks.service
+        awaited = None if service.view is None else service.view.successor
+        if awaited is not None and awaited.node_id == service.node_id:
+            ranks = self.ranks.active
+            if not any(rank.successor_variables or rank.process.worker_id == awaited.replaces for rank in ranks):
+                service.give_up_successor()
 
     def _will_script_join(self) -> bool:
         """Whether the script will join the job, as far as that is known before it has."""
@@ -127,8 +137,11 @@ class LocalWorkers:
         waited_s = SYSTEM.monotonic() - due_s
         if self.ranks.is_job_finished:
             self.ranks.retire(rank)
-        elif waited_s >= 0 and not self.spares.take_over(rank) and not self.spares.is_worth_waiting_for(waited_s):
+        elif waited_s >= 0 and (rank.successor_variables or not self._gets_spare(rank, waited_s)):
             self.ranks.restart(rank)
+
+    def _gets_spare(self, rank: Rank, waited_s: float) -> bool:
+        return self.spares.take_over(rank) or self.spares.is_worth_waiting_for(waited_s)
 
     def _handle_exit(self, rank: Rank, exit_code: int) -> None:
         report = self.ranks.exit_report(rank) if exit_code else None
@@ -146,7 +159,8 @@ class LocalWorkers:
         self._has_job_failed |= exit_code == EXIT_REFUSED and rank.has_joined
         self.spares.note_failure(report)
         is_hopeless = exit_code in (EXIT_REFUSED, EXIT_DIFFERS) or decision.history.failures >= FAILURES_MAX
-        if not is_hopeless and self.spares.take_over(rank):
+        self._choose_next_process(rank)
+        if not is_hopeless and not rank.successor_variables and self.spares.take_over(rank):
             return
         if decision.action is Action.GIVE_UP:
             if report is not None and report.lacks_state and exit_code != EXIT_DIFFERS:
@@ -163,6 +177,11 @@ class LocalWorkers:
                 "elaswave: local rank %d is crash-looping; restart in %.1f s", rank.local_rank, decision.delay_s
             )
         self._check_rank(rank)
+
+    def _choose_next_process(self, rank: Rank) -> None:
+        """No spare can replace a worker that has run the script's setup as the main one."""
+        worker_id = rank.process.worker_id
+        rank.successor_variables = successor.variables_after(worker_id, rank.successor_variables, current_run_folder())
 
     def _worker_end_of(self, rank: Rank, exit_code: int, report: ExitReport | None) -> WorkerEnd:
         has_finished_steps = exit_code > 0 and self.ranks.service.has_finished(rank.process.worker_id)
@@ -227,6 +246,7 @@ class LocalWorkers:
             if exit_code == EXIT_DIFFERS:
                 self._handle_exit(rank, exit_code)
             else:
+                self._choose_next_process(rank)
                 rank.restart_at_s = SYSTEM.monotonic()
 
     def restart_all(self, service: "NodeService") -> None:
@@ -237,6 +257,7 @@ class LocalWorkers:
             self.rounds.rejoin_peers()
             return
         for rank in self.ranks.active:
+            rank.successor_variables = {}  # the others have gone on, with another main worker
             rank.restart_at_s = SYSTEM.monotonic()
 
     def let_end(self, deadline: Deadline) -> None:

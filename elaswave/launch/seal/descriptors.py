@@ -14,6 +14,7 @@ import stat
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 from elaswave.launch.seal.folder import original_of
 
@@ -61,15 +62,26 @@ def _open_logs(is_left_alone: Callable[[int, str], bool]) -> dict[int, str]:
 
 def _flush(descriptors: Collection[int]) -> set[int]:
     """Write what Python has buffered for these files, before it would go elsewhere; returns those that hold text."""
-    text_descriptors = set[int]()
-    for file in gc.get_objects() if descriptors else ():
-        if issubclass(type(file), (io.TextIOWrapper, *BUFFERED_BINARY_TYPES)):
+    files = _python_files(descriptors)
+    if gc.get_freeze_count() and {*descriptors} - {file.fileno() for file in files}:  # frozen objects are in no list
+        gc.unfreeze()
+        files = _python_files(descriptors)
+        gc.freeze()
+    for file in files:
+        with contextlib.suppress(OSError):
+            file.flush()
+    texts = [file for file in files if isinstance(file, io.TextIOWrapper)]
+    return {file.fileno() for file in texts if isinstance(file.buffer, BUFFERED_BINARY_TYPES)}  # and not compressed
+
+
+def _python_files(descriptors: Collection[int]) -> list[Any]:
+    files = []
+    for thing in gc.get_objects() if descriptors else ():
+        if issubclass(type(thing), (io.TextIOWrapper, *BUFFERED_BINARY_TYPES)):
             with contextlib.suppress(OSError, ValueError, AttributeError):
-                if file.fileno() in descriptors:
-                    file.flush()
-                    if isinstance(file.buffer, BUFFERED_BINARY_TYPES):  # and not compressed, for example
-                        text_descriptors.add(file.fileno())
-    return text_descriptors
+                if thing.fileno() in descriptors:
+                    files.append(thing)
+    return files
 
 
 def divert_open_logs(left_alone: Collection[int]) -> None:

@@ -120,9 +120,11 @@ class SandboxFolder:
             link.symlink_to(path)
         return str(link)
 
-    def begin_replay(self, job_paths: Sequence[str]) -> None:
+    def begin_replay(self, job_paths: Sequence[str], *, may_create: bool) -> None:
         with _outside_of_sandbox():
             shutil.rmtree(self.path / "created", ignore_errors=True)
+            if may_create:
+                (self.path / "created").mkdir()
             self._list_writable(job_paths)  # the script may have chosen other caches
         self._replay_began_ns = (self.path / "writable").stat().st_mtime_ns
 

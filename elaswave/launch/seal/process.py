@@ -47,7 +47,7 @@ UNAVAILABLE = (
 
 _folder = SandboxFolder.after_exec(os.environ.get(FOLDER_VARIABLE, ""))
 _is_sealed = _folder is not None  # also without the library, and so without a folder
-_is_replaying = False
+_may_create_in_replay: bool | None = None  # None before the replay
 _job_paths: Sequence[str] = ()
 _preloaded = ""  # the entry that this process has added to LD_PRELOAD
 _is_safetensors_watched = False
@@ -71,9 +71,9 @@ def begin(job_paths: Sequence[str], began_file: Path | None = None, timeout_s: f
         began_file: nothing is created until this exists, as the first workers may not expect another process to do so.
         timeout_s: how long to wait for it; after that, a new file gets a stand-in, too.
     """
-    global _is_sealed, _is_replaying, _job_paths
+    global _is_sealed, _may_create_in_replay, _job_paths
     _is_sealed = True
-    _is_replaying = False
+    _may_create_in_replay = None
     _job_paths = job_paths
     if library.load(library.SEAL) is not None:
         WRITE_SANDBOX.check()
@@ -85,19 +85,20 @@ def begin(job_paths: Sequence[str], began_file: Path | None = None, timeout_s: f
     _hide_output()
 
 
-def tighten(job_paths: Sequence[str]) -> None:
+def tighten(job_paths: Sequence[str], *, may_create: bool = False) -> None:
     """The script repeats steps from here on: it creates no files either, and open ones stay as they are.
 
     It would write untrained weights under names that the others have removed since. Call this before each step.
+    `may_create`: the main worker's setup is not over yet.
     """
-    global _is_replaying
+    global _may_create_in_replay
     if not _is_sealed:
         begin(job_paths)
     if _folder is None:
         return
-    if not _is_replaying:
-        _is_replaying = True
-        _folder.begin_replay(job_paths)
+    if _may_create_in_replay != may_create:
+        _may_create_in_replay = may_create
+        _folder.begin_replay(job_paths, may_create=may_create)
         descriptors.divert_open_logs(_real_streams.values())
     _folder.prune()
 

@@ -210,7 +210,9 @@ class Admission:
         data = gather_json(world, own_data)
         admitted = {world.members[peer] for peer in joining if data[peer] == data[source]}
         with_state = [worker_id for worker_id in world.members if worker_id in (*workers.ids, *admitted)]
-        workers.regroup(workers.in_order(loop.engine.able_to_compute(with_state), workers.ids[0]))
+        active = loop.engine.able_to_compute(with_state)
+        workers.regroup(workers.in_order(active, workers.main_among(active, workers.ids[0])))
+        loop.choose_main()
         workers.loop_index = loop.index
         self._patience_s = PATIENCE_S
         if joins and workers.own_id not in admitted:

@@ -14,6 +14,8 @@ from elaswave.errors import Dismissed, Interrupted, LaunchError, PeerLost, Worke
 from elaswave.launch.node_client import NodeClient
 from elaswave.links.inbox import PendingMessage
 from elaswave.script.loop import checkpoints, state
+from elaswave.script.loop.main_tasks import main_tasks
+from elaswave.script.loop.succession import leader, wait_a_moment
 from elaswave.script.loop.workers import KnownWorkers
 from elaswave.script.replay.replay import Replay
 from elaswave.script.variables.changes import Changes
@@ -42,6 +44,7 @@ class Boundaries:
         self._workers = loop.workers
         self._begins_later_training = False  # with the next loop, whose state only the first worker makes
         self._has_started_training = False
+        self._awaits_main = False  # as all have agreed
 
     # -- the start ---------------------------------------------------------------------------------------------
 
@@ -121,6 +124,16 @@ class Boundaries:
         """Let members leave and join, until all agree on who computes the next step."""
         self._until_agreed("goes on", self._change_members)
 
+    def after_steps(self) -> None:
+        """The code after a loop needs a main worker, too: wait for its successor, if it has failed."""
+
+        def decide(are_new_members_ready: bool) -> bool:
+            return self._change_members(are_new_members_ready) if self._awaits_main else self._loop.engine.agree()
+
+        can_join_here = not self._loop.epochs.ends_with_data  # a new worker must know that the loop is over
+        if can_join_here and self._member.view is not None and self._member.view.main:
+            self._until_agreed("goes on", decide)
+
     def _until_agreed(self, activity: str, decide: Callable[[bool], bool]) -> None:
         """Exchange reports, and call `decide` with whether all new members are ready, until that returns true."""
         while True:
@@ -139,11 +152,19 @@ class Boundaries:
         if workers.loop_index:
             activity += f" in training loop {workers.loop_index + 1}"
         changed_values = loop.script.main_values.report()
-        is_hurried = loop.engine.is_repeating_step
+        awaits_main = main_tasks.awaits_successor(loop)
+        is_hurried = loop.engine.is_repeating_step and not awaits_main
         are_ready = not is_hurried and loop.admission.are_all_ready()
-        own_report = [is_hurried, are_ready, loop.inspector.is_due(), loop.main_id == workers.own_id and changed_values]
+        own_report = [
+            is_hurried,
+            are_ready,
+            loop.inspector.is_due(),
+            awaits_main,
+            loop.main_id == workers.own_id and changed_values,
+        ]
         reports = exchange_reports(self._member, workers.group, own_report, partial(workers.gather, activity))
-        hurried, ready, due, values = zip(*reports, strict=True)
+        hurried, ready, due, awaiting, values = zip(*reports, strict=True)
+        self._awaits_main = any(awaiting)
         loop.script.main_values.learn(values[workers.ids.index(loop.main_id)])
         loop.rechecks.is_hurried = any(hurried)
         if any(hurried):
@@ -170,6 +191,10 @@ class Boundaries:
                 self._end_script()
         elif are_new_members_ready and self._has_new_members:
             self._loop.admission.welcome()
+        elif self._awaits_main:
+            if self._loop.is_main:
+                leader.invite(self._loop)
+            wait_a_moment(self._loop)
         else:
             return engine.agree()
         return False
@@ -222,7 +247,6 @@ class Boundaries:
             last_recovery=member.last_recovery,
             engine_state=between_trainings,
             has_state=workers.has_state,
-            is_main=workers.is_first,
             successors=(loop.main_id, *workers.ids),
         )
         begin_stay(stay)

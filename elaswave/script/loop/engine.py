@@ -17,6 +17,7 @@ from elaswave.run.event_fields import RecoveryFields
 from elaswave.script.kept import Kept
 from elaswave.script.loop import checkpoints
 from elaswave.script.loop.loop import Loop
+from elaswave.script.loop.main_tasks import main_tasks
 from elaswave.script.loop.step import Step
 from elaswave.state.numerics.digests import Digests
 
@@ -48,7 +49,7 @@ class LoopEngine(Engine):
 
     @property
     def is_main(self) -> bool | None:
-        return self.loop.is_main
+        return main_tasks.is_main_in(self.loop)
 
     def note_answer(self, is_main: bool) -> bool:
         return self.loop.note_answer(is_main)
@@ -144,11 +145,6 @@ class LoopEngine(Engine):
     def whole_state(self) -> AbstractContextManager[None]:
         """In this context the state can be sent or written; all workers with the state enter it."""
         return nullcontext()
-
-    @property
-    def has_whole_state(self) -> bool:
-        """Whether this worker could write a checkpoint without the others."""
-        return False
 
     @property
     def writes_checkpoints(self) -> bool:

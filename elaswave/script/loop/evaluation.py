@@ -10,6 +10,7 @@ from elaswave.run.events import StepPart
 from elaswave.script.data.batches import Batches
 from elaswave.script.data.epochs import BatchPosition
 from elaswave.script.data.seeds import AFTER_BATCHES, EVALUATION
+from elaswave.script.loop.main_tasks import main_tasks
 from elaswave.script.loop.shared_batches import SharedBatches, merge_results, pending_logs
 from elaswave.script.replay.replay import ReplayKind
 from elaswave.state.rng import key_of, restoring
@@ -138,6 +139,7 @@ def share(loop: "Loop", loader: Any) -> Evaluation:
         )
         raise ConfigError("job.share", "before job.steps" if loop.index < 0 else "after the job's end", why)
     loop.close_left_step()
+    main_tasks.pass_barrier()
     loop.num_evaluations += 1
 
     def upcoming(position: BatchPosition) -> Iterator[BatchPosition]:

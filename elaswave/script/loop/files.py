@@ -10,9 +10,11 @@ from typing import TYPE_CHECKING, Any
 from elaswave.base.files import write_file
 from elaswave.errors import ConfigError, ElasWaveError, PeerLost
 from elaswave.launch import seal
+from elaswave.script.loop.main_tasks import main_tasks
 from elaswave.script.loop.outside_training import ANOTHER_HAS_FAILED, OutsideTraining, name_of
 from elaswave.script.loop.position import position_for_script
 from elaswave.script.loop.saved_scales import with_scales
+from elaswave.script.loop.succession import as_successor
 from elaswave.script.replay.replay import ReplayKind
 from elaswave.state.checkpoint import folders, kept_file
 
@@ -52,28 +54,37 @@ class Files:
         self._check_between_batches("job.on_main", name)
         loop = self._loop
         workers = self._loop.workers
+        raised = list[Exception]()
+
+        def try_work() -> list[Any]:
+            try:
+                return [work(), ""]
+            except ElasWaveError:
+                raise
+            except Exception as error:
+                raised.append(error)
+                return [None, f"{type(error).__name__}: {error}"]
+
         if loop.replay.is_following:
+            main_tasks.pass_point(f"job.on_main for {name}")
+            if as_successor.is_main and loop.replay.is_at_pending:
+                as_successor.result = try_work()
             value, why = loop.replay.take(ReplayKind.RESULT) or (None, "")
+            as_successor.result = None
             loop.replay.resume()
             if why:
                 raise RuntimeError(f"{ANOTHER_HAS_FAILED}: {why}")
             return value
         if loop.is_catching_up:
             return self._results_of_main.get(name)
-        raised = list[Exception]()
 
         def attempt() -> tuple[Any, str]:
-            value = None
-            why = ""
+            result = [None, ""]
             if loop.is_main:
-                try:
-                    value = work()
-                except ElasWaveError:
-                    raise
-                except Exception as error:
-                    raised.append(error)
-                    why = f"{type(error).__name__}: {error}"
-            rows = workers.gather(f"calls job.on_main for {name}", [value, why])
+                answer = main_tasks.pass_point(f"job.on_main for {name}")
+                with main_tasks.standing_in():
+                    result = (answer and answer.result) or try_work()
+            rows = workers.gather(f"calls job.on_main for {name}", result)
             return rows[workers.ids.index(loop.main_id)]
 
         try:
@@ -99,6 +110,8 @@ class Files:
                 self._missed_path = path
                 self._first_missed_path = self._first_missed_path or path
                 self._missed_saves += 1
+            if as_successor.is_main:  # its next lines may need the file, and the others wait before this one
+                self._save_value(self._in_substitute_folder(path), value)
         elif used := self._write(path, lambda target: self._save_value(target, value)):
             self._saved_paths = [*(other for other in self._saved_paths if other != str(used)), str(used)][
                 -WRITTEN_MAX:
@@ -115,7 +128,7 @@ class Files:
         if value is None and not loop.engine.has_whole_state:
             why = "the state is sharded, and the job has ended; call it within `with ew.join() as job:`"
             raise ConfigError("job.save", str(path), why)
-        if loop.workers.has_state:  # a new worker has only followed the script
+        if loop.workers.has_state or as_successor.is_main:  # a new worker has only followed the script
             write = loop.saver.write if value is None else partial(self._save_value, value=value)
             outside.save(self._in_substitute_folder(path), write)
 

@@ -21,7 +21,7 @@ from elaswave.core.engine import StepResult
 from elaswave.core.member import Member
 from elaswave.core.step import commit_step
 from elaswave.errors import ConfigError, Dismissed
-from elaswave.launch import seal
+from elaswave.launch import seal, successor
 from elaswave.launch.exit_report import this_worker
 from elaswave.run.events import StepPart
 from elaswave.script.data import bookmark
@@ -48,6 +48,7 @@ from elaswave.script.loop.comparison import StateComparison
 from elaswave.script.loop.files import Files
 from elaswave.script.loop.gradients import Gradients
 from elaswave.script.loop.hints import LOOP_PACKAGES, Hints
+from elaswave.script.loop.main_tasks import main_tasks
 from elaswave.script.loop.once import Once
 from elaswave.script.loop.position import Position, position_for_script
 from elaswave.script.loop.rechecks import Rechecks
@@ -55,6 +56,7 @@ from elaswave.script.loop.reports import Reports
 from elaswave.script.loop.saved_scales import take_scales
 from elaswave.script.loop.sized_steps import Steps
 from elaswave.script.loop.step import Step
+from elaswave.script.loop.succession import as_successor, leader
 from elaswave.script.loop.trackers import Trackers
 from elaswave.script.loop.workers import ActiveWorkers, KnownWorkers
 from elaswave.script.replay.fallback import Fallback
@@ -63,7 +65,6 @@ from elaswave.script.replay.newcomer import Newcomer
 from elaswave.script.replay.replay import Replay, ReplayKind
 from elaswave.script.replay.steps import ReplayedSteps
 from elaswave.script.replay.verification import Verification
-from elaswave.script.variables import openings
 from elaswave.script.variables.changes import Changes
 from elaswave.script.variables.script import Script
 from elaswave.state.numerics.digests import Digests
@@ -89,7 +90,8 @@ class Loop:
         next_batch: the first one of the next step; None until the loop has begun.
         older_batches_per_step: in a checkpoint that doesn't name its next batch; 0 if that is unknown.
         num_shared: number of kept objects that are the same on all workers.
-        main_id: of the worker that prints for all; it keeps this role until it is lost.
+        main_id: of the main worker, until it fails; then of the survivor that leads, until a successor has joined.
+        after_handover: called in the main worker's successor, when it has loaded the state in the midst of a step.
         is_founder: no worker had a state when this one began, and its loop has not begun yet.
         checkpoint_state: of the checkpoint that it has read then, until the loop has begun that it belongs to.
         inherited_script_state: what that checkpoint has of the script's own values, for as long.
@@ -141,7 +143,7 @@ class Loop:
         self.unused_gradients = UnusedGradients(self)
         self.generators = OwnGenerators()
         self.reports = Reports(member, self.workers)
-        self.trackers = Trackers()
+        self.trackers = Trackers(member.training_index)
         self.files = Files(self)
         self.hints = Hints(self)
         self.once = Once(self)
@@ -162,6 +164,7 @@ class Loop:
         self.weight_digests = Digests()
         self.on_stop: Callable[[], str] | None = None
         self.stop_advice = ""
+        self.after_handover: Callable[[], None] = lambda: None
 
         self.present_step: Step | None = None
         self.num_evaluations = 0  # since the present step began
@@ -229,6 +232,7 @@ class Loop:
             self.member.reach(StepPart.SNAPSHOT)  # from here on the script's code runs, which may take long
             yield from self.offer(step)
             self.commit()
+        self.boundaries.after_steps()
         self.unused_gradients.check()
         self.comparison.equalize_buffers()
         self.replay.record(ReplayKind.END)
@@ -285,6 +289,13 @@ class Loop:
                     self.end(is_early=True)
             raise
         self.replay.pause()
+        main_tasks.pass_barrier()
+
+    def before_update(self) -> None:
+        """Batches or a step of an optimizer follow, which the main worker's successor can't repeat before it joins."""
+        main_tasks.pass_barrier()
+        leader.forget_state()
+        as_successor.is_main = False
 
     def commit(self) -> None:
         """The script's code of a step has ended."""
@@ -390,6 +401,7 @@ class Loop:
         self.reports.update_config(self.index, self.epochs, num_steps)
         member.prepare_offer()
         self.fallback.watch()
+        main_tasks.follow(self)
         self.replay.begin_training(self.workers, Newcomer(self), is_later=member.stay is not None)
         if member.view is not None:
             self.boundaries.begin_training()
@@ -412,6 +424,9 @@ class Loop:
         request = self.request
         older_values = self.inherited_script_state.get("changes")
         self.replay.end()
+        as_successor.note_joined()
+        if self.is_main and successor.is_successor():
+            seal.move_to_ends()
         self.replayed.report()
         self.inspector.begin_loop()
         self.member.check_placement(self.kept.parameters())
@@ -479,6 +494,7 @@ class Loop:
         if self.present_step is None or not self.is_left:
             return
         self.replay.pause()
+        main_tasks.pass_barrier()
         if self.present_step.passes or self.replay.is_on:
             self.commit()
         else:
@@ -495,17 +511,19 @@ class Loop:
         if not member.is_in_job or self.index < 0 or member.has_finished or member.has_left:
             return
         self.is_left = True
+        successor.setup.is_running = False
         self.replay.pause()
         self.replay.hold_back_events()
         self.close_left_step(resumes_script=False)
         if not self.workers.has_state:
-            self.replay.expect(ReplayKind.TRAINING)
+            self.replay.expect_end()
             self.boundaries.stay_for_next_training()
         else:
             if self.replay.has_replayed:
                 self.replayed.check_reached()
             self.boundaries.end_training(is_early=is_early or member.step < self.epochs.last_step)
         self.replay.resume()
+        main_tasks.end_training()
 
     def close(self) -> None:
         if not self._optimizer_hooks:
@@ -519,7 +537,6 @@ class Loop:
             if self.member.has_finished:
                 self.once.store.clear()
         self.replay.end_training(is_last=not self.member.stays_in_job)
-        openings.note_until_batches(is_on=True)
         release_freed_memory()
 
     # -- where this worker is ----------------------------------------------------------------------------------
@@ -542,6 +559,7 @@ class Loop:
 
     @property
     def is_main(self) -> bool:
+        """Whether this worker does the job's own single tasks; `main_tasks` has the answer for the script."""
         if self.replay.has_replayed or self.step_is_abandoned:
             return False
         if not self.main_id:  # the training has not begun
@@ -551,17 +569,20 @@ class Loop:
     def note_answer(self, is_main: bool) -> bool:
         """See `Engine.note_answer`."""
         is_training = self.main_id and not (self.is_catching_up or self.member.has_finished)
-        return self.script.note_answer(is_main) if is_training else is_main
+        return self.script.note_answer(is_main) if is_training or as_successor.is_main else is_main
 
     def set_members(self, batches_done: Mapping[str, Any]) -> None:
         """Continue with these members: by worker id, the batches of the pass that each has; None counts as none."""
         self.assignment.redistribute(batches_done)
-        if self.main_id not in self.workers.ids:
-            is_successor = bool(self.main_id)
-            self.main_id = self.workers.ids[0]
-            if is_successor and self.is_main:
-                seal.move_to_ends()
-                self.trackers.take_over()
+        self.choose_main()
+
+    def choose_main(self) -> None:
+        """The members with the state may be others."""
+        before = self.main_id
+        self.main_id = self.workers.main_among(self.workers.ids, before)
+        if before not in ("", self.main_id) and self.is_main:
+            seal.move_to_ends()
+            self.trackers.take_over()
 
     @property
     def weights_digest(self) -> str:
@@ -603,18 +624,26 @@ class Loop:
         if self.is_computing and not self.steps_by_closure:
             why = "must come after the loop over the step's batches: within it, a worker has only its own gradients"
             raise ConfigError("optimizer.step()", f"step {self.member.step + 1}", why)
+        if self._is_kept(optimizer):
+            self.before_update()
         self._was_noting_numbers.append(self.replay.numbers.is_active)
         self.replay.numbers.is_active = False  # optimizers ask for the step count of each parameter
         if not self.replay.is_on:
             self.unused_gradients.note_update()
-        elif any(optimizer is kept for kept in self.kept.optimizers):
+        elif self._is_kept(optimizer):
             self.replayed.before_optimizer(optimizer)
         self.engine.before_optimizer(optimizer)
 
-    def _after_optimizer(self, *_: object) -> None:
+    def _after_optimizer(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
         if self._was_noting_numbers and self._was_noting_numbers.pop():
             self.replay.numbers.is_active = True
         self.replayed.after_optimizer()
+        if self._is_kept(optimizer):
+            as_successor.wait_for_state(self)
+            main_tasks.pass_point("optimizer.step")
+
+    def _is_kept(self, optimizer: torch.optim.Optimizer) -> bool:
+        return any(optimizer is kept for kept in self.kept.optimizers)
 
 
 def _frame_of_script(frames: Iterator[FrameType]) -> FrameType | None:

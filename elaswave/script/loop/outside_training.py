@@ -19,6 +19,8 @@ from elaswave.core.member import Member
 from elaswave.core.stay import Stay, current_stay
 from elaswave.errors import ElasWaveError, LaunchError, PeerLost
 from elaswave.launch.node_client import NodeClient
+from elaswave.script.loop.main_tasks import main_tasks
+from elaswave.script.loop.succession import as_successor
 
 FOLDER = "on_main"  # in the run folder
 POLL_S = 0.02
@@ -61,13 +63,18 @@ class OutsideTraining:
             return json.loads(json.dumps(work()))  # as other workers would get it
         self._calls[call] += 1
         path = member.run_folder / FOLDER / f"{zlib.crc32(call.encode(errors='replace')):08x}-{self._calls[call]}.json"
+        if as_successor.is_on_its_way():
+            main_tasks.pass_point(call)
         deadline = Deadline(member.config.elasticity.collective_timeout_s)
         while True:
             is_main = self._is_main()  # first, as a main worker leaves the job only after it has written
+            if is_main and not (path.exists() or as_successor.is_main):
+                main_tasks.pass_point(call)  # a successor of the main worker does it, if one is coming
             if path.exists():
                 return _read_result(path)
             if is_main:
-                return _work_and_write_result(work, path)
+                with main_tasks.standing_in():
+                    return _work_and_write_result(work, path)
             if deadline.passed():
                 raise LaunchError(
                     f"the main worker has not done {call} within {deadline.timeout_s:g} s "
@@ -85,10 +92,7 @@ class OutsideTraining:
         """A main worker that fails before the first training is started again; later it has successors."""
         member = self._member
         if (stay := self._stay) is not None:
-            if not stay.has_state:
-                return False
-            alive = stay.client.newest_view.worker_ids()
-            return next(filter(alive.__contains__, stay.successors), None) == stay.client.worker_id
+            return main_tasks.takes_lead(stay) if stay.has_state else as_successor.is_main
         if member.engine.is_main is not None:
             return member.engine.is_main
         return member.starts_as_main if member.view is None else member.index == 0

@@ -12,6 +12,7 @@ from torch.utils._pytree import tree_leaves
 from elaswave.base.device import finish_reads
 from elaswave.core.recheck.referee import Ruling
 from elaswave.errors import PeerLost
+from elaswave.launch import successor
 from elaswave.run.events import StepPart
 from elaswave.script.data.seeds import AFTER_BATCHES
 from elaswave.script.loop.shared_batches import (
@@ -24,7 +25,6 @@ from elaswave.script.loop.shared_batches import (
 from elaswave.script.loop.sparse import SparseGradients
 from elaswave.script.replay.replay import ReplayKind
 from elaswave.script.replay.stand_ins import forms_in
-from elaswave.script.variables import openings
 from elaswave.state import states
 from elaswave.state.numerics.audit import SumDigests
 from elaswave.state.numerics.collectives import CollectiveGroup
@@ -96,7 +96,11 @@ class Step(SharedBatches):
     def __iter__(self) -> Iterator[Any]:
         loop = self._loop
         caller = next(loop.script.frames(), None)
-        openings.note_until_batches(is_on=False)
+        if successor.setup.is_running:
+            successor.setup.is_running = False
+            if loop.replay.has_replayed:
+                loop.replay.repeat_code()  # it may have created files until now
+        loop.before_update()
         if loop.replay.is_on:
             assert caller is not None  # an explicit state has no replay
             yield from loop.replayed.batches(self, caller)

@@ -5,6 +5,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
+from elaswave.launch import successor
 from elaswave.run import run_folder
 
 MLFLOW = "mlflow"
@@ -20,13 +21,19 @@ def open_run_ids() -> dict[str, str]:
     return {name: run for name, run in run_ids.items() if run}
 
 
+def _run_name() -> str:
+    """`session` makes it the id of W&B's run."""
+    return Path(os.environ.get(run_folder.RUN_FOLDER_VARIABLE, "")).name
+
+
 class Trackers:
     """Runs of experiment trackers, which go on when the worker that logs is lost, and in a resumed job.
 
     The worker that logs reports their ids to the others, and they are part of the job's state.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, training_index: int = 0) -> None:
+        self._training_index = training_index
         self.find_run_ids: Callable[[], Mapping[str, str]] = open_run_ids
         self.run_ids: dict[str, str] = {}
 
@@ -37,16 +44,23 @@ class Trackers:
     def learn(self, reports: Sequence[Mapping[str, str] | None]) -> None:
         for run_ids in filter(None, reports):
             self.run_ids |= run_ids
+            self._tell_successor()
+
+    def _tell_successor(self) -> None:
+        """It opens the runs in the script's setup, before it has heard from the others."""
+        variables = {VARIABLES[name]: run for name, run in self.run_ids.items() if run != _run_name()}
+        successor.note_tracker_runs(self._training_index, variables)
 
     def resume(self, run_ids: Mapping[str, str], *, logs: bool) -> None:
         """Continue with the runs of a state; `logs`: on this worker."""
         self.run_ids = dict(run_ids)
+        self._tell_successor()
         if logs:
             self.take_over()
 
     def take_over(self) -> None:
         """This worker logs from now on: let its trackers continue the known runs."""
-        by_launcher = Path(os.environ.get(run_folder.RUN_FOLDER_VARIABLE, "")).name  # set for W&B by `session`
+        by_launcher = _run_name()
         for name in self.run_ids.keys() - self.find_run_ids().keys():
             if os.environ.get(VARIABLES[name], by_launcher) == by_launcher:
                 os.environ[VARIABLES[name]] = self.run_ids[name]

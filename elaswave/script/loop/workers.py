@@ -107,6 +107,13 @@ class ActiveWorkers:
         """This member's place in the order of all: the main one is first, so it prints losses of the same batches."""
         return (self.ids.index(self.own_id) - self.ids.index(self._loop.main_id)) % len(self.ids)
 
+    def main_among(self, worker_ids: Sequence[str], *earlier_mains: str) -> str:
+        """The one that has run the script's setup as the main worker; otherwise the one that is it, or the first."""
+        member = self._member
+        of_last_training = member.stay.successors if member.stay else ()
+        candidates = member.view.main if member.view else "", *earlier_mains, *of_last_training, *worker_ids
+        return next(filter(worker_ids.__contains__, candidates))
+
     def in_order(self, worker_ids: Sequence[str], main_id: str) -> tuple[str, ...]:
         """By rank; but where torch has these workers as its group, the main one is its rank 0, as libraries save there.
 
@@ -225,8 +232,8 @@ class ActiveWorkers:
         active = loop.engine.founders(tuple(reports)) if self.all_begin else with_state
         loop.engine.adopt_layout(reports[active[0]]["layout"])
         loop.admission.note_members(reports)
-        mains = [reports[worker_id]["main"] for worker_id in with_state if reports[worker_id]["main"] in active]
-        self.regroup(self.in_order(active, mains[0] if mains else active[0]))
+        mains = [reports[worker_id]["main"] for worker_id in with_state]
+        self.regroup(self.in_order(active, self.main_among(active, *mains)))
         if self.all_begin:
             self.loop_index = max(gather_json(member.world(), start_training(loop) if self.has_state else 0))
         loop.admission.share_inherited_lines()

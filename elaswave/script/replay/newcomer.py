@@ -12,6 +12,7 @@ from elaswave.base.patches import Patch
 from elaswave.launch import arrival, seal, understudy
 from elaswave.launch.node_client import NodeClient
 from elaswave.run.events import StepPart
+from elaswave.script.loop.succession import as_successor
 from elaswave.state.numerics import threads
 
 if TYPE_CHECKING:
@@ -50,6 +51,8 @@ class Newcomer:
     def wait(self, *, can_join: bool) -> None:
         """Do the next thing that brings lines, or the state; `can_join`: the script is between two steps."""
         member = self._member
+        if member.view is None and as_successor.get_events(self._loop):
+            return
         if member.view is None and arrival.is_spare() and isinstance(member.client, NodeClient):
             self._stand_by(member.client)
         step = member.step

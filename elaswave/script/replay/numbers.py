@@ -55,6 +55,10 @@ class Numbers:
         self._given: dict[str, deque[Any]] | None = None
         self._thread = threading.main_thread().ident
 
+    @property
+    def noted(self) -> Noted:
+        return self._noted
+
     def take_noted(self) -> Noted:
         noted = self._noted
         self._noted = {}

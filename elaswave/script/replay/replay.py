@@ -1,5 +1,6 @@
 """The events of a job: workers record them in the journal, and a process that was not there takes them from it."""
 
+import json
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -8,8 +9,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from elaswave.config import ScriptState
 from elaswave.errors import Differs
-from elaswave.launch import arrival, seal
+from elaswave.launch import arrival, seal, successor
 from elaswave.launch.exit_report import this_worker
+from elaswave.script.loop.succession import as_successor
 from elaswave.script.replay import fallback, journal, numbers
 from elaswave.script.replay.fallback import Mode
 from elaswave.script.replay.journal import Excerpt, Journal, MissingLines, Skip
@@ -34,6 +36,7 @@ class ReplayKind(StrEnum):
     LOOP = "loop"
     STEP = "step"
     SKIP = "skip"  # in no line: stands for the steps of a `Skip`
+    PENDING = "pending"  # in no line: the others wait for the main worker's successor before their next event
     PASS = "pass"  # over the batches of a step
     COMMIT = "commit"
     END = "end"  # of a loop that was not left by `break`
@@ -98,6 +101,9 @@ class Replay:
         self._must_read_line = False  # also if a skip covers it
         self._new_events: list[ReplayEvent] = []  # of the line that is being made
         self._events: deque[ReplayEvent] = deque()  # of the line that is being replayed
+        self._line_length = 0  # events of that line
+        self._unfinished_line: list[ReplayEvent] | None = None  # that follows the journal; see `borrow`
+        self._num_borrowed = 0  # events of the next line that were replayed before it was complete
         self._is_in_step = False
         self._is_ending = False
         self._is_unrecorded = False
@@ -151,9 +157,10 @@ class Replay:
 
     def resume(self) -> None:
         """Code of the script follows. In a replay, it does so only when the others have come to its end."""
-        event = self.peek() if self.is_on else None
-        self.numbers.give(None if event is None else event.noted)
-        if event is not None:
+        event = self.peek(takes_pending=True) if self.is_on else None
+        is_repeated = event is not None and not as_successor.is_main
+        self.numbers.give(event.noted if event is not None and is_repeated else None)
+        if is_repeated:
             self.repeat_code()
             self.shortcuts.begin()
         self.numbers.is_active = not self._is_unrecorded
@@ -163,7 +170,8 @@ class Replay:
         assert self._workers is not None
         self.has_replayed = True
         this_worker.is_replaying = not self._workers.has_state
-        seal.tighten(arrival.job_paths())
+        if not as_successor.has_taken_over:  # from then on its loggers' threads write for real
+            seal.tighten(arrival.job_paths(), may_create=successor.setup.is_running and successor.setup.is_of_main)
 
     def end(self) -> None:
         """This process has the state, and is where the others are."""
@@ -224,21 +232,28 @@ class Replay:
 
     # -- taking --------------------------------------------------------------------------------------------------
 
-    def peek(self, *, can_join: bool = False) -> ReplayEvent | None:
+    def peek(self, *, can_join: bool = False, takes_pending: bool = False) -> ReplayEvent | None:
         """The next event; waits for it. None if there is none to replay, and this process has the state.
 
         `can_join`: the script is between two steps, where the others admit new workers.
+        `takes_pending`: code of the script follows, of which the others need only have run a part.
         """
         workers = self._workers
         assert workers is not None
         while True:
             if self._events and self._events[0].kind == ReplayKind.RESUMED:
                 self._lenient_until = max(self._lenient_until, self.journal.position + self._events.popleft().values)
+            elif self.is_at_pending and not takes_pending:
+                self._events.popleft()
             elif self._events:
                 return self._events[0]
             elif self.journal.has_unread:
                 self._newcomer.keep_up()
                 self._events.extend(self._read_events())
+            elif self._unfinished_line is not None:
+                self._events.extend(self._unfinished_line[self._num_borrowed :])
+                self._num_borrowed = len(self._unfinished_line) - 1
+                self._unfinished_line = None
             elif workers.has_state:
                 return None
             else:
@@ -246,7 +261,7 @@ class Replay:
 
     def _read_events(self) -> list[ReplayEvent]:
         """Those of the next line, or one for the skip that covers it."""
-        may_skip = self.mode is not Mode.ALL and not self._must_read_line
+        may_skip = self.mode is not Mode.ALL and not self._must_read_line and not self._num_borrowed
         self._must_read_line = False
         if may_skip and (skip := self.journal.skip_at(self.journal.position)) is not None:
             self.journal.position = skip.stop
@@ -256,7 +271,11 @@ class Replay:
         except MissingLines:
             raise Differs("can't replay the past steps, as the journal has grown too large to keep them") from None
         self._note_samples(line)
-        return [event for event in line if event.kind != ReplayKind.ONCE]
+        events = _without_samples(line)
+        num_replayed = self._num_borrowed
+        self._num_borrowed = 0
+        self._line_length = len(events)
+        return events[num_replayed:]
 
     def enter_skip(self, num_steps: int) -> None:
         """The next event is a skip: replay the first of its last steps after all, and skip only the rest."""
@@ -315,6 +334,50 @@ class Replay:
         self._choose_mode()
         self.journal.extend(first_line, excerpt)
 
+    @property
+    def is_recorded(self) -> bool:
+        return not self._is_off
+
+    @property
+    def place(self) -> tuple[int, int]:
+        """The line that the script is in, and the number of its events that it has passed."""
+        if self._new_events:
+            return self.journal.position, len(_without_samples(self._new_events))
+        num_left = sum(event.kind != ReplayKind.PENDING for event in self._events)
+        if self._num_borrowed or not num_left:
+            return self.journal.position, self._num_borrowed - num_left
+        return self.journal.position - 1, self._line_length - num_left
+
+    def lend(self, *, has_ended: bool) -> tuple[Excerpt, str]:
+        """All lines, and the events of the one that is being made; `has_ended`: the training is over."""
+        pending = ReplayEvent(ReplayKind.PENDING, self.numbers.noted, has_ended)
+        return self.journal.excerpt(0, len(self.journal)), json.dumps([*self._new_events, pending])
+
+    def borrow(self, excerpt: Excerpt, events: str) -> None:
+        """Go on with what another worker's `lend` has returned, up to the midst of a step."""
+        self.receive(0, excerpt)
+        line = [*map(ReplayEvent._make, json.loads(events))]
+        self._note_samples(line)
+        self._unfinished_line = _without_samples(line)
+
+    @property
+    def is_at_pending(self) -> bool:
+        """Whether the others have not come to their next event."""
+        return bool(self._events) and self._events[0].kind == ReplayKind.PENDING
+
+    def wait_for_more(self) -> None:
+        """When `is_at_pending`: wait until the others have gone on."""
+        self._events.popleft()
+        self.peek(takes_pending=True)
+
+    def expect_end(self) -> None:
+        """As `expect`, at the end of a training; the others have begun the next one, or wait for a main worker."""
+        while (event := self.peek(takes_pending=True)) is not None and event.kind == ReplayKind.PENDING:
+            if event.values:
+                return
+            self._events.popleft()
+        self.expect(ReplayKind.TRAINING)
+
     def stored(self, skip_to_here: Callable[[], Skip | None]) -> dict[str, Any]:
         """The lines of this training, for a checkpoint; none if they are too many."""
         if self._is_off or self._stored_until == self._first_line:
@@ -342,3 +405,7 @@ class Replay:
             self.journal.extend(self._first_line + 1, excerpt)
         self.has_inherited = True
         self._stored_until = len(self.journal)
+
+
+def _without_samples(line: list[ReplayEvent]) -> list[ReplayEvent]:
+    return [event for event in line if event.kind != ReplayKind.ONCE]

@@ -5,6 +5,7 @@ an average of the weights. What has changed since the first loop began, is the s
 sent. All else is each worker's own, such as a time or the sum of its own losses.
 """
 
+import sys
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -15,7 +16,7 @@ from torch.utils._pytree import tree_leaves
 
 from elaswave.config import ScriptState
 from elaswave.core.carrier import gather_json, gather_rows
-from elaswave.launch import seal
+from elaswave.launch import seal, successor
 from elaswave.links.group import Group
 from elaswave.run.event_fields import Variables
 from elaswave.run.events import Recorder
@@ -103,7 +104,8 @@ class Changes:
             return
         takes_part = group.rank in (*survivors, *newcomers)
         present = Values(roots if takes_part else {}, kept, self._baseline)
-        changed = gather_json(group, [short_digest(path) for path in present.changed()])
+        is_new_main = group.rank in newcomers and successor.is_successor()  # what only it has changed stays its own
+        changed = gather_json(group, [] if is_new_main else [short_digest(path) for path in present.changed()])
         numbers = sorted({number for row in changed for number in row})
         paths = {short_digest(path): path for path in present.by_path}
         digests = [present.by_path[paths[number]].digest if number in paths else UNKNOWN for number in numbers]
@@ -118,12 +120,15 @@ class Changes:
             self.skipped_paths.update(skipped_paths)
             self._apply(present, [Change(*change) for change in changes], "a new worker", recorder, len(survivors))
 
-    def stored(self, roots: Roots, kept: Collection[int]) -> list[Any] | None:
-        """For a checkpoint: all that has changed, as nobody knows what a replay will come to."""
+    def stored(self, roots: Roots, kept: Collection[int], *, is_in_step: bool = False) -> list[Any] | None:
+        """For a checkpoint: all that has changed, as nobody knows what a replay will come to.
+
+        `is_in_step`: for a process that goes on at this very line, and so needs all results, of any size.
+        """
         if self._baseline is None:
             return None
-        present = Values(roots, kept, self._baseline)
-        bytes_left = STORED_MAX
+        present = Values(roots, kept, self._baseline, reads_results=is_in_step)
+        bytes_left = sys.maxsize if is_in_step else STORED_MAX
         changes = list[Any]()
         paths = {*present.changed(), *self._skipped_in(present)}
         for change in map(Change._make, _changes_of(present, paths, is_part_of_whole=False)):
@@ -142,6 +147,12 @@ class Changes:
         if stored and self._baseline is not None:
             present = Values(roots, kept, self._baseline)
             self._apply(present, [Change(*change) for change in stored], "the resumed run", recorder, witnesses=1)
+
+    def take_over(self, stored: Sequence[Any] | None, roots: Roots, kept: Collection[int], recorder: Recorder) -> None:
+        """In the main worker's successor: go on with what `stored` has returned for the midst of a step."""
+        if stored and self._baseline is not None:
+            present = Values(roots, kept, self._baseline, reads_results=True)
+            self._apply(present, [Change(*change) for change in stored], "the new main worker", recorder, witnesses=1)
 
     # -- steps that a replay skips -------------------------------------------------------------------------------
 
@@ -266,7 +277,7 @@ def _changes_of(present: Values, paths: Collection[str], *, is_part_of_whole: bo
 
 def _compact(tensor: torch.Tensor) -> torch.Tensor:
     """A copy on the host: with a view, such as a batch, torch would store the whole data set."""
-    return tensor.to("cpu", copy=True)
+    return tensor.detach().to("cpu", copy=True)
 
 
 def _counterpart(present: Values, change: Change) -> Value | None:

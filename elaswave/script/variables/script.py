@@ -157,8 +157,11 @@ class Script:
         if group.rank in newcomers:
             self.main_values.load(of_main)
 
-    def stored(self) -> Any:
-        return self.changes.stored(self._roots(), self._kept_ids())
+    def stored(self, *, is_in_step: bool = False) -> Any:
+        return self.changes.stored(self._roots(), self._kept_ids(), is_in_step=is_in_step)
+
+    def take_over(self, stored: Any) -> None:
+        self.changes.take_over(stored, self._roots(), self._kept_ids(), self._recorder)
 
     def restore(self, stored: Any, *, tells: bool) -> None:
         self.changes.restore(stored, self._roots(), self._kept_ids(), self._recorder if tells else None)

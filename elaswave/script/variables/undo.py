@@ -1,6 +1,7 @@
 """Put back what the script holds, after code that must leave no trace: a batch or a step that runs a second time."""
 
 import ctypes
+import random
 import types
 from argparse import Namespace
 from collections import OrderedDict
@@ -48,7 +49,8 @@ class Undo:
             if type(reached.thing) in (dict, OrderedDict):  # most are, so they come first
                 (self._objects if reached.entries else self._empty_dicts).append(reached)
             elif isinstance(reached.thing, rng.GENERATOR_TYPES):
-                self._copies.append((reached, rng.state_of(reached.thing)))
+                if not isinstance(reached.thing, random.SystemRandom):  # as W&B holds one; it has no state
+                    self._copies.append((reached, rng.state_of(reached.thing)))
             elif issubclass(type(reached.thing), ARRAYS):
                 self._copy(reached)
             elif _is_undone(reached.thing):

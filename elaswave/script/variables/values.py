@@ -61,6 +61,7 @@ class Values:
         left_out: ids of objects.
         read_max: of a larger tensor or array, only a sample is read.
         reads_optimizers: without this, the digest of an optimizer never changes.
+        reads_results: also of tensors that are part of a graph, such as the outputs of a model.
     """
 
     def __init__(
@@ -71,12 +72,14 @@ class Values:
         read_max: int = READ_MAX,
         *,
         reads_optimizers: bool = True,
+        reads_results: bool = False,
     ) -> None:
         self.by_path: dict[str, Value] = {}
         self.left_out = left_out
         self._baseline = baseline
         self._read_max = read_max
         self._reads_optimizers = reads_optimizers
+        self._reads_results = reads_results
         self._whole: set[int] = set()  # ids of the objects that are one value
         is_early = baseline.digests.__contains__ if baseline.digests else lambda _: True
         for reached in objects.walk(roots, PARTS_MAX, left_out, self._is_entered, is_early):
@@ -122,6 +125,8 @@ class Values:
         """Of an object that is one value; None for others."""
         thing = reached.thing
         if issubclass(type(thing), ARRAYS):
+            if self._reads_results and type(thing) is torch.Tensor:
+                thing = thing.detach()
             return _digest_of_array(thing, self._read_max) if is_plain(thing) else UNKNOWN
         if issubclass(type(thing), rng.GENERATOR_TYPES):
             return short_digest(rng.state_text(thing)) if has_state(thing) else UNKNOWN

@@ -1,0 +1,347 @@
+"""What the main worker does alone is done at least once, also if it fails in the midst of it.
+
+Scripts write `if is_main: save()`. A worker that is told "no" runs past these lines, and can't come back if the main
+worker dies in them. So it gets its answer only when the main worker is past them, too: when that has reached the next
+barrier, a place that all workers pass, such as a step, an evaluation, or the end of the script. If the main worker
+fails before, the first survivor is told "yes", or lets a successor do the task: see `succession`.
+
+The main worker never waits for this. It tells the others how far it is, and answers those that it would keep waiting
+while it waits for them. So a script in which only some workers ask, or pass a barrier, can't deadlock.
+"""
+
+import os
+import struct
+import sys
+import threading
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import TYPE_CHECKING
+
+from elaswave.base.clock import Deadline
+from elaswave.base.topology import View
+from elaswave.core.replacements import make_room_if_chosen
+from elaswave.core.stay import Stay, current_stay
+from elaswave.errors import DeadlineExceeded, ElasWaveError, PeerLost
+from elaswave.launch import seal, successor
+from elaswave.launch.bootstrap import is_worker_itself
+from elaswave.links.mesh import POLL_MAX_S, Mesh
+from elaswave.script.loop.handover import Answer
+from elaswave.script.loop.shared_batches import has_process_group
+from elaswave.script.loop.succession import as_successor, leader, points
+from elaswave.script.replay.numbers import call_site_of
+
+if TYPE_CHECKING:
+    from elaswave.script.loop.loop import Loop
+
+WAITS_TAG = 0x5A07  # of a note to the main worker: the section in which the sender waits for it
+REACHED_TAG = 0x5A08  # of a note from the main worker: its position
+
+# A section is the part of the script between two agreements of the workers. A position is a section and the number of
+# barriers passed in it. As bytes, positions compare like numbers.
+SECTION = struct.Struct(">QQ")  # training of the script, and agreements that the workers have passed
+BARRIERS = struct.Struct(">Q")
+ALL_BARRIERS = b"\xff" * BARRIERS.size
+
+PATIENCE_SHARE = 0.5
+"""Longest wait for the main worker, as a share of `collective_timeout_s`, after which it gives up on this one."""
+WITHOUT_SETUP = (
+    "no successor of the main worker can do this, so rank {rank} takes over: it lacks what the script has set up under "
+    "`if is_main` before its first batch"
+)
+LEFT_OUT = "what only the main worker does in step {step} is left out, as its successor can't repeat that step here"
+
+
+class MainTasks:
+    """This process's part; it outlasts the trainings of its script."""
+
+    def __init__(self) -> None:
+        self._last_loop: Callable[[], Loop | None] = lambda: None
+        self._pid = 0  # of the worker; its children inherit this object
+        self._section = b""
+        self._barriers_passed = 0
+        self._last_claim_position = b""
+        self._do_all_wait = False  # at that position; otherwise only the next in line
+        self._is_alone = False
+        self._leads_after_training = 0  # this worker has taken over after so many trainings
+        self._stands_in_for = ""  # a main worker whose tasks this one does, although a successor is coming
+        self._told = ""
+
+    def follow(self, loop: "Loop") -> None:
+        """A training begins. This doesn't keep it in memory."""
+        self._last_loop = weakref.ref(loop)
+        self._pid = os.getpid()
+        loop.member.mesh.on_wait = partial(self._on_wait, loop.member.mesh)
+
+    # -- the answer ----------------------------------------------------------------------------------------------
+
+    def is_main_in(self, loop: "Loop") -> bool:
+        """What the script is told, as far as this worker knows."""
+        if as_successor.is_main:
+            return not loop.is_computing
+        if loop.member.has_finished and (stay := current_stay()) is not None:
+            return self.is_main_after(stay)
+        return loop.is_main and not (loop.member.view is not None and self._defers(loop.member.client.newest_view))
+
+    def is_main_after(self, stay: Stay) -> bool:
+        """The same after a training."""
+        if not stay.has_state:
+            return as_successor.is_main
+        return self._leads(stay) and not self._defers(stay.client.newest_view)
+
+    def takes_lead(self, stay: Stay) -> bool:
+        """Whether this worker is the first of those that are left after a training."""
+        if next(filter(stay.client.newest_view.member, stay.successors), None) == stay.client.worker_id:
+            self._leads_after_training = stay.training_index
+        return self._leads(stay)
+
+    def _leads(self, stay: Stay) -> bool:
+        return stay.successors[0] == stay.client.worker_id or self._leads_after_training == stay.training_index
+
+    def _defers(self, view: View) -> bool:
+        """Whether another process does the main worker's tasks, or will."""
+        is_itself = successor.setup.needs_successor or successor.is_successor()
+        is_another = view.main not in ("", self._stands_in_for) and not is_itself
+        return is_another or leader.has_successor_ended
+
+    def claim(self, *, do_all_wait: bool) -> None:
+        """Somebody asks for the main worker: wait until that has done what follows, or this one is to do it.
+
+        Args:
+            do_all_wait: what follows may depend on the task; otherwise only the worker that would take over waits.
+        """
+        self._wait_for_main(do_all_wait=do_all_wait)
+        if not self._may_be_point():
+            return
+        if not successor.setup.is_explicit:
+            successor.MAIN_WORKER_QUESTIONS.check()
+            if self.pass_point(call_site_of(sys._getframe(2))) is not None:
+                return
+        if (view := self._view_without_main()) is not None:
+            if (loop := self._loop()) is not None and loop.is_in_step:
+                self._tell(LEFT_OUT.format(step=loop.member.step + 1))
+            else:
+                self._stands_in_for = view.main  # this may be the last chance to save the model
+        self._warn_if_unfit()
+
+    def _wait_for_main(self, *, do_all_wait: bool) -> None:
+        position = self._position()
+        if position is None or (position == self._last_claim_position and self._do_all_wait >= do_all_wait):
+            return
+        self._last_claim_position = position
+        self._do_all_wait = do_all_wait
+        with suppress(DeadlineExceeded):
+            if (stay := current_stay()) is not None:
+                self._wait_after_training(stay, position)
+            elif (loop := self._loop()) is not None and (do_all_wait or _is_next_in_line(loop)):
+                self._wait_in_training(loop, position)
+
+    # -- while the main worker's successor is on its way ---------------------------------------------------------
+
+    def pass_point(self, site: str) -> Answer | None:
+        """The main worker may have something to do here: if it has failed, let its successor do it, and wait."""
+        loop = self._last_loop()
+        if loop is None or not self._may_be_point():
+            return None
+        point = points.pass_site(loop, site)
+        if as_successor.is_on_its_way():
+            as_successor.pass_point(loop, point)
+        elif self._view_without_main() is not None:
+            return leader.hand_over(loop, point)
+        return None
+
+    def end_training(self) -> None:
+        """The code after it may need the successor, also if it doesn't ask; nobody must end the job before."""
+        if (stay := current_stay()) is not None and stay.has_state and stay.client.newest_view.successor is not None:
+            self._wait_for_main(do_all_wait=True)
+        self.pass_point("the end of the training")
+
+    def _may_be_point(self) -> bool:
+        """Only outside of batches, and only if the main worker needs a successor; it hands nothing over itself."""
+        loop = self._last_loop()
+        view = self._newest_view()
+        has_other_main = view is not None and view.main != "" and not successor.setup.needs_successor
+        if not (successor.setup.has_skipped or has_other_main or as_successor.is_on_its_way()):
+            return False
+        return not (self._is_alone or (loop is not None and loop.is_computing)) and self._is_main_thread_of_worker()
+
+    def _newest_view(self) -> View | None:
+        if (stay := current_stay()) is not None:
+            return stay.client.view
+        loop = self._loop()
+        return None if loop is None or loop.member.view is None else loop.member.client.newest_view
+
+    def _view_without_main(self) -> View | None:
+        """The newest one, if this worker leads the job, and leaves the main worker's tasks to a successor."""
+        view = self._newest_view()
+        if view is None or self._position() is None or leader.has_successor_ended or not self._defers(view):
+            return None
+        if (stay := current_stay()) is not None:
+            return view if self._leads(stay) and not stay.client.is_leaving else None
+        loop = self._loop()
+        return view if loop is not None and loop.is_main and not loop.member.client.is_leaving else None
+
+    def awaits_successor(self, loop: "Loop") -> bool:
+        """Between two steps: whether the main worker is still to come. A model's layout may have no place for it."""
+        member = loop.member
+        main = member.client.newest_view.main
+        members = member.world().members
+        has_no_place = main in members and main not in loop.engine.able_to_compute(members)
+        self._stands_in_for = main if has_no_place else ""
+        if main and main not in loop.workers.ids and not has_no_place:
+            return True
+        leader.close()
+        return False
+
+    @contextmanager
+    def standing_in(self) -> Iterator[None]:
+        """For a task that no successor has done, and that all wait for."""
+        before = self._stands_in_for
+        self._stands_in_for = view.main if (view := self._newest_view()) else ""
+        try:
+            yield
+        finally:
+            self._stands_in_for = before
+
+    def _warn_if_unfit(self) -> None:
+        loop = self._last_loop()
+        if successor.setup.has_skipped and not successor.setup.is_running and loop and self.is_main_in(loop):
+            self._tell(WITHOUT_SETUP.format(rank=loop.member.rank))
+
+    def _tell(self, text: str) -> None:
+        if text != self._told:
+            self._told = text
+            seal.print_line(text)
+
+    # -- barriers ------------------------------------------------------------------------------------------------
+
+    def pass_barrier(self) -> None:
+        """All workers pass this place of the script, without waiting: the main worker's tasks before it are done."""
+        before = self._position()
+        if before is None:
+            return
+        self._barriers_passed += 1
+        if before != self._last_claim_position:
+            return
+        reached = self._section + BARRIERS.pack(self._barriers_passed)
+        if (stay := current_stay()) is not None:
+            mesh = stay.mesh
+            waiting = [*mesh.links] if self._leads(stay) else []
+        else:
+            loop = self._loop()
+            assert loop is not None
+            mesh = loop.member.mesh
+            waiting = [] if not loop.is_main else [*mesh.links] if self._do_all_wait else _in_line(loop)[:1]
+        for worker_id in waiting:
+            mesh.send_note(worker_id, REACHED_TAG, reached)
+
+    @contextmanager
+    def working_alone(self) -> Iterator[None]:
+        """In this context a worker acts without the others: it counts no barriers, and waits for nobody."""
+        before = self._is_alone
+        self._is_alone = True
+        try:
+            yield
+        finally:
+            self._is_alone = before
+
+    def _loop(self) -> "Loop | None":
+        """That of the present training."""
+        loop = self._last_loop()
+        return None if loop is None or loop.member.has_finished else loop
+
+    def _is_main_thread_of_worker(self) -> bool:
+        is_child = os.getpid() != self._pid and not is_worker_itself()  # the copy of a spare is a worker itself
+        return not is_child and threading.current_thread() is threading.main_thread()
+
+    def _position(self) -> bytes | None:
+        """None where the workers don't run through the same lines: in a batch, in a new worker, in another thread."""
+        if self._is_alone or not self._is_main_thread_of_worker():
+            return None
+        stay = current_stay()
+        loop = self._loop()
+        if stay is not None and stay.has_state:
+            section = SECTION.pack(stay.training_index, 0)
+        elif loop is not None and loop.is_between_batches and not (loop.is_catching_up or loop.member.has_left):
+            section = SECTION.pack(loop.member.training_index, loop.workers.agreements)
+        else:
+            return None
+        if section != self._section:
+            self._section = section
+            self._barriers_passed = 0
+        return section + BARRIERS.pack(self._barriers_passed)
+
+    # -- waiting for the main worker -----------------------------------------------------------------------------
+
+    def _wait_in_training(self, loop: "Loop", position: bytes) -> None:
+        mesh = loop.member.mesh
+        while not loop.is_main:
+            mesh.send_note(loop.main_id, WAITS_TAG, self._section)
+            try:
+                mesh.wait(
+                    lambda: _has_passed(mesh, loop.main_id, position),
+                    timeout_s=PATIENCE_SHARE * mesh.timeout_s,
+                    what=lambda: "what the main process does alone",
+                    needs=lambda: [loop.main_id],
+                )
+                return
+            except PeerLost:
+                loop.workers.recover()
+
+    def _wait_after_training(self, stay: Stay, position: bytes) -> None:
+        """No view is entered until the next training, so each worker finds the one that leads by itself."""
+        mesh = stay.mesh
+        client = stay.client
+        deadline = Deadline(PATIENCE_SHARE * mesh.timeout_s)
+        for candidate_id in stay.successors:
+            if candidate_id == client.worker_id:
+                self._leads_after_training = stay.training_index
+                return
+            mesh.send_note(candidate_id, WAITS_TAG, self._section)
+            while not _has_passed(mesh, candidate_id, position) and client.newest_view.member(candidate_id) is not None:
+                if client.newest_view.successor is not None:  # the job must not end before it has
+                    deadline = Deadline(deadline.timeout_s)
+                    make_room_if_chosen(client, is_last=False, at_once=True)
+                has_next_training_begun = mesh.inbox.newest_peer_epoch > mesh.epoch
+                if deadline.passed() or client.is_leaving or has_next_training_begun:
+                    return
+                try:
+                    mesh.poll(POLL_MAX_S)
+                except PeerLost:
+                    continue
+                except ElasWaveError:  # the job is over for this worker, and its launcher tells why
+                    return
+            if _has_passed(mesh, candidate_id, position) or _has_finished(client.newest_view, candidate_id):
+                return
+
+    def _on_wait(self, mesh: Mesh) -> None:
+        """This worker waits for others: release those that wait for it, unless they are a section ahead."""
+        loop = self._loop()
+        for worker_id, section in mesh.notes_with(WAITS_TAG).items():
+            if loop is None or section <= SECTION.pack(loop.member.training_index, loop.workers.agreements):
+                mesh.forget_note(worker_id, WAITS_TAG)
+                mesh.send_note(worker_id, REACHED_TAG, section + ALL_BARRIERS)
+        if loop is not None and (member := loop.member).views.is_recovered:
+            make_room_if_chosen(member.client, is_last=member.liveness.is_last, at_once=loop.engine.has_whole_state)
+
+
+def _in_line(loop: "Loop") -> list[str]:
+    return [worker_id for worker_id in loop.workers.ids[:2] if worker_id != loop.main_id]
+
+
+def _is_next_in_line(loop: "Loop") -> bool:
+    """Nobody waits where the main worker may block in a collective of torch's, and so can't release it."""
+    return _in_line(loop)[:1] == [loop.workers.own_id] and loop.engine.computes_alone and not has_process_group()
+
+
+def _has_passed(mesh: Mesh, worker_id: str, position: bytes) -> bool:
+    return mesh.notes_with(REACHED_TAG).get(worker_id, b"") > position
+
+
+def _has_finished(view: View, worker_id: str) -> bool:
+    """Whether a worker has come to the end of its script."""
+    return view.finished and worker_id in view.departed
+
+
+main_tasks = MainTasks()

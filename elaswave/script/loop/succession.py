@@ -1,0 +1,269 @@
+"""How the main worker's successor takes over at the very place where that has failed; see `launch/successor.py`.
+
+Until it has joined, the first survivor leads the job, but is not told `is_main`: it lacks what the script's setup has
+opened. At the first place where the main worker is needed, it writes down its state, and waits. The successor replays
+the script up to that place, loads the state, and is the main worker from there on. It has no share in the batches yet,
+so it gets the state again after each step of an optimizer. Before the next step all wait, and it joins as a new worker.
+
+So all that the main worker does alone is done at least once, with the values that the script had there.
+"""
+
+import atexit
+import os
+import sys
+from collections import Counter
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+from elaswave.errors import ConfigError, Differs, Fenced, PeerLost
+from elaswave.launch import seal, successor
+from elaswave.launch.node_client import NodeClient
+from elaswave.run.events import StepPart
+from elaswave.script.loop.handover import Answer, Handover, Point, Request
+
+if TYPE_CHECKING:
+    from elaswave.script.loop.loop import Loop
+
+POLL_S = 0.02
+WAITING = (
+    "the others wait for a new main worker to run the script from its first line, as it asks `is_main` before its "
+    "first batch; see docs/main_worker.md"
+)
+JOIN = Request(journal=None, events=None, state="", point=None)
+MISSED = "has not come to the place of the script at which the others wait for a main worker"
+
+
+class Points:
+    """Names the places that the script passes, alike in a worker and in a replay."""
+
+    def __init__(self) -> None:
+        self._place = -1, -1
+        self._times = Counter[str]()
+
+    def pass_site(self, loop: "Loop", site: str) -> Point:
+        if (place := loop.replay.place) != self._place:
+            self._place = place
+            self._times.clear()
+        self._times[site] += 1
+        return Point(*place, site, self._times[site])
+
+
+class Leader:
+    """The side of the survivor that leads while there is no main worker.
+
+    Attributes:
+        has_successor_ended: it has run the rest of the script, so nothing is left to do for a main worker.
+    """
+
+    def __init__(self) -> None:
+        self.has_successor_ended = False
+        self._handover: Handover | None = None
+        self._state: tuple[str, Point] | None = None  # that the successor has got, while it can go on from it
+        self._answered: tuple[tuple[int, int, bool], Answer] | None = None  # and where in the script that was
+        self._has_invited = False
+        self._is_busy = False
+        self._told_of = ""
+
+    def forget_state(self) -> None:
+        """What follows changes the state in a way that the successor can't repeat."""
+        self._state = None
+        self._answered = None
+
+    def hand_over(self, loop: "Loop", point: Point) -> Answer | None:
+        """Let the successor do the main worker's part of the code from here on, and wait; None if it doesn't."""
+        handover = self._open(loop)
+        if handover is None or self._is_busy or not _can_hand_over(loop):
+            return None
+        section = *loop.replay.place, loop.member.has_finished  # the successor runs on until it needs the next event
+        if self._answered is not None and self._answered[0] == section:
+            return self._answered[1]
+        self._has_invited = False
+        self._is_busy = True  # the hooks of a state may ask for the main worker
+        try:
+            with loop.replay.unrecorded():
+                self._state = self._state or (handover.write(_state_of(loop)), point)
+            name = handover.send(Request(*loop.replay.lend(has_ended=loop.member.has_finished), *self._state))
+        except (OSError, RuntimeError, ConfigError) as error:
+            seal.print_line(f"the state can't be written for the main worker's successor: {error}")
+            return None
+        finally:
+            self._is_busy = False
+        if (answer := self._wait(loop, handover, name)) is not None:
+            self._answered = section, answer
+            if answer.has_ended:
+                self.has_successor_ended = True
+                self.close()
+        return answer
+
+    def invite(self, loop: "Loop") -> None:
+        """All wait between two steps: let the successor join."""
+        if (handover := self._open(loop)) is not None and not self._has_invited:
+            self.forget_state()
+            with suppress(OSError, RuntimeError):  # such as a full disk; this is called again
+                handover.send(JOIN)
+                self._has_invited = True
+
+    def close(self) -> None:
+        """The job has a main worker again."""
+        if self._handover is not None:
+            self._handover.remove()
+            self._handover = None
+            self._has_invited = False
+            self.forget_state()
+
+    def _open(self, loop: "Loop") -> Handover | None:
+        view = loop.member.client.newest_view
+        if view.successor is not None and view.main != self._told_of:
+            self._told_of = view.main
+            seal.print_line(WAITING)
+        handover = Handover.of(view, loop.member.run_folder)
+        if handover is not None and handover != self._handover:
+            self.close()
+            self._handover = handover
+        return handover
+
+    def _wait(self, loop: "Loop", handover: Handover, name: str) -> Answer | None:
+        """The successor's node ends one that takes longer than `start_timeout_s`, and the view tells."""
+        member = loop.member
+        while True:
+            is_coming = member.client.newest_view.successor is not None and not member.client.is_leaving
+            if (answer := handover.answer_to(name)) is not None or not is_coming:
+                return answer
+            try:
+                wait_a_moment(loop)
+            except PeerLost:
+                if not member.has_finished:
+                    loop.workers.recover()
+
+
+def _can_hand_over(loop: "Loop") -> bool:
+    """A successor can't repeat code in which workers exchange shards. Nor can it start while its device is in use."""
+    view = loop.member.client.newest_view
+    assert view.successor is not None
+    gets_device = view.member(view.successor.replaces) is None or loop.engine.has_whole_state
+    is_repeatable = loop.member.has_finished or (loop.engine.computes_alone and gets_device)
+    return is_repeatable and loop.replay.is_recorded
+
+
+def wait_a_moment(loop: "Loop") -> None:
+    """Without being taken for hung; raises PeerLost."""
+    member = loop.member
+    if not member.has_finished:
+        member.liveness.note_point(member.step, StepPart.SNAPSHOT)
+    member.mesh.announce_progress()
+    member.mesh.poll(POLL_S)
+
+
+def _state_of(loop: "Loop") -> dict[str, Any]:
+    kept = loop.kept
+    state = {"values": loop.script.stored(is_in_step=True), "main": loop.script.main_values.state()}
+    if loop.engine.computes_alone:
+        gradients = [parameter.grad for parameter in kept.parameters()]
+        state |= {"beside": kept.extra_state(), "kept": kept.states(), "gradients": gradients}
+    return state | {"trackers": loop.trackers.run_ids}
+
+
+class Successor:
+    """The side of the successor, until it has joined.
+
+    Attributes:
+        is_main: the script runs with the survivors' state, and for real.
+        has_taken_over: it has done so before, and is not sealed any more.
+        result: of the `job.on_main` in which it waits for the others.
+    """
+
+    def __init__(self) -> None:
+        self.is_main = False
+        self.has_taken_over = False
+        self._handover: Handover | None = None
+        self._name = ""  # of the last request
+        self._request = Request(None, "", "", None)
+        self._loaded_state = ""
+        self.result: list[Any] | None = None
+        self._has_joined = False
+        self._pid = 0
+
+    def is_on_its_way(self) -> bool:
+        return not self._has_joined and successor.is_successor()
+
+    def get_events(self, loop: "Loop") -> bool:
+        """The script has come as far as the known events go: wait for further ones. False if it is time to join."""
+        client = loop.member.client
+        if not self.is_on_its_way() or not isinstance(client, NodeClient) or self._request.events is None:
+            return False
+        if self._loaded_state != self._request.state:
+            raise Differs(MISSED) if loop.replay.num_skipped else Fenced(f"the successor {MISSED}")
+        self._answer(has_ended=False)
+        self._name, self._request = self._next_request(loop, client)
+        if self._request.events is not None:
+            loop.replay.borrow(self._request.journal, self._request.events)
+        return self._request.events is not None
+
+    def _next_request(self, loop: "Loop", client: NodeClient) -> tuple[str, Request]:
+        """The node ends a successor that waits for longer than `start_timeout_s` without having taken over."""
+        news = None
+        while True:
+            if client.succession is not news and (news := client.succession) is not None:
+                view = news.view
+                if view is None or view.successor is None or view.successor.node_id != client.node_id:
+                    return "", JOIN
+                self._handover = Handover.of(view, loop.member.run_folder)
+                if self._handover is None:
+                    return "", JOIN
+            if self._handover is not None and (received := self._handover.receive(self._name)) is not None:
+                return received
+            loop.member.mesh.poll(POLL_S)
+
+    def wait_for_state(self, loop: "Loop") -> None:
+        """An optimizer has stepped without the real gradients: wait until the survivor has come here, too."""
+        while self.has_taken_over and self._loaded_state == self._request.state and loop.replay.is_at_pending:
+            loop.replay.wait_for_more()
+
+    def pass_point(self, loop: "Loop", point: Point) -> None:
+        """Become the main worker, if the survivor has left its state here."""
+        if point != self._request.point or self._request.state == self._loaded_state or self._handover is None:
+            return
+        self._loaded_state = self._request.state
+        with loop.replay.unrecorded():
+            self._load(loop, self._handover.read(self._request.state))
+        loop.replay.numbers.give(None)
+        loop.replay.shortcuts.end()
+        self._pid = os.getpid()
+        self.is_main = True
+        self.has_taken_over = True
+        seal.end()
+        loop.after_handover()
+
+    def _load(self, loop: "Loop", state: dict[str, Any]) -> None:
+        if "kept" in state:
+            loop.kept.load_extra_state(state["beside"])
+            loop.kept.load(state["kept"])
+            for parameter, gradient in zip(loop.kept.parameters(), state["gradients"], strict=True):
+                parameter.grad = None if gradient is None else gradient.to(parameter.device)
+        loop.script.take_over(state["values"])
+        loop.trackers.resume(state["trackers"], logs=True)
+        if not self.has_taken_over:
+            loop.script.main_values.load(state["main"])
+
+    def _answer(self, *, has_ended: bool) -> None:
+        if self._handover is not None and self._name:
+            self._handover.answer(self._name, Answer(self.result, has_ended))
+
+    def note_joined(self) -> None:
+        if self.is_on_its_way():
+            self._has_joined = True
+            self.is_main = False
+            self.has_taken_over = False
+            successor.request_successor()
+
+    def tell_of_end(self) -> None:
+        """After the handlers of the script, which close its logs: the job may end when the survivor has heard this."""
+        if self.is_main and self._pid == os.getpid() and not hasattr(sys, "last_value"):
+            self._answer(has_ended=True)
+
+
+points = Points()
+leader = Leader()
+as_successor = Successor()
+atexit.register(as_successor.tell_of_end)
+atexit.register(leader.close)
