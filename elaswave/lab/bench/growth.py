@@ -1,9 +1,11 @@
 """How cost grows with the job: ten times as much of one thing should take ten times the time and memory at most.
 
-Time is that of processors; what is there at any size, such as imports, is taken off both sides.
+Time is that of processors; what is there at any size, such as imports, is taken off both sides. And a resume or
+a replacement should take as long late in a run as early: see `long_runs`.
 """
 
 import argparse
+import importlib.util
 import json
 import os
 import resource
@@ -12,9 +14,9 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing
+from contextlib import ExitStack, closing
 from functools import partial
-from itertools import pairwise
+from itertools import pairwise, product
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -23,6 +25,8 @@ from elaswave.cli.arguments import int_at_least
 from elaswave.errors import BenchError
 from elaswave.faults.kinds import Kill
 from elaswave.faults.scenario import scenario_toml
+from elaswave.lab.bench import long_runs
+from elaswave.lab.bench.long_run_scripts import FRONT_ENDS
 from elaswave.lab.bench.miniature import MiniJob, Starter
 from elaswave.lab.bench.result import PROGRESS, Result, at_most, gathered, spread, summary
 from elaswave.run.monitor.history import config_toml
@@ -37,6 +41,7 @@ TEXT_BYTES = 4 << 20
 COMMANDS = {"report": ("report",), "check": ("check", "--live"), "top": ("top", "--once")}
 TIMEOUT_S = 600.0
 METERS = "meters"
+PARTS = ("size", "length")
 
 Settings = Mapping[str, Mapping[str, Any]]  # by section
 BASE: Settings = {
@@ -73,15 +78,45 @@ def _most_mib() -> float:
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--repetitions", type=int_at_least(1), default=3, help="of every size, in turns (default 3)")
+    parser.add_argument(
+        "--parts",
+        nargs="+",
+        choices=PARTS,
+        default=PARTS,
+        help="size: ten times as much of one thing; length: resume and replacement, early and late (default both)",
+    )
+    parser.add_argument(
+        "--front-ends", nargs="+", choices=FRONT_ENDS, help="for length (default: all whose library is installed)"
+    )
+    parser.add_argument(
+        "--steps",
+        nargs="+",
+        type=int_at_least(1),
+        default=[100, 10_000],
+        metavar="N",
+        help="for length: where to resume and replace (default 100 10000)",
+    )
+
+
+def _front_ends(arguments: argparse.Namespace) -> Sequence[str]:
+    installed = [name for name, front_end in FRONT_ENDS.items() if importlib.util.find_spec(front_end.library)]
+    return (arguments.front_ends or installed) if "length" in arguments.parts else ()
 
 
 def run(arguments: argparse.Namespace) -> Result:
     runs: list[dict[str, Mapping[str, float]]] = []
     PROGRESS.so_far = partial(_result, arguments, runs)
-    with closing(Starter()) as starter, tempfile.TemporaryDirectory(prefix="elaswave-growth-") as parent:
+    with tempfile.TemporaryDirectory(prefix="elaswave-growth-") as parent, ExitStack() as stack:
+        starter = stack.enter_context(closing(Starter())) if "size" in arguments.parts else None
+        for front_end in _front_ends(arguments):
+            long_runs.prepare(front_end, arguments.steps, Path(parent) / front_end)
         for repetition in range(arguments.repetitions):
             PROGRESS.tell(f"repetition {repetition + 1} of {arguments.repetitions}")
-            runs.append(dict(_measure(starter, Path(parent) / str(repetition))))
+            figures = {} if starter is None else dict(_measure(starter, Path(parent) / str(repetition)))
+            for front_end, step in product(_front_ends(arguments), arguments.steps):
+                PROGRESS.tell(name := long_runs.contender_name(front_end, step))
+                figures[name] = long_runs.measure(step, Path(parent) / front_end)
+            runs.append(figures)
     return _result(arguments, runs)
 
 
@@ -93,13 +128,20 @@ def _result(arguments: argparse.Namespace, runs: Sequence[Mapping[str, Mapping[s
         if (larger := measured.get(f"{TIMES} times {name}"))
         for metric, values in metrics.items()
     }
+    of_length = long_runs.ratios_of(measured, _front_ends(arguments), arguments.steps)
     return Result(
         bench="growth",
-        config={"times": TIMES, "workers": WORKERS, "repetitions": arguments.repetitions},
+        config={"times": TIMES, "workers": WORKERS, "repetitions": arguments.repetitions, "steps": arguments.steps},
         contenders=summary(measured),
-        ratios=ratios,
-        targets=[at_most(name, ratio, TIMES) for name, ratio in ratios.items()],
-        notes=["cpu_s: of all processes; mib: on top of what a process has before it begins"],
+        ratios=ratios | of_length,
+        targets=[
+            *(at_most(name, ratio, TIMES) for name, ratio in ratios.items()),
+            *(at_most(name, ratio, long_runs.GOAL) for name, ratio in of_length.items()),
+        ],
+        notes=[
+            "cpu_s: of all processes; mib: on top of what a process has before it begins",
+            f"resume_s, replacement_s: to the first new step, with {long_runs.WORKERS} workers and no standby",
+        ],
     )
 
 

@@ -23,7 +23,7 @@ BENCHES = {
     "communicator": "repair after a loss, collectives, and interrupting blocked operations, compared with gloo",
     "consistency": "runs with faults against one worker, bit for bit; deviation of other systems for the same faults",
     "continual": "continual learning: how well optimizers, elastic and binary weights remember earlier tasks",
-    "growth": "time and memory with ten times the parameters, micro-batches, steps, losses and data",
+    "growth": "cost with ten times the parameters, batches, steps or data; resume and replacement late in a run",
     "migration": "cost of moving a layer to another stage: blocking or not, contiguous or interleaved ZeRO",
     "mttr": "time from a SIGKILL to the survivors' next step, compared with torchft and a torchrun restart",
     "native": "a healthy step on GPUs beside plain FSDP2 and DDP, recorded and played back without a GPU",
