@@ -112,6 +112,11 @@ CASES = {
     "eval_mode": Case(NEW_BRANCH, "if n == 10: model.eval()", "model[1] = nn.Dropout(0.3)"),
     "bar_for_each_evaluation": Case(FIRST, "for k in (bar := tqdm(range(2), file=sink)): f += k / 100", SILENT_BAR),
     "table_that_is_read": Case(FIRST, "f = 1 + c['w'][n] + c.iloc[n].w + c.loc[n, 'w'] + len(c.name[n]) / 9", TABLE),
+    "web_of_objects_with_locks": Case(
+        FIRST,
+        setup="import argparse, threading\nc = [argparse.Namespace(lock=threading.Lock()) for _ in range(60)]\n"
+        "for node in c: vars(node).update((f'k{k}', peer) for k, peer in enumerate(c))",
+    ),
     "mapped_file": Case(FIRST, "f = 1 + c[n] / 300", "import mmap\nc = mmap.mmap(-1, 1 << 30)"),
     "compiled_model": Case(FIRST, setup="model = torch.compile(model, backend='eager')"),
     # -- something is made once

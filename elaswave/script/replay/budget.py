@@ -10,6 +10,7 @@ from typing import Self
 SHARE = 0.01  # of a worker's time, for all inspections
 REGULAR_SHARE = 0.007  # for those that come by the clock
 ADVANCE_S = 1.0  # may be spent before it is earned, so that a short training is inspected, too
+ADVANCED_MIN = 3  # the same in inspections, if these take long
 EARLY_FACTOR = 4  # early inspections follow step 1, 4, 16, ... of a training
 REMEMBERED = 3
 
@@ -27,12 +28,13 @@ class Budget:
         return replace(self, last_s=ended_s, spent_s=self.spent_s + cost_s, costs_s=costs_s)
 
     def is_due(self, now_s: float, *, is_useful: bool) -> bool:
-        """`is_useful`: the worker is at one end of a loop, or at a step for which `is_early` holds."""
+        """`is_useful`: the worker is at one end of a loop or of its first epoch, or at a step that `is_early`."""
         if not self.costs_s:
             return True
-        if self.spent_s > ADVANCE_S + SHARE * (now_s - self.began_s):
+        cost_s = min(self.costs_s)  # the first one fills caches
+        if self.spent_s >= max(ADVANCE_S, ADVANCED_MIN * cost_s) + SHARE * (now_s - self.began_s):
             return False
-        return is_useful or REGULAR_SHARE * (now_s - self.last_s) >= min(self.costs_s)  # the first one fills caches
+        return is_useful or REGULAR_SHARE * (now_s - self.last_s) >= cost_s
 
 
 def is_early(step: int) -> bool:

@@ -111,7 +111,17 @@ class Inspector:
         if not (self._may_be_replayed or self._loop.member.checkpoints.are_on):
             return False
         is_useful = self._last is None or step + 1 == self._loop.epochs.last_step or budget.is_early(step)
-        return self._budget.is_due(self._clock.monotonic(), is_useful=is_useful)
+        return self._budget.is_due(self._clock.monotonic(), is_useful=is_useful or self._is_at_end_of_first_epoch)
+
+    @property
+    def _is_at_end_of_first_epoch(self) -> bool:
+        """Before or after its last step, in which scripts evaluate for the first time, and so make objects."""
+        loop = self._loop
+        epoch, number = loop.epochs.next_batch
+        first_epoch = loop.request.first_epoch
+        if epoch == first_epoch:
+            return loop.epochs.ends_epoch(loop.member.step + 1)
+        return (epoch, number) == (first_epoch + 1, 0)
 
     def inspect(self) -> None:
         """Collective; raises PeerLost, and can be repeated then.

@@ -13,6 +13,7 @@ import zlib
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Collection, Iterable
 from contextlib import suppress
+from contextvars import ContextVar
 from functools import cache, partial
 from io import IOBase
 from itertools import count
@@ -30,6 +31,7 @@ from elaswave.state import rng, states
 from elaswave.state.states import is_immutable
 
 Structure = dict[str, Any]  # by path; the entries are only compared for equality
+Seen = dict[int, tuple[Any, int]]  # by id, the objects that were read, and how deep; so no id is used again
 
 DATA_CONTAINERS = frozenset({list, tuple, dict, OrderedDict, deque, set, frozenset, Counter, defaultdict})
 TRANSPARENT = (*CONTAINERS, *ARRAYS, *rng.GENERATOR_TYPES, type, partial, types.SimpleNamespace, str, int, float)
@@ -50,6 +52,7 @@ INERT = (
     *("builtins.staticmethod", "builtins.classmethod", "builtins.wrapper_descriptor", "builtins.getset_descriptor"),
     *("builtins.frame", "weakref.", "re.", "types.", "typing.", "_abc.", "functools._lru_cache_wrapper", "operator."),
     *("decimal.", "zoneinfo.", "datetime.", "_json.", "_struct.", "_regex."),
+    "_cython_",
     *("builtins.PyCapsule", "pybind11_builtins.pybind11_detail_function_record"),  # what a function in C is bound to
     # data, and functions of data
     *("tokenizers.", "sentencepiece.", "pyarrow.", "PIL.", "builtins.ImagingCore", "numpy.dtype", "numpy.ufunc"),
@@ -86,6 +89,7 @@ def structure_of(present: Values, models: Iterable[torch.nn.Module], *, has_fram
     within_data = set[str]()  # paths of containers that are sent whole, and of their parts
     of_library = set[str]()  # paths of the objects of the framework and the process, and of what these hold
     kinds = set[type]()
+    seen: Seen = {}
     for path, value in by_path.items():
         thing = value.thing
         holder = value.holder
@@ -106,14 +110,14 @@ def structure_of(present: Values, models: Iterable[torch.nn.Module], *, has_fram
         elif is_immutable(thing):
             structure[path] = value.digest if isinstance(holder.thing, tuple) else "data"  # an entry that can't be set
         elif id(thing) in present.left_out:
-            structure[path] = "kept", id(thing), _hooks_of(thing), _beside_state(thing)
+            structure[path] = "kept", id(thing), _hooks_of(thing), _beside_state(thing, seen)
         elif first_paths.get(id(thing), path) != path:
             structure[path] = "same as", first_paths[id(thing)]
         elif type(thing) in DATA_CONTAINERS and _is_data(thing, present.left_out):
             within_data.add(path)
             structure[path] = type(thing).__name__
         else:
-            structure[path] = type(thing).__qualname__, _form_of(value)
+            structure[path] = type(thing).__qualname__, _form_of(value, seen)
     return structure | {METHODS: _methods_of(kinds), MODULES: [*map(_modules_of, models)]}
 
 
@@ -152,25 +156,25 @@ def _is_data(thing: Any, kept: Collection[int], depth: int = DATA_DEPTH) -> bool
     return set(map(type, parts)) <= SIMPLE_TYPES or all(_is_data(part, kept, depth - 1) for part in parts)
 
 
-def _form_of(value: Value) -> Any:
+def _form_of(value: Value, seen: Seen) -> Any:
     """Of an object that is no plain data: all of it that the values of its parts don't restore."""
     thing = value.thing
     kind = type(thing)
     if issubclass(kind, torch.Tensor):
-        return thing.is_leaf and (thing.requires_grad, _hooks_of(thing), _inner_state(vars(thing)))
+        return thing.is_leaf and (thing.requires_grad, _hooks_of(thing), _inner_state(vars(thing), seen))
     if issubclass(kind, np.ndarray):
-        return _inner_state(thing.tolist()) if thing.dtype.hasobject else None
+        return _inner_state(thing.tolist(), seen) if thing.dtype.hasobject else None
     if issubclass(kind, torch.optim.Optimizer):
         return _parameters_of(thing), _hooks_of(thing)
     if issubclass(kind, rng.GENERATOR_TYPES) or objects.is_elaswave_class(kind):
         return None
-    if (form := _form_of_code(thing)) is not NotImplemented:
+    if (form := _form_of_code(thing, seen)) is not NotImplemented:
         return form
     if _is_named_in(INERT, kind) or issubclass(kind, IOBase):
-        return _inner_state(thing)
+        return _inner_state(thing, seen)
     is_left_out = value.digest == UNKNOWN and not issubclass(kind, CONTAINERS)  # by the walk, as it holds a lock
     if is_left_out or _has_native_state(kind):
-        return _inner_state(thing)
+        return _inner_state(thing, seen)
     if issubclass(kind, CONTAINERS) and len(thing) > objects.LONG_CONTAINER:  # the walk may not reach all entries
         entries = thing.values() if isinstance(thing, dict) else thing
         parts = (part for entry in entries for part in _attributes_of(entry).values())
@@ -178,16 +182,16 @@ def _form_of(value: Value) -> Any:
     return value.digest
 
 
-def _form_of_code(thing: Any) -> Any:
+def _form_of_code(thing: Any, seen: Seen) -> Any:
     """Of functions, classes and modules; NotImplemented for other objects."""
     kind = type(thing)
     if kind is types.FunctionType:
         defaults = (*(thing.__defaults__ or ()), *(thing.__kwdefaults__ or {}).values())
-        return id(thing.__code__), [_inner_state(default) for default in defaults]
+        return id(thing.__code__), [_inner_state(default, seen) for default in defaults]
     if kind is types.MethodType:
         return id(thing.__func__)
     if kind in (types.BuiltinMethodType, types.MethodWrapperType):
-        return thing.__name__, _inner_state(thing.__self__)
+        return thing.__name__, _inner_state(thing.__self__, seen)
     if kind is _CACHED_FUNCTION:
         return thing.cache_info().misses
     if issubclass(kind, type):
@@ -229,11 +233,11 @@ def _modules_of(model: torch.nn.Module) -> int:
     return hash(tuple(forms))
 
 
-def _beside_state(kept: Any) -> Any:
+def _beside_state(kept: Any, seen: Seen) -> Any:
     """Of a kept object, what its state lacks: attributes of a parameter, and functions."""
     attributes = _attributes_of(kept)
     if issubclass(type(kept), torch.Tensor):
-        return _inner_state(attributes, 2)
+        return _inner_state(attributes, seen, 2)
     if issubclass(type(kept), torch.optim.Optimizer):
         return _parameters_of(kept)
     lists = (held[: objects.LONG_CONTAINER] if type(held) is list else [held] for held in attributes.values())
@@ -258,7 +262,7 @@ def _module_of(function: Any) -> Any:
     return getattr(function.func if isinstance(function, partial) else function, "__module__", None)
 
 
-def _inner_state(thing: Any, depth: int = INNER_DEPTH, seen: dict[int, Any] | None = None) -> Any:
+def _inner_state(thing: Any, seen: Seen, depth: int = INNER_DEPTH) -> Any:
     """Of an object that values can't restore; a new number each time if it can't be seen into."""
     kind = type(thing)
     if is_immutable(thing):
@@ -280,14 +284,13 @@ def _inner_state(thing: Any, depth: int = INNER_DEPTH, seen: dict[int, Any] | No
             return thing.gi_running
         if is_of_product(thing.gi_frame.f_globals.get("__name__")):
             return None
-    seen = {} if seen is None else seen  # holds the objects, so that no id is used again
-    if id(thing) in seen:
+    if id(thing) in seen and seen[id(thing)][1] >= depth:  # objects that refer to each other would take for ever
         return "seen"
-    seen[id(thing)] = thing
+    seen[id(thing)] = thing, depth
     fields, parts = _fields_and_parts(thing)
     if len(parts) > objects.LONG_CONTAINER and issubclass(kind, CONTAINERS):
         return hash(tuple(map(id, parts)))
-    return fields, [_inner_state(part, depth - 1, seen) for part in parts]
+    return fields, [_inner_state(part, seen, depth - 1) for part in parts]
 
 
 def _fields_and_parts(thing: Any) -> tuple[Any, list[Any]]:
@@ -296,6 +299,8 @@ def _fields_and_parts(thing: Any) -> tuple[Any, list[Any]]:
     if issubclass(kind, CONTAINERS):
         entries: Any = objects.entries_of(thing)
         return None, [*entries.values()] if isinstance(entries, dict) else entries
+    if kind is ContextVar:
+        return None, [thing.get(None)]
     if not _has_native_state(kind):
         return None, [*objects.attributes_of(thing).values()]
     with suppress(TypeError, ValueError, BufferError), memoryview(thing) as memory:
