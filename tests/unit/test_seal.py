@@ -214,8 +214,9 @@ def test_a_log_goes_on_at_its_end_when_its_process_becomes_the_main_one(mode, ca
             log = csv.writer(file)
             log.writerow(["step"])
             os.write(1, b"hidden\n")
-            gc.freeze()
             seal.tighten([])
+            if mode == "w":
+                gc.freeze()
             seal.end()
             os.write(1, b"shown\n")
             seal.move_to_ends()

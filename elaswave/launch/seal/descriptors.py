@@ -60,13 +60,13 @@ def _open_logs(is_left_alone: Callable[[int, str], bool]) -> dict[int, str]:
     return paths
 
 
-def _flush(descriptors: Collection[int]) -> set[int]:
+def _flush(descriptors: Collection[int], *, is_text_asked: bool = False) -> set[int]:
     """Write what Python has buffered for these files, before it would go elsewhere; returns those that hold text."""
     files = _python_files(descriptors)
-    if gc.get_freeze_count() and {*descriptors} - {file.fileno() for file in files}:  # frozen objects are in no list
-        gc.unfreeze()
+    unknown = {*descriptors} - {file.fileno() for file in files} - _diverted
+    if is_text_asked and any(_flags(descriptor) == os.O_WRONLY for descriptor in unknown) and gc.get_freeze_count():
+        gc.unfreeze()  # frozen objects are in no list; for good, as to freeze again would hide all newer ones, too
         files = _python_files(descriptors)
-        gc.freeze()
     for file in files:
         with contextlib.suppress(OSError):
             file.flush()
@@ -147,7 +147,8 @@ def restore_real_files() -> dict[Path, Path]:
     """
     stand_ins = _open_stand_ins()
     descriptors = {descriptor for stand_in in stand_ins for descriptor in stand_in.descriptors}
-    streams = _flush(descriptors) | _diverted | {number for number in descriptors if _flags(number) & os.O_APPEND}
+    streams = _flush(descriptors, is_text_asked=True) | _diverted
+    streams |= {number for number in descriptors if _flags(number) & os.O_APPEND}
     _diverted.clear()
     # The files of a database belong together, and its locks would not move to the real ones.
     locked_folders = {

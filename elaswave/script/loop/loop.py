@@ -579,7 +579,10 @@ class Loop:
     def choose_main(self) -> None:
         """The members with the state may be others."""
         before = self.main_id
-        self.main_id = self.workers.main_among(self.workers.ids, before)
+        stay = self.member.stay
+        begins_later_training = not before and stay is not None and stay.has_state  # new workers weren't in the last
+        earlier_mains = stay.successors if stay is not None and begins_later_training else (before,)
+        self.main_id = self.workers.main_among(self.workers.ids, *earlier_mains)
         if before not in ("", self.main_id) and self.is_main:
             seal.move_to_ends()
             self.trackers.take_over()

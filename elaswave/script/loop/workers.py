@@ -110,8 +110,7 @@ class ActiveWorkers:
     def main_among(self, worker_ids: Sequence[str], *earlier_mains: str) -> str:
         """The one that has run the script's setup as the main worker; otherwise the one that is it, or the first."""
         member = self._member
-        of_last_training = member.stay.successors if member.stay else ()
-        candidates = member.view.main if member.view else "", *earlier_mains, *of_last_training, *worker_ids
+        candidates = member.view.main if member.view else "", *earlier_mains, *worker_ids
         return next(filter(worker_ids.__contains__, candidates))
 
     def in_order(self, worker_ids: Sequence[str], main_id: str) -> tuple[str, ...]:
