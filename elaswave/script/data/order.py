@@ -80,7 +80,8 @@ class Order:
     def from_stored(cls, stored: Sequence[Any]) -> Self:
         epoch, sizes, indices = stored
         indices = indices.numpy() if isinstance(indices, torch.Tensor) else _array_of(indices)
-        return cls(epoch, PackedBatches(indices, np.asarray(sizes, np.int64)))
+        batches = PackedBatches(indices, np.asarray(sizes, np.int64))
+        return cls(epoch, batches, [batches[0], batches[len(batches) - 1]] if len(batches) else None)
 
     def stored(self) -> list[Any] | None:
         """As tensors and plain values; None if it is drawn again in place of being stored."""
