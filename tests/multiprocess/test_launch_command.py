@@ -96,7 +96,7 @@ model = torch.nn.Linear(2, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 with ew.join() as job:
     job.keep(model, optimizer)
-    for step in job.steps(torch.utils.data.DataLoader(torch.ones(8, 2)), batches_per_step=4):
+    for step in job.steps(torch.utils.data.DataLoader(torch.ones(8, 2)), batches_per_step=4, steps=200):
         for x in step:
             model(x).sum().backward()
         optimizer.step()
@@ -108,7 +108,7 @@ with ew.join() as job:
 def test_a_script_runs_with_its_own_arguments_and_loses_a_worker(job: ToyJob):
     script, faults = job.folder / "my train.py", job.folder / "faults.toml"
     script.write_text(SCRIPT)
-    faults.write_text('[[fault]]\nwhat = "kill"\nranks = [1]\nstep = 1\nphase = "forward"\n')
+    faults.write_text('[[fault]]\nwhat = "kill"\nranks = [1]\nstep = 100\nphase = "forward"\n')
     words = ["run", "--workers", "2", "--faults", str(faults), str(script), "--workers", "two words"]
     command = job.start([sys.executable, "-m", "elaswave.cli.main", *words], FORKED)
     assert job.ended(command) == 0
@@ -117,7 +117,7 @@ def test_a_script_runs_with_its_own_arguments_and_loses_a_worker(job: ToyJob):
     (recovery,) = recoveries(read_history(job.folder / "runs/latest"))
     _, died, stood, _ = (line for line in shown.splitlines() if line.startswith("elaswave: "))
     assert re.fullmatch(r"elaswave: rank 1 \(pid \d+\) died: SIGKILL", died)
-    assert stood == f"elaswave: training stood still for {duration(recovery.mttr_s)}, until step 1 was done"
+    assert stood == f"elaswave: training stood still for {duration(recovery.mttr_s)}, until step 100 was done"
     assert "view" not in shown
     assert "\x1b" not in shown, "plain lines where there is no terminal"
     assert "elaswave: finished; see: elaswave report runs/" in shown

@@ -85,9 +85,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         default=PARTS,
         help="size: ten times as much of one thing; length: resume and replacement, early and late (default both)",
     )
-    parser.add_argument(
-        "--front-ends", nargs="+", choices=FRONT_ENDS, help="for length (default: all whose library is installed)"
-    )
+    about = f"for length, some of: {', '.join(FRONT_ENDS)} (default: all whose library is installed)"
+    parser.add_argument("--front-ends", nargs="+", choices=FRONT_ENDS, metavar="NAME", help=about)
     parser.add_argument(
         "--steps",
         nargs="+",

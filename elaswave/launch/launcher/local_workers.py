@@ -152,6 +152,8 @@ class LocalWorkers:
         if report is not None and report.trace:
             self._script_errors.add(rank, report)
         if decision.action is Action.DONE:
+            if exit_code < 0 and worker_end.is_job_finished:  # the others have finished before this end was seen
+                self._explain_exit(rank, exit_code, report)
             self.ranks.retire(rank)
             return
         self._explain_exit(rank, exit_code, report)
