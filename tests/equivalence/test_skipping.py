@@ -16,7 +16,7 @@ from elaswave.faults.checker import check, violations
 
 BITS = re.compile(r"^bits .*$", re.MULTILINE)
 LONG_SCRIPT = str(ROOT / "tests/support/long_script.py")
-QUICK_CASES = ["back_to_start", "enumerate_tqdm", "full_deque", "evaluation", "hook_replaced", "alias", "generator"]
+QUICK_CASES = ["back_to_start", "enumerate_frozen", "full_deque", "evaluation", "hook_replaced", "alias", "generator"]
 QUICK_CASES += [name for name in CASES if name == "new_code"]
 TWO_BATCHES = {"BATCHES": "2"}
 slow = pytest.mark.slow

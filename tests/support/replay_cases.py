@@ -82,6 +82,7 @@ CASES = {
     ),
     "class_attribute": Case(FIRST, "K.k += 1; f = 1 + K.k / 100", "class K: k = 0"),
     "enumerate": Case(FIRST, BY_COUNT, target="i, step", steps="enumerate({}, 5)"),
+    "enumerate_frozen": Case(FIRST, BY_COUNT, "import gc", "if n == 1: gc.freeze()", "i, step", "enumerate({})"),
     "enumerate_tqdm": Case(FIRST, BY_COUNT, SILENT_BAR, target="i, step", steps="enumerate(tqdm({}, file=sink))"),
     "delegating_generator": Case(FIRST, setup="def wrap(steps): yield from steps", steps="wrap({})"),
     "wrapping_generator": Case(

@@ -69,7 +69,12 @@ def running_wrappers(is_source: Callable[[Any], bool]) -> list[Any]:
             return any(is_running(part, depth - 1) for part in gc.get_referents(thing)[:SOURCES_MAX])
         return is_source(thing)
 
-    return [thing for thing in gc.get_objects() if type(thing) in WRAPPERS and is_running(thing, DEPTH_MAX)]
+    candidates = gc.get_objects()
+    if gc.get_freeze_count() and not any(map(is_source, candidates)):  # `gc.freeze()` hides it, and what wraps it
+        gc.unfreeze()
+        candidates = gc.get_objects()
+        gc.freeze()
+    return [thing for thing in candidates if type(thing) in WRAPPERS and is_running(thing, DEPTH_MAX)]
 
 
 def count_of(counter: Any) -> ctypes.c_ssize_t | None:
