@@ -57,7 +57,8 @@ for method in ("all_gather", "reduce_scatter", "shift"):
 
 torch.manual_seed(0)
 loader = DataLoader(torch.randn(64, WIDTH), 4)
-with ew.join() as job:
+# Inspections of the script come now and then, by the clock, and are no cost of every step.
+with ew.join(ew.load_config(None, ["--elasticity.script_state=replay"])) as job:
     model = nn.Sequential(*(nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.LayerNorm(WIDTH)) for _ in range(UNITS)))
     for module in (*model.to(job.device), model):
         fully_shard(module)
