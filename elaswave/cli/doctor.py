@@ -114,6 +114,8 @@ def _software(machine: Machine) -> Iterator[Finding]:
     yield _warning_if("torchrun's agent", "; ".join(machine.missing_torch_names), remedy, "restarts single workers")
     remedy = "install gcc, then pip install elaswave again; until then numpy gives the same bits, but slower"
     yield _warning_if("inner loops", "" if machine.has_compiled_loops else "not compiled", remedy, "compiled")
+    remedy = "install gcc, then elaswave again; until then there is no standby, and a replacement may overwrite files"
+    yield _warning_if("write sandbox", "" if machine.has_write_sandbox else "not compiled", remedy, "compiled")
     for name, is_available in (("gloo", machine.has_gloo), ("NCCL", machine.has_nccl)):
         state = (
             f"available for elasticity.collectives = {name.lower()!r}"

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from elaswave.base import linux, releases
-from elaswave.base.kernels.library import LOOPS, SCHEDULING, load
+from elaswave.base.kernels.library import LOOPS, SCHEDULING, SEAL, load
 from elaswave.control.protocol.messages import Address
 from elaswave.control.protocol.secret import secret_problem
 from elaswave.control.service import tcp
@@ -70,6 +70,7 @@ class Machine:
     loads: tuple[tuple[int, int | None], ...] = ()  # free memory of each, and its utilization in percent
     gpu_problem: str = ""  # why torch does not find the GPU that is there
     kernels_problem: str = ""  # why sums and digests on the accelerator are slower than possible
+    has_write_sandbox: bool = _fact(lambda: load(SEAL) is not None)
     has_compiled_loops: bool = _fact(
         lambda: load(LOOPS) is not None and load(SCHEDULING) is not None
     )  # the inner loops
