@@ -7,7 +7,6 @@ around the loader, and a `break` or `return` that has ended the loop.
 
 import ctypes
 import dis
-import gc
 import inspect
 import sys
 import warnings
@@ -18,7 +17,7 @@ from typing import Any
 
 from elaswave.base.patches import Patch
 from elaswave.core.ending import is_left_by_choice
-from elaswave.script.variables.stack import count_of
+from elaswave.script.variables.stack import count_of, objects_around
 
 SCRIPT_LOOP = Patch(
     name="script-loop",
@@ -51,9 +50,12 @@ class ScriptLoop:
     @cached_property
     def _counts(self) -> list[ctypes.c_ssize_t]:
         """The count of each `enumerate` around the loader. To look for them takes milliseconds."""
-        counters = [candidate for candidate in gc.get_objects() if type(candidate) is enumerate]
+        counters = [candidate for candidate in objects_around(self._is_own_generator) if type(candidate) is enumerate]
         counts = [count_of(counter) for counter in counters if _is_sole_owner(counter, self._generator_frame_ids)]
         return [count for count in counts if count is not None]
+
+    def _is_own_generator(self, thing: Any) -> bool:
+        return type(thing) is GeneratorType and thing.gi_running and id(thing.gi_frame) in self._generator_frame_ids
 
     def set_count(self, number: int) -> None:
         """The generator is about to yield a batch: let `enumerate` give it this number, plus its `start`."""

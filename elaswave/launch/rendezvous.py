@@ -1,8 +1,7 @@
 """The rendezvous handler behind `torchrun --rdzv-backend=elaswave`: every agent runs a node's service, and survivors
 are never restarted.
 
-torchrun loads this module through the entry point group `torchrun.handlers` while it is still importing itself, in
-every process that imports torch's rendezvous package: nothing heavy may be imported at its top.
+torchrun comes here through `elaswave_torchrun.py`, its entry point in the group `torchrun.handlers`.
 """
 
 import dataclasses
@@ -10,7 +9,6 @@ import gc
 import logging
 import os
 import sys
-from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
 from types import TracebackType
@@ -46,10 +44,6 @@ SEARCH_REPORTED_S = 5.0  # a node that has not found its job says why after this
 SINGLE_NODE_GRACE_S = 0.05  # how long the node of a single-node job waits for an existing primary
 
 log = logging.getLogger("elaswave.launch")
-
-
-def get_handler() -> Callable[[RendezvousParameters], "ElasticRendezvous"]:
-    return create_handler
 
 
 def create_handler(params: RendezvousParameters) -> "ElasticRendezvous":

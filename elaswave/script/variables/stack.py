@@ -69,12 +69,17 @@ def running_wrappers(is_source: Callable[[Any], bool]) -> list[Any]:
             return any(is_running(part, depth - 1) for part in gc.get_referents(thing)[:SOURCES_MAX])
         return is_source(thing)
 
+    return [thing for thing in objects_around(is_source) if type(thing) in WRAPPERS and is_running(thing, DEPTH_MAX)]
+
+
+def objects_around(is_source: Callable[[Any], bool]) -> list[Any]:
+    """Objects among which are a running iterator and all that wraps it, also if `gc.freeze()` has hidden these."""
     candidates = gc.get_objects()
-    if gc.get_freeze_count() and not any(map(is_source, candidates)):  # `gc.freeze()` hides it, and what wraps it
+    if gc.get_freeze_count() and not any(map(is_source, candidates)):
         gc.unfreeze()
         candidates = gc.get_objects()
         gc.freeze()
-    return [thing for thing in candidates if type(thing) in WRAPPERS and is_running(thing, DEPTH_MAX)]
+    return candidates
 
 
 def count_of(counter: Any) -> ctypes.c_ssize_t | None:

@@ -1,5 +1,6 @@
 """A script's loop over batches neither counts the additional ones, nor ends before them."""
 
+import gc
 import sys
 from contextlib import suppress
 
@@ -39,6 +40,14 @@ def test_enumerate_counts_a_batch_once_and_break_waits_for_the_last(wrap):
             break
     assert seen == [(10, 0), (10, 0), (11, 1), (11, 1)]
     assert sys.gettrace() is tracer
+
+
+def test_enumerate_is_found_although_the_script_has_frozen_it():
+    numbers = []
+    for number, _ in enumerate(Twice()):
+        gc.freeze()
+        numbers.append(number)
+    assert numbers == [0, 0, 1, 1, 2, 2]
 
 
 @pytest.mark.parametrize(
