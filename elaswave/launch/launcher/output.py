@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
+from torch.distributed.elastic.multiprocessing import tail_log  # by module: `torch_contract` must see a missing class
 from torch.distributed.elastic.multiprocessing.api import SubprocessContext
-from torch.distributed.elastic.multiprocessing.tail_log import TailLog
 
 from elaswave.base.topology import View
 from elaswave.launch.exit_report import ExitReport
@@ -43,7 +43,7 @@ class WorkerLogs:
 
     def __init__(self, context: SubprocessContext) -> None:
         self._context = context
-        self._tails: list[TailLog] = []
+        self._tails: list[tail_log.TailLog] = []
 
     def for_restart(self, local_rank: int, count: int) -> OutputPaths:
         paths = (self._context.stdouts, self._context.stderrs, self._context.error_files)
@@ -77,7 +77,7 @@ class WorkerLogs:
             if tail._log_files.get(local_rank) != old_path:
                 continue
             tail._finished_events[local_rank].set()
-            successor = TailLog(
+            successor = tail_log.TailLog(
                 tail._name,
                 {local_rank: path},
                 tail._dst,
@@ -91,7 +91,7 @@ class WorkerLogs:
                 tail.stop()
 
 
-def _tails_of(context: SubprocessContext) -> list[TailLog]:
+def _tails_of(context: SubprocessContext) -> "list[tail_log.TailLog]":
     """torch's own tails: a list, or before torch 2.11 one attribute per stream."""
     tails = getattr(context, "_tail_logs", None)
     if tails is None:

@@ -146,7 +146,7 @@ def test_the_next_server_answers_for_a_lost_one_which_gets_the_newest_weights_wh
     assert len(other.answers()) == 2 + 3
     worker.learn()
     lost.restart()
-    ask_until(worker, lambda: len(lost.answers()) > 1)
+    ask_until(worker, lambda: len(lost.answers()) > 1 and len(other.answers()) > 2 + 3)
     assert worker.events[1:] == [f"generation server {lost.url} is back"]
     assert last_weights(lost) == last_weights(other) != lost.answers()[0]["weights"]
 
