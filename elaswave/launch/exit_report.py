@@ -51,6 +51,7 @@ class WorkerStatus:
     epoch: int = -1  # of its view; -1 before any
     computed_step: int = -1  # the last one whose batches it has been through, once its script has left the loop
     has_finished: bool = False  # it has seen the end of the job: only the script's own work is left
+    is_main: bool = False  # when that was last asked
     is_catching_up: bool = False  # it is a member without the state
     is_replaying: bool = False  # it replays steps that the others have done
 

@@ -19,7 +19,7 @@ from types import FrameType
 from elaswave.base.files import write_file
 from elaswave.base.patches import Patch
 from elaswave.launch.bootstrap import WORKER_ID
-from elaswave.launch.exit_report import is_worker
+from elaswave.launch.exit_report import is_worker, this_worker
 from elaswave.run.run_folder import SUCCESSION_FOLDER, current_run_folder, of_first_training
 
 MAIN_WORKER_QUESTIONS = Patch(
@@ -80,6 +80,7 @@ def note_answer(is_main: bool, *, is_of_script: bool = False) -> bool:
 
     A replay has no main worker. But its first step may have a part of the setup, such as a callback that opens a log.
     """
+    this_worker.is_main = is_main
     if not setup.is_running or not (is_of_script or is_script_asking()):
         return is_main
     if not (is_main or setup.is_of_main):

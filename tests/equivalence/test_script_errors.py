@@ -34,3 +34,10 @@ def test_the_status_tells_whether_the_job_has_done_all(place: str, job: TrainJob
 def test_the_node_of_the_failed_worker_fails_also_if_it_has_no_other(job: TrainJob):
     agents = [job.torchrun(1, "2", command=[SCRIPT, "after loop"]) for _ in range(2)]
     assert sorted(map(job.ended, agents)) == [0, 1], job.outputs(3000)
+
+
+@pytest.mark.slow
+def test_a_task_in_which_one_main_worker_after_another_fails_is_no_success(job: TrainJob):
+    agent = job.torchrun(3, command=[SCRIPT, "main between loops"])
+    assert job.ended(agent) == 1, job.outputs(3000)
+    assert "main workers in a row have failed after step 2: ValueError: the script's error" in job.output(agent)

@@ -42,6 +42,7 @@ with ew.join() as job:
             if PLACE == "after break" and step.number == 3:
                 break
         reach("between loops", loop == 0 and is_first_process_of(0))
+        reach("main between loops", loop == 0 and PLACE.startswith("main") and job.is_main)
     reach("after loop", job.is_main)
     reach("after break", job.is_main)
     if PLACE == "exit" and job.is_main:

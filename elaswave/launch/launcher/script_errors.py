@@ -1,8 +1,11 @@
 """Errors of a script that the job outlives, but that must not end as a success.
 
 A worker that fails is replaced, and the others compute its batches. Nobody repeats what it does behind the last step,
-such as saving the model. And a job of which only one worker can start is not the job that was asked for.
+such as saving the model. A task of the main worker in which the next one fails, too, is left undone. And a job of which
+only one worker can start is not the job that was asked for.
 """
+
+from collections import Counter
 
 from elaswave.launch.exit_report import ExitReport
 from elaswave.launch.launcher.local_ranks import LocalRanks, Rank
@@ -32,6 +35,11 @@ class ScriptErrors:
             final_step = self._ranks.service.final_step_after(worker_id)
             if final_step is None or final_step == report.computed_step:
                 return f"the script has failed after step {report.computed_step}: {report.error}"
+        reports = self._behind_batches.values()
+        of_main = Counter((report.computed_step, report.error) for report in reports if report.is_main)
+        for (step, error), times in of_main.items():
+            if times > 1:
+                return f"{times} main workers in a row have failed after step {step}: {error}"
         return self._why_one_is_left()
 
     def why_job_cannot_go_on(self) -> str:
