@@ -47,7 +47,7 @@ def test_runs_to_the_end_through_a_lost_worker_and_a_lost_agent(job: ToyJob):
     assert job.ended(command) == 0
     shown = job.output(command)
     assert "elaswave: run folder runs/" in shown
-    assert "elaswave: finished; see: elaswave report runs/" in shown
+    assert re.search(r"elaswave: finished; see: \S*elaswave report runs/", shown)
     (folder,) = {event["run_folder"] for event in job.events if event["event"] == "joined"}
     assert Path(folder) == (job.folder / "runs" / "latest").resolve()
 
@@ -120,7 +120,7 @@ def test_a_script_runs_with_its_own_arguments_and_loses_a_worker(job: ToyJob):
     assert stood == f"elaswave: training stood still for {duration(recovery.mttr_s)}, until step 100 was done"
     assert "view" not in shown
     assert "\x1b" not in shown, "plain lines where there is no terminal"
-    assert "elaswave: finished; see: elaswave report runs/" in shown
+    assert re.search(r"elaswave: finished; see: \S*elaswave report runs/", shown)
 
 
 def test_a_script_that_imports_elaswave_and_joins_no_job_is_told_so(job: ToyJob):

@@ -202,7 +202,7 @@ def tell_of_copies():
     def sending(self, reports):
         kind = "mended" if self._are_filled else "whole"
         is_stale = send_stale(self, reports)
-        if is_stale and job.is_main:
+        if is_stale and job.member.engine.is_main:  # job.is_main would be a question of the script
             sys.stdout.write(f"copies {kind} {job.member.step}\n")
         return is_stale
 
