@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from elaswave.base.log import log
 from elaswave.launch import bootstrap
 
 if TYPE_CHECKING:
@@ -28,7 +29,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         if status is None:
             raise
         if status and not exit_report.send(error):
-            sys.stderr.write(f"elaswave: error: {error}\n")
+            log.error(f"error: {error}")
         return status
     return 0
 
@@ -74,7 +75,7 @@ def _name_skipped(config: "Config") -> None:
         return
     texts = tokens.find_texts(path)
     if texts.skipped and os.environ.get(FOLLOWED_VARIABLE) != "1":
-        sys.stderr.write(f"elaswave: data.path = {config.data.path!r}: {texts.summary(path)}\n")
+        log.warning(f"data.path = {config.data.path!r}: {texts.summary(path)}")
 
 
 if __name__ == "__main__":

@@ -5,7 +5,6 @@ events, and deleting older ones. A failure costs one checkpoint, never the train
 """
 
 import contextlib
-import sys
 import threading
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -13,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from elaswave.base.clock import SYSTEM
+from elaswave.base.log import log
 from elaswave.config import Config
 from elaswave.core.carrier import gather_json
 from elaswave.core.identity import versions
@@ -201,7 +201,7 @@ class Checkpoints:
         if others := folders.list_checkpoints(self.folder):
             step = folders.step_of(others[-1])
             text = f"{self.folder} has checkpoints of an earlier run, up to step {step}, which this run will replace"
-            sys.stderr.write(f"elaswave: {text}; to resume instead: {self.resume_command(folders.AUTO)}\n")
+            log.warning(f"{text}; to resume instead: {self.resume_command(folders.AUTO)}")
 
     def stop_message(self, step: int) -> str:
         if not self.are_on:
@@ -304,5 +304,4 @@ def agree_on_origin(member: "Member", origin: Path | None) -> Path | None:
 
 
 def print_origin(origin: Path | None) -> None:
-    text = f"goes on from {origin}" if origin else "begins with step 1: this job has no checkpoint yet"
-    sys.stderr.write(f"elaswave: {text}\n")
+    log.info(f"goes on from {origin}" if origin else "begins with step 1: this job has no checkpoint yet")

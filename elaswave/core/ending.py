@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from types import FrameType
 
 from elaswave.base.clock import Deadline
+from elaswave.base.log import log
 from elaswave.base.patches import Patch
 from elaswave.config import ENDLESS
 from elaswave.core.joining import SoloClient
@@ -80,8 +81,7 @@ def _stop_job(member: Member, group: Group) -> None:
         text = f"stopped after step {member.step}{of_all}. {member.engine.stop_message()}"
         member.recorder.emit(Stopped, step=member.step, message=text)
         if not Command.of_this_job().is_elaswave:  # which prints it as its last line
-            sys.stderr.write(f"elaswave: {text}\n")
-            sys.stderr.flush()
+            log.warning(text)
 
 
 def note_departure(member: Member, reason: str) -> None:

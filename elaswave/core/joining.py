@@ -8,6 +8,7 @@ from signal import Signals
 
 from elaswave.base import topology
 from elaswave.base.clock import Deadline
+from elaswave.base.log import log
 from elaswave.base.processes import started_ticks
 from elaswave.base.topology import View
 from elaswave.config import Config, Numerics
@@ -83,7 +84,7 @@ class SoloClient:
         self.is_leaving = True
         self.status = SIGNALLED + signal
         self.is_interrupted = signal == Signals.SIGINT
-        sys.stderr.write(f"elaswave: {Signals(signal).name}: ending after the current step; once more to end at once\n")
+        log.info(f"{Signals(signal).name}: ending after the current step; once more to end at once")
 
     def finish(self) -> None:
         self.release()
@@ -196,7 +197,7 @@ def take_rank(member: Member) -> None:
         recorder.emit(Run, config=settings, name=name, workers=len(view.members), command=public_command())
         if not member.is_exact and member.device_kind != "cpu":
             why = "sums and kernels that are fast, not exact; a lost worker, or another run, changes the last digits"
-            sys.stderr.write(f"elaswave: training.numerics = 'fast': {why}\n")
+            log.warning(f"training.numerics = 'fast': {why}")
     recorder.emit(
         Joined,
         epoch=view.epoch,

@@ -24,6 +24,7 @@ from accelerate.state import PartialState
 from elaswave.base.clock import Deadline
 from elaswave.base.device import visible_device_name
 from elaswave.base.files import write_file
+from elaswave.base.log import log
 from elaswave.base.patches import Patch
 from elaswave.config import Config, ScriptState
 from elaswave.core.joining import wait_for_local_rank
@@ -155,9 +156,7 @@ def join(seed: int | None) -> Job:
         config = config.model_copy(update={"training": config.training.model_copy(update={"seed": seed})})
     global _is_announced
     if unedited_script and not _is_announced and starts_as_main() and not successor.is_successor():
-        sys.stderr.write(
-            f"elaswave: {unedited_script} trains elastically as it is: if a worker is lost, the others go on\n"
-        )
+        log.info(f"{unedited_script} trains elastically as it is: if a worker is lost, the others go on")
     _is_announced = True
     with _launcher_variables_restored():
         job = join_job(config)

@@ -9,7 +9,6 @@ import csv
 import math
 import os
 import signal
-import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from functools import partial
@@ -27,6 +26,7 @@ from lightning_utilities.core.rank_zero import rank_zero_only
 from torch.utils._pytree import keystr, tree_flatten_with_path, tree_map
 from torch.utils.data import DataLoader, IterableDataset
 
+from elaswave.base.log import log
 from elaswave.base.patches import Patch
 from elaswave.config import ENDLESS
 from elaswave.errors import ConfigError, WorkersDiffer
@@ -193,7 +193,7 @@ class Progress:
         except ConfigError as error:
             self._unsendable_parts.add(name)
             if self._trainer.is_global_zero:
-                sys.stderr.write(f"elaswave: new workers keep their own value, as {error}\n")
+                log.warning(f"new workers keep their own value, as {error}")
         return name not in self._unsendable_parts
 
     def _restore_checkpoint(self, checkpoint: Mapping[str, Any]) -> None:

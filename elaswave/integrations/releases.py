@@ -1,11 +1,11 @@
 """Releases of a framework that the elastic classes were not tested with."""
 
 import inspect
-import sys
 from collections.abc import Collection, Iterator
 from importlib import metadata
 from inspect import Parameter
 
+from elaswave.base.log import log
 from elaswave.base.releases import TESTED, release_of
 from elaswave.errors import ConfigError
 from elaswave.integrations.launched import starts_as_main
@@ -25,7 +25,7 @@ def check_releases(package: str, classes: Collection[type], own_methods: Collect
         for problem in _incompatibilities(kind, own_methods):
             raise ConfigError(package, version, f"{problem}, which elaswave replaces; install '{tested}'")
     if starts_as_main():
-        sys.stderr.write(f"elaswave: {package} {version} is not tested with this release; {tested} is\n")
+        log.warning(f"{package} {version} is not tested with this release; {tested} is")
 
 
 def _incompatibilities(kind: type, own_methods: Collection[str]) -> Iterator[str]:

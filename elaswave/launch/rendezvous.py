@@ -23,6 +23,7 @@ from torch.distributed.elastic.rendezvous.api import (
 
 from elaswave.base.clock import Deadline
 from elaswave.base.linux import require_linux
+from elaswave.base.log import agent_log
 from elaswave.base.topology import LOOPBACK_ONLY
 from elaswave.errors import ElasWaveError, LaunchError
 from elaswave.launch import bootstrap
@@ -43,8 +44,6 @@ POLL_S = 0.2
 SEARCH_REPORTED_S = 5.0  # a node that has not found its job says why after this time, and each time it has doubled
 SINGLE_NODE_GRACE_S = 0.05  # how long the node of a single-node job waits for an existing primary
 
-log = logging.getLogger("elaswave.launch")
-
 
 def create_handler(params: RendezvousParameters) -> "ElasticRendezvous":
     """Check all settings before any process is started, and replace torchrun's agent by ours."""
@@ -59,7 +58,7 @@ def create_handler(params: RendezvousParameters) -> "ElasticRendezvous":
 
     end_as_first_process()
     if os.environ.get(FOLLOWED_VARIABLE) == "1":
-        log.setLevel(logging.ERROR)
+        agent_log.setLevel(logging.ERROR)
     if (message := torch_contract.why_too_old()) is not None:
         raise LaunchError(message)
     settings = elasticity_of(params.config, os.environ, _module_of_workers())
@@ -74,7 +73,7 @@ def create_handler(params: RendezvousParameters) -> "ElasticRendezvous":
         os.environ.update(variables_on_one_machine())
     if params.min_nodes > 1 and are_loopback(handler.seeds):
         remedy = "unless all run on this one, name a host that all can reach"
-        log.warning("elaswave: the job needs %d nodes, and %s: %s", params.min_nodes, LOOPBACK_ONLY, remedy)
+        agent_log.warning("the job needs %d nodes, and %s: %s", params.min_nodes, LOOPBACK_ONLY, remedy)
     problems = torch_contract.problems()
     if not problems:
         from elaswave.launch.launcher import local_agent
@@ -87,8 +86,8 @@ def create_handler(params: RendezvousParameters) -> "ElasticRendezvous":
         return handler
     handler.is_supervised = True
     os.environ[bootstrap.SUPERVISE] = "1"
-    log.warning(
-        "elaswave: torchrun's agent cannot be replaced; each worker gets a supervisor instead "
+    agent_log.warning(
+        "torchrun's agent cannot be replaced; each worker gets a supervisor instead "
         "(start your own scripts with -m elaswave.launch.supervise): %s",
         "; ".join(problems),
     )
@@ -190,7 +189,7 @@ class ElasticRendezvous(RendezvousHandler):
                 return False
             if next_report.passed():
                 next_report = Deadline(2 * next_report.timeout_s)
-                log.warning("elaswave: %s", service.waits_for())
+                agent_log.warning("%s", service.waits_for())
         return True
 
     def shutdown(self) -> bool:
@@ -307,7 +306,7 @@ def _show_our_errors_plainly() -> None:
 
     def show(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
         if issubclass(kind, ElasWaveError):
-            sys.stderr.write(f"elaswave: error: {error}\n")
+            agent_log.error(f"error: {error}")
         elif kind.__name__ == "ChildFailedError":
             sys.stderr.write(f"{error}\n")
         elif kind.__name__ == "SignalException":  # it came before the workers had started

@@ -1,7 +1,6 @@
 """Asks a cloud's metadata service whether this spot machine is about to be taken back."""
 
 import json
-import logging
 import threading
 import time
 from collections.abc import Callable, Mapping
@@ -9,12 +8,12 @@ from http import HTTPStatus
 from http.client import HTTPConnection, HTTPException
 from urllib.parse import urlsplit
 
+from elaswave.base.log import agent_log
+
 ASK_EVERY_S = 1.0  # Google and Azure give 30 s of notice
 TIMEOUT_S = 2.0
 ANSWER_BYTES_MAX = 1 << 16
 FAILURES_UNTIL_WARNING = 5  # the user is told after this many failures in a row
-
-log = logging.getLogger("elaswave.launch")
 
 
 def _request(url: str, method: str, path: str, headers: Mapping[str, str], *, may_be_missing: bool = False) -> str:
@@ -78,5 +77,5 @@ def _poll_until_notice(cloud: str, url: str, notice: threading.Event) -> None:
             failures += 1
             if failures == FAILURES_UNTIL_WARNING:
                 remedy = "a notice would be missed; check elasticity.spot_cloud"
-                log.warning("elaswave: %s does not answer as %s does (%s): %s", url, cloud, error, remedy)
+                agent_log.warning("%s does not answer as %s does (%s): %s", url, cloud, error, remedy)
         time.sleep(ASK_EVERY_S)

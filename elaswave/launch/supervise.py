@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from types import FrameType
 
 from elaswave.base.clock import SYSTEM, Deadline
+from elaswave.base.log import log
 from elaswave.base.processes import describe_exit, kill_session
 from elaswave.launch import bootstrap, exit_report, successor
 from elaswave.launch.restarts import JOINED_S, Action, RestartHistory, WorkerEnd, decide, shell_status
@@ -109,8 +110,7 @@ def main() -> int:
 
 
 def _log(message: str) -> None:
-    sys.stderr.write(f"elaswave: rank {os.environ.get('RANK', '?')}: {message}\n")
-    sys.stderr.flush()
+    log.warning(f"rank {os.environ.get('RANK', '?')}: {message}")
 
 
 if __name__ == "__main__":

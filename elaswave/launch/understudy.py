@@ -20,6 +20,7 @@ from pathlib import Path
 
 from elaswave.base.clock import Deadline
 from elaswave.base.fork_channel import receive_message, send_message
+from elaswave.base.log import worker_log
 from elaswave.launch import arrival, bootstrap, seal
 from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
 
@@ -116,7 +117,7 @@ def _why_no_copy(shared: list[tuple[int, int]]) -> str:
 def _print_once(text: str) -> None:
     with contextlib.suppress(KeyError, OSError):
         Path(os.environ[RUN_FOLDER_VARIABLE], NO_COPIES_MARK).touch(exist_ok=False)
-        seal.print_line(text)
+        worker_log.warning(text)
 
 
 def _shared_memory() -> list[tuple[int, int]]:

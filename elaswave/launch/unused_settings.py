@@ -9,6 +9,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from typing import Any
 
+from elaswave.base.log import log
 from elaswave.base.patches import Patch
 from elaswave.config import DEEPSPEED_MODEL_NAME, LOOP_MODEL_NAME, Config
 from elaswave.config.given import Given, given_to_launcher, loaded, settings_among
@@ -80,7 +81,7 @@ def check(config: Config, *, informs_user: bool) -> None:
         raise ConfigError(ignored[0].key, ignored[0].value, f"{why}; start it with: {_moved_to_launcher(ignored)}")
     if ignored and informs_user:
         why = f"the script has not passed {ignored[0].word} on to elaswave.load_config"
-        sys.stderr.write(f"elaswave: {why}; unless it is its own option, use: {_moved_to_launcher(ignored)}\n")
+        log.warning(f"{why}; unless it is its own option, use: {_moved_to_launcher(ignored)}")
     if not loaded.was_called and (unused := next(_without_effect(config), None)):
         why = "has no effect, as the script decides this; set it there, or let the script read elaswave.load_config()"
         raise ConfigError(unused.key, unused.value, why)
@@ -90,7 +91,7 @@ def warn_without_job() -> None:
     """The script keeps its own processes: only its agent has a use for settings."""
     of_agent = ("elasticity.", "run.name", "run.folder")
     if keys := [given.key for given in given_to_launcher(os.environ) if not given.key.startswith(of_agent)]:
-        sys.stderr.write(f"elaswave: {', '.join(keys)}: no effect on such a script, see docs/unedited.md\n")
+        log.warning(f"{', '.join(keys)}: no effect on such a script, see docs/unedited.md")
 
 
 def _has_counted(given: Given, config: Config) -> bool:

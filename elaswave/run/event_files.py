@@ -8,7 +8,6 @@ import heapq
 import json
 import os
 import re
-import sys
 import threading
 from collections import deque
 from collections.abc import Iterator
@@ -18,6 +17,7 @@ from typing import Any
 from pydantic_core import from_json
 
 from elaswave.base.formatting import bounded_integer, for_json
+from elaswave.base.log import log
 from elaswave.run.event_reading import RawEvent, time_of
 from elaswave.run.run_folder import EVENTS_FOLDER
 
@@ -144,11 +144,7 @@ class JsonlSink:
         if self._has_complained:
             return
         self._has_complained = True
-        try:
-            where = self.path or self._folder
-            sys.stderr.write(f"elaswave: cannot write {where}, events may be lost: {error}\n")
-        except Exception:  # standard error may be closed as well
-            return
+        log.warning(f"cannot write {self.path or self._folder}, events may be lost: {error}")
 
 
 CHUNK_BYTES = 1 << 20  # limit of bytes read from one file at a time

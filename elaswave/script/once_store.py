@@ -19,8 +19,8 @@ import torch
 
 from elaswave.base.device import copy_to_device
 from elaswave.base.files import write_file
+from elaswave.base.log import worker_log
 from elaswave.errors import ConfigError
-from elaswave.launch import seal
 from elaswave.state import states
 
 FOLDER = "once"  # in the run folder; it has a folder for each span of steps
@@ -144,7 +144,7 @@ class OnceStore:
     def _warn(self, text: str) -> None:
         if not self._has_warned:
             self._has_warned = True
-            seal.print_line(text)
+            worker_log.warning(text)
 
     def _spans(self) -> dict[Span, Path]:
         if self._folder is None or not self._folder.is_dir():

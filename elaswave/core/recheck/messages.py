@@ -1,11 +1,11 @@
 """What users are told about a wrong result: where it was, its cause, and the remedy."""
 
 import os
-import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 
+from elaswave.base.log import log
 from elaswave.core.recheck.verdict import Cause, Verdict
 from elaswave.launch.launch_settings import FOLLOWED_VARIABLE
 
@@ -121,5 +121,4 @@ def _result_of(finding: Finding) -> str:
 def tell_user(message: str) -> None:
     """Print the message of an event, unless the launcher prints the run's events."""
     if os.environ.get(FOLLOWED_VARIABLE) != "1":
-        sys.stderr.write(f"elaswave: {message}\n")
-        sys.stderr.flush()
+        log.warning(message)

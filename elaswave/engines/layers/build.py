@@ -4,7 +4,6 @@ import contextlib
 import copy
 import inspect
 import os
-import sys
 from collections import deque
 from collections.abc import Callable, Collection, Mapping, Sequence
 from collections.abc import Set as AbstractSet
@@ -15,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
+from elaswave.base.log import log
 from elaswave.base.plugins import Registry, import_named
 from elaswave.config import Config, Optimizer, Precision, Rates, Training
 from elaswave.engines.layers.data.dataset import Dataset, task_span_of
@@ -288,7 +288,7 @@ def schedule_for_script_optimizer(config: Config) -> ConfigSchedule | None:
             text = (
                 f"learning rates stay those of the config (optimizer.lr = {settings.lr:g}), as this training began so"
             )
-            sys.stderr.write(f"elaswave: {text}; for others, give job.shard a schedule\n")
+            log.warning(f"{text}; for others, give job.shard a schedule")
         return partial(_schedule_with_config_rates, config=config)
     if settings.scheduler:
         return _named_schedule(settings)

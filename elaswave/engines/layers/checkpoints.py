@@ -1,6 +1,5 @@
 """What is in a checkpoint of layers: each worker's own shard of the state, copied so that training can go on."""
 
-import sys
 from collections.abc import Callable
 from dataclasses import replace
 from functools import cached_property, partial
@@ -10,6 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import torch
 
 from elaswave.base.device import ShardSlot, Wait
+from elaswave.base.log import log
 from elaswave.core.carrier import gather_rows
 from elaswave.core.member import Member
 from elaswave.engines.layers.build import began_with_config_rates
@@ -96,7 +96,7 @@ class ShardSaver:
         checkpoints.wait(timeout_s)
         outcome = checkpoints.take_outcome()  # its event would come too late
         if outcome is not None and outcome.path is not None:
-            sys.stderr.write(f"elaswave: step {step} is saved. To resume: {checkpoints.resume_command(outcome.path)}\n")
+            log.info(f"step {step} is saved. To resume: {checkpoints.resume_command(outcome.path)}")
 
     def poll_arrival(self) -> None:
         if self._arriving is not None and self._arriving.arrived.query():

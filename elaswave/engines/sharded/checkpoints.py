@@ -1,6 +1,5 @@
 """Checkpoints of a sharded state: every worker writes its rows, from memory that later steps don't change."""
 
-import sys
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
@@ -10,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
+from elaswave.base.log import log
 from elaswave.config import Numerics
 from elaswave.core.checkpoints import Content
 from elaswave.engines.sharded.kept import ShardedKept
@@ -77,7 +77,7 @@ class RowSaver(checkpoints.StateSaver):
             and KNOWS_COMPACT not in state
             and self.informs_user
         ):
-            sys.stderr.write(f"elaswave: {NOW_COMPACT}\n")
+            log.info(NOW_COMPACT)
         return state
 
     def start_saving(self, digest: str) -> None:

@@ -1,6 +1,5 @@
 """Sharded tensors that a script must not use, as they don't hold what it takes them for."""
 
-import sys
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn
@@ -9,6 +8,7 @@ import torch
 from torch import nn
 from torch.utils._pytree import tree_leaves
 
+from elaswave.base.log import log
 from elaswave.engines.sharded import torch_fsdp
 from elaswave.errors import ConfigError
 from elaswave.script.kept import is_sharded
@@ -104,7 +104,7 @@ class UnkeptTensors:
             _refuse_unkept(shape)
         if self._is_in_step() and not self._has_warned and self._kept.rank == 0:
             self._has_warned = True
-            sys.stderr.write(f"elaswave: a tensor of shape {shape} {NOT_KEPT}\n")
+            log.warning(f"a tensor of shape {shape} {NOT_KEPT}")
 
     def aliases(self, state: Sequence[torch.Tensor]) -> Aliases:
         """Before the rows are cut anew: all sharded tensors, and which parameter or tensor of the `state` each is."""

@@ -14,6 +14,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from elaswave.base.clock import Deadline
+from elaswave.base.log import worker_log
 from elaswave.config import Elasticity
 from elaswave.core.liveness import UNKNOWN_SHARE
 from elaswave.errors import ConfigError, DeadlineExceeded
@@ -241,7 +242,7 @@ class ServerPool:
             step = self._job.step + 1
             self._job.member.recorder.emit(event_fields.Server, step=step, what=what, url=url, message=message)
         elif role.is_main():
-            seal.print_line(message)
+            worker_log.warning(message)
 
 
 def _join_answers(answers: Sequence[dict[str, Any]]) -> dict[str, Any]:

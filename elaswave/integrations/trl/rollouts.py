@@ -15,6 +15,7 @@ from typing import Any
 import torch
 from torch.utils.data import IterableDataset
 
+from elaswave.base.log import worker_log
 from elaswave.errors import ConfigError
 from elaswave.integrations.launched import role
 from elaswave.integrations.trainer.metrics import is_trl_trainer, metric_lists
@@ -29,7 +30,6 @@ from elaswave.integrations.trl.metrics import (
 )
 from elaswave.integrations.trl.schedule import GenerationUse, Schedule
 from elaswave.job import Job, loop_of
-from elaswave.launch import seal
 from elaswave.script.loop.position import position_for_framework
 from elaswave.script.loop.step import Step
 from elaswave.script.once_store import Span
@@ -145,9 +145,9 @@ class Rollouts(TrainerSteps):
         before = saved.get("generation")
         if saved and role.is_main():
             if before is None and self.schedule.accumulation * self.schedule.period > 1:
-                seal.print_line(CORRECTION_NOTICE)
+                worker_log.warning(CORRECTION_NOTICE)
             elif before not in (None, generation):
-                seal.print_line(
+                worker_log.warning(
                     f"the checkpoint has steps_per_generation and num_iterations {before}, {OTHER_SIZES_ADVICE}"
                 )
         return generation
@@ -231,7 +231,9 @@ class ScoredRollouts(Rollouts):
         for name, is_set in CROSS_BATCH_ARGUMENTS.items():
             value = getattr(trainer.args, name, None)
             if value is not None and is_set(value) and schedule.workers > 1 and role.is_main():
-                seal.print_line(f"{name}={value!r} takes its statistics from one worker's batch, not from those of all")
+                worker_log.warning(
+                    f"{name}={value!r} takes its statistics from one worker's batch, not from those of all"
+                )
 
     def _replacement_methods(self) -> dict[str, Any]:
         self._plain_generate = self._trainer._generate_and_score_completions

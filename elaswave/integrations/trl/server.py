@@ -24,10 +24,10 @@ import torch
 from trl.generation.vllm_client import VLLMClient
 
 from elaswave.base.clock import Deadline
+from elaswave.base.log import worker_log
 from elaswave.errors import ConfigError
 from elaswave.integrations.trl import calls
 from elaswave.integrations.trl.calls import Call, RequestRefused, ServerLost, ServerStuck, Session, in_background
-from elaswave.launch import seal
 from elaswave.run.run_folder import current_run_folder, of_first_training
 from elaswave.state.numerics.digests import digest_of_all, flat
 
@@ -245,7 +245,7 @@ def _free_port(preferred: int) -> int:
 
 def _end_worker(url: str) -> None:
     """A broadcast that waits for a dead server blocks the device for good. The others finish the step at once."""
-    seal.print_line(
+    worker_log.warning(
         f"generation server {url} was lost while it got weights, which blocks this worker's device; it ends"
     )
     os.kill(os.getpid(), signal.SIGKILL)

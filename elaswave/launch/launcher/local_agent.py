@@ -21,6 +21,7 @@ from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElas
 from torch.distributed.elastic.multiprocessing.api import RunProcsResult, SubprocessContext
 
 from elaswave.base.clock import SYSTEM, Deadline
+from elaswave.base.log import agent_log
 from elaswave.base.patches import Patch
 from elaswave.errors import Fenced, LaunchError
 from elaswave.launch import notices, spot
@@ -51,8 +52,6 @@ WAIT_FOR_OTHERS_S = (
     2.0  # how long a node that has left waits for the others to leave, too, which decides its exit status
 )
 TORCH_SIGNALS = "TORCHELASTIC_SIGNALS_TO_HANDLE"  # at which torch kills all workers; from torch 2.9 on
-
-log = logging.getLogger("elaswave.launch")
 
 
 class PerRankContext(SubprocessContext):
@@ -87,7 +86,7 @@ class ElasticAgent(LocalElasticAgent):
                 return super().run(*args, **kwargs)
             finally:
                 for line in self._failure_lines.finish():
-                    log.warning("elaswave: %s", line)
+                    agent_log.warning("%s", line)
 
     def _start_workers(self, worker_group: WorkerGroup) -> dict[int, Any]:
         # torch's context starts each worker with this function
@@ -162,12 +161,12 @@ class ElasticAgent(LocalElasticAgent):
         return result
 
     def _show_failure_lines(self, workers: LocalWorkers) -> None:
-        if workers.rounds.keeps_processes or not log.isEnabledFor(logging.WARNING):
+        if workers.rounds.keeps_processes or not agent_log.isEnabledFor(logging.WARNING):
             return
         service = self._handler.node()
         running = [rank.process.worker_id for rank in workers.ranks.active if rank.restart_at_s is None]
         for line in self._failure_lines.poll(service.view, service.node_id, running, SYSTEM.wall()):
-            log.warning("elaswave: %s", line)
+            agent_log.warning("%s", line)
 
     def _check_other_notices(self) -> None:
         """Notices of the cloud and of other nodes act like SIGTERM, but a real one that follows is no second signal."""
@@ -201,7 +200,7 @@ class ElasticAgent(LocalElasticAgent):
             if not context.workers.rounds.needs_job:  # known only when the worker that has failed has told why
                 return
             raise error
-        log.warning("elaswave: this node is no longer part of the job (%s); joining again as a new node", error)
+        agent_log.warning("this node is no longer part of the job (%s); joining again as a new node", error)
         context.workers.kill_all()
         service = self._handler.enter_job()
         if not self._handler.is_leaving:
@@ -222,7 +221,7 @@ class ElasticAgent(LocalElasticAgent):
             when = " after the current step" if has_steps and not is_waiting else ""
             hint = "" if self._why_leaving else "; repeat it to end at once"
             why = self._why_leaving or received.name
-            log.warning("elaswave: %s: leaving%s (at most %.0f s)%s", why, when, timeout_s, hint)
+            agent_log.warning("%s: leaving%s (at most %.0f s)%s", why, when, timeout_s, hint)
         if self._handler.settings.stop_together:
             self._handler.node().stop_job()
         context.workers.rounds.ask_to_end(notices.forwarded_signal(received), Deadline(timeout_s))

@@ -4,7 +4,6 @@ Nothing is decided here: `local_workers` and `round_runner` say which rank gets 
 """
 
 import inspect
-import logging
 import socket
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
@@ -14,6 +13,7 @@ from torch.distributed.elastic.multiprocessing.api import ProcessFailure, RunPro
 from torch.distributed.elastic.multiprocessing.subprocess_handler import get_subprocess_handler
 
 from elaswave.base.clock import SYSTEM
+from elaswave.base.log import agent_log
 from elaswave.base.processes import describe_exit
 from elaswave.launch import exit_report
 from elaswave.launch.exit_report import ERROR_FILE, ExitReport
@@ -25,8 +25,6 @@ if TYPE_CHECKING:
     from elaswave.control.service.node import NodeService
 
 RETRY_START_S = 1.0
-
-log = logging.getLogger("elaswave.launch")
 
 
 @dataclass(slots=True, eq=False)
@@ -102,7 +100,7 @@ class LocalRanks:
         try:
             process = self.start_process(rank, rank.successor_variables, destination)
         except OSError as error:
-            log.warning("elaswave: cannot start a worker for local rank %d: %s", rank.local_rank, error)
+            agent_log.warning("cannot start a worker for local rank %d: %s", rank.local_rank, error)
             rank.restart_at_s = SYSTEM.monotonic() + RETRY_START_S
             return
         self.assign(rank, process, destination)

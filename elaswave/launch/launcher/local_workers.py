@@ -4,13 +4,13 @@ When a process of a job's member ends, its rank alone gets a spare or a new proc
 processes, `round_runner` starts all of them again. `restarts` decides for both whether and when.
 """
 
-import logging
 import os
 from typing import TYPE_CHECKING
 
 from torch.distributed.elastic.multiprocessing.api import RunProcsResult, SubprocessContext
 
 from elaswave.base.clock import SYSTEM, Deadline
+from elaswave.base.log import agent_log
 from elaswave.base.processes import describe_exit
 from elaswave.control.protocol.messages import Failed
 from elaswave.errors import LaunchError
@@ -33,8 +33,6 @@ if TYPE_CHECKING:
 
 GO_BACK_S = 20.0  # how long the other workers may take to end, once one has ended to go back
 
-log = logging.getLogger("elaswave.launch")
-
 
 class LocalWorkers:
     """The worker processes of a torch process context, each supervised separately; `max_restarts` holds for each rank.
@@ -55,7 +53,7 @@ class LocalWorkers:
     ) -> None:
         self.ranks = LocalRanks(context, program, service)
         if not seal.is_available() and not os.environ.get(OWN_PROCESSES):
-            log.error("elaswave: there is no standby, as %s", seal.UNAVAILABLE)
+            agent_log.error("there is no standby, as %s", seal.UNAVAILABLE)
             spares = 0
         self.spares = Spares(self.ranks, spares, max_restarts)
         self.rounds = RoundRunner(self.ranks, self.spares, max_restarts)
@@ -105,7 +103,7 @@ class LocalWorkers:
         service = self.ranks.service
         line = self._wait_notice.next_line(SYSTEM.monotonic(), service.view, service.waits_for)
         if line and self.rounds.needs_job:
-            log.warning("elaswave: %s", line)
+            agent_log.warning("%s", line)
 
     # -- one rank ----------------------------------------------------------------------------------------------
 
@@ -166,7 +164,7 @@ class LocalWorkers:
             return
         if decision.action is Action.GIVE_UP:
             if report is not None and report.lacks_state and exit_code != EXIT_DIFFERS:
-                log.warning("elaswave: local rank %d is not replaced any more: %s", rank.local_rank, decision.why)
+                agent_log.warning("local rank %d is not replaced any more: %s", rank.local_rank, decision.why)
             self._has_failed_after_loop |= worker_end.is_job_finished
             self._give_up(rank, decision.why, report)
             if problem := self._script_errors.why_job_cannot_go_on():
@@ -175,9 +173,7 @@ class LocalWorkers:
             return
         rank.restart_at_s = SYSTEM.monotonic() + decision.delay_s
         if decision.delay_s:
-            log.warning(
-                "elaswave: local rank %d is crash-looping; restart in %.1f s", rank.local_rank, decision.delay_s
-            )
+            agent_log.warning("local rank %d is crash-looping; restart in %.1f s", rank.local_rank, decision.delay_s)
         self._check_rank(rank)
 
     def _choose_next_process(self, rank: Rank) -> None:
@@ -204,12 +200,12 @@ class LocalWorkers:
             why = service.why_killed(rank.process.worker_id)
             how = f"was ended: {why}" if why else f"died: {describe_exit(exit_code)}"
             has_left = exit_code == EXIT_FENCED and not why
-            log.warning("elaswave: %s %s", _describe(rank), "has left, as it was told to" if has_left else how)
+            agent_log.warning("%s %s", _describe(rank), "has left, as it was told to" if has_left else how)
         elif exit_code == EXIT_REFUSED and rank.is_replacement and not rank.has_joined and service.error is None:
-            log.warning("elaswave: %s is not replaced any more: %s", _describe(rank), report.error)
+            agent_log.warning("%s is not replaced any more: %s", _describe(rank), report.error)
         elif exit_code == EXIT_DIFFERS:
             why = report.error if report.is_faulty else f"the new worker {report.error}"
-            log.warning("elaswave: %s is not replaced any more, as %s", _describe(rank), why)
+            agent_log.warning("%s is not replaced any more, as %s", _describe(rank), why)
 
     def _report_to_primary(self, rank: Rank, exit_code: int, report: ExitReport | None) -> None:
         """Report a worker's failure, but only one that could happen to the members as well."""
@@ -231,7 +227,7 @@ class LocalWorkers:
     def _give_up(self, rank: Rank, why: str, report: ExitReport | None) -> None:
         message = self.ranks.give_up(rank, why)
         if report is None:
-            log.error("elaswave: %s is not restarted: %s", _describe(rank), message)
+            agent_log.error("%s is not restarted: %s", _describe(rank), message)
         self.first_failure = self.first_failure or (message if report is None else report.error)
 
     # -- all ranks ---------------------------------------------------------------------------------------------

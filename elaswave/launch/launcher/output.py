@@ -14,6 +14,7 @@ from typing import NamedTuple
 from torch.distributed.elastic.multiprocessing import tail_log  # by module: `torch_contract` must see a missing class
 from torch.distributed.elastic.multiprocessing.api import SubprocessContext
 
+from elaswave.base.log import log
 from elaswave.base.topology import View
 from elaswave.launch.exit_report import ExitReport
 from elaswave.launch.restarts import error_kind_of
@@ -154,8 +155,7 @@ class ErrorPrinter:
         return f"{who} ended with an error:\n{report.trace or report.error}".rstrip()
 
     def show(self, who: str, report: ExitReport) -> None:
-        sys.stderr.write(f"elaswave: {self.line(who, report)}\n")
-        sys.stderr.flush()
+        log.warning(self.line(who, report))
 
 
 @dataclass(slots=True)

@@ -4,15 +4,14 @@ They get a new port for their process group. The script continues from its own s
 `rounds` has the decisions. For a script that joins the job, nothing happens here.
 """
 
-import logging
 import os
 import signal
-import sys
 from dataclasses import replace
 from pathlib import Path
 from typing import NoReturn
 
 from elaswave.base.clock import SYSTEM, Deadline
+from elaswave.base.log import agent_log
 from elaswave.base.processes import describe_exit
 from elaswave.base.topology import View
 from elaswave.errors import LaunchError
@@ -29,8 +28,6 @@ from elaswave.launch.unedited import marks, progress
 STOP_S = 30.0  # as with torchrun: how long a process that handles SIGTERM may take, perhaps to save a snapshot
 ERROR_MAX = 300  # characters of an error that other nodes learn
 EXIT_TOO_FEW_NODES = os.EX_UNAVAILABLE  # the same command can go on when the machines are back
-
-log = logging.getLogger("elaswave.launch")
 
 
 class RoundRunner:
@@ -117,7 +114,7 @@ class RoundRunner:
     def poll(self) -> None:
         """Call this after the processes have been polled."""
         if self._restart_message and all(map(_runs_unchanged_script, self._ranks)):
-            log.warning("elaswave: %s after %.1f s", self._restart_message, SYSTEM.monotonic() - self._stopped_s)
+            agent_log.warning("%s after %.1f s", self._restart_message, SYSTEM.monotonic() - self._stopped_s)
             self._restart_message = ""
         if any(map(self._needs_peers, self._ranks)):
             self._meet_peers()
@@ -250,7 +247,7 @@ class RoundRunner:
             wait_s = self._ranks.service.timeouts.wait_for_workers_s
             self._shortage_deadline = Deadline(wait_s)
             change = rounds.describe_change(self._round_nodes, nodes)
-            log.warning("elaswave: %s: %s; waiting %g s for another", change, lack, wait_s)
+            agent_log.warning("%s: %s; waiting %g s for another", change, lack, wait_s)
         elif self._shortage_deadline.passed():
             remedy = "if the script can go on with fewer processes, say so with --nnodes=MIN:MAX"
             _exit(f"{lack}, and no other has come within elasticity.wait_for_workers_s; {remedy}", EXIT_TOO_FEW_NODES)
@@ -259,7 +256,7 @@ class RoundRunner:
     def _judge_last_round(self, nodes: Nodes) -> float:
         """Tell why the last round has ended; returns the delay before the next one, or ends the job."""
         if refusal := next(filter(None, map(self._refusal_of, self._ranks)), ""):
-            log.warning("elaswave: %s. The script begins again as under torchrun", refusal)
+            agent_log.warning("%s. The script begins again as under torchrun", refusal)
             self._was_refused = True
             self._announce(replace(self._announcement, round=0))  # the first one of the script as it is
             return 0.0
@@ -361,5 +358,5 @@ def _runs_unchanged_script(rank: Rank) -> bool:
 
 
 def _exit(error: str, status: int) -> NoReturn:
-    sys.stderr.write(f"elaswave: error: {error}\n")
+    agent_log.error(f"error: {error}")
     raise SystemExit(status)

@@ -1,12 +1,12 @@
 """The spares of one node: when they are started, when copies of an understudy are adopted, and who takes a rank."""
 
-import logging
 import os
 import socket
 from collections.abc import Callable
 from dataclasses import dataclass
 
 from elaswave.base.clock import SYSTEM
+from elaswave.base.log import agent_log
 from elaswave.launch import exit_report
 from elaswave.launch.arrival import SPARE
 from elaswave.launch.exit_report import ExitReport
@@ -21,8 +21,6 @@ DELAY_VARIABLE = "ELASWAVE_SPARE_DELAY_S"
 DEFAULT_DELAY_S = 3.0
 """How long the members must have been unchanged before a spare is started, as its imports would slow a recovery."""
 READY_WITHIN_S = 3.0  # a lost rank waits this long for a spare that has started with the workers, and is a bit behind
-
-log = logging.getLogger("elaswave.launch")
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +74,7 @@ class Spares:
         self._spares.remove(spare)
         self._history = RestartHistory()
         self._ranks.assign(rank, spare.process, spare.destination)
-        log.info("elaswave: spare (pid %d) took over local rank %d", spare.process.pid, rank.local_rank)
+        agent_log.debug("spare (pid %d) took over local rank %d", spare.process.pid, rank.local_rank)
         return True
 
     def is_worth_waiting_for(self, waited_s: float) -> bool:
@@ -132,9 +130,9 @@ class Spares:
         self._wanted_count = 0
         is_unneeded = service.view is None or (exit_code == 0 and service.has_finished(spare.process.worker_id))
         if report is not None and report.is_replaying:
-            log.warning("elaswave: lost workers probably can't be replaced; a spare has ended: %s", report.error)
+            agent_log.warning("lost workers probably can't be replaced; a spare has ended: %s", report.error)
         elif not is_unneeded:
-            log.warning("elaswave: spares end before they are activated; starting no more")
+            agent_log.warning("spares end before they are activated; starting no more")
 
     def _is_next_due(self, will_script_join: Callable[[], bool]) -> bool:
         if not self._has_restarts_left or self._is_copy_pending():
@@ -159,7 +157,7 @@ class Spares:
         try:
             process = self._ranks.start_process(last_rank, variables, destination, copy)
         except OSError as error:
-            log.warning("elaswave: cannot start a spare: %s", error)
+            agent_log.warning("cannot start a spare: %s", error)
             self._last_change_s = SYSTEM.monotonic()
             return
         self._spares.append(_Spare(process, destination, is_copy=copy is not None))

@@ -17,7 +17,6 @@ from elaswave.launch.seal.process import (
     has_temporary_files,
     is_available,
     is_sealed,
-    print_line,
     show_output,
     tighten,
 )
@@ -33,7 +32,6 @@ __all__ = [
     "move_to_ends",
     "open_descriptors",
     "original_of",
-    "print_line",
     "remove_abandoned_folders",
     "replace_descriptor",
     "show_output",

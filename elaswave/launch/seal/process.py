@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from elaswave.base.kernels import library
+from elaswave.base.log import terminal, worker_log
 from elaswave.base.patches import Patch
 from elaswave.launch.import_hooks import AfterImport, replace_everywhere
 from elaswave.launch.seal import descriptors
@@ -81,7 +82,7 @@ def begin(job_paths: Sequence[str], began_file: Path | None = None, timeout_s: f
         _use_folder(SandboxFolder.create(job_paths, may_create=True, began_file=began_file))
         _watch_safetensors()
     elif is_available() or "ELASWAVE_NODE_SOCKET" not in os.environ:  # otherwise the agent has said so
-        print_line(UNAVAILABLE)
+        worker_log.warning(UNAVAILABLE)
     _hide_output()
 
 
@@ -112,11 +113,13 @@ def end() -> None:
     if (folder := _folder) is not None:
         _use_folder(None)
         for path, new_path in descriptors.restore_real_files().items():
-            print_line(
+            worker_log.warning(
                 f"{path} is open in a way that can't be continued: it stays as it is, the rest goes to {new_path}"
             )
         if path := folder.temporary_file_of_replay():
-            print_line(f"the replay has written {path} with untrained weights; if training reads it, use job.keep")
+            worker_log.warning(
+                f"the replay has written {path} with untrained weights; if training reads it, use job.keep"
+            )
         folder.remove()
     show_output()
 
@@ -181,6 +184,7 @@ def _hide_output() -> None:
         for stream in STREAMS:
             _real_streams[stream] = os.dup(stream)
             descriptors.replace_descriptor(stream, os.open(os.devnull, os.O_WRONLY))
+        terminal.real_stderr = _real_streams[2]
 
 
 def _show_error(show: Callable[..., object], *error: object) -> None:
@@ -191,6 +195,7 @@ def _show_error(show: Callable[..., object], *error: object) -> None:
 def show_output() -> None:
     """Print again, also in a sealed process, such as the error that ends it."""
     _flush_streams()
+    terminal.real_stderr = None
     while _real_streams:
         descriptors.replace_descriptor(*_real_streams.popitem())
 
@@ -202,11 +207,3 @@ def begin_copy(stdout: int, stderr: int) -> None:
         _use_folder(SandboxFolder.create(_job_paths, may_create=False))
     for stream, descriptor in zip(STREAMS, (stdout, stderr), strict=True):
         descriptors.replace_descriptor(_real_streams.get(stream, stream), descriptor)
-
-
-def print_line(text: str) -> None:
-    """Print a line of elaswave's own, which a sealed process doesn't hide."""
-    if _real_streams:
-        os.write(_real_streams[2], f"elaswave: {text}\n".encode(errors="replace"))
-    else:
-        sys.stderr.write(f"elaswave: {text}\n")

@@ -12,6 +12,7 @@ import os
 import sys
 from typing import Any
 
+from elaswave.base.log import log
 from elaswave.base.patches import Patch
 from elaswave.errors import ConfigError, LaunchError
 from elaswave.launch.arrival import is_spare
@@ -195,5 +196,5 @@ def _before_process_group() -> None:
     marks.note_group()
     if os.environ.get("RANK") == os.environ.get("TORCHELASTIC_RESTART_COUNT") == "0":
         what = "if one is lost, all start again from its last checkpoint; to train on instead, see docs/from_ddp.md"
-        sys.stderr.write(f"elaswave: {script} keeps its {size} processes: {what}\n")
+        log.info(f"{script} keeps its {size} processes: {what}")
         warn_without_job()

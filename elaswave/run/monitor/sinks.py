@@ -2,13 +2,13 @@
 
 import importlib.util
 import os
-import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Protocol, runtime_checkable
 
+from elaswave.base.log import log
 from elaswave.config import Config
 from elaswave.errors import ConfigError
 from elaswave.run.event_reading import RawEvent, as_number
@@ -56,7 +56,7 @@ class SafeSink:
         except Exception as error:  # an error in telemetry must not end the training
             name = type(self._sink).__name__
             self._sink = None
-            sys.stderr.write(f"elaswave: {name} has failed and gets no more events: {error!r}\n")
+            log.warning(f"{name} has failed and gets no more events: {error!r}")
 
 
 class LoggingWorker:

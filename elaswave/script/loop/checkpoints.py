@@ -1,6 +1,5 @@
 """When a training loop saves its state, what is in the checkpoint, and which one it resumes from."""
 
-import sys
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -11,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from elaswave.base.device import CPU, never_used_memory, record_event
+from elaswave.base.log import log
 from elaswave.config import LOOP_MODEL_NAME
 from elaswave.core.carrier import gather_rows
 from elaswave.core.checkpoints import Content, changed_settings, optimizer_settings, print_origin, why_other_training
@@ -252,7 +252,7 @@ class StateSaver:
         state["next_step"] = None if going_back_to else read_reference(origin)  # going back compares steps itself
         state["per_step"] = manifest.setting("training", "train_batch_size")
         for text in changed_settings(member, manifest, self._settings(script_seed)) if self.informs_user else ():
-            sys.stderr.write(f"elaswave: goes on as stored: {text}\n")
+            log.warning(f"goes on as stored: {text}")
         self._checkpoints.saved_step = state["step"]
         member.checkpoints.origin = origin
         return state

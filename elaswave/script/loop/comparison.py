@@ -1,6 +1,5 @@
 """Compares one worker's weights and buffers with those of the others, in every step."""
 
-import sys
 import zlib
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
@@ -8,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from elaswave.base.device import PendingRead
+from elaswave.base.log import log
 from elaswave.core.recheck.verdict import FEW_ELEMENTS, outvoted
 from elaswave.errors import Differs, WorkersDiffer
 from elaswave.script.kept import LOOSE
@@ -163,10 +163,10 @@ class StateComparison:
         if loop.member.step and not self._is_watched:
             self._is_watched = True
             if loop.is_main:
-                sys.stderr.write(
-                    f"elaswave: the buffer {name} has changed on some workers only, between two steps. All have its "
+                log.warning(
+                    f"the buffer {name} has changed on some workers only, between two steps. All have its "
                     "value on the main worker now. If that worker is lost just then, the change is lost, too: use the "
-                    "model in eval() mode there, or do the same on all workers\n"
+                    "model in eval() mode there, or do the same on all workers"
                 )
 
 

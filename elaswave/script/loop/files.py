@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from elaswave.base.files import write_file
+from elaswave.base.log import worker_log
 from elaswave.errors import ConfigError, ElasWaveError, PeerLost
-from elaswave.launch import seal
 from elaswave.script.loop.main_tasks import main_tasks
 from elaswave.script.loop.outside_training import ANOTHER_HAS_FAILED, OutsideTraining, name_of
 from elaswave.script.loop.position import position_for_script
@@ -168,7 +168,7 @@ class Files:
         if not last.is_file():
             with suppress(OSError):
                 missed.unlink()  # job.save would have replaced it; the script must not load it for the newer one
-            seal.print_line(
+            worker_log.warning(
                 f"{missed} is missing until the script saves it again: job.save has written it to {last.parent}, the "
                 "folder of another process, where it can't be found. Give what the script loads again one path in all "
                 "processes"

@@ -4,7 +4,7 @@ import math
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
-from elaswave.launch import seal
+from elaswave.base.log import worker_log
 from elaswave.script.kept import is_sharded
 from elaswave.script.variables.changes import format_paths
 
@@ -47,7 +47,7 @@ class Hints:
     def tell(self, topic: str, text: str) -> None:
         if self.is_due(topic):
             self._told_topics.add(topic)
-            seal.print_line(text)
+            worker_log.warning(text)
 
     def tell_of_counters(self, paths: Sequence[str]) -> None:
         """These values of the script change with every batch that it computes, as a sum of losses does."""

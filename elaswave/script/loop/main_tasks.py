@@ -20,11 +20,12 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from elaswave.base.clock import Deadline
+from elaswave.base.log import worker_log
 from elaswave.base.topology import View
 from elaswave.core.replacements import make_room_if_chosen
 from elaswave.core.stay import Stay, current_stay
 from elaswave.errors import DeadlineExceeded, ElasWaveError, PeerLost
-from elaswave.launch import seal, successor
+from elaswave.launch import successor
 from elaswave.launch.bootstrap import is_worker_itself
 from elaswave.links.mesh import POLL_MAX_S, Mesh
 from elaswave.script.loop.handover import Answer
@@ -212,7 +213,7 @@ class MainTasks:
     def _tell(self, text: str) -> None:
         if text != self._told:
             self._told = text
-            seal.print_line(text)
+            worker_log.warning(text)
 
     # -- barriers ------------------------------------------------------------------------------------------------
 

@@ -4,9 +4,9 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
+from elaswave.base.log import worker_log
 from elaswave.config import Denormals
 from elaswave.core.denormals import choose_denormals
-from elaswave.launch import seal
 from elaswave.script.variables.changes import format_paths
 from elaswave.state.numerics.digests import Digests
 
@@ -88,6 +88,6 @@ def restore_script_state(loop: "Loop") -> None:
     loop.inherited_script_state = {}
     if inherited.get("causes") and loop.is_main and (loop.first_index or not loop.replay.has_inherited):
         causes = format_paths(inherited["causes"])
-        seal.print_line(f"the resumed run may lack what the steps that it has not replayed have made of {causes}")
+        worker_log.warning(f"the resumed run may lack what the steps that it has not replayed have made of {causes}")
     loop.script.restore(inherited.get("values"), tells=loop.is_main)
     loop.script.restore_older(inherited.get("changes"), tells=loop.is_main)

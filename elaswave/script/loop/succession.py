@@ -15,6 +15,7 @@ from collections import Counter
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
+from elaswave.base.log import worker_log
 from elaswave.errors import ConfigError, Differs, Fenced, PeerLost
 from elaswave.launch import seal, successor
 from elaswave.launch.node_client import NodeClient
@@ -84,7 +85,7 @@ class Leader:
                 self._state = self._state or (handover.write(_state_of(loop)), point)
             name = handover.send(Request(*loop.replay.lend(has_ended=loop.member.has_finished), *self._state))
         except (OSError, RuntimeError, ConfigError) as error:
-            seal.print_line(f"the state can't be written for the main worker's successor: {error}")
+            worker_log.warning(f"the state can't be written for the main worker's successor: {error}")
             return None
         finally:
             self._is_busy = False
@@ -115,7 +116,7 @@ class Leader:
         view = loop.member.client.newest_view
         if view.successor is not None and view.main != self._told_of:
             self._told_of = view.main
-            seal.print_line(WAITING)
+            worker_log.info(WAITING)
         handover = Handover.of(view, loop.member.run_folder)
         if handover is not None and handover != self._handover:
             self.close()

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, NoReturn
 
 from elaswave.base.clock import Deadline
 from elaswave.base.files import write_file
+from elaswave.base.log import worker_log
 from elaswave.base.topology import View
 from elaswave.config import ScriptState
 from elaswave.errors import ConfigError, DeadlineExceeded, Differs, ElasWaveError, Faulty, Fenced, WorkersDiffer
@@ -192,7 +193,7 @@ class Fallback:
 
     def _tell(self, message: str) -> None:
         self._member.recorder.emit(Error, message=message)
-        seal.print_line(message)
+        worker_log.warning(message)
 
     def _end_worker(self) -> NoReturn:
         """Without the script's handlers, which might save a model that is wrong."""

@@ -9,8 +9,8 @@ from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from elaswave.base.log import worker_log
 from elaswave.config import ScriptState
-from elaswave.launch import seal
 from elaswave.script.loop.sized_steps import Steps
 from elaswave.script.replay import budget
 from elaswave.script.replay.budget import Budget
@@ -171,7 +171,7 @@ class Inspector:
         if lasting and not self._has_told:
             self._has_told = True
             if self._loop.is_main:
-                seal.print_line(
+                worker_log.warning(
                     f"new workers and resumed runs must replay all steps, as {format_paths(lasting[:CAUSES_MAX])} "
                     "changes all the time, and is no plain value. To make them fast, compute it from step.number, or "
                     "use numbers, tensors, lists and dicts: see docs/new_workers.md"

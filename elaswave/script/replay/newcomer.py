@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING
 import torch
 
 from elaswave.base.clock import Deadline
+from elaswave.base.log import worker_log
 from elaswave.base.patches import Patch
-from elaswave.launch import arrival, seal, understudy
+from elaswave.launch import arrival, understudy
 from elaswave.launch.node_client import NodeClient
 from elaswave.run.events import StepPart
 from elaswave.script.loop.succession import as_successor
@@ -88,7 +89,7 @@ class Newcomer:
         if self._print_at_s is not None and (self._workers.is_first or not replay.is_resuming):
             who = "the resumed run" if replay.is_resuming else f"the new worker of rank {self._member.rank}"
             share = replay.journal.position / len(replay.journal)
-            seal.print_line(f"{who} replays past steps: {self.steps:,} are done ({share:.0%})")
+            worker_log.info(f"{who} replays past steps: {self.steps:,} are done ({share:.0%})")
         self._print_at_s = now_s + PRINT_EVERY_S
 
     def _stand_by(self, client: NodeClient) -> None:

@@ -10,9 +10,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from elaswave.base.log import worker_log
 from elaswave.core.identity import digest_of, versions
 from elaswave.errors import ConfigError
-from elaswave.launch import seal
 from elaswave.script.replay.fallback import Mode
 from elaswave.state.checkpoint import folders
 
@@ -99,9 +99,9 @@ class Verification:
         if not loop.is_main:
             return
         if not changed:
-            seal.print_line(f"{problem}, with the same script and settings: data, files or the machine may differ")
+            worker_log.warning(f"{problem}, with the same script and settings: data, files or the machine may differ")
         elif has_skipped:
-            seal.print_line(
+            worker_log.warning(
                 f"{problem}, as expected with another {', '.join(changed[:NAMED_MAX])}. If that should change nothing, "
                 "resume with --elasticity.script_state=replay"
             )

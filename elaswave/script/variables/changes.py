@@ -14,9 +14,10 @@ import torch
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_leaves
 
+from elaswave.base.log import worker_log
 from elaswave.config import ScriptState
 from elaswave.core.carrier import gather_json, gather_rows
-from elaswave.launch import seal, successor
+from elaswave.launch import successor
 from elaswave.links.group import Group
 from elaswave.run.event_fields import Variables
 from elaswave.run.events import Recorder
@@ -229,7 +230,7 @@ class Changes:
             recorder.emit(Variables, restored=restored, different=different)
         if warned_of:
             remedy = "if the training needs any of it, see docs/new_workers.md"
-            seal.print_line(f"{who} keeps its own {format_paths(warned_of)}, which differ and aren't sent; {remedy}")
+            worker_log.warning(f"{who} keeps its own {format_paths(warned_of)}, which differ and aren't sent; {remedy}")
 
     def _is_equal(self, change: Change, value: Value) -> bool:
         """The digest of a tuple with objects tells only its length, and its entries can't be set one by one."""

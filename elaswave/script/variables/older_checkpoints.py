@@ -16,7 +16,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from elaswave.launch import seal
+from elaswave.base.log import worker_log
 from elaswave.script.variables import objects
 from elaswave.script.variables.changes import format_paths
 from elaswave.script.variables.objects import Roots
@@ -46,7 +46,7 @@ def restore(stored: Sequence[Any], roots: Roots, *, tells: bool) -> None:
             except Exception:
                 lacking.append(path)
     if lacking and tells:
-        seal.print_line(f"the resumed run lacks what the script had changed of {format_paths(lacking)}")
+        worker_log.warning(f"the resumed run lacks what the script had changed of {format_paths(lacking)}")
 
 
 def _follow(roots: Roots, path: str) -> Any:

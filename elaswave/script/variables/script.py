@@ -6,8 +6,8 @@ from typing import Any
 
 import torch
 
+from elaswave.base.log import worker_log
 from elaswave.config import ScriptState
-from elaswave.launch import seal
 from elaswave.links.group import Group
 from elaswave.run.events import Recorder
 from elaswave.script.kept import Kept, KeptValues
@@ -143,7 +143,7 @@ class Script:
         if is_offered_again and undo is not None:
             undo.put_back()
             if paths := undo.too_large():
-                seal.print_line(
+                worker_log.warning(
                     f"the repeated step changes {format_paths(paths)} a second time: give such large ones to job.keep"
                 )
 

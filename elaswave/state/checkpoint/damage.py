@@ -2,13 +2,13 @@
 
 import io
 import json
-import sys
 import zipfile
 from collections import defaultdict
 from collections.abc import Iterable
 from pathlib import Path
 from typing import IO
 
+from elaswave.base.log import log
 from elaswave.state.checkpoint import folders
 
 CHUNK_BYTES = 1 << 24
@@ -18,7 +18,7 @@ def report_damage(folder: Path) -> str:
     """What is wrong with a checkpoint, of which the user is told; empty if nothing is. Reads all of it."""
     damage = _damage_of(folder) if (folder / folders.MANIFEST_FILE).exists() else _damage_of_deepspeed(folder)
     if damage:
-        sys.stderr.write(f"elaswave: passing over {folder}, which is damaged: {damage}\n")
+        log.warning(f"passing over {folder}, which is damaged: {damage}")
     return damage
 
 

@@ -14,7 +14,7 @@ def test_only_the_notice_for_this_machine_counts(cloud):
         assert spot.watch(cloud, metadata.url).wait(30)
 
 
-def test_a_service_that_fails_is_named_once_and_asked_again(monkeypatch, caplog):
+def test_a_service_that_fails_is_named_once_and_asked_again(monkeypatch, capsys):
     answers = iter([*[OSError("no route")] * (2 * spot.FAILURES_UNTIL_WARNING), True])
 
     def has_notice(_url: str) -> bool:
@@ -25,4 +25,4 @@ def test_a_service_that_fails_is_named_once_and_asked_again(monkeypatch, caplog)
     monkeypatch.setitem(spot.HAS_NOTICE, "aws", has_notice)
     monkeypatch.setattr(spot, "ASK_EVERY_S", 0.0)
     assert spot.watch("aws", "http://127.0.0.1:1").wait(30)
-    assert caplog.text.count("a notice would be missed") == 1
+    assert capsys.readouterr().err.count("a notice would be missed") == 1

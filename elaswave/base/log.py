@@ -1,0 +1,43 @@
+"""The logger `elaswave`, through which the library's messages go.
+
+By default it prints "elaswave: MESSAGE" to stderr from level INFO, and does not propagate to the root logger: a script
+that calls `logging.basicConfig` sees no message twice. Scripts configure it like any other logger.
+"""
+
+import contextlib
+import logging
+import os
+import sys
+
+log = logging.getLogger("elaswave")
+"""In the write sandbox its messages are hidden with the script's output: the other workers have printed the same."""
+worker_log = log.getChild("worker")
+"""For what only this process can tell. Shown in the write sandbox, too."""
+agent_log = log.getChild("launch")
+"""For torchrun's agent. Under `elaswave run` it shows errors only, since the command prints the run's events."""
+
+
+class TerminalHandler(logging.Handler):
+    """Writes to whatever `sys.stderr` is at the moment, and never raises."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.setFormatter(logging.Formatter("elaswave: %(message)s"))
+        self.real_stderr: int | None = None  # the terminal's descriptor while the write sandbox hides all output
+
+    def emit(self, record: logging.LogRecord) -> None:
+        line = self.format(record) + "\n"
+        with contextlib.suppress(OSError, ValueError, AttributeError):  # stderr is closed, or None
+            if self.real_stderr is not None and record.name == worker_log.name:
+                os.write(self.real_stderr, line.encode(errors="replace"))
+            else:
+                sys.stderr.write(line)
+                sys.stderr.flush()
+
+
+terminal = TerminalHandler()
+if not log.handlers:  # otherwise the script has configured the logger before this import
+    log.addHandler(terminal)
+    log.propagate = False
+if log.level == logging.NOTSET:
+    log.setLevel(logging.INFO)
