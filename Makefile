@@ -11,7 +11,7 @@ PIP := $(BIN)/python -m pip install -qq --disable-pip-version-check
 COMPILE = $(BIN)/python -m compileall -q elaswave  # where PYTHONDONTWRITEBYTECODE is set, each worker would do it
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test lint mutants matrix bench gpu clean
+.PHONY: help demo test lint docs mutants matrix bench gpu clean
 
 help:  ## list the targets
 	@sed -n 's/^\([a-z]*\):.*## /  make \1	/p' $(MAKEFILE_LIST)
@@ -27,6 +27,10 @@ lint: .venv/.stamp-dev  ## check style, types and layers
 	@$(BIN)/ruff format --check .
 	@$(BIN)/pyrefly check
 	@$(BIN)/lint-imports
+
+docs: .venv/.stamp-docs  ## build the manual as a site in build/site; a broken link fails it
+	@$(BIN)/mkdocs build --strict
+	@echo "to read it: $(BIN)/mkdocs serve"
 
 mutants: .venv/.stamp-mutation  ## see whether tests notice wrong decisions; SEED, COUNT and ONLY draw the sample
 	@PYTHONPATH=tests $(BIN)/python -m support.mutation --seed $(SEED) --count $(COUNT) '$(ONLY)'
@@ -71,6 +75,11 @@ clean:  ## remove the environment and all caches; runs are kept
 .venv/.stamp-mutation: .venv/.stamp-dev
 	@echo "==> installing mutmut"
 	@$(PIP) -e '.[mutation]'
+	@touch $@
+
+.venv/.stamp-docs: .venv/.stamp-run
+	@echo "==> installing mkdocs"
+	@$(PIP) -e '.[docs]'
 	@touch $@
 
 .venv/.stamp-gpu: pyproject.toml $(wildcard elaswave/base/kernels/*.c) .venv/.stamp-torch
