@@ -9,6 +9,8 @@ from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 
+import grimp
+
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGE = ROOT / "elaswave"
 MODULES = sorted(PACKAGE.rglob("*.py"))
@@ -64,6 +66,13 @@ def parse(path: Path) -> ast.Module:
 
 def test_layers():
     check("lint-imports", "--no-cache")
+
+
+def test_no_file_of_the_core_or_the_loop_imports_in_a_circle():
+    graph = grimp.build_graph("elaswave", exclude_type_checking_imports=True, cache_dir=None)
+    modules = graph.find_descendants("elaswave.core") | graph.find_descendants("elaswave.script.loop")
+    imports = [(module, imported) for module in modules for imported in graph.find_modules_directly_imported_by(module)]
+    assert [chain for module, imported in imports if (chain := graph.find_shortest_chain(imported, module))] == []
 
 
 def test_types():

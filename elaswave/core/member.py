@@ -65,7 +65,6 @@ class Member:
         stay: of this process since its last training; None if this is its first.
         starts_as_main: this worker prints and writes for all until the training begins.
         stays_in_job: the training has ended, and this process is still a member.
-        step: the last committed step; 0 before the first.
         last_step: the job ends after it: `training.steps`, unless the script leaves its loop earlier.
         has_committed_step: some member has committed a step in this job.
         has_left: this worker has left on purpose, or is not needed.
@@ -90,7 +89,7 @@ class Member:
         self.recorder = recorder
         self._probe = probe
         self.engine = Engine()
-        self.step = 0
+        self._step = 0
         self.loss = float("nan")
         self.last_step = config.training.steps
         self.run_folder = current_run_folder()
@@ -136,6 +135,15 @@ class Member:
         client.on_view = self._on_view
         if stay is None and (control := client.fileno()) is not None:
             mesh.attach(control, client.on_readable)
+
+    @property
+    def step(self) -> int:
+        """The last committed step; 0 before the first."""
+        return self._step
+
+    def set_step(self, step: int) -> None:
+        """A step is committed, or the engine has restored the state after one; a loop does so by `Loop.move_to`."""
+        self._step = step
 
     def close(self) -> None:
         self.engine.close()

@@ -76,7 +76,7 @@ def commit_step(member: Member) -> None:
 
 def record_commit(member: Member, result: StepResult) -> None:
     """A step counts. A recovery calls this, too, if a loss has come between the agreement and here."""
-    member.step = result.number
+    member.set_step(result.number)
     member.loss = result.loss
     member.mark_begun()
     if result.is_typical:

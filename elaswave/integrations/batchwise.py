@@ -159,11 +159,11 @@ class BatchwiseTraining:
     def _batches_of(self, step: Step) -> Iterator[Any]:
         loop = loop_of(self.job)
         self._batches = batches_of(loop, step)
-        loop.has_stepped = False
+        loop.optimizer_hooks.has_stepped = False
         self._next_batch = next(self._batches, NO_BATCH)
         while self._next_batch is not NO_BATCH:
             yield from self._offer_batch(self._next_batch)
-        if not loop.has_stepped and not self.was_step_skipped():
+        if not loop.optimizer_hooks.has_stepped and not self.was_step_skipped():
             why = (
                 f"no optimizer has used the gradients of the whole step: call step() after every {self._backward_name}"
             )

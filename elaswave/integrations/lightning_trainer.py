@@ -403,7 +403,7 @@ class TrainerStrategy(SingleDeviceStrategy):
             limit=fit.max_batches * per_step,
         )
         self.lightning_module.log = self.__log
-        loop_of(job).steps_by_closure = True
+        loop_of(job).optimizer_hooks.steps_by_closure = True
         loop_of(job).inspector.follow_framework(partial(_logged_names, trainer))
         loop_of(job).after_handover = partial(self.__after_handover, progress)
         loop_of(job).trackers.find_run_ids = partial(run_ids_of, trainer.loggers)

@@ -276,10 +276,10 @@ class Training(Engine):
                     digest=restored.digest,
                 )
                 record_commit(member, result)
-            member.step = restored.step
+            member.set_step(restored.step)
             member.loss = restored.loss
         elif (path := checkpoints.find_origin(member, self.engine.real)) is not None:
-            member.step = checkpoints.resume(path, self.engine.real, layout_of(self.engine.zero, group.size), group)
+            member.set_step(checkpoints.resume(path, self.engine.real, layout_of(self.engine.zero, group.size), group))
             self._tried_saving_step = member.step
         else:
             choose_denormals(member, Denormals.FLUSH)

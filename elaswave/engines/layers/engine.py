@@ -407,7 +407,7 @@ def resume(engine: LayersEngine, restored: Restored) -> None:
     if engine.state.has_layout and restored.version == engine.member.step + 1:
         record_commit(engine.member, engine.closing_step.result(restored.version, restored.digest))
     engine.state.enter(restored.shards, restored.migration, restored.digest, restored.weight_digests, restored.source)
-    engine.member.step = restored.version
+    engine.member.set_step(restored.version)
     engine.stage.bind()
     engine.open_step.resume(restored.salvage.computed_passes, keeps_sums=not restored.salvage.discards_sums)
     engine.open_step.scales = restored.salvage.scales

@@ -37,7 +37,7 @@ from elaswave.links.spans import Messages
 from elaswave.run.run_folder import has_begun
 from elaswave.script.kept import is_sharded
 from elaswave.script.loop.engine import LoopEngine
-from elaswave.script.loop.state import script_state_of
+from elaswave.script.loop.state import adopt_position, script_state_of
 from elaswave.script.loop.step import Step
 from elaswave.script.optimizer_trials import steps_by_row
 from elaswave.state import states
@@ -171,11 +171,7 @@ class ShardedEngine(LoopEngine):
     def adopt_state(self, sent: Mapping[str, Any]) -> None:
         """This new worker gets its rows when it begins the next step together with the others."""
         loop = self.loop
-        self.member.step = sent["step"]
-        loop.steps_before = sent["before"]
-        loop.next_batch = sent["place"]
-        loop.seed, loop.script_seed = sent["seed"]
-        loop.batches.reseed(loop.data_seed)
+        adopt_position(loop, sent)
         loop.main_id = sent["main"]
         loop.num_shared = len(self.kept.objects)
 
@@ -309,8 +305,7 @@ class ShardedEngine(LoopEngine):
         loop = self.loop
         loop.comparison.commit()
         weights = self.kept.start_digest(self.member.mesh.read) if loop.compares_weights(step.number) else None
-        loop.next_batch = step.epoch, step.batches.stop
-        self.member.step = step.number
+        loop.move_to(step.number, next_batch=step._next_batch)
         self.rows.copy_state(f"has ended step {step.number}", weights)
 
     def _recover_behind_step(self) -> None:

@@ -178,7 +178,7 @@ class CommittedRows:
     def note_first_batch(self) -> None:
         """The state with which a loop begins was copied before its first batch was known."""
         if self._committed is not None and self._committed.unsharded["place"] is None:
-            self._committed.unsharded["place"] = self._loop.next_batch
+            self._committed.unsharded["place"] = self._loop.cursor.next_batch
 
     # -- from a checkpoint -------------------------------------------------------------------------------------
 
@@ -225,12 +225,12 @@ class CommittedRows:
         unsharded, leaves, own_shard = self._fetch(decision, reports)
 
         step_before = self._member.step
-        self._member.step = decision.version
+        loop.move_to(decision.version)
         newest_cut = max(cut for report in reports for _, cut, *_ in report["has"])
         try:
             self._copy_on_hosts(unsharded, own_shard, leaves, max(0, newest_cut + 1), weights_digest)
         except PeerLost:
-            self._member.step = step_before
+            loop.move_to(step_before)
             raise
         if any(report["stranded"] for report in reports):
             raise self.save_stranded()

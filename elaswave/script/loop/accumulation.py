@@ -82,7 +82,7 @@ class UnusedGradients:
             f"over steps. To accumulate, give job.steps batches_per_step={batches}, and call optimizer.step() in every "
             "step; to leave a step out, call zero_grad() in it"
         )
-        if (was_suspect or first - loop.steps_before <= EARLY_STEPS) and not self._has_gradients():
+        if (was_suspect or first - loop.cursor.steps_before <= EARLY_STEPS) and not self._has_gradients():
             raise ConfigError("optimizer.step()", f"step {step.number}", why)
         loop.hints.tell("unused", why)
 

@@ -113,8 +113,8 @@ class Admission:
         member = self._member
         workers = self._workers
         world = member.world()
-        if can_join and self._loop.next_batch is not None:
-            self._loop.batches.shuffle_ahead(self._loop.next_batch[0])
+        if can_join and self._loop.cursor.next_batch is not None:
+            self._loop.batches.shuffle_ahead(self._loop.cursor.next_batch[0])
         try:
             peers = [world.members.index(worker_id) for worker_id in workers.ids]
             self._sends = [world.isend(_signal(), peer, READY_TAG) for peer in peers]

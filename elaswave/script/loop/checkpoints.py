@@ -70,11 +70,10 @@ def start_training(loop: "Loop") -> int:
     training = loop.member.config.training
     loop.saver.informs_user = loop.workers.is_first
     request = loop.rechecks.referee.going_back.request
-    loop.checkpoint_state = loop.saver.resume(loop.script_seed, request.checkpoint if request else "")
+    loop.checkpoint_state = loop.saver.resume(loop.cursor.script_seed, request.checkpoint if request else "")
     loop.is_founder = True
-    if "seed" not in training.model_fields_set and loop.script_seed < SCRIPT_SEED_LIMIT:
-        loop.seed = key_of(training.seed, loop.script_seed)
-        loop.batches.reseed(loop.data_seed)
+    if "seed" not in training.model_fields_set and loop.cursor.script_seed < SCRIPT_SEED_LIMIT:
+        loop.move_to(loop.member.step, seed=key_of(training.seed, loop.cursor.script_seed))
     if loop.checkpoint_state is None:
         return loop.index
     if loop.has_skipped_epochs and loop.checkpoint_state["loop"] != loop.first_index:

@@ -123,7 +123,7 @@ class Evaluation(SharedBatches):
             self._begin_batch()
             position = loop.member.step, EVALUATION, self._number, number
             loop.seed_generators(*position)
-            with loop.generators.seeded(loop.seed, *position):
+            with loop.generators.seeded(loop.cursor.seed, *position):
                 yield batch
             loop.engine.after_batch()
             loop.buffers.end_batch(None)  # undoes changes to the statistics of a model that is in train() mode
@@ -145,7 +145,7 @@ def share(loop: "Loop", loader: Any) -> Evaluation:
     def upcoming(position: BatchPosition) -> Iterator[BatchPosition]:
         return ((0, number) for number in loop.assignment.missing() if number > position[1])
 
-    batches = Batches(loader, key_of(loop.seed, loop.member.step, EVALUATION, loop.num_evaluations), upcoming)
+    batches = Batches(loader, key_of(loop.cursor.seed, loop.member.step, EVALUATION, loop.num_evaluations), upcoming)
     if (size := batches.exact_size()) is None:
         why = "is iterable or endless, and has no known length, so it can't be shared out; loop over it on every worker"
         raise ConfigError("job.share", type(batches).__name__, why)

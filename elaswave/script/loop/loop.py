@@ -10,8 +10,6 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any
 
 import torch
-from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
-from torch.utils.hooks import RemovableHandle
 
 from elaswave.base.device import CPU, release_freed_memory, retain_freed_memory
 from elaswave.config import Denormals
@@ -28,14 +26,7 @@ from elaswave.script.data import bookmark
 from elaswave.script.data.batches import Batches
 from elaswave.script.data.epochs import BatchPosition, Epochs, LoopRequest
 from elaswave.script.data.generators import OwnGenerators, script_variables
-from elaswave.script.data.seeds import (
-    BEFORE_BATCHES,
-    SCRIPT_SEED_LIMIT,
-    Generator,
-    generators_of,
-    keep_initial_seed,
-    seed_all,
-)
+from elaswave.script.data.seeds import BEFORE_BATCHES, Generator, generators_of, keep_initial_seed, seed_all
 from elaswave.script.kept import Kept
 from elaswave.script.loop import state
 from elaswave.script.loop.accumulation import UnusedGradients
@@ -50,7 +41,8 @@ from elaswave.script.loop.gradients import Gradients
 from elaswave.script.loop.hints import LOOP_PACKAGES, Hints
 from elaswave.script.loop.main_tasks import main_tasks
 from elaswave.script.loop.once import Once
-from elaswave.script.loop.position import Position, position_for_script
+from elaswave.script.loop.optimizer_hooks import OptimizerHooks
+from elaswave.script.loop.position import Cursor, Position, position_for_script
 from elaswave.script.loop.rechecks import Rechecks
 from elaswave.script.loop.reports import Reports
 from elaswave.script.loop.saved_scales import take_scales
@@ -86,8 +78,6 @@ class Loop:
     Attributes:
         index: number of the loop that the script is in, from 0.
         first_index: of the script's first loop; later than 0 if it has loaded a checkpoint, or `has_skipped_epochs`.
-        steps_before: number of the last step before that loop.
-        next_batch: the first one of the next step; None until the loop has begun.
         older_batches_per_step: in a checkpoint that doesn't name its next batch; 0 if that is unknown.
         num_shared: number of kept objects that are the same on all workers.
         main_id: of the main worker, until it fails; then of the survivor that leads, until a successor has joined.
@@ -101,8 +91,6 @@ class Loop:
         is_ending: the script has come to the end of its training.
         step_is_abandoned: a member was lost in this step, which will be offered again; nothing counts until then.
         is_computing: the script is in the loop over a step's batches.
-        has_stepped: an optimizer has done a step; who wants to know resets it.
-        steps_by_closure: optimizers call closures for the gradients, so they may start before the batches are computed.
     """
 
     # from the engine
@@ -147,16 +135,14 @@ class Loop:
         self.files = Files(self)
         self.hints = Hints(self)
         self.once = Once(self)
+        self.optimizer_hooks = OptimizerHooks(self)
 
         self.index = -1
         self.first_index = 0
         self.has_skipped_epochs = False
-        self.steps_before = 0
-        self.next_batch: BatchPosition | None = None
+        self._cursor = Cursor(seed=member.config.training.seed)
         self.older_batches_per_step = 0
         self.num_shared = 0
-        self.seed = member.config.training.seed
-        self.script_seed = SCRIPT_SEED_LIMIT
         self.main_id = ""
         self.is_founder = False
         self.checkpoint_state: Mapping[str, Any] | None = None
@@ -172,16 +158,10 @@ class Loop:
         self.is_ending = False
         self.step_is_abandoned = False
         self.is_computing = False
-        self.has_stepped = False
-        self.steps_by_closure = False
         self._step_began_s = 0.0
         self._closed_step: Step | None = None
         self._is_last_by_break = False
         self._attribute_generators: list[Generator] = []
-        self._optimizer_hooks: list[RemovableHandle] = []
-        self._was_noting_numbers: list[
-            bool
-        ] = []  # whether numbers were noted when the optimizers began that are stepping
 
     # -- the steps of a loop -----------------------------------------------------------------------------------
 
@@ -241,8 +221,8 @@ class Loop:
         """Find the epoch of the next step, whose length may differ from earlier ones; false if the loop is over."""
         request = self.request
         last_step_before = self.epochs.last_step
-        assert self.next_batch is not None
-        epoch, number = self.next_batch
+        assert self._cursor.next_batch is not None
+        epoch, number = self._cursor.next_batch
         while epoch != self.epochs.stop_epoch:
             size = request.limited(self.batches.size(epoch, range(number, number + request.batches_per_step)))
             if size is None or number < size:
@@ -253,8 +233,8 @@ class Loop:
             number = 0
         else:
             size = self.epochs.epoch_size
-        self.next_batch = epoch, number
-        self.epochs = replace(self.epochs, last_done_step=self.member.step, next_batch=self.next_batch, epoch_size=size)
+        self._cursor = replace(self._cursor, next_batch=(epoch, number))
+        self.epochs = replace(self.epochs, last_done_step=self.member.step, next_batch=(epoch, number), epoch_size=size)
         if self.epochs.last_step != last_step_before:
             self.reports.update_config(self.index, self.epochs)
         return self.member.step < self.epochs.last_step
@@ -327,7 +307,7 @@ class Loop:
         self.kept.check_storable()
         self.unused_gradients.note_commit(step)
         self.hints.look_at_step(step)
-        self.next_batch = step.epoch, step.batches.stop
+        self._cursor = replace(self._cursor, next_batch=step._next_batch)
         seconds = self.member.recorder.clock.monotonic() - self._step_began_s
         return StepResult(number=step.number, loss=step.means.get("loss", math.nan), seconds=seconds)
 
@@ -362,7 +342,7 @@ class Loop:
         if position is not None:  # new workers may find a later checkpoint; all meet in the loop with the same number
             self.first_index = position["loop"]
         if self.index < 0:
-            self.script_seed = torch.initial_seed()
+            self._cursor = replace(self._cursor, script_seed=torch.initial_seed())
         self.index = max(self.first_index, self.index + 1)
         self.request = request
         this_worker.computed_step = -1
@@ -384,18 +364,15 @@ class Loop:
         self.generators.find({"modules": self.kept.modules, **variables}, self._attribute_generators)
         self._first_epoch_size = self.batches.size(request.first_epoch)
         self.epochs = request.epochs_after(self.member.step, self._first_epoch_size)
-        self.next_batch = position.get("place") if position else None
+        self._cursor = replace(self._cursor, next_batch=position.get("place") if position else None)
         return position
 
     def _begin_training(self) -> None:
         """With the script's first loop."""
-        if self._optimizer_hooks:
+        if self.optimizer_hooks.were_installed:
             return
         member = self.member
-        self._optimizer_hooks = [
-            register_optimizer_step_pre_hook(self._before_optimizer),
-            register_optimizer_step_post_hook(self._after_optimizer),
-        ]
+        self.optimizer_hooks.install()
         member.data_identity = self.batches.identity()
         num_steps = self.epochs.last_step - self.epochs.steps_before  # differs if workers have loaded different states
         self.reports.update_config(self.index, self.epochs, num_steps)
@@ -436,23 +413,24 @@ class Loop:
         state.restore_script_state(self)
         self.checkpoint_state = None
         self.is_founder = False
-        self.has_stepped = False
+        self.optimizer_hooks.has_stepped = False
         self.num_shared = len(self.kept.objects)
         if not self.replayed.has_entered:
             self.replay.record(ReplayKind.LOOP, lambda: self._journal_entry(older_values), is_stored=True)
-        self.epochs = request.epochs_after(self.steps_before, self._first_epoch_size)
-        if self.next_batch is None:
+        self.epochs = request.epochs_after(self._cursor.steps_before, self._first_epoch_size)
+        if self._cursor.next_batch is None:
             per_step = self.older_batches_per_step or request.batches_per_step
-            self.next_batch = request.batch_after(self.member.step - self.steps_before, per_step, self.batches.size)
+            next_batch = request.batch_after(self.member.step - self._cursor.steps_before, per_step, self.batches.size)
+            self._cursor = replace(self._cursor, next_batch=next_batch)
         self.reports.update_config(self.index, self.epochs)
 
     def _journal_entry(self, older_values: Any) -> dict[str, Any]:
         return {
             "index": self.index,
             "epoch": self.request.epoch,
-            "before": self.steps_before,
+            "before": self._cursor.steps_before,
             "step": self.member.step,
-            "seeds": [self.seed, self.script_seed],
+            "seeds": [self._cursor.seed, self._cursor.script_seed],
             "older": self.replay.encode(older_values),
         }
 
@@ -470,22 +448,21 @@ class Loop:
         member = self.member
         if self.is_founder:
             choose_denormals(member, Denormals.FLUSH)
-        self.steps_before = member.step
+        self.move_to(member.step, steps_before=member.step)
         if self.workers.loop_index < self.index:
             self.workers.loop_index = self.index
             self.engine.share_newly_kept()
         if position is not None:
-            self.steps_before = position["before"]
-            member.step = position["step"]
-            self.seed = position.get("seed", self.seed)
-            self.batches.reseed(self.data_seed)
+            self.move_to(
+                position["step"], steps_before=position["before"], seed=position.get("seed", self._cursor.seed)
+            )
             self.batches.resume(position)
         exponents = position.get("exponents") if position is not None else self._loaded_scales
         if exponents is not None and self.gradients.fits(exponents):
             self.gradients.resume(exponents)
         elif self.request.after and self.is_founder:
             self.hints.tell("after", OTHER_DIGITS)
-        member.step += self.request.after
+        self.move_to(member.step + self.request.after)
 
     # -- the end -----------------------------------------------------------------------------------------------
 
@@ -526,11 +503,10 @@ class Loop:
         main_tasks.end_training()
 
     def close(self) -> None:
-        if not self._optimizer_hooks:
+        if not self.optimizer_hooks.were_installed:
             return
         self._note_computed_step()
-        for hook in self._optimizer_hooks:
-            hook.remove()
+        self.optimizer_hooks.remove()
         self.fallback.close()
         if self.workers.has_state:  # also if the replay of a resumed run has failed
             self.replay.end()
@@ -540,6 +516,17 @@ class Loop:
         release_freed_memory()
 
     # -- where this worker is ----------------------------------------------------------------------------------
+
+    @property
+    def cursor(self) -> Cursor:
+        return self._cursor
+
+    def move_to(self, step: int, **cursor_fields: Any) -> None:
+        """Continue after this step: the only way for other objects to change where the loop is."""
+        self.member.set_step(step)
+        self._cursor = replace(self._cursor, **cursor_fields)
+        if "seed" in cursor_fields:
+            self.batches.reseed(self.data_seed)
 
     @property
     def is_in_step(self) -> bool:
@@ -597,7 +584,7 @@ class Loop:
     @property
     def data_seed(self) -> int:
         """Seed for the order of the data; loops that continue each other's epochs have the same."""
-        return key_of(self.seed, self.index) if self.index and self.request.epoch is None else self.seed
+        return key_of(self._cursor.seed, self.index) if self.index and self.request.epoch is None else self._cursor.seed
 
     @property
     def must_prove(self) -> bool:
@@ -606,9 +593,9 @@ class Loop:
         return repeats and not self.gradients.is_proven and len(self.workers.ids) > 1
 
     def seed_generators(self, *position: int) -> None:
-        seed_all(self.seed, *position, script_generators=self._attribute_generators)
+        seed_all(self._cursor.seed, *position, script_generators=self._attribute_generators)
         if position[-1] < 0:  # between batches, where scripts save the state of generators
-            keep_initial_seed(self.script_seed)
+            keep_initial_seed(self._cursor.script_seed)
 
     def _coming_batches(self, position: BatchPosition) -> Iterator[BatchPosition]:
         """Those that this worker will need after one, if members stay the same."""
@@ -619,34 +606,6 @@ class Loop:
         return self.epochs.upcoming_batches(
             step, position, assignment.missing, assignment.even_share, self.rechecks.batches_in
         )
-
-    def _before_optimizer(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
-        """Check that an optimizer is kept, and used at the right place."""
-        self.kept.check_optimizer(optimizer)
-        self.has_stepped = True
-        if self.is_computing and not self.steps_by_closure:
-            why = "must come after the loop over the step's batches: within it, a worker has only its own gradients"
-            raise ConfigError("optimizer.step()", f"step {self.member.step + 1}", why)
-        if self._is_kept(optimizer):
-            self.before_update()
-        self._was_noting_numbers.append(self.replay.numbers.is_active)
-        self.replay.numbers.is_active = False  # optimizers ask for the step count of each parameter
-        if not self.replay.is_on:
-            self.unused_gradients.note_update()
-        elif self._is_kept(optimizer):
-            self.replayed.before_optimizer(optimizer)
-        self.engine.before_optimizer(optimizer)
-
-    def _after_optimizer(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
-        if self._was_noting_numbers and self._was_noting_numbers.pop():
-            self.replay.numbers.is_active = True
-        self.replayed.after_optimizer()
-        if self._is_kept(optimizer):
-            as_successor.wait_for_state(self)
-            main_tasks.pass_point("optimizer.step")
-
-    def _is_kept(self, optimizer: torch.optim.Optimizer) -> bool:
-        return any(optimizer is kept for kept in self.kept.optimizers)
 
 
 def _frame_of_script(frames: Iterator[FrameType]) -> FrameType | None:

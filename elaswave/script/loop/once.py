@@ -104,7 +104,7 @@ class Once:
     def reseed(self, *position: int) -> None:
         """What follows a result must draw the same numbers, whether the work for it has run here or not."""
         self._loop.seed_generators(ONCE_SEEDS, *position)
-        self._loop.generators.seed(self._loop.seed, ONCE_SEEDS, *position)
+        self._loop.generators.seed(self._loop.cursor.seed, ONCE_SEEDS, *position)
 
     def for_script(self, work: Callable[[], Any], caller: FrameType | None) -> Any:
         """See `Step.once`."""

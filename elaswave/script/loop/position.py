@@ -1,15 +1,28 @@
-"""Where a loop is, for the checkpoints that scripts and frameworks write themselves."""
+"""Where a loop is: its cursor, and its position for the checkpoints that scripts and frameworks write themselves."""
 
 from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from elaswave.script.data import bookmark
+from elaswave.script.data.epochs import BatchPosition
+from elaswave.script.data.seeds import SCRIPT_SEED_LIMIT
 from elaswave.state.rng import key_of
 
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
 
 Position = Mapping[str, Any]  # see `Job.position`
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Cursor:
+    """What decides, with the number of the last step, which samples and random numbers the next step has."""
+
+    seed: int  # of the job
+    script_seed: int = SCRIPT_SEED_LIMIT  # that the script has given to torch
+    steps_before: int = 0  # number of the last step before the present loop
+    next_batch: BatchPosition | None = None  # the first one of the next step; None until the loop has begun
 
 
 def position_for_framework(loop: "Loop") -> dict[str, Any] | None:
@@ -42,9 +55,9 @@ def _position(loop: "Loop") -> dict[str, Any]:
     is_computed = step is not None and step.whole
     return {
         "loop": loop.index,
-        "before": loop.steps_before,
+        "before": loop.cursor.steps_before,
         "step": step.number if step and is_computed else loop.member.step,
-        "place": (step.epoch, step.batches.stop) if step and is_computed else loop.next_batch,
-        "seed": loop.seed,
+        "place": step._next_batch if step and is_computed else loop.cursor.next_batch,
+        "seed": loop.cursor.seed,
         "stream": loop.batches.stream and loop.batches.stream.bookmarks,
     }

@@ -74,7 +74,7 @@ class Rechecks:
         return has_majority and loop.member.step > 0 and self.referee.share > 0 and self._can_swap_batches
 
     def _checks_of(self, step: int, num_batches: int) -> Checks:
-        checks = self.referee.checks_of(self._loop.seed, step, num_batches, self._num_teams)
+        checks = self.referee.checks_of(self._loop.cursor.seed, step, num_batches, self._num_teams)
         return checks if checks is NO_CHECKS or self._can_swap_batches else replace(checks, batches=())
 
     def _chance_of_check(self) -> float:
@@ -90,7 +90,7 @@ class Rechecks:
         loop = self._loop
 
         def digest_state() -> int:
-            return combine([loop.engine.digest_weights().total, loop.seed])
+            return combine([loop.engine.digest_weights().total, loop.cursor.seed])
 
         self.referee.begin_training(digest_state if loop.engine.computes_alone else None)
 
@@ -240,7 +240,7 @@ class Rechecks:
         and the job ends.
         """
         workers = self._loop.workers
-        self._loop.member.step = step - 1
+        self._loop.move_to(step - 1)
         verdict = Verdict(Cause.PROCESSOR if len(suspects) == 1 else Cause.UNDECIDED, suspects)
         finding = Finding(verdict=verdict, subject=Subject.WEIGHTS, step=step, parameter="a shard")
         ruling = self._rule_on(finding, self._chance_of_check())

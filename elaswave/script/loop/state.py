@@ -24,9 +24,9 @@ def state_of(loop: "Loop") -> dict[str, Any]:
         "agreed": loop.workers.agreements,
         "main": loop.main_id,
         "loop": loop.workers.loop_index,
-        "before": loop.steps_before,
-        "place": loop.next_batch,
-        "seed": [loop.seed, loop.script_seed],
+        "before": loop.cursor.steps_before,
+        "place": loop.cursor.next_batch,
+        "seed": [loop.cursor.seed, loop.cursor.script_seed],
         "exponents": loop.gradients.exponents,
         "denormals": loop.member.config.training.denormals.value,
         "saved": loop.member.checkpoints.saved_step,
@@ -39,13 +39,17 @@ def state_of(loop: "Loop") -> dict[str, Any]:
     }
 
 
+def adopt_position(loop: "Loop", state: Mapping[str, Any]) -> None:
+    seed, script_seed = state.get("seed", (loop.member.config.training.seed, loop.cursor.script_seed))
+    loop.move_to(
+        state["step"], seed=seed, script_seed=script_seed, steps_before=state["before"], next_batch=state.get("place")
+    )
+
+
 def load_state(loop: "Loop", state: Mapping[str, Any]) -> None:
     """Older checkpoints lack some keys."""
-    member = loop.member
-    choose_denormals(member, Denormals(state.get("denormals", Denormals.KEEP)))
-    loop.seed, loop.script_seed = state.get("seed", (member.config.training.seed, loop.script_seed))
-    loop.batches.reseed(loop.data_seed)
-    loop.next_batch = state.get("place")
+    choose_denormals(loop.member, Denormals(state.get("denormals", Denormals.KEEP)))
+    adopt_position(loop, state)
     loop.older_batches_per_step = state.get("per_step", 0)
     loop.kept.load_extra_state(state.get("beside"))
     loop.kept.load(state["kept"])
@@ -54,8 +58,6 @@ def load_state(loop: "Loop", state: Mapping[str, Any]) -> None:
     loop.trackers.resume(state.get("trackers", {}), logs=loop.is_main)
     loop.files.load(state.get("files"))
     loop.weight_digests = Digests()
-    member.step = state["step"]
-    loop.steps_before = state["before"]
     loop.num_shared = len(loop.kept.objects)
 
 

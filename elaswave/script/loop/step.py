@@ -14,6 +14,7 @@ from elaswave.core.recheck.referee import Ruling
 from elaswave.errors import PeerLost
 from elaswave.launch import successor
 from elaswave.run.events import StepPart
+from elaswave.script.data.epochs import BatchPosition
 from elaswave.script.data.seeds import AFTER_BATCHES
 from elaswave.script.loop.shared_batches import (
     NoCommunication,
@@ -73,6 +74,11 @@ class Step(SharedBatches):
         self._has_handed_out = False
         self._proved_batch = 0
         self._once_samples = dict[str, Any]()
+
+    @property
+    def _next_batch(self) -> BatchPosition:
+        """The batch that follows this step's."""
+        return self.epoch, self.batches.stop
 
     @property
     def batch_number(self) -> int:
@@ -266,7 +272,7 @@ class Step(SharedBatches):
         self._has_handed_out = True
         with (
             loop.member.part(StepPart.FORWARD, micro_batch=number),
-            loop.generators.seeded(loop.seed, self.number, self.passes, number),
+            loop.generators.seeded(loop.cursor.seed, self.number, self.passes, number),
             loop.once.computing(self.number, self.passes, number, batch),
             watcher or nullcontext(),
         ):

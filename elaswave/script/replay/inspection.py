@@ -98,7 +98,7 @@ class Inspector:
         """Whether the script is asking for a step that is neither the first nor beyond the last one of its loop."""
         loop = self._loop
         is_between_steps = loop.present_step is None and not (loop.is_left or loop.is_ending or loop.replay.is_on)
-        is_inside = loop.steps_before < loop.member.step < loop.epochs.last_step
+        is_inside = loop.cursor.steps_before < loop.member.step < loop.epochs.last_step
         return self._budget is not None and is_between_steps and is_inside
 
     # -- all workers together, between two steps -----------------------------------------------------------------
@@ -237,23 +237,22 @@ class Inspector:
     def _skip_since(self, last: Inspection, paths: Collection[str], present: Values) -> Skip:
         loop = self._loop
         journal = loop.replay.journal
-        assert loop.next_batch is not None
+        assert loop.cursor.next_batch is not None
         first = last.line
         if (adjacent := journal.skip_at(first - 1)) is not None:
             first = adjacent.first
             paths = {*paths, *SkippedSteps(*adjacent.content).paths}
         with loop.replay.unrecorded():
             values = loop.script.changes.note_skipped(present, paths, loop.replay.limit_of(VALUE_MAX))
-        content = SkippedSteps(loop.member.step, loop.next_batch, sorted(paths), values)
+        content = SkippedSteps(loop.member.step, loop.cursor.next_batch, sorted(paths), values)
         return Skip.of(first, journal.position, content)
 
     def apply(self, skipped: SkippedSteps) -> None:
         """In a replay: let the script be where it would be after the skipped steps."""
         loop = self._loop
         num_steps = skipped.step - loop.member.step
-        loop.member.step = skipped.step
         epoch, number = skipped.next_batch
-        loop.next_batch = epoch, number
+        loop.move_to(skipped.step, next_batch=(epoch, number))
         present = loop.script.small_values(VALUE_MAX)
         loop.script.changes.take_skipped(present, skipped.paths, skipped.values, loop.member.device)
         counts_steps = self._framework_structure is None and not loop.script.visible_every

@@ -57,13 +57,13 @@ class Newcomer:
         if member.view is None and arrival.is_spare() and isinstance(member.client, NodeClient):
             self._stand_by(member.client)
         step = member.step
-        member.step = 0  # reports and faults know a worker without the state by this
+        self._loop.move_to(0)  # reports and faults know a worker without the state by this
         if member.view is None:
             self._loop.boundaries.begin_training()
         else:
             self._loop.admission.ask_to_join(can_join=can_join)
         if not self._workers.has_state or self._loop.is_founder:
-            member.step = step
+            self._loop.move_to(step)
 
     def keep_up(self) -> None:
         """Between two lines: nobody must wait for this process for long, or take it for hung."""
@@ -78,9 +78,9 @@ class Newcomer:
             member.mesh.announce_progress()
             self._loop.fallback.follow_others()
         step = member.step
-        member.step = 0
+        self._loop.move_to(0)
         self._loop.admission.follow_views()
-        member.step = step
+        self._loop.move_to(step)
 
     def _print_progress(self, now_s: float) -> None:
         replay = self._loop.replay

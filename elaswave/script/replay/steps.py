@@ -56,7 +56,7 @@ class ReplayedSteps:
         if not self._enter():
             return not replay.is_skipping
         if last_done is not None and last_done < 0:
-            last_done = loop.steps_before - last_done
+            last_done = loop.cursor.steps_before - last_done
         num_before = self._num_steps
         while (event := replay.peek(can_join=True)) is not None:
             if event.kind == ReplayKind.SKIP:
@@ -67,7 +67,7 @@ class ReplayedSteps:
                     replay.take(ReplayKind.END)
                 return False
             if last_done is not None and event.values[0] <= last_done:
-                loop.member.step = event.values[0]
+                loop.move_to(event.values[0])
                 replay.skip_line()
             else:
                 yield from self._offer(*replay.take(ReplayKind.STEP))
@@ -80,7 +80,7 @@ class ReplayedSteps:
         loop = self._loop
         replay = loop.replay
         if skipped.step <= last_done:
-            loop.member.step = skipped.step
+            loop.move_to(skipped.step)
             loop.script.changes.skipped_paths.update(skipped.paths)
             replay.skip_line()
         elif not has_replayed_step:  # the script has made its variables in a step before its own checkpoint
@@ -113,10 +113,8 @@ class ReplayedSteps:
             return False
         self.has_entered = True
         loop.index = beginning["index"]
-        loop.steps_before = beginning["before"]
-        loop.member.step = beginning["step"]
-        loop.seed, loop.script_seed = beginning["seeds"]
-        loop.batches.reseed(loop.data_seed)
+        seed, script_seed = beginning["seeds"]
+        loop.move_to(beginning["step"], steps_before=beginning["before"], seed=seed, script_seed=script_seed)
         loop.script.restore_older(replay.decode(beginning["older"]), tells=False)
         return True
 
@@ -140,7 +138,7 @@ class ReplayedSteps:
 
     def _offer(self, number: int, epoch: int, start: int, stop: int, ends_epoch: bool, size: int) -> Iterator["Step"]:
         loop = self._loop
-        loop.member.step = number - 1
+        loop.move_to(number - 1)
         self._num_steps += 1
         loop.member.replayed_size = size
         step = loop.open_step(epoch, range(start, stop), ends_epoch=ends_epoch)
@@ -152,9 +150,8 @@ class ReplayedSteps:
         loop = self._loop
         loop.replay.take(ReplayKind.COMMIT)
         if step.passes:
-            loop.member.step = step.number
+            loop.move_to(step.number, next_batch=step._next_batch)
             loop.member.loss = step.means.get("loss", math.nan)
-            loop.next_batch = step.epoch, step.batches.stop
 
     # -- within a step -------------------------------------------------------------------------------------------
 

@@ -234,7 +234,7 @@ class Arithmetic(Engine):
         if state.held is not None and state.held.whole:
             state.before = state.held
         state.held, state.pending, state.sources = new, True, sources
-        member.step = version
+        member.set_step(version)
         if not isinstance(decision, RestorePlan):
             new.own = [0]
             self._ship_copies(0)

@@ -1,0 +1,74 @@
+"""What a loop does before and after each `optimizer.step()` of its script."""
+
+from typing import TYPE_CHECKING
+
+import torch
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+from torch.utils.hooks import RemovableHandle
+
+from elaswave.errors import ConfigError
+from elaswave.script.loop.main_tasks import main_tasks
+from elaswave.script.loop.succession import as_successor
+
+if TYPE_CHECKING:
+    from elaswave.script.loop.loop import Loop
+
+
+class OptimizerHooks:
+    """Hooks on all optimizers of the process, from a training's first loop to its end.
+
+    Attributes:
+        has_stepped: an optimizer has done a step; who wants to know resets it.
+        steps_by_closure: optimizers call closures for the gradients, so they may start before the batches are computed.
+    """
+
+    def __init__(self, loop: "Loop") -> None:
+        self._loop = loop
+        self.has_stepped = False
+        self.steps_by_closure = False
+        self._handles = list[RemovableHandle]()
+        self._was_noting_numbers = list[bool]()  # when the optimizers began that are stepping
+
+    @property
+    def were_installed(self) -> bool:
+        return bool(self._handles)
+
+    def install(self) -> None:
+        self._handles = [
+            register_optimizer_step_pre_hook(self._before_step),
+            register_optimizer_step_post_hook(self._after_step),
+        ]
+
+    def remove(self) -> None:
+        for handle in self._handles:
+            handle.remove()
+
+    def _before_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        """Check that an optimizer is kept, and used at the right place."""
+        loop = self._loop
+        loop.kept.check_optimizer(optimizer)
+        self.has_stepped = True
+        if loop.is_computing and not self.steps_by_closure:
+            why = "must come after the loop over the step's batches: within it, a worker has only its own gradients"
+            raise ConfigError("optimizer.step()", f"step {loop.member.step + 1}", why)
+        if self._is_kept(optimizer):
+            loop.before_update()
+        self._was_noting_numbers.append(loop.replay.numbers.is_active)
+        loop.replay.numbers.is_active = False  # optimizers ask for the step count of each parameter
+        if not loop.replay.is_on:
+            loop.unused_gradients.note_update()
+        elif self._is_kept(optimizer):
+            loop.replayed.before_optimizer(optimizer)
+        loop.engine.before_optimizer(optimizer)
+
+    def _after_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        loop = self._loop
+        if self._was_noting_numbers and self._was_noting_numbers.pop():
+            loop.replay.numbers.is_active = True
+        loop.replayed.after_optimizer()
+        if self._is_kept(optimizer):
+            as_successor.wait_for_state(loop)
+            main_tasks.pass_point("optimizer.step")
+
+    def _is_kept(self, optimizer: torch.optim.Optimizer) -> bool:
+        return any(optimizer is kept for kept in self._loop.kept.optimizers)
