@@ -12,7 +12,7 @@ import torch
 from support.replaced import await_members
 from torch import nn
 from torch.nn.functional import mse_loss
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, Subset
 
 STEPS = int(os.environ["STEPS"])
 EPOCH_STEPS = int(os.environ.get("EPOCH_STEPS", "16"))
@@ -176,7 +176,8 @@ def with_trainer():
     arguments = TrainingArguments(
         os.environ["OUT"], per_device_train_batch_size=2, learning_rate=1e-2, use_cpu=True, report_to=[], **often
     )
-    trainer = Trainer(Model(), arguments, train_dataset=data, eval_dataset=data[:8], callbacks=[own])
+    test = Subset(data, range(8))  # each evaluation makes another loader that refers to it
+    trainer = Trainer(Model(), arguments, train_dataset=data, eval_dataset=test, callbacks=[own])
     loss = trainer.train().training_loss
     finish(own.average, own.steps, own.epochs, own.results, len(trainer.state.log_history), trainer.state.epoch, loss)
 

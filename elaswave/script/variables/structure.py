@@ -97,6 +97,11 @@ def structure_of(present: Values, models: Iterable[torch.nn.Module], *, has_fram
         if is_inside_library or (has_framework and _module_name_of(thing).startswith(FRAMEWORKS)):
             of_library.add(path)
             continue
+        if holder is not None and holder.path in of_library and first_paths.get(id(thing), path) != path:
+            # A library makes holders as it goes, such as a loader for each evaluation: only what they refer to counts.
+            references = structure.setdefault(_place_in_library(holder.thing, value.name), set())
+            references.add(first_paths[id(thing)])
+            continue
         if _is_named_in(OF_PROCESS, type(thing)) and not _is_of_training(thing):
             of_library.add(path)
         kinds.add(type(thing))
@@ -124,6 +129,10 @@ def structure_of(present: Values, models: Iterable[torch.nn.Module], *, has_fram
 def differing_paths(before: Structure, now: Structure) -> list[str]:
     paths = [path for path in before | now if before.get(path, ...) != now.get(path, ...)]
     return [path for path in paths if path not in (METHODS, MODULES)] or paths  # the others say more
+
+
+def _place_in_library(holder: Any, name: str | objects.Key) -> str:
+    return f"what a {type(holder).__qualname__} has as {name if isinstance(name, str) else repr(name.key)}"
 
 
 def _module_name_of(thing: Any) -> str:
