@@ -1,30 +1,33 @@
-"""The handle of a training script: one worker of a job, with what it trains."""
+"""The entry point of a training script: `join`, and the `Job` that it returns."""
 
 import os
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager
-from operator import attrgetter
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self
 
 import torch
-import torch.distributed as dist
-from torch.distributed import device_mesh, distributed_c10d
+from torch.distributed import device_mesh
 
-from elaswave.base.patches import Patch
-from elaswave.base.releases import check_torch_for_fsdp
 from elaswave.config import Config
 from elaswave.core import joining, session, stay
 from elaswave.core.engine import Engine
 from elaswave.core.member import Member, Probe
-from elaswave.core.step import offer_steps
+from elaswave.engines.selection import (
+    engine_of,
+    loop_for_kept_models,
+    loop_of,
+    provide_group,
+    restore_group,
+    sharded_engine,
+)
 from elaswave.errors import ConfigError
 from elaswave.faults.injector import open_probe
+from elaswave.handles import FormerNames, Handle, PipelineCalls
 from elaswave.launch import successor
 from elaswave.launch.launch_settings import checkpoint_folder_without_launcher, with_launcher_settings
-from elaswave.run.events import Phase, Recorder
+from elaswave.run.events import Recorder
 from elaswave.run.monitor.sinks import Logger
 from elaswave.script.loop.main_tasks import main_tasks
 from elaswave.script.loop.outside_training import OutsideTraining
@@ -32,36 +35,9 @@ from elaswave.script.loop.position import position_for_script
 from elaswave.state.checkpoint import folders, kept_file
 
 if TYPE_CHECKING:  # an engine is imported when the script first uses it
-    from torch.utils.data import Dataset as Source
-
-    from elaswave.engines.layers.build import Schedule
-    from elaswave.engines.layers.data.dataset import Dataset
-    from elaswave.engines.layers.engine import LayersEngine
-    from elaswave.engines.layers.handles import Attempt, ModelHandle, OptimizerHandle
-    from elaswave.engines.layers.pipeline.counting import LossSum
-    from elaswave.engines.loop.engine import ReplicatedEngine
-    from elaswave.engines.sharded.engine import ShardedEngine
     from elaswave.script.loop.evaluation import Evaluation
     from elaswave.script.loop.loop import Loop
     from elaswave.script.loop.step import Step
-    from elaswave.state.zero.schema import ChooseOptions, MakeOptimizer
-
-PROCESS_GROUP = Patch(
-    name="process-group",
-    replaces=(
-        "torch.distributed:init_process_group",
-        "torch.distributed.distributed_c10d:init_process_group",
-        "torch.distributed.device_mesh:init_process_group",
-    ),
-    reason=(
-        "`fully_shard` and device meshes need a default process group whose members can change. Other calls reach "
-        "torch's function."
-    ),
-    tested="torch",
-    switch="None; it acts only when a script makes a device mesh or shards a model.",
-)
-
-Kind = TypeVar("Kind", "ReplicatedEngine", "LayersEngine", "ShardedEngine")
 
 
 def join(
@@ -70,23 +46,29 @@ def join(
     loggers: Sequence[Logger | Callable[[], Logger]] = (),
     callbacks: Sequence[object] = (),
 ) -> "Job":
-    """Connect this process to its job; without a launcher, create a job of one process.
+    """Connect this process to its job. Without a launcher, create a job of one process.
 
-    A script may train several times, one after another. Each training has a run folder of its own; the later ones lie
-    beside the first.
-
-    Events are written to the run folder if there is one. Progress is printed unless the launcher prints it.
+    Call it on every worker, in a `with` statement: the job ends with that block. A script may join several times in a
+    row, as for a sweep; each training gets its own run folder.
 
     Args:
-        config: the whole run, the same on every worker; the defaults when None.
-        loggers: receive the numbers of every step, on one worker: objects with `log(values, step=...)`, or functions
-            that create one, such as `wandb.init`.
+        config: the settings, the same on every worker; the defaults if None.
+        loggers: get the metrics of every step, on one worker: objects with `log(values, step=...)`, or functions that
+            create one, such as `wandb.init`.
         callbacks: objects with methods such as `on_step_committed(event)`, called on every worker.
 
     Raises:
         AuthenticationError: this process does not know the job's secret.
         ConfigError: the config does not fit, such as a checkpoint of another training.
-        DeadlineExceeded: the node's service did not answer in time.
+        DeadlineExceeded: the node's agent did not answer in time.
+
+    Example:
+        with ew.join() as job:
+            job.keep(model, optimizer)
+            for step in job.steps(loader, batches_per_step=4):
+                for x, y in step:
+                    loss_fn(model(x), y).backward()
+                optimizer.step()
     """
     session.connect_to_launcher()
     config = with_launcher_settings(config or Config(), os.environ, stay.next_training())
@@ -101,174 +83,38 @@ def connect_job(config: Config, *, recorder: Recorder | None = None, probe: Prob
     return Job(joining.join(config, recorder=recorder, probe=probe))
 
 
-_init_process_group = dist.init_process_group
-
-
-def _provide_group(member: Member) -> None:
-    """Make torch's default process group one of the job's members, where a script shards its model.
-
-    So it is if the script knows `fully_shard` by name, and otherwise as soon as torch would call `init_process_group`.
-    Scripts may still do so.
-    """
-
-    def begin(*arguments: Any, **options: Any) -> None:
-        sharded = _sharded_engine()
-        if type(member.engine) is Engine:
-            _engine(member, sharded)
-        elif member.has_finished or (type(member.engine) is not sharded and arguments):
-            _init_process_group(*arguments, **options)
-        elif type(member.engine) is not sharded:
-            raise ConfigError("fully_shard", "the model", "call it before job.keep")
-
-    PROCESS_GROUP.check()
-    device_mesh.init_process_group = distributed_c10d.init_process_group = begin
-    if "torch.distributed.fsdp" in sys.modules and _knows_fully_shard():
-        begin()
-        dist.init_process_group = begin
-
-
-def _sharded_engine() -> "type[ShardedEngine]":
-    """Raises ConfigError with a torch that it doesn't support, where it may not even be imported."""
-    check_torch_for_fsdp(torch.__version__)
-    from elaswave.engines.sharded.engine import ShardedEngine
-
-    return ShardedEngine
-
-
-def _knows_fully_shard() -> bool:
-    """Whether the main module knows that name, or one that lies in its folder or below."""
-    main = sys.modules["__main__"]
-    script = getattr(main, "__file__", None)
-    folder = os.path.join(os.path.dirname(os.path.abspath(script)), "") if script else None
-    for module in [*sys.modules.values()]:
-        variables = getattr(module, "__dict__", {})
-        if "fully_shard" in variables:
-            path = variables.get("__file__") or ""
-            if module is main or (folder and path.startswith(folder) and "-packages" not in path):
-                return True
-    return False
-
-
-def loop_of(job: "_Inner") -> "Loop":
-    """The loop of the script's own; for integrations, which need more of it than scripts."""
-    from elaswave.engines.loop.engine import ReplicatedEngine
-    from elaswave.script.loop.engine import LoopEngine
-
-    engine = job.member.engine
-    return (engine if isinstance(engine, LoopEngine) else _engine(job.member, ReplicatedEngine)).loop
-
-
-def _loop_for_kept_models(job: "_Inner") -> "Loop":
-    """A script that knows `fully_shard` need not have used it."""
-    loop = loop_of(job)
-    if loop.engine.computes_alone:
-        return loop
-    from elaswave.engines.loop.engine import ReplicatedEngine
-    from elaswave.engines.sharded.engine import ShardedEngine
-
-    if isinstance(loop.engine, ShardedEngine) and not loop.engine.suits_kept_models():
-        loop.engine.give_way_to(ReplicatedEngine(job.member))
-    return loop_of(job)
-
-
-def layers_of(job: "_Inner") -> "LayersEngine":
-    """The engine for layers."""
-    from elaswave.engines.layers.engine import LayersEngine
-
-    return _engine(job.member, LayersEngine)
-
-
-def _engine(member: Member, kind: type[Kind]) -> Kind:
-    """The engine of a job, which the first call decides.
-
-    Raises:
-        ConfigError: it is of another kind.
-    """
-    if not isinstance(member.engine, kind) and member.engine.gives_way():
-        member.engine = kind(member)
-    if not isinstance(member.engine, kind):
-        why = "trains either layers (pipeline, shard, attempts) or a loop of your own (keep, steps): use one of them"
-        raise ConfigError("job", type(member.engine).__name__, why)
-    return member.engine
-
-
-class Handle:
-    """What a script learns of its worker, whatever the job trains."""
-
-    member: Member
-
-    @property
-    def rank(self) -> int:
-        """This worker's rank, which it keeps when others are lost; -1 until it has joined."""
-        return self.member.rank
-
-    @property
-    def size(self) -> int:
-        """The number of workers in the job now, as far as this one knows; 0 until it has joined."""
-        return self.member.size
-
-    @property
-    def step(self) -> int:
-        """The last committed step; 0 before the first."""
-        return self.member.step
-
-    @property
-    def loss(self) -> float:
-        """Mean loss of that step; the same on every worker."""
-        return self.member.loss
-
-
-class _Inner:
-    """Inner parts, by the names that earlier releases had on the handle; scripts need none of them."""
-
-    member: Member
-
-    agent = property(attrgetter("member.client"))
-    identity = property(attrgetter("member.identity"))
-    index = property(attrgetter("member.index"))
-    settled = property(attrgetter("member.views.is_recovered"))
-    view = property(attrgetter("member.view"))
-    gradients = property(lambda self: loop_of(self).gradients)
-    stage = property(lambda self: layers_of(self).stage)
-
-    def phase(self, phase: Phase, times: dict[str, float], since: float | None = None) -> AbstractContextManager[None]:
-        return self.member.phase(phase, times, since)
-
-    def computed(self, seconds: float) -> None:
-        self.member.engine.note_computing(seconds)
-
-    def micro_batches(self) -> tuple[int, ...]:
-        return layers_of(self).open_step.micro_batches
-
-
-class Job(Handle, _Inner):
-    """One worker of a job.
-
-    Use `keep`, `steps`, `share` and `save` for your own training loop, and `pipeline` and `shard` for layers.
-
-    Attributes:
-        member: its node, its links to other workers, and its current view.
-    """
+class Job(Handle, PipelineCalls, FormerNames):
+    """One worker of a job. Your own loop uses `keep` and `steps`; pipeline parallelism uses `pipeline` and `shard`."""
 
     def __init__(self, member: Member) -> None:
         self.member = member
         self._outside_training = OutsideTraining(member)
-        _provide_group(member)
+        provide_group(member)
 
     def __dir__(self) -> list[str]:
-        return [name for name in super().__dir__() if name not in vars(_Inner)]
+        return [name for name in super().__dir__() if name not in vars(FormerNames)]
 
     @property
     def device(self) -> "torch.device":
-        """The device of this worker, for `model.to(job.device)`. On an accelerator, a spare waits here for a rank."""
+        """This worker's device. On an accelerator, a spare blocks here until it gets a failed worker's rank and device.
+
+        Example:
+            model.to(job.device)
+        """
         return self.member.device
 
     @property
     def is_main(self) -> bool:
-        """Whether this worker logs and saves for all; if it fails, another one does.
+        """True on the one worker that logs and saves. If it fails, another one takes over, so don't store the value.
 
-        Ask it where you need it, and don't store the answer. If the script asks before its first batch, the others
-        wait for one start of the script when the main worker fails: see docs/main_worker.md.
+        If the script reads it before its first batch, a failure of the main worker makes the others wait for one start
+        of the script: see docs/main_worker.md.
+
+        Example:
+            for step in job.steps(loader):
+                train(step)
+                if job.is_main:
+                    print(step.number, step["loss"])
         """
         main_tasks.claim(do_all_wait=False)
         return self.member.engine.note_answer(successor.note_answer(self._is_main(), is_of_script=True))
@@ -294,21 +140,25 @@ class Job(Handle, _Inner):
     # -- a training loop of your own ---------------------------------------------------------------------------
 
     def keep(self, *things: Any, copies: int | None = None, buffers: Mapping[str, str] | None = None) -> None:
-        """Register what the loop trains: models, optimizers, schedulers, dicts, and other objects.
+        """Register the training state: models, optimizers, schedulers, dicts and other objects.
 
-        Every worker has all of it. New workers get it from the others, and a job starts with that of the lowest rank.
-        Of an object without a `state_dict()`, this is what its attributes hold, as far as it can be sent.
+        Call it on every worker, before the loop that uses the state. The job starts with the state of the lowest rank.
+        Checkpoints have it, and a failed worker's replacement gets it from the survivors. The state of an object
+        without `state_dict()` is its attributes, as far as they can be serialized.
 
         Args:
-            copies: shard the state of these optimizers: each parameter's state is on this many workers besides the one
-                that it belongs to. If more are lost at once, the job must resume from a checkpoint. Optimizers that use
-                all gradients together are not sharded.
-            buffers: how a step combines what its batches leave in buffers that `forward()` changes, by name or by a
-                pattern such as "*.counts": "mean", "sum" of what they add, or the value from the "first", which is the
-                default outside of batch norms.
+            copies: shard the state of these optimizers, with this many replicas of each shard on other workers. If
+                more workers fail at once, the job must resume from a checkpoint. Optimizers that use all gradients
+                together are not sharded.
+            buffers: how a step combines buffers that `forward()` changes, by name or pattern: "mean", "sum" (of what
+                each batch adds) or "first" (the first batch's value; the default outside of batch norms).
 
         Raises:
             ConfigError: an object has no state, or can't be trained batch by batch.
+
+        Example:
+            best = {"loss": float("inf")}
+            job.keep(model, optimizer, best, buffers={"*.tokens_per_expert": "sum"})
         """
         if copies is not None and copies < 1:
             raise ConfigError("copies", copies, "give at least 1, so that a lost worker takes no state with it")
@@ -328,27 +178,31 @@ class Job(Handle, _Inner):
         epoch: int | None = None,
         limit: int | None = None,
     ) -> "Iterator[Step]":
-        """Offer every step of a training loop. A new worker or a resumed run first replays past steps.
+        """Iterate over optimizer steps. Each accumulates the gradients of `batches_per_step` batches over all workers.
 
-        A job may have several such loops, one after another. `len()` of the result is the number of steps in the whole
-        loop, for schedulers and progress bars.
+        Call it on every worker; a job may run several loops in a row. After a failure the survivors finish the
+        interrupted step, and a replacement first replays past steps. `len()` of the result is the number of steps.
 
         Args:
-            loader: a DataLoader, unchanged and the same on every worker.
-            batches_per_step: batches of the loader in a step, over all workers. The last step of an epoch may have
-                fewer.
-            epochs: passes over the data; one by default. Iterable data has one in each loop.
+            loader: a DataLoader, the same on every worker, without a `DistributedSampler`.
+            batches_per_step: the global batch, in batches of the loader. An epoch's last step may have fewer.
+            epochs: passes over the data; one by default, and always for iterable data.
             steps: number of steps, in place of `epochs`.
-            after: if the script has loaded a checkpoint of its own: the `position` that it has saved there, or the
-                number of this loop's steps that are done.
-            epoch: number of the first epoch, if several loops go through the same data as one loop would. By default
-                every loop has its own order.
+            after: to resume from a checkpoint of your own: its `job.position`, or how many steps of this loop are done.
+            epoch: number of the first epoch, so that several loops shuffle as one long loop would. By default every
+                loop has its own order.
             limit: number of batches to use from each epoch; all by default.
 
         Raises:
-            ConfigError: `keep` was not called, or the loader can't be shared out.
+            ConfigError: `keep` was not called, or the loader can't be divided among workers.
+
+        Example:
+            for step in job.steps(loader, batches_per_step=4, epochs=2):
+                for x, y in step:  # this worker's batches
+                    loss_fn(model(x), y).backward()
+                optimizer.step()  # .grad is the mean over all 4
         """
-        loop = _loop_for_kept_models(self)
+        loop = loop_for_kept_models(self)
         if not loop.kept.modules:
             raise ConfigError("job.steps", "no model", "call job.keep(model, optimizer, ...) first")
         if batches_per_step < 1:
@@ -359,11 +213,15 @@ class Job(Handle, _Inner):
         return loop.steps(loader, **sizes, after=after, epoch=epoch, limit=limit)
 
     def resume_epoch(self) -> int:
-        """Return the number of the training loop in which the checkpoint was written, from 0, and begin with that loop.
+        """Skip to the loop in which the checkpoint was written, and return its number; 0 unless the run resumes.
 
-        For scripts with one loop for each epoch: `for epoch in range(job.resume_epoch(), epochs)`. A resumed run then
-        leaves out the earlier epochs and the code between them. Call it before the first loop, on every worker. It is 0
-        in a run that doesn't resume.
+        For scripts with one loop per epoch. Call it on every worker, before the first loop. A failed worker's
+        replacement gets the same number.
+
+        Example:
+            for epoch in range(job.resume_epoch(), 3):
+                for step in job.steps(loader, epoch=epoch):
+                    train(step)
         """
         loop = loop_of(self)
         if loop.index >= 0:
@@ -376,52 +234,79 @@ class Job(Handle, _Inner):
 
     @property
     def position(self) -> dict[str, Any]:
-        """Where the loop is, for a checkpoint of your own: `job.steps(after=position)` goes on with the same bits.
+        """The loop's position as plain values, for a checkpoint of your own; the same on every worker.
 
-        Read it after the loop over a step's batches. It has only numbers, texts, lists and dicts.
+        Read it after the loop over a step's batches. `job.steps(after=position)` resumes there, bitwise identically.
+
+        Example:
+            for step in job.steps(loader):
+                train(step)
+                job.save("last.pt", {"model": model.state_dict(), "position": job.position})
         """
         if not self._has_begun:
             raise ConfigError("job.position", "before job.steps", "read it in a step, after the loop over its batches")
         return position_for_script(loop_of(self))
 
     def mesh(self, *, tp: int = 1) -> "device_mesh.DeviceMesh":
-        """All workers as a device mesh, for sharded models: `mesh["dp"]` for `fully_shard`, `mesh["tp"]` for layers.
+        """All workers as a device mesh: `mesh["dp"]` for `fully_shard`, `mesh["tp"]` for tensor parallelism.
+
+        Call it on every worker, before `keep`. After a failure, the job reshards the model over the remaining workers.
 
         Args:
-            tp: workers that compute each layer together, by torch's tensor parallelism.
+            tp: size of a tensor-parallel group.
 
         Raises:
-            ConfigError: the workers can't be divided so, or it is too late.
+            ConfigError: the workers can't be divided so, or `keep` was called already.
+
+        Example:
+            from torch.distributed.fsdp import fully_shard
+
+            fully_shard(model, mesh=job.mesh()["dp"])
+            job.keep(model, torch.optim.AdamW(model.parameters()))
         """
         from elaswave.engines.loop.engine import ReplicatedEngine
 
         if self.member.has_finished or isinstance(self.member.engine, ReplicatedEngine):
             raise ConfigError("job.mesh", f"tp={tp}", "call it before job.keep, and shard the model with it")
-        return _engine(self.member, _sharded_engine()).mesh(tp)
+        return engine_of(self.member, sharded_engine()).mesh(tp)
 
     def share(self, loader: Any) -> "Evaluation":
-        """Share the batches of another loader among the workers, to evaluate between two steps or after the loop.
+        """Divide the batches of an evaluation among the workers.
+
+        Call it on every worker, between two steps or after a loop. Survivors take over a failed worker's batches.
 
         Raises:
-            ConfigError: the loader can't be shared out, or the job has not begun.
+            ConfigError: the loader has no length, or the first loop has not begun.
+
+        Example:
+            for step in job.steps(loader):
+                train(step)
+            evaluation = job.share(test_loader)
+            for x, y in evaluation:
+                evaluation.log(correct=(model(x).argmax(-1) == y).sum())
+            accuracy = evaluation.total("correct") / len(test_loader.dataset)
         """
         from elaswave.script.loop.evaluation import share
 
         return share(loop_of(self), loader)
 
     def save(self, path: str | os.PathLike[str], value: Any = None) -> None:
-        """Write a file, which is complete on return, even if the worker that writes it is lost.
+        """Write a file as `torch.save` does.
 
-        Every worker calls this, and one of them writes.
+        Call it on every worker, not under `if job.is_main`. One of them writes; if it fails, another one does. The
+        file is complete on return.
 
         Args:
-            path: of the file, or a URL of `fsspec`.
-            value: saved for `torch.load`. Without one, everything kept is saved once the code of this step has ended: a
-                checkpoint for `checkpoint.resume`.
+            path: a path, or a URL of `fsspec`.
+            value: what to save. If None, all that `keep` got is saved at the end of this step, as a checkpoint for
+                `checkpoint.resume`.
 
         Raises:
             OSError: it could not be written.
             ConfigError: there is no value, and the first loop has not begun, or a sharded job has ended.
+
+        Example:
+            job.save("weights.pt", model.state_dict())
         """
         target = folders.parse_path(path, "job.save").absolute()
         if not self._has_begun:
@@ -446,93 +331,39 @@ class Job(Handle, _Inner):
         self._outside_training.save(target, write)
 
     def on_main(self, work: Callable[[], Any]) -> Any:
-        """Let one worker do something for all, such as writing files; if it is lost, the next one does it again.
+        """Call `work` on the main worker, and return its result, a JSON value, on all workers.
 
-        Every worker calls this, anywhere outside the loop over batches, and it returns when the work is done.
-
-        Returns:
-            The result of the work, on every worker; it must be a JSON value.
+        Call it on every worker, outside the loop over batches. If the main worker fails meanwhile, the next one calls
+        `work` again.
 
         Raises:
-            Exception: the work failed; the other workers raise a RuntimeError that names the error.
+            Exception: what `work` raised; the other workers raise a RuntimeError that names it.
+
+        Example:
+            folder = job.on_main(lambda: f"out/{time.time()}")
         """
         if self.member.has_finished or not self._has_begun:
             return self._outside_training.on_main(work)
         return loop_of(self).files.on_main(work)
 
     def on_stop(self, save: Callable[[], str]) -> None:
-        """Let one worker call this when the job is told to stop; if ElasWave's checkpoints are on, after the last one.
+        """Register a function that writes your own checkpoint when the job is told to stop, as by SIGTERM.
+
+        Register it on every worker. One of them calls it after the last step, and after ElasWave's own checkpoint. It
+        is not called for a failure.
 
         Args:
-            save: saves what is needed, within seconds, and returns a text that says how to continue.
+            save: saves within seconds, and returns a text that tells the user how to resume.
+
+        Example:
+            def save():
+                torch.save({"model": model.state_dict(), "position": job.position}, "stopped.pt")
+                return "resume from stopped.pt"
+
+
+            job.on_stop(save)
         """
         loop_of(self).on_stop = save
-
-    # -- layers ------------------------------------------------------------------------------------------------
-
-    def _layers_to_train(self, call: str, *, needs_model: bool) -> "LayersEngine":
-        engine = layers_of(self)
-        if self.member.has_finished:
-            why = "has ended with its loop over job.attempts(); start a further training with a command of its own"
-            raise ConfigError(call, "this job", why)
-        if needs_model and engine.model is None:
-            raise ConfigError(call, "no model", "call job.pipeline(model, dataset) first")
-        return engine
-
-    def pipeline(self, model: object, dataset: "Dataset | Source", *, loss: "LossSum | None" = None) -> "ModelHandle":
-        """Register the model and its data. This worker computes the layers and micro-batches that the plan gives it.
-
-        Args:
-            model: layers that are computed one after another: an object with `layers()` and
-                `loss_sum(output, targets)`, or an `nn.Sequential` or list of modules or LayerSpecs.
-            dataset: samples by number; or a `torch.utils.data.Dataset` of pairs (input, target), map-style or iterable.
-            loss: (output, targets) -> sum of the losses, or (sum, count); a loss of torch may have any reduction. For a
-                model that has none of its own.
-
-        Raises:
-            ConfigError: the model cannot be trained in this way; the message says why and what to do.
-        """
-        from elaswave.engines.layers.handles import ModelHandle
-
-        return ModelHandle(self._layers_to_train("job.pipeline", needs_model=False), model, dataset, loss=loss)
-
-    def shard(
-        self,
-        make: "MakeOptimizer | torch.optim.Optimizer",
-        model: "ModelHandle",
-        *,
-        groups: "ChooseOptions | None" = None,
-        schedule: "Schedule | None" = None,
-    ) -> "OptimizerHandle":
-        """Shard an elementwise optimizer over the members of the job.
-
-        Args:
-            make: an optimizer of torch over the parameters of the modules that `pipeline` was given, as for DDP; or
-                parameter groups -> optimizer.
-            model: what `pipeline` returned.
-            groups: (name, shape) of a parameter -> options of its group, or None to freeze it; only if `make` is a
-                function. By default matrices have weight decay, and all else has weight_decay 0.
-            schedule: the scheduler that was made for the optimizer, or a function optimizer -> scheduler; stepped
-                after every step. Without one rates are constant, unless the config sets a schedule.
-
-        Raises:
-            ConfigError: it is not elementwise, or needs squared gradients per sample, which this job cannot give.
-        """
-        from elaswave.engines.layers.handles import OptimizerHandle
-
-        engine = self._layers_to_train("job.shard", needs_model=True)
-        return OptimizerHandle(engine, make, model, groups=groups, schedule=schedule)
-
-    def attempts(self) -> "Iterator[Attempt]":
-        """Offer every step until it is committed. A warm spare waits in here until it is needed.
-
-        The loop ends when the job is done. In a worker that leaves before, or was never needed, the process exits in
-        here: code after the loop runs only on workers that have trained to the end.
-        """
-        from elaswave.engines.layers.handles import Attempt
-
-        engine = self._layers_to_train("job.attempts", needs_model=True)
-        return offer_steps(self.member, lambda: Attempt(engine))
 
     # -- the end -----------------------------------------------------------------------------------------------
 
@@ -543,6 +374,5 @@ class Job(Handle, _Inner):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        for module in (dist, device_mesh, distributed_c10d):
-            module.init_process_group = _init_process_group
+        restore_group()
         self.member.engine.leave(self.member, error)

@@ -57,6 +57,19 @@ def from_mapping(values: Mapping[str, Any]) -> Config:
 
 
 def load(path: str | Path | None, overrides: Sequence[str] = ()) -> Config:
+    """Read the settings from a TOML file, or take the defaults if `path` is None.
+
+    Every worker must load the same. Settings given to the launcher override both arguments.
+
+    Args:
+        overrides: settings as on a command line.
+
+    Raises:
+        ConfigError: a key or value is invalid.
+
+    Example:
+        config = ew.load_config(None, ["--checkpoint.every_steps=100", "--checkpoint.resume=auto"])
+    """
     values = {} if path is None else read_toml(Path(path), "config")
     if path is not None and not values and not overrides:
         raise ConfigError("config", str(path), "is empty; write at least one section, or check how it was saved")

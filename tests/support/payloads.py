@@ -9,7 +9,8 @@ from elaswave.config import Config, from_mapping, load
 from elaswave.engines.layers.build import optimizer_maker, schedule_of
 from elaswave.engines.layers.data.dataset import build_dataset, task_span_of
 from elaswave.engines.layers.models.build import build_model
-from elaswave.job import Job, connect_job, layers_of
+from elaswave.engines.selection import layers_of
+from elaswave.job import Job, connect_job
 from elaswave.state.zero.schema import MakeOptimizer
 
 FOLDER = Path(__file__).parents[2] / "configs/train"

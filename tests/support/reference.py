@@ -3,10 +3,8 @@
 import argparse
 import ast
 import inspect
-import re
 import textwrap
 import types
-from collections.abc import Iterator
 from enum import Enum
 from itertools import pairwise
 from pathlib import Path
@@ -16,8 +14,8 @@ from unittest import mock
 from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
+from support.api_reference import api_page
 
-import elaswave
 from elaswave.base.patches import declared_patches
 from elaswave.base.releases import TESTED
 from elaswave.cli.arguments import Parser
@@ -26,8 +24,6 @@ from elaswave.config import Config
 from elaswave.faults.fault import KINDS, Fault
 from elaswave.run.event_fields import EVENT_CLASSES
 from elaswave.run.events import Kind
-from elaswave.script.loop.evaluation import Evaluation
-from elaswave.script.loop.step import Step
 
 DOCS = Path(__file__).parents[2] / "docs"
 NAMES = {int: "number", float: "number", str: "text", bool: "`true`, `false`"}
@@ -226,54 +222,6 @@ def _shown(action: argparse.Action) -> str:
     return f"{action.option_strings[-1]} {value}".strip() if action.option_strings else str(value)
 
 
-API_HEAD = """# Reference: job and step
-
-What `elaswave.join()` gives to a script, made from the docstrings. [Your own loop](loop.md) and [layers](model.md) show
-how it is used.
-"""
-
-
-def api_page() -> str:
-    """The handles of a script with their methods."""
-    parts = [API_HEAD, f"## `elaswave.join{_call(elaswave.join)}`\n\n{_prose(elaswave.join)}\n"]
-    for title, thing in HANDLES.items():
-        parts.append(f"## {title}\n\n{_prose(thing).partition('**Arguments**')[0].rstrip()}\n")
-        for name, of, called in _members(thing):
-            parts.append(f"### `{title}.{name}{called}`\n\n{_prose(of)}\n")
-    return "\n".join(parts)
-
-
-def _members(thing: type) -> Iterator[tuple[str, Any, str]]:
-    """Methods and properties with a docstring, in the order of the source: name, function, arguments."""
-    for name, value in {
-        name: value for base in reversed(thing.__mro__[:-1]) for name, value in vars(base).items()
-    }.items():
-        of = value.fget if isinstance(value, property) else value
-        if name[0] != "_" and isinstance(of, types.FunctionType) and of.__doc__:
-            yield name, of, "" if isinstance(value, property) else _call(of)
-
-
-def _call(function: Any) -> str:
-    """The arguments as they are typed, with their defaults."""
-    parameters = [one.replace(annotation=one.empty) for one in inspect.signature(function).parameters.values()]
-    return str(inspect.Signature([one for one in parameters if one.name != "self"]))
-
-
-def _prose(thing: Any) -> str:
-    """A docstring as Markdown: its sections become lists."""
-    lines = []
-    for line in inspect.cleandoc(thing.__doc__).splitlines():
-        if line in HEADINGS:
-            lines += [f"**{HEADINGS[line]}**", ""]
-        elif found := re.fullmatch(r"    (\*{0,2}\w+(?:, \*{0,2}\w+)*): (.*)", line):
-            lines.append(f"- `{found[1]}`: {found[2]}")
-        elif line.startswith("        "):
-            lines[-1] += f" {line.strip()}"
-        else:
-            lines.append(line.strip())
-    return "\n".join(lines)
-
-
 PATCHES_HEAD = """# Patches
 
 ElasWave finds a script's state by itself, and makes frameworks elastic without edits. For that it replaces some
@@ -323,9 +271,6 @@ def patches_page() -> str:
         parts.append(f"### {patch.name}\n\n{patch.reason}\n\n{items}")
     return "\n".join(parts)
 
-
-HEADINGS = {"Args:": "Arguments", "Returns:": "Returns", "Raises:": "Errors", "Attributes:": "Attributes"}
-HANDLES = {"job": elaswave.Job, "step": Step, "evaluation": Evaluation}
 
 PAGES = {
     "api.md": api_page,

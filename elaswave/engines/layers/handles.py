@@ -1,4 +1,4 @@
-"""What a script holds that trains layers: model, optimizer, whose state is sharded over the members, and attempts."""
+"""What a script with pipeline parallelism holds: the model, its sharded optimizer, and attempts at steps."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
@@ -45,14 +45,24 @@ from elaswave.state.zero.schema import (
 
 
 class ModelHandle:
-    """The model as a script holds it: computes this worker's part of micro-batches, and polls the job in between.
+    """What `job.pipeline` returns. It can be evaluated, saved and inspected like a module, without effect on training.
 
-    It can be evaluated, saved and inspected like a module, without any effect on the training. That needs all weights,
-    in float32. Where workers hold only some layers, or compute in bfloat16, all weights are available after the loop,
-    and after `collect` until the next step.
+    That needs all weights in float32. With several stages or bfloat16, a worker has them after the loop, and after
+    `collect` until the next step.
 
     Attributes:
-        hands_back: copy all weights to every worker at the end of the loop.
+        hands_back: whether every worker gets all weights at the end of the loop.
+
+    Example:
+        pipeline.load_state_dict(pipeline.state_dict())
+        for attempt in job.attempts():
+            with attempt:
+                pipeline.forward_backward(attempt.micro_batches)
+                sharded.step()
+                if attempt.step % 2 == 0:
+                    pipeline.collect()
+                    logits = pipeline(dataset[:4][0])
+        norms = {name: weight.norm() for name, weight in pipeline.named_parameters()}
     """
 
     def __init__(
@@ -79,10 +89,14 @@ class ModelHandle:
         return self.stage.gradients.losses
 
     def forward_backward(self, micro_batches: Sequence[int]) -> float:
-        """Compute this worker's part of the attempt's `micro_batches`, and accumulate its gradients.
+        """Compute this worker's part of the attempt's micro-batches, and accumulate the gradients.
 
-        Returns its part of the loss; 0 if it doesn't hold the last layer. Raises ConfigError if the script has changed
-        weights since the last step, and PeerLost, between passes, if a member was lost.
+        Call it on every worker, inside `with attempt:`. Returns this worker's part of the loss; 0 unless it has the
+        last layer.
+
+        Raises:
+            PeerLost: a worker has failed. `with attempt:` catches it, and recovers.
+            ConfigError: the script has changed weights since the last step.
         """
         engine = self._engine
         member = engine.member
@@ -143,10 +157,10 @@ class ModelHandle:
     # -- the interface of a module -----------------------------------------------------------------------------
 
     def collect(self) -> None:
-        """Gather all weights of the step just committed on every worker.
+        """All-gather the weights of the step just committed; free if every worker has them anyway.
 
-        Every worker must call it at the same step, inside `with attempt:`, after `optimizer.step()`. It costs nothing
-        if every worker has all weights anyway.
+        Call it on every worker at the same step, inside `with attempt:`, after the optimizer's `step()`. A failure
+        ends the `with` block.
         """
         engine = self._engine
         member = engine.member
@@ -181,21 +195,21 @@ class ModelHandle:
         return lambda index: flat[parameters[index].start : parameters[index].stop].view(parameters[index].shape)
 
     def state_dict(self) -> dict[str, torch.Tensor]:
-        """Copies of all weights, and of the buffers of listed modules, by the names that checkpoints use."""
+        """Copies of all weights, and of the buffers of listed modules, by their names in checkpoints."""
         layers = self.stage.layers
         value_of = self._value_lookup()
         weights = {parameter.name: value_of(index).clone() for index, parameter in enumerate(layers.table.parameters)}
         return weights | {name: buffer.clone() for name, buffer in layers.listed.persistent_buffers().items()}
 
     def load_state_dict(self, state: Mapping[str, torch.Tensor], strict: bool = True) -> None:
-        """Start from these weights, before `job.attempts()`; all workers start with those of the lowest rank."""
+        """Set the initial weights, before `job.attempts()`. All workers start with those of the lowest rank."""
         if self._engine.state.has_layout:
             why = "the job has begun; load weights before job.attempts(), or resume from a checkpoint"
             raise ConfigError("model", "load_state_dict", why)
         self.stage.layers.load(state, strict=strict)
 
     def named_parameters(self) -> Iterator[tuple[str, nn.Parameter]]:
-        """Every weight once, by the names that checkpoints use; read-only. Raises as `state_dict` does."""
+        """Every weight once, by its name in checkpoints; read-only."""
         replica = self._bound_replica()
         table = self.stage.layers.table
         return ((parameter.name, replica.parameters[index]) for index, parameter in enumerate(table.parameters))
@@ -227,10 +241,14 @@ COMPARED_STEPS = (1, 2, 3, 5, 10, 20, 50)
 
 
 class OptimizerHandle:
-    """The sharded optimizer of the job.
+    """What `job.shard` returns.
 
-    Attributes:
-        measures: step -> whether the optimizer needs squared gradients per sample instead of the gradient; None: never.
+    Example:
+        for attempt in job.attempts():
+            with attempt:
+                pipeline.forward_backward(attempt.micro_batches)
+                sharded.step()
+                attempt.log(lr=sharded.lr(attempt.step), perplexity=2.718**attempt.loss)
     """
 
     def __init__(
@@ -310,10 +328,18 @@ class OptimizerHandle:
         return texts
 
     def lr(self, step: int) -> float:
+        """The learning rate of the first parameter group in this step."""
         return self.rates(step)[0]
 
     def step(self) -> None:
-        """Reduce, vote, update and commit; raises PeerLost or Damaged only before the commit."""
+        """Reduce the gradients, update the weights, and commit the step, on all workers or on none.
+
+        Call it on every worker, inside `with attempt:`.
+
+        Raises:
+            PeerLost: a worker has failed before the commit. `with attempt:` catches it, and recovers.
+            Damaged: state is corrupted. `with attempt:` restores it from a snapshot.
+        """
         finish_step(self._engine.member)
 
 
@@ -351,11 +377,12 @@ def _schedule_given(optimizer: torch.optim.Optimizer, groups: Groups, schedule: 
 
 
 class Attempt:
-    """An attempt at a step. Everything with a side effect belongs inside the `with`.
+    """An attempt at a step of a pipeline. Everything with a side effect belongs inside `with attempt:`.
 
-    `with attempt:` ends in a commit, or in a recovery after which the step is offered again.
+    That block ends in a commit, or in a recovery after which `job.attempts()` yields the step again.
 
     Attributes:
+        step: its number, from 1.
         micro_batches: ids of the micro-batches of which this worker computes some part.
     """
 
@@ -381,5 +408,5 @@ class Attempt:
         return self._engine.member.loss
 
     def log(self, **values: float) -> None:
-        """Write numbers of your own beside the step's event."""
+        """Add metrics to the committed step, on any worker. They go to the run's events and loggers."""
         self._engine.member.log_values(values)

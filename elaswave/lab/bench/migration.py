@@ -22,8 +22,9 @@ from elaswave.config import Config, ZeroLayout, from_mapping
 from elaswave.control.detector import Timeouts
 from elaswave.core.recovery import rearrange
 from elaswave.engines.layers.build import optimizer_maker, schedule_of
+from elaswave.engines.selection import layers_of
 from elaswave.errors import BenchError, ConfigError
-from elaswave.job import connect_job, layers_of
+from elaswave.job import connect_job
 from elaswave.lab.bench.forked import Rank, run_ranks
 from elaswave.lab.bench.miniature import local_node
 from elaswave.lab.bench.paced import Blocks, Vectors

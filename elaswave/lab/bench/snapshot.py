@@ -6,7 +6,7 @@ from typing import Any
 
 from elaswave.cli.arguments import int_at_least
 from elaswave.config import Config, SnapshotMode, from_mapping, load
-from elaswave.job import layers_of
+from elaswave.engines.selection import layers_of
 from elaswave.lab.bench.result import Measured, Result, at_most, paired_ratios, spread, summary
 from elaswave.lab.bench.trainers import LayersTrainer, node_service
 from elaswave.lab.bench.turns import Contender, take_turns

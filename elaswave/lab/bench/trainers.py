@@ -26,8 +26,9 @@ from elaswave.control.detector import Timeouts
 from elaswave.engines.layers.build import optimizer_maker, schedule_of
 from elaswave.engines.layers.data.dataset import build_dataset
 from elaswave.engines.layers.models.build import build_model
+from elaswave.engines.selection import layers_of
 from elaswave.errors import BenchError
-from elaswave.job import join, layers_of
+from elaswave.job import join
 from elaswave.lab.bench.forked import connect
 from elaswave.lab.bench.miniature import local_node
 from elaswave.lab.bench.part_meter import BACKWARD, FORWARD, METER, OPTIMIZER, REDUCE, REST, SUMS

@@ -20,15 +20,10 @@ if TYPE_CHECKING:
 
 
 class Evaluation(SharedBatches):
-    """Computes every batch of a loader once, on some worker.
+    """What `job.share` returns: every batch of a loader, each on one worker.
 
-    `for batch in evaluation` gives this worker's batches, and takes over those of lost workers. After that loop
-    `evaluation[name]` and `evaluation.total(name)` are the same on every worker.
-
-    Args:
-        get_batch: returns a batch by its number.
-        first_batch: returns the first batch, for a process that gets no others.
-        on_end: called after the loop.
+    `for batch in evaluation` yields this worker's batches, and after a failure some of the failed worker's. `weigh`,
+    `log`, `collect` and `total` are those of a step.
     """
 
     def __init__(
@@ -51,7 +46,7 @@ class Evaluation(SharedBatches):
 
     @property
     def batch_number(self) -> int:
-        """In the loop over the batches: the number of the current one, from 0."""
+        """In the loop over batches: the index of the current one, from 0."""
         return self._loop.assignment.current
 
     def __iter__(self) -> Iterator[Any]:

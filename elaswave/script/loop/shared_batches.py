@@ -37,13 +37,35 @@ class SharedBatches:
         self.collected: list[Any] = []
 
     def weigh(self, count: float | torch.Tensor) -> None:
-        """Set the weight of the current batch, such as its number of tokens if its loss is a mean over them."""
+        """Set the weight of the current batch in the mean of gradients and logged numbers; 1 by default.
+
+        Call it in the loop over batches; with a sharded model, before `backward()`.
+
+        Example:
+            for step in job.steps(loader, batches_per_step=4):
+                for x, y in step:
+                    step.weigh(len(y))  # or the number of tokens that the loss averages over
+                    loss_fn(model(x), y).backward()
+                optimizer.step()
+        """
         self._weight = float(count)
         if not 0 <= self._weight < math.inf:
             raise ConfigError("weigh", self._weight, "give how many tokens or samples the batch has")
 
     def log(self, **values: float | torch.Tensor) -> None:
-        """Log numbers of the current batch; after the loop `[name]` is their mean and `total(name)` their sum."""
+        """Log numbers of the current batch. Each batch counts once, also if a failure has it computed again.
+
+        After the loop over batches, `[name]` is their weighted mean and `total(name)` their sum, on every worker.
+
+        Example:
+            for step in job.steps(loader, batches_per_step=4):
+                for x, y in step:
+                    loss = loss_fn(model(x), y)
+                    loss.backward()
+                    step.log(loss=loss, samples=len(y))
+                optimizer.step()
+                print(step["loss"], step.total("samples"))
+        """
         for name, value in values.items():
             if isinstance(value, torch.Tensor) and value.numel() != 1:
                 raise ConfigError("log", f"{name} of shape {tuple(value.shape)}", "give one number for the batch")
@@ -53,7 +75,20 @@ class SharedBatches:
                 self._logged[name] = float(value.detach() if isinstance(value, torch.Tensor) else value)
 
     def collect(self, value: Any) -> None:
-        """Share a value of the current batch with all workers, such as predictions: tensors, numbers, lists of them."""
+        """All-gather a value of the current batch: tensors, numbers, lists of them.
+
+        After the loop over batches, `collected` has one value per batch, in order, on every worker, also after a
+        failure.
+
+        Example:
+            for step in job.steps(loader, batches_per_step=4):
+                for x, y in step:
+                    logits = model(x)
+                    loss_fn(logits, y).backward()
+                    step.collect(logits.argmax(-1))
+                optimizer.step()
+                predictions = torch.cat(step.collected)
+        """
         self._own_collected[self._loop.assignment.current] = value
 
     def __getitem__(self, name: str) -> float:
@@ -61,7 +96,7 @@ class SharedBatches:
         return self._value_of(self.means, name)
 
     def total(self, name: str) -> float:
-        """Sum of a logged number over all batches; the same on every worker."""
+        """The sum of a number given to `log`, over all batches; the same on every worker."""
         return self._value_of(self.totals, name)
 
     def _value_of(self, values: Mapping[str, float], name: str) -> float:

@@ -47,19 +47,18 @@ class SideReport(NamedTuple):
 
 
 class Step(SharedBatches):
-    """A step of a training loop.
+    """One optimizer step.
 
-    `for batch in step` gives this worker's batches of the step, and takes over those of lost workers. After that loop
-    every parameter has the gradient of the whole step, on every worker. Each further loop over the same step is another
-    pass, for instance for a second optimizer.
+    `for batch in step` yields this worker's batches, and after a failure some of the failed worker's. The gradients are
+    all-reduced when that loop ends. Another loop over the same step is another pass, as for a second optimizer.
 
     Attributes:
-        number: of the step, from 1; counted over all loops of a job.
-        epoch: of the data, from 0 in each loop.
-        ends_epoch: it is the last step of its epoch.
-        batches: numbers of its batches in the epoch.
-        whole: all batches of the last pass have been computed.
-        has_finite_gradients: no batch of that pass had a gradient that is infinite or nan; fast sums don't tell.
+        number: from 1, counted over all loops of the job.
+        epoch: from 0 in each loop.
+        ends_epoch: whether it is the last step of its epoch.
+        batches: the indices of its batches in the epoch.
+        whole: whether all batches of the last pass were computed.
+        has_finite_gradients: false if a batch of that pass had an infinite or NaN gradient; fast numerics don't tell.
     """
 
     def __init__(self, loop: "Loop", number: int, epoch: int, batches: range, *, ends_epoch: bool) -> None:
@@ -82,15 +81,29 @@ class Step(SharedBatches):
 
     @property
     def batch_number(self) -> int:
-        """In the loop over the batches: the number of the current one in its epoch, from 0."""
+        """In the loop over batches: the index of the current one in its epoch, as from `enumerate(loader)`.
+
+        Example:
+            for step in job.steps(loader, batches_per_step=4):
+                for x, y in step:
+                    (loss_fn(model(x), y) / (1 + step.batch_number)).backward()
+                optimizer.step()
+        """
         loop = self._loop
         return 0 if loop.replay.is_on else self.batches[loop.assignment.current]  # a stand-in is the first
 
     def once(self, work: Callable[[], Any]) -> Any:
-        """Get something for the current batch that nobody can compute again, such as the answers of a server.
+        """Call `work` once for the current batch, if its result can't be reproduced, such as the answer of a server.
 
-        Whoever computes the batch again, after a loss or to compare gradients, gets the first result in place of a new
-        one, and a replay gets a sample. Results are tensors, arrays, numbers, texts, and lists and dicts of them.
+        A worker that computes the batch again, after a failure or for a check, gets the first result; a replay gets a
+        sample. Results are tensors, arrays, numbers, strings, and lists and dicts of them.
+
+        Example:
+            for step in job.steps(loader):
+                for x, y in step:
+                    reward = step.once(lambda: time.time() % 1)
+                    (reward * loss_fn(model(x), y)).backward()
+                optimizer.step()
         """
         return self._loop.once.for_script(work, next(self._loop.script.frames(), None))
 

@@ -79,19 +79,23 @@ def use_keyed_dropouts(model: nn.Module, layer: int) -> None:
 
 @dataclass(frozen=True, slots=True)
 class LayerSpec:
-    """One layer of a model that is computed layer by layer.
+    """A layer of a pipeline that is built only on the workers that compute it, also after a failure.
 
     Args:
-        build: builds a new layer at each call. Its initial values may be constants and draws from torch's global
-            generator, which is seeded per layer, so that every worker gets the same bits.
+        build: returns a new layer at each call. It may draw initial values from torch's global generator, which is
+            seeded per layer, so that they are the same on every worker.
         ties: parameter name inside the layer -> key of a weight that several layers share. The first layer that names
             a key gives the initial value.
-        name: of the layer, as the prefix of its parameters' names; empty: its number.
-        cost: of a forward, in the unit of the estimates: elements of the matrices that the layer multiplies with, or
-            multiplications per row. If every layer gives a cost, any unit will do. None: estimated.
+        name: the prefix of its parameters' names; by default its number.
+        cost: of a forward pass, in multiplications per input row; in any unit if every layer has one. By default it is
+            estimated.
 
     Raises:
-        ConfigError: the cost is not a positive number, or `build` is a layer instead of a function that makes one.
+        ConfigError: the cost is not positive, or `build` is a layer instead of a function.
+
+    Example:
+        layers = [ew.LayerSpec(lambda: torch.nn.Linear(8, 8)), ew.LayerSpec(lambda: torch.nn.Linear(8, 2))]
+        pipeline = job.pipeline(layers, dataset, loss=loss_fn)
     """
 
     build: Callable[[], nn.Module]

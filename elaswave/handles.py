@@ -1,0 +1,166 @@
+"""Parts of the script's `Job`: what it tells about its worker, and the calls for pipeline parallelism."""
+
+from collections.abc import Iterator
+from contextlib import AbstractContextManager
+from operator import attrgetter
+from typing import TYPE_CHECKING
+
+import torch
+
+from elaswave.core.member import Member
+from elaswave.core.step import offer_steps
+from elaswave.engines.selection import layers_of, loop_of
+from elaswave.errors import ConfigError
+from elaswave.run.events import Phase
+
+if TYPE_CHECKING:  # an engine is imported when the script first uses it
+    from torch.utils.data import Dataset as Source
+
+    from elaswave.engines.layers.build import Schedule
+    from elaswave.engines.layers.data.dataset import Dataset
+    from elaswave.engines.layers.engine import LayersEngine
+    from elaswave.engines.layers.handles import Attempt, ModelHandle, OptimizerHandle
+    from elaswave.engines.layers.pipeline.counting import LossSum
+    from elaswave.state.zero.schema import ChooseOptions, MakeOptimizer
+
+
+class Handle:
+    """What every job tells a script about its worker.
+
+    Example:
+        for step in job.steps(loader):
+            train(step)
+            print(f"rank {job.rank} of {job.size}: step {job.step} had loss {job.loss}")
+    """
+
+    member: Member
+
+    @property
+    def rank(self) -> int:
+        """This worker's rank, which it keeps when others fail; -1 until it has joined."""
+        return self.member.rank
+
+    @property
+    def size(self) -> int:
+        """The current number of workers, which changes with failures and joins; 0 until this one has joined."""
+        return self.member.size
+
+    @property
+    def step(self) -> int:
+        """The last committed step; 0 before the first."""
+        return self.member.step
+
+    @property
+    def loss(self) -> float:
+        """The mean loss of the last committed step; the same on every worker."""
+        return self.member.loss
+
+
+class PipelineCalls:
+    """The calls of a script that gives its model as a list of layers."""
+
+    member: Member
+
+    def _layers_to_train(self, call: str, *, needs_model: bool) -> "LayersEngine":
+        engine = layers_of(self)
+        if self.member.has_finished:
+            why = "has ended with its loop over job.attempts(); start a further training with a command of its own"
+            raise ConfigError(call, "this job", why)
+        if needs_model and engine.model is None:
+            raise ConfigError(call, "no model", "call job.pipeline(model, dataset) first")
+        return engine
+
+    def pipeline(self, model: object, dataset: "Dataset | Source", *, loss: "LossSum | None" = None) -> "ModelHandle":
+        """Register a model for pipeline parallelism, with its data; return its handle.
+
+        Call it on every worker. The planner assigns layers and micro-batches to the workers, and again after a failure.
+
+        Args:
+            model: an `nn.Sequential`, a list of modules or LayerSpecs, or an object with `layers()` and
+                `loss_sum(output, targets)`.
+            dataset: a `torch.utils.data.Dataset` of pairs (input, target), map-style or iterable; see docs/data.md.
+            loss: a loss of torch with any reduction, or (output, targets) -> sum of the losses, or (sum, count).
+
+        Raises:
+            ConfigError: the model cannot be trained in this way; the message says why and what to do.
+
+        Example:
+            pipeline = job.pipeline(model, dataset, loss=loss_fn)
+        """
+        from elaswave.engines.layers.handles import ModelHandle
+
+        return ModelHandle(self._layers_to_train("job.pipeline", needs_model=False), model, dataset, loss=loss)
+
+    def shard(
+        self,
+        make: "MakeOptimizer | torch.optim.Optimizer",
+        model: "ModelHandle",
+        *,
+        groups: "ChooseOptions | None" = None,
+        schedule: "Schedule | None" = None,
+    ) -> "OptimizerHandle":
+        """Shard an elementwise optimizer of a pipeline over the workers, as ZeRO does; return its handle.
+
+        Call it on every worker. A failed worker's shard is restored from an in-memory snapshot on another worker.
+
+        Args:
+            make: an optimizer of torch over the model's parameters, or a function: parameter groups -> optimizer.
+            model: what `pipeline` returned.
+            groups: if `make` is a function: (name, shape) of a parameter -> options of its group, or None to freeze it.
+                By default only matrices have weight decay.
+            schedule: the optimizer's scheduler, or a function optimizer -> scheduler; the job steps it. Without one,
+                rates are constant unless the config sets a schedule.
+
+        Raises:
+            ConfigError: it is not elementwise, or needs squared gradients per sample, which this job cannot give.
+
+        Example:
+            pipeline = job.pipeline(model, dataset, loss=loss_fn)
+            sharded = job.shard(lambda groups: torch.optim.AdamW(groups, lr=1e-3), pipeline)
+        """
+        from elaswave.engines.layers.handles import OptimizerHandle
+
+        engine = self._layers_to_train("job.shard", needs_model=True)
+        return OptimizerHandle(engine, make, model, groups=groups, schedule=schedule)
+
+    def attempts(self) -> "Iterator[Attempt]":
+        """Iterate over the `training.steps` steps of a pipeline. A step that a failure interrupts is yielded again.
+
+        Call it on every worker. A spare waits in here until it is needed. A worker that leaves early, or is never
+        needed, exits in here: code after the loop runs only on workers that have trained to the end.
+
+        Example:
+            pipeline = job.pipeline(model, dataset, loss=loss_fn)
+            sharded = job.shard(optimizer, pipeline)
+            for attempt in job.attempts():
+                with attempt:
+                    pipeline.forward_backward(attempt.micro_batches)
+                    sharded.step()
+        """
+        from elaswave.engines.layers.handles import Attempt
+
+        engine = self._layers_to_train("job.attempts", needs_model=True)
+        return offer_steps(self.member, lambda: Attempt(engine))
+
+
+class FormerNames:
+    """Inner parts, by the names that earlier releases had on the handle; scripts need none of them."""
+
+    member: Member
+
+    agent = property(attrgetter("member.client"))
+    identity = property(attrgetter("member.identity"))
+    index = property(attrgetter("member.index"))
+    settled = property(attrgetter("member.views.is_recovered"))
+    view = property(attrgetter("member.view"))
+    gradients = property(lambda self: loop_of(self).gradients)
+    stage = property(lambda self: layers_of(self).stage)
+
+    def phase(self, phase: Phase, times: dict[str, float], since: float | None = None) -> AbstractContextManager[None]:
+        return self.member.phase(phase, times, since)
+
+    def computed(self, seconds: float) -> None:
+        self.member.engine.note_computing(seconds)
+
+    def micro_batches(self) -> tuple[int, ...]:
+        return layers_of(self).open_step.micro_batches

@@ -1,0 +1,147 @@
+"""The page docs/api.md, made from the docstrings of public names, and the examples in them as whole scripts."""
+
+import inspect
+import re
+import textwrap
+import types
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+import elaswave
+from elaswave import errors
+from elaswave.engines.layers.handles import ModelHandle, OptimizerHandle
+from elaswave.handles import Handle, PipelineCalls
+from elaswave.script.loop.evaluation import Evaluation
+from elaswave.script.loop.step import Step
+
+SETUP = """import time
+
+import torch
+
+import elaswave as ew
+
+torch.manual_seed(0)
+dataset = torch.utils.data.TensorDataset(torch.randn(64, 8), torch.randint(2, (64,)))
+loader = test_loader = torch.utils.data.DataLoader(dataset, batch_size=8)
+model = torch.nn.Sequential(torch.nn.Linear(8, 2))
+optimizer = torch.optim.AdamW(model.parameters())
+loss_fn = torch.nn.CrossEntropyLoss()
+
+
+def train(step):
+    for x, y in step:
+        loss = loss_fn(model(x), y)
+        loss.backward()
+        step.log(loss=loss)
+    optimizer.step()
+"""
+HEAD = f"""# Python API
+
+Generated from the docstrings. The tests run every example, after these lines and inside `with ew.join() as job:`.
+
+```python
+{SETUP}```
+"""
+JOIN = 'with ew.join(ew.load_config(None, ["--training.steps=2"])) as job:\n'
+PRELUDES = {  # what an example needs, if it has the first call and not the second
+    ("job.steps(", "job.keep("): "job.keep(model, optimizer)",
+    ("job.attempts(", "job.pipeline("): (
+        "pipeline = job.pipeline(model, dataset, loss=loss_fn)\nsharded = job.shard(optimizer, pipeline)"
+    ),
+}
+HEADINGS = {"Args:": "", "Attributes:": "", "Returns:": "Returns", "Raises:": "Raises"}
+
+
+class Entry(NamedTuple):
+    """A heading of the page: a function, or a class with the members that it defines."""
+
+    title: str
+    thing: Any
+    prefix: str = ""  # the variable that holds an instance in the examples
+    members: tuple[str, ...] | None = None  # None: those with a docstring
+
+
+ENTRIES = [
+    Entry("ew.join", elaswave.join),
+    Entry("ew.load_config", elaswave.load_config),
+    Entry("Worker", Handle, "job"),
+    Entry("Job", elaswave.Job, "job", tuple(vars(elaswave.Job))),
+    Entry("Step", Step, "step"),
+    Entry("Evaluation", Evaluation, "evaluation", ("batch_number",)),
+    Entry("Pipeline parallelism", PipelineCalls, "job"),
+    Entry("Attempt", elaswave.Attempt, "attempt"),
+    Entry(
+        "ModelHandle",
+        ModelHandle,
+        "pipeline",
+        ("forward_backward", "collect", "state_dict", "load_state_dict", "named_parameters"),
+    ),
+    Entry("OptimizerHandle", OptimizerHandle, "sharded", ("step", "lr")),
+    Entry("ew.LayerSpec", elaswave.LayerSpec),
+    Entry("ew.ElasWaveError", errors.ElasWaveError),
+]
+
+
+def api_page() -> str:
+    parts = [HEAD]
+    for entry in ENTRIES:
+        is_called = not entry.prefix and entry.thing is not errors.ElasWaveError
+        signature = f"`{entry.title}{_signature(entry.thing)}`\n\n" if is_called else ""
+        parts.append(f"## {entry.title}\n\n{signature}{_markdown(entry.thing)}")
+        for name, function, is_property in members(entry):
+            signature = "" if is_property else f"`{name}{_signature(function)}`\n\n"
+            parts.append(f"### {entry.prefix}.{name}\n\n{signature}{_markdown(function)}")
+    return "\n".join(parts)
+
+
+def members(entry: Entry) -> Iterator[tuple[str, Any, bool]]:
+    """Public methods and properties in the order of the source: name, function, whether it is a property."""
+    if not entry.prefix:
+        return
+    defined = {name: value for base in reversed(entry.thing.__mro__[:-1]) for name, value in vars(base).items()}
+    for name in entry.members or defined:
+        value = defined[name]
+        function = value.fget if isinstance(value, property) else value
+        if name[0] != "_" and isinstance(function, types.FunctionType) and (function.__doc__ or entry.members):
+            yield name, function, isinstance(value, property)
+
+
+def example_of(thing: Any) -> str:
+    return textwrap.dedent(inspect.cleandoc(thing.__doc__).partition("\nExample:\n")[2])
+
+
+def example_scripts() -> dict[str, str]:
+    """Each example with what it takes for granted, by the heading that it stands under."""
+    things = {entry.title: entry.thing for entry in ENTRIES}
+    things |= {f"{entry.prefix}.{name}": function for entry in ENTRIES for name, function, _ in members(entry)}
+    return {title: SETUP + _in_job(example) + "\n" for title, thing in things.items() if (example := example_of(thing))}
+
+
+def _in_job(example: str) -> str:
+    if ".join(" in example or "job" not in example:
+        return example
+    lines = [prelude for (needs, has), prelude in PRELUDES.items() if needs in example and has not in example]
+    return JOIN + textwrap.indent("\n".join([*lines, example]), "    ")
+
+
+def _signature(function: Any) -> str:
+    """The arguments as they are typed, with their defaults."""
+    parameters = [each.replace(annotation=each.empty) for each in inspect.signature(function).parameters.values()]
+    return str(inspect.Signature([each for each in parameters if each.name != "self"])).replace("<factory>", "{}")
+
+
+def _markdown(thing: Any) -> str:
+    """A docstring whose sections have become lists, and whose example a block of code."""
+    lines = []
+    for line in inspect.cleandoc(thing.__doc__).partition("\nExample:\n")[0].splitlines():
+        if line in HEADINGS:
+            lines += [f"{HEADINGS[line]}:", ""] if HEADINGS[line] else []
+        elif item := re.fullmatch(r"    (\*{0,2}\w+(?:, \*{0,2}\w+)*): (.*)", line):
+            lines.append(f"- `{item[1]}`: {item[2]}")
+        elif line.startswith("        "):
+            lines[-1] += f" {line.strip()}"
+        else:
+            lines.append(line.strip())
+    text = re.sub(r"docs/(\w+\.md)", r"[\1](\1)", "\n".join(lines).strip())
+    example = example_of(thing)
+    return f"{text}\n\n```python\n{example}\n```\n" if example else f"{text}\n"
