@@ -117,7 +117,7 @@ def is_launcher_hidden() -> bool:
 
 
 @contextmanager
-def _launcher_variables_restored() -> Iterator[None]:
+def launcher_variables_restored() -> Iterator[None]:
     """Restore the launcher's environment in this context."""
     os.environ.update(hidden_variables)
     try:
@@ -158,7 +158,7 @@ def join(seed: int | None) -> Job:
     if unedited_script and not _is_announced and starts_as_main() and not successor.is_successor():
         log.info(f"{unedited_script} trains elastically as it is: if a worker is lost, the others go on")
     _is_announced = True
-    with _launcher_variables_restored():
+    with launcher_variables_restored():
         job = join_job(config)
     job.member.checkpoints.script_advice = "Start the job again, from the script's newest checkpoint if it has one"
     return job

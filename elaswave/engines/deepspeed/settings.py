@@ -226,6 +226,7 @@ REFUSED_ZERO_KEYS = (
     "zero_quantized_gradients",
 )
 IMPLEMENTATION_PARAMS = {"adam_w_mode", "torch_adam", "fused", "foreach"}  # choose a kernel
+TORCH_OPTIMIZERS = {name.lower(): name for name in ("Adam", "AdamW", "SGD", "Adagrad", "RMSprop")}
 
 
 def overrides_for(settings: Mapping[str, Any], batch: Batch) -> Overrides:
@@ -271,34 +272,35 @@ def _zero_overrides(block: Mapping[str, Any]) -> Overrides:
     return []
 
 
-def _optimizer_overrides(block: Mapping[str, Any]) -> Overrides:
+def torch_optimizer_of(block: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
+    """The name in `torch.optim` of the optimizer that has the results of DeepSpeed's, and its arguments."""
     kind = str(block.get("type", ""))
     params = dict(block.get("params", {}))
     if not params.pop("bias_correction", True):
         why = "the optimizers here always correct the bias, and so would train otherwise; remove it to accept that"
         raise ConfigError("optimizer.params.bias_correction", False, why)
-    algorithm = kind.lower().removeprefix("fused").removeprefix("deepspeedcpu")
-    if algorithm in ("adam", "adamw"):
-        if algorithm == "adam" and not params.get("adam_w_mode", True):
-            return _torch_optimizer_overrides("Adam", params)
-        beta1, beta2 = params.get("betas", (0.9, 0.999))
-        decay = params.get("weight_decay", 0.01 if params.get("torch_adam") else 0.0)
-        overrides = [f"--optimizer.lr={params.get('lr', 1e-3)}", f"--optimizer.eps={params.get('eps', 1e-8)}"]
-        overrides += [f"--optimizer.beta1={beta1}", f"--optimizer.beta2={beta2}", f"--optimizer.weight_decay={decay}"]
-        understood = {"lr", "eps", "betas", "weight_decay"}
-        for name in params.keys() - understood - IMPLEMENTATION_PARAMS:
-            raise ConfigError(f"optimizer.params.{name}", params[name], f"unknown; use {', '.join(sorted(understood))}")
-        return ["--optimizer.name=adamw", *overrides]
-    if algorithm in ("sgd", "adagrad", "rmsprop"):
-        return _torch_optimizer_overrides({"sgd": "SGD", "adagrad": "Adagrad", "rmsprop": "RMSprop"}[algorithm], params)
-    raise ConfigError("optimizer.type", kind, "use Adam, AdamW, SGD, Adagrad or RMSprop; state of others cannot be cut")
+    name = TORCH_OPTIMIZERS.get(kind.lower().removeprefix("fused").removeprefix("deepspeedcpu"))
+    if name is None:
+        why = "use Adam, AdamW, SGD, Adagrad or RMSprop; state of others cannot be cut"
+        raise ConfigError("optimizer.type", kind, why)
+    options = {option: value for option, value in params.items() if option not in IMPLEMENTATION_PARAMS}
+    if name == "AdamW" or (name == "Adam" and params.get("adam_w_mode", True)):
+        return "AdamW", {"weight_decay": 0.01 if params.get("torch_adam") else 0.0} | options
+    return name, options
 
 
-def _torch_optimizer_overrides(kind: str, params: Mapping[str, Any]) -> Overrides:
-    """An optimizer of torch with its arguments. DeepSpeed has the same defaults, except for the learning rate."""
-    options = {name: value for name, value in params.items() if name not in ("lr", *IMPLEMENTATION_PARAMS)}
-    overrides = [f"--optimizer.options.{name}={json.dumps(value)}" for name, value in options.items()]
-    return [f"--optimizer.name=torch.optim:{kind}", f"--optimizer.lr={params.get('lr', 1e-3)}", *overrides]
+def _optimizer_overrides(block: Mapping[str, Any]) -> Overrides:
+    kind, options = torch_optimizer_of(block)
+    rate = f"--optimizer.lr={options.pop('lr', 1e-3)}"
+    if kind != "AdamW":
+        overrides = [f"--optimizer.options.{name}={json.dumps(value)}" for name, value in options.items()]
+        return [f"--optimizer.name=torch.optim:{kind}", rate, *overrides]
+    understood = {"lr", "eps", "betas", "weight_decay"}
+    for name in options.keys() - understood:
+        raise ConfigError(f"optimizer.params.{name}", options[name], f"unknown; use {', '.join(sorted(understood))}")
+    beta1, beta2 = options.get("betas", (0.9, 0.999))
+    values = {"eps": options.get("eps", 1e-8), "beta1": beta1, "beta2": beta2, "weight_decay": options["weight_decay"]}
+    return ["--optimizer.name=adamw", rate, *(f"--optimizer.{name}={value}" for name, value in values.items())]
 
 
 def _scheduler_overrides(block: Mapping[str, Any]) -> Overrides:

@@ -1,0 +1,104 @@
+"""Read the options of FSDP, versions 1 and 2, by the names that transformers and Accelerate give them (pure)."""
+
+import re
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from elaswave.integrations.sharding.request import FP16_REFUSAL, TRUTH, Keys, Sharding, Wrapping
+
+STRATEGIES: Mapping[str, Mapping[str, Any]] = {  # in the order of their numbers, from 1
+    "full_shard": {},
+    "shard_grad_op": {"reshard_after_forward": False},
+    "no_shard": {"reshard_after_forward": False, "shard_size": 1},
+    "hybrid_shard": {"shards_within_node": True},
+    "hybrid_shard_zero2": {"shards_within_node": True, "reshard_after_forward": False},
+}
+WITHOUT_EFFECT = {
+    *("backward_prefetch", "backward_prefetch_policy", "forward_prefetch", "limit_all_gathers", "use_orig_params"),
+    "sync_module_states",  # a job checks that its workers begin with the same model
+    "final_state_dict_type",
+    *("cp_backend", "cp_comm_strategy", "sp_backend", "sp_seq_length_is_variable", "sp_attn_implementation"),
+}
+
+
+def read_fsdp(config: Mapping[str, Any], words: Iterable[str] = (), source: str = "fsdp_config.") -> Sharding:
+    """Raises ConfigError for what can't be carried out.
+
+    Args:
+        config: with or without "fsdp_" before the keys; may have those of Accelerate's `ParallelismConfig`, too.
+        words: of the older form `fsdp="full_shard auto_wrap offload"`.
+    """
+    options = {key.removeprefix("fsdp_"): value for key, value in config.items()}
+    for word in map(str.lower, words):
+        if word == "offload":
+            options["cpu_offload"] = True
+        elif word != "auto_wrap" and word not in TRUTH:
+            options["sharding_strategy"] = word
+    keys = Keys(options, source)
+    version = keys.number("version") or 2
+    layout = _read_strategy(keys) | _read_replicas(keys)
+    state_dict_type = str(keys.take("state_dict_type", default="")).lower()
+    return Sharding(
+        origin=f"FSDP{version}",
+        **layout,
+        **_read_wrapping(keys),
+        offload=bool(keys.flag("cpu_offload", "offload_params")),
+        bf16=_read_precision(keys),
+        activation_checkpointing=bool(keys.flag("activation_checkpointing")),
+        offload_activations=bool(keys.flag("activation_checkpointing_offload")),
+        efficient_loading=bool(keys.flag("cpu_ram_efficient_loading")),
+        sharded_checkpoints="sharded" in state_dict_type or "local" in state_dict_type,
+        without_effect=keys.finish(WITHOUT_EFFECT),
+    )
+
+
+def _read_strategy(keys: Keys) -> dict[str, Any]:
+    """Either key may name it; `accelerate launch` sets both, one of them to its default."""
+    by_value = {
+        **STRATEGIES,
+        **{word: STRATEGIES["full_shard" if is_on else "shard_grad_op"] for word, is_on in TRUTH.items()},
+        **{str(number): fields for number, fields in enumerate(STRATEGIES.values(), 1)},
+    }
+    layout = dict[str, Any]()
+    for name in ("sharding_strategy", "reshard_after_forward"):
+        value = keys.take(name, default="full_shard")
+        if (fields := by_value.get(str(value).lower().lstrip("_"))) is None:
+            raise keys.error(name, value, f"use true, false, or one of {', '.join(STRATEGIES)}")
+        layout |= fields
+    return layout
+
+
+def _read_replicas(keys: Keys) -> dict[str, Any]:
+    """The number of replicas follows from that of the workers."""
+    replicas = keys.number("dp_replicate_size") or 1
+    shard_size = keys.number("dp_shard_size") or 1
+    for name in ("tp_size", "cp_size", "sp_size"):
+        if (size := keys.number(name) or 1) > 1:
+            raise keys.error(name, size, "is not elastic here; shard with dp_shard_size and dp_replicate_size")
+    return {"shard_size": shard_size} if replicas > 1 else {}
+
+
+def _read_wrapping(keys: Keys) -> dict[str, Any]:
+    policy = keys.take("auto_wrap_policy", default=Wrapping.BLOCKS.value)
+    policies = [wrapping.value for wrapping in Wrapping]
+    if str(policy).lower() not in policies:
+        raise keys.error("auto_wrap_policy", policy, f"use one of {', '.join(policies).upper()}")
+    classes = keys.take("transformer_layer_cls_to_wrap", "transformer_cls_to_wrap", default=())
+    ignored = keys.take("ignored_modules")
+    try:
+        re.compile(ignored or "")
+    except (re.error, TypeError):
+        raise keys.error("ignored_modules", ignored, "give a regular expression for the modules' names") from None
+    return {
+        "wrapping": Wrapping(policy.lower()),
+        "block_classes": tuple(re.findall(r"\w+", classes if isinstance(classes, str) else " ".join(classes))),
+        "min_parameters": keys.number("min_num_params") or 0,
+        "ignored_modules": ignored,
+    }
+
+
+def _read_precision(keys: Keys) -> bool | None:
+    policy = keys.take("mixed_precision_policy")
+    if policy not in (None, "bf16", "fp32"):
+        raise keys.error("mixed_precision_policy", policy, FP16_REFUSAL)
+    return policy and policy == "bf16"

@@ -1,0 +1,157 @@
+"""Apply FSDP2's `fully_shard` to a model, as its script has asked."""
+
+import re
+from collections import Counter
+from collections.abc import Callable, Iterable
+from contextlib import nullcontext
+from functools import partial
+from typing import Any
+
+import torch
+from torch import nn
+from torch.distributed import fsdp
+from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
+from torch.utils.checkpoint import checkpoint
+
+from elaswave.base.log import log
+from elaswave.engines.sharded.grid import Grid, fit_grid
+from elaswave.errors import ConfigError
+from elaswave.integrations import launched
+from elaswave.integrations.sharding.request import Sharding, Wrapping
+from elaswave.job import Job
+from elaswave.launch import successor
+from elaswave.launch.arrival import hidden_variables, starts_as_main
+
+CONTAINERS = (nn.ModuleList, nn.ModuleDict, nn.ParameterList, nn.ParameterDict)  # are never called
+
+
+def open_mesh(job: Job, sharding: Sharding, device: torch.device) -> DeviceMesh:
+    """Make this a job of the sharded engine, before anything is kept; returns the mesh for all of its models."""
+    with launched.launcher_variables_restored():  # they tell which shard this worker begins with
+        workers = job.mesh().size()
+    if sharding.origin != "FSDP2" and starts_as_main() and not successor.is_successor():
+        log.info(f"torch's FSDP2 runs in place of {sharding.origin}")
+    per_node = int(hidden_variables.get("LOCAL_WORLD_SIZE", workers))
+    shard_size = (per_node if sharding.shards_within_node else sharding.shard_size) or workers
+    grid = fit_grid(Grid(replicas=2, shards=shard_size), workers)
+    if grid.replicas == 1:
+        return init_device_mesh(device.type, (workers,), mesh_dim_names=("shard",))
+    return init_device_mesh(device.type, (grid.replicas, grid.shards), mesh_dim_names=("replicate", "shard"))
+
+
+def shard_model(
+    model: nn.Module,
+    sharding: Sharding,
+    mesh: DeviceMesh,
+    *,
+    optimizers: Iterable[torch.optim.Optimizer] = (),
+    is_block: Callable[[nn.Module], bool] | None = None,
+) -> None:
+    """Shard a model in place, unless it is already. Nothing is sent: each worker keeps its shard of its own model.
+
+    The model moves to the mesh's device block by block; on the meta device it stays there. Give it to `job.keep`, also
+    if it isn't trained.
+
+    Args:
+        optimizers: made for the whole parameters; they get the sharded ones, and must have no state yet.
+        is_block: a framework's own wrapping policy, in place of that in `sharding`.
+    """
+    if isinstance(model, fsdp.FSDPModule):
+        return
+    names = {parameter: name for name, parameter in model.named_parameters()}
+    options: dict[str, Any] = {"mesh": mesh, "ignored_params": _unsharded_parameters(model, sharding, mesh)}
+    if sharding.offload:
+        options["offload_policy"] = fsdp.CPUOffloadPolicy(pin_memory=mesh.device_type != "cpu")
+    if sharding.bf16:
+        options["mp_policy"] = fsdp.MixedPrecisionPolicy(torch.bfloat16, torch.float32)
+    for block in blocks_of(model, sharding, is_block):
+        if sharding.activation_checkpointing:
+            block.forward = partial(_recomputed, block.forward, sharding.offload_activations)
+        _shard(block, reshard_after_forward=sharding.reshard_after_forward, **options)
+    _shard(model, **options)
+    if hasattr(model, "generate"):
+        fsdp.register_fsdp_forward_method(model, "generate")
+    sharded = dict(model.named_parameters())
+    for group in (group for optimizer in optimizers for group in optimizer.param_groups):
+        group["params"] = [sharded[names[whole]] if whole in names else whole for whole in group["params"]]
+
+
+def _shard(module: nn.Module, **options: Any) -> None:
+    """Weights widen block by block, so that the whole model is never in float32."""
+    if "mp_policy" in options:
+        for parameter in module.parameters():
+            if parameter.requires_grad and parameter.dtype != torch.float32:
+                parameter.data = parameter.data.float()
+    fsdp.fully_shard(module, **options)
+
+
+def blocks_of(
+    model: nn.Module, sharding: Sharding, is_block: Callable[[nn.Module], bool] | None = None
+) -> list[nn.Module]:
+    """The modules that are gathered one at a time, inner ones first.
+
+    The root keeps parameters that several modules share, and the output layer, whose weight fused losses read directly.
+    """
+    is_block = is_block or _wrapping_policy(model, sharding)
+    uses = _count_uses(model)
+    head = model.get_output_embeddings() if hasattr(model, "get_output_embeddings") else None  # type: ignore[operator]
+
+    def can_be_gathered_alone(module: nn.Module) -> bool:
+        is_private = all(uses[parameter] == count for parameter, count in _count_uses(module).items())
+        return is_private and not isinstance(module, CONTAINERS) and head not in module.modules()
+
+    inner_modules = reversed([*model.modules()][1:])
+    return [module for module in inner_modules if is_block(module) and can_be_gathered_alone(module)]
+
+
+def _count_uses(module: nn.Module) -> Counter[nn.Parameter]:
+    return Counter(parameter for _, parameter in module.named_parameters(remove_duplicate=False))
+
+
+def _wrapping_policy(model: nn.Module, sharding: Sharding) -> Callable[[nn.Module], bool]:
+    if sharding.wrapping is Wrapping.ROOT_ONLY:
+        return lambda _: False
+    if sharding.wrapping is Wrapping.BY_SIZE:
+        return _modules_by_size(model, sharding.min_parameters).__contains__
+    present = {type(module).__name__ for module in model.modules()}
+    for name in sharding.block_classes:
+        if name not in present:
+            raise ConfigError("transformer_layer_cls_to_wrap", name, "is the class of no module of the model")
+    declared = {name for module in model.modules() for name in getattr(module, "_no_split_modules", None) or ()}
+    if classes := {*sharding.block_classes} or declared:
+        return lambda module: type(module).__name__ in classes
+    return {layer for layers in model.modules() if isinstance(layers, nn.ModuleList) for layer in layers}.__contains__
+
+
+def _modules_by_size(model: nn.Module, min_parameters: int) -> set[nn.Module]:
+    """Those that have so many parameters besides the ones in such modules within them."""
+    chosen = set[nn.Module]()
+
+    def parameters_left(module: nn.Module) -> int:
+        count = sum(parameter.numel() for parameter in module.parameters(recurse=False))
+        count += sum(map(parameters_left, module.children()))
+        if not 0 < min_parameters <= count or isinstance(module, CONTAINERS):
+            return count
+        chosen.add(module)
+        return 0
+
+    parameters_left(model)
+    return chosen
+
+
+def _unsharded_parameters(model: nn.Module, sharding: Sharding, mesh: DeviceMesh) -> set[nn.Parameter]:
+    """Those of ignored modules, scalars, and quantized weights that are stored as integers; they go to the device."""
+    pattern = sharding.ignored_modules
+    ignored = [module for name, module in model.named_modules() if pattern and re.fullmatch(pattern, name)]
+    whole = {parameter for module in ignored for parameter in module.parameters()}
+    whole |= {parameter for parameter in model.parameters() if not parameter.ndim or not parameter.is_floating_point()}
+    for parameter in whole:
+        if not parameter.is_meta:
+            parameter.data = parameter.data.to(mesh.device_type)
+    return whole
+
+
+def _recomputed(forward: Callable[..., Any], is_offloaded: bool, /, *args: Any, **options: Any) -> Any:
+    """Activation checkpointing that leaves the names of parameters as they are."""
+    with torch.autograd.graph.save_on_cpu(pin_memory=True) if is_offloaded else nullcontext():
+        return checkpoint(partial(forward, **options), *args, use_reentrant=False)

@@ -1,0 +1,79 @@
+"""The sharding that `accelerate launch` asks for, by variables of the environment."""
+
+import os
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+from elaswave.engines.deepspeed import settings
+from elaswave.integrations.sharding.fsdp import read_fsdp
+from elaswave.integrations.sharding.request import AUTO, TRUTH, Sharding
+from elaswave.integrations.sharding.zero import read_zero
+
+USE_FSDP = "ACCELERATE_USE_FSDP"
+USE_DEEPSPEED = "ACCELERATE_USE_DEEPSPEED"
+USE_PARALLELISM = "ACCELERATE_USE_PARALLELISM_CONFIG"
+
+FSDP_OPTIONS = (
+    *("activation_checkpointing", "activation_checkpointing_offload", "auto_wrap_policy", "cpu_ram_efficient_loading"),
+    *("ignored_modules", "min_num_params", "offload_params", "reshard_after_forward", "sharding_strategy"),
+    *("state_dict_type", "transformer_cls_to_wrap", "version"),
+)
+"""Those of Accelerate's that have an effect. Other programs have variables that begin with FSDP_, too."""
+PARALLELISM_OPTIONS = ("dp_replicate_size", "dp_shard_size", "tp_size", "cp_size", "sp_size")
+
+_hidden_switches: dict[str, str] = {}
+
+
+def take_variables() -> Mapping[str, str]:
+    """The environment as the launcher has set it. From now on frameworks don't see that it asks for sharding.
+
+    They would start DeepSpeed or FSDP on a process group of fixed size.
+    """
+    switches = [name for name in (USE_FSDP, USE_DEEPSPEED, USE_PARALLELISM) if name in os.environ]
+    _hidden_switches.update({name: os.environ.pop(name) for name in switches})
+    return {**os.environ, **_hidden_switches}
+
+
+def read_variables(variables: Mapping[str, str]) -> Sharding | None:
+    """None if they ask for no sharding. Raises ConfigError for what can't be carried out."""
+    if _is_on(variables, USE_DEEPSPEED):
+        sharding = read_zero(deepspeed_config(variables))
+        is_lazy = _is_on(variables, "ACCELERATE_DEEPSPEED_ZERO3_INIT", default="true")
+        return replace(sharding, efficient_loading=sharding.efficient_loading and is_lazy)
+    if _is_on(variables, USE_FSDP) or _is_on(variables, USE_PARALLELISM):
+        return read_fsdp({"version": 1} | fsdp_options(variables))
+    return None
+
+
+def fsdp_options(variables: Mapping[str, str]) -> dict[str, Any]:
+    """For `read_fsdp`; a framework's own options take precedence."""
+    names = {option: f"FSDP_{option.upper()}" for option in FSDP_OPTIONS}
+    if _is_on(variables, USE_PARALLELISM):
+        names |= {option: f"PARALLELISM_CONFIG_{option.upper()}" for option in PARALLELISM_OPTIONS}
+    return {option: variables[name] for option, name in names.items() if variables.get(name, "None") != "None"}
+
+
+def deepspeed_config(variables: Mapping[str, str]) -> dict[str, Any]:
+    """For `read_zero`: the file that the variables name, with its "auto" values filled in from them; or they alone."""
+    values = {
+        "gradient_accumulation_steps": variables.get("ACCELERATE_GRADIENT_ACCUMULATION_STEPS", AUTO),
+        "gradient_clipping": variables.get("ACCELERATE_GRADIENT_CLIPPING", AUTO).replace("none", AUTO),
+        "zero_optimization": {
+            "stage": variables.get("ACCELERATE_DEEPSPEED_ZERO_STAGE", 2),
+            "offload_optimizer": {"device": variables.get("ACCELERATE_DEEPSPEED_OFFLOAD_OPTIMIZER_DEVICE", "none")},
+            "offload_param": {"device": variables.get("ACCELERATE_DEEPSPEED_OFFLOAD_PARAM_DEVICE", "none")},
+        },
+    }
+    path = variables.get("ACCELERATE_DEEPSPEED_CONFIG_FILE", "none")
+    return values if path == "none" else _filled(settings.read(path), values)
+
+
+def _filled(config: Any, values: Any) -> Any:
+    if not (isinstance(config, Mapping) and isinstance(values, Mapping)):
+        return values if config == AUTO else config
+    return {key: _filled(value, values[key]) if key in values else value for key, value in config.items()}
+
+
+def _is_on(variables: Mapping[str, str], name: str, default: str = "false") -> bool:
+    return TRUTH.get(variables.get(name, default).lower(), False)
