@@ -85,20 +85,19 @@ def _shard(module: nn.Module, **options: Any) -> None:
     fsdp.fully_shard(module, **options)
 
 
-def blocks_of(
-    model: nn.Module, sharding: Sharding, is_block: Callable[[nn.Module], bool] | None = None
-) -> list[nn.Module]:
+def blocks_of(model: Any, sharding: Sharding, is_block: Callable[[nn.Module], bool] | None = None) -> list[nn.Module]:
     """The modules that are gathered one at a time, inner ones first.
 
     The root keeps parameters that several modules share, and the output layer, whose weight fused losses read directly.
     """
     is_block = is_block or _wrapping_policy(model, sharding)
     uses = _count_uses(model)
-    head = model.get_output_embeddings() if hasattr(model, "get_output_embeddings") else None  # type: ignore[operator]
+    head = model.get_output_embeddings() if hasattr(model, "get_output_embeddings") else None
 
     def can_be_gathered_alone(module: nn.Module) -> bool:
         is_private = all(uses[parameter] == count for parameter, count in _count_uses(module).items())
-        return is_private and not isinstance(module, CONTAINERS) and head not in module.modules()
+        has_head = any(inner is head for inner in module.modules())
+        return is_private and not has_head and not isinstance(module, CONTAINERS)
 
     inner_modules = reversed([*model.modules()][1:])
     return [module for module in inner_modules if is_block(module) and can_be_gathered_alone(module)]
@@ -108,7 +107,7 @@ def _count_uses(module: nn.Module) -> Counter[nn.Parameter]:
     return Counter(parameter for _, parameter in module.named_parameters(remove_duplicate=False))
 
 
-def _wrapping_policy(model: nn.Module, sharding: Sharding) -> Callable[[nn.Module], bool]:
+def _wrapping_policy(model: Any, sharding: Sharding) -> Callable[[nn.Module], bool]:
     if sharding.wrapping is Wrapping.ROOT_ONLY:
         return lambda _: False
     if sharding.wrapping is Wrapping.BY_SIZE:
