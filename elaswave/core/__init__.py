@@ -1,4 +1,5 @@
-"""A worker's life in a job, whatever it trains: joining, entering views, agreeing, leaving.
+"""A worker's membership in a job, for every engine: joining, committing steps, recovering from failures, leaving.
 
-`step` and `recovery` read from top to bottom, for all engines; `engine` has what they ask of one.
+Start with `step` and `recovery`; `engine` is the interface that they call. A *view* is the agreed list of members. Its
+`epoch` numbers the views, and has nothing to do with epochs of the data.
 """

@@ -1,10 +1,10 @@
-"""Transport of gradients and weights: ElasWave's links, or a process group of torch while the members stay the same.
+"""The collective backend for gradients and weights: a torch process group, with the built-in transport as fallback.
 
-A process group is formed in the background. All members switch to it in the same step, once everyone's is ready. If a
-member is lost or an operation fails, the current step continues over the links at once.
+The process group forms in the background, and all members switch to it in the same step. If a member or a collective
+fails, the current step continues at once over the built-in transport (`elaswave.links`).
 
-There are two ways to use it. `carry` returns a result that is right, for which the members meet before and after the
-operation, and the host waits for the device. `order` only queues the operation; a later vote tells whether it counts.
+`carry` is synchronous: members meet before and after the collective, and the host waits for the device. `order` only
+enqueues the collective; a later vote tells whether its result is valid.
 """
 
 import json
@@ -28,7 +28,7 @@ from elaswave.run.events import Recorder
 
 
 def gather_rows(group: Group, row: Sequence[int]) -> list[list[int]]:
-    """Every member's row of signed 64-bit values, in order of member; all rows have the same length."""
+    """All-gather equally many signed 64-bit values from every member, in order of member."""
     local_row = torch.tensor(list(row), dtype=torch.int64)
     table = torch.empty(group.size * len(row), dtype=torch.int64)
     group.all_gather(local_row, table)
@@ -36,7 +36,7 @@ def gather_rows(group: Group, row: Sequence[int]) -> list[list[int]]:
 
 
 def gather_json(group: Group, value: Any) -> list[Any]:
-    """Every member's JSON value, in order of member; sizes may differ."""
+    """All-gather a JSON value of any size from every member, in order of member."""
     data = json.dumps(value, separators=(",", ":")).encode()
     return [*map(read_row, group.all_gather_bytes(data))]
 
@@ -59,22 +59,22 @@ def unsigned(value: int) -> int:
 
 Result = TypeVar("Result")
 Carrying = Group | TorchGroup | DeviceGroup
-Via = Callable[[Group], Carrying]  # group -> what transports its tensors
+Via = Callable[[Group], Carrying]  # group -> the backend for its tensors
 
-FAILURES_MAX = 3  # failed process groups after which members stay with the links, until a worker joins or leaves
+FAILURES_MAX = 3  # after so many failed process groups, use the built-in transport until the membership changes
 SUCCESSES_TO_FORGET = 100  # successful operations in a row after which earlier failures are forgotten
-VIEW_S = 2 * LEFT_BEHIND_S  # how long a worker whose process group has failed waits to hear that a member is lost
+VIEW_S = 2 * LEFT_BEHIND_S  # after a process group fails, wait this long for news of a failed member
 CLOSE_S = 2.0  # how long a closing worker waits for threads of torch
 LOOPBACK = "127.0.0.1"
 
 
 def _is_of_device(error: Exception) -> bool:
-    """Whether the device has failed, so that no other transport would help."""
+    """Whether the device itself has failed, so that no other backend would help."""
     return isinstance(error, getattr(torch, "AcceleratorError", ()))
 
 
 class Carrier:
-    """Chooses the transport of gradients and weights in a job; `used` is that of the last step."""
+    """Chooses the collective backend of a job; `used` is that of the last step."""
 
     def __init__(self, kind: Collectives, mesh: Mesh, recorder: Recorder) -> None:
         self._kind = kind
@@ -91,15 +91,15 @@ class Carrier:
         self._failures = 0
         self._successes = 0
         self._edits = -1
-        self._members: tuple[str, ...] = ()  # to whom the failures have happened
+        self._members: tuple[str, ...] = ()  # the members that `_failures` were counted for
 
     def carry(
         self, everyone: Group, groups: Sequence[Group], device: torch.device, work: Callable[[Via], Result]
     ) -> Result:
-        """Run a reduction over the best available transport; all members call this at the same point of the step.
+        """Run a reduction on the best available backend. Collective.
 
-        `work` does it, given a function from group to transport. It is called again after a process group failed, so it
-        must start from the beginning.
+        `work` gets a function from group to backend. It is retried after a process group fails, so it must start from
+        the beginning.
         """
         self.used = Collectives.LINKS
         if self._prepare(everyone, groups, device) and (outcome := self._run_checked(everyone, device, work)):
@@ -109,11 +109,11 @@ class Carrier:
     def order(
         self, everyone: Group, groups: Sequence[Group], device: torch.device, work: Callable[[Via], Result]
     ) -> Result:
-        """As `carry`, but once process groups have formed, without a message between hosts or a wait for the device.
+        """Like `carry`, but asynchronous once process groups have formed: no message between hosts, no device sync.
 
-        `work` is called once, and queues its operations in the present stream. Its results count only after `confirm`
-        has returned here; and for the job, after a vote that every member casts behind its own `confirm`. Raises
-        PeerLost, also if a process group fails without a loss: then a view with the same members follows.
+        `work` is called once, and enqueues its collectives on the current stream. Its results are valid here after
+        `confirm`, and for the job after a vote that follows every member's `confirm`. Raises PeerLost, also if a
+        process group fails while all members live: a view with the same members follows then.
         """
         self.used = Collectives.LINKS
         if not self._prepare(everyone, groups, device):
@@ -129,9 +129,9 @@ class Carrier:
             self._interrupt_all(everyone, error)
 
     def confirm(self, everyone: Group) -> None:
-        """Wait until all that was ordered has ended; raises PeerLost if any of it may be worthless.
+        """Wait for all enqueued collectives; raises PeerLost if any result may be invalid.
 
-        Aborted operations seem to have worked. This sends nothing, and after a read from the device it doesn't wait.
+        An aborted collective looks like a successful one. This sends nothing, and is free after a device sync.
         """
         if not self._unconfirmed or self._edits != self._mesh.edit_count:
             return
@@ -144,13 +144,13 @@ class Carrier:
         self._count_success()
 
     def _interrupt_all(self, everyone: Group, error: Exception) -> NoReturn:
-        """An ordered operation has failed here, and others may go on, or wait in it: bring about a new view."""
+        """An enqueued collective has failed here, while others may continue or block in it: force a new view."""
         if _is_of_device(error):
             raise error
         groups = self._unconfirmed
         self.end()
         with suppress(DeadlineExceeded):
-            self._await_view(everyone, VIEW_S)  # the usual cause is a lost member
+            self._await_view(everyone, VIEW_S)  # the usual cause is a failed member
         if groups and not any(group.failure for group in groups):
             groups[0].fail(f"{type(error).__name__}: {error}")
             self._count_failure(groups[0].failure)
@@ -162,13 +162,13 @@ class Carrier:
         raise AssertionError("the wait ends with an error")
 
     def carry_on(self, everyone: Group, device: torch.device, work: Callable[[Via], Result]) -> Result:
-        """The same for the new weights of a step, over the transport of its gradients."""
+        """Exchange the updated weights of a step, on the backend that reduced its gradients."""
         if self.is_on and (outcome := self._run_checked(everyone, device, work)):
             return outcome[0]
         return work(lambda group: self._for_device(group, device))
 
     def present(self, group: Group, device: torch.device) -> Group | TorchGroup:
-        """What is going to carry the tensors of this step, as far as that is known already."""
+        """The backend that this step will use, as far as it is known."""
         process_group = (
             (self._groups or {}).get(group.members) if self._agreed and self._edits == self._mesh.edit_count else None
         )
@@ -176,11 +176,11 @@ class Carrier:
 
     @property
     def is_on(self) -> bool:
-        """Whether process groups have carried the gradients of this step, and the members are still the same."""
+        """Whether process groups have reduced this step's gradients, and the membership is unchanged."""
         return self.used is not Collectives.LINKS and self._edits == self._mesh.edit_count
 
     def expects_nccl(self) -> bool:
-        """Whether NCCL carries this job's tensors, or will once it has formed; the same on all, after a `carry`."""
+        """Whether NCCL is the backend, or will be once it has formed; the same on all members after a `carry`."""
         return self._kind is Collectives.NCCL and self._failures < FAILURES_MAX
 
     def _prepare(self, everyone: Group, groups: Sequence[Group], device: torch.device) -> bool:
@@ -198,7 +198,7 @@ class Carrier:
         return lambda group: self._for_device(groups.get(group.members, group), device)
 
     def _for_device(self, group: Group | TorchGroup, device: torch.device) -> Carrying:
-        """A group for tensors on this device, through one that may be limited to host memory."""
+        """Wrap a backend that may be limited to host memory, for tensors on this device."""
         if group.device == device:
             return group
         if self._staging is None:
@@ -208,7 +208,7 @@ class Carrier:
     def _run_checked(
         self, everyone: Group, device: torch.device, work: Callable[[Via], Result]
     ) -> tuple[Result] | None:
-        everyone.barrier()  # the links, unlike a process group, tell which member is late
+        everyone.barrier()  # unlike a process group, the built-in transport tells which member is late
         outcome, why = self._attempt(device, work)
         if any(failed for (failed,) in gather_rows(everyone, [bool(why)])):
             self._fail(why)
@@ -239,7 +239,7 @@ class Carrier:
         return (result,), ""
 
     def _form_and_agree(self, everyone: Group, groups: Sequence[Group], device: torch.device) -> None:
-        """Continue to form process groups, if that is under way, and agree on whether to use them from now on."""
+        """Advance the formation of process groups, and agree on whether to use them from now on."""
         if self._edits != self._mesh.edit_count:
             self._begin_anew(everyone, device)
         if self._agreed or self._failures >= FAILURES_MAX:
@@ -265,7 +265,7 @@ class Carrier:
         self._agreed = self._groups is not None and all_states <= {TorchGroup.READY}
 
     def _begin_anew(self, everyone: Group, device: torch.device) -> None:
-        """The groups were edited: agree on how often process groups of these very members have failed."""
+        """After a membership change: agree on how often process groups of exactly these members have failed."""
         self.end()
         self._edits = self._mesh.edit_count
         failures = self._failures if everyone.members == self._members else 0
@@ -280,7 +280,7 @@ class Carrier:
             self._fail("two workers share a GPU" if self._is_explicit else "")
 
     def _can_all_form(self, everyone: Group) -> bool:
-        """False while a member has too many aborted groups whose threads still run; others would form in vain."""
+        """False while a member has too many aborted groups with live threads: it could not join a new one."""
         self._ending = [group for group in self._ending if group.thread.is_alive()]
         was_blocked = self._is_blocked
         self._is_blocked = len(self._ending) >= FORMING_MAX
@@ -320,7 +320,7 @@ class Carrier:
         for group in (self._groups or {}).values():
             group.end()
             self._ending.append(group)
-            if group.failure:  # its guard has found that
+            if group.failure:  # its watchdog has detected the failure
                 self._count_failure(group.failure)
         self._groups = None
         self._agreed = False

@@ -1,4 +1,4 @@
-"""Whether a job waits for a spare, swaps it in, or goes on without it: whatever ends the run first (pure)."""
+"""Wait for a spare, swap it in, or shrink: choose what finishes the run first (pure)."""
 
 import math
 from dataclasses import astuple, dataclass
@@ -9,9 +9,9 @@ class Choice(StrEnum):
     """What the job does now; less disruptive choices first."""
 
     STAY = "stay"  # keep the current plan
-    SWAP = "swap"  # the spare is here, and takes the place at once
-    SHRINK = "shrink"  # continue without the member; admit the spare later if that pays
-    WAIT = "wait"  # pause until the spare is here
+    SWAP = "swap"  # the spare is ready, and takes over at once
+    SHRINK = "shrink"  # continue without the member; admit the spare later if that saves time
+    WAIT = "wait"  # pause until the spare is ready
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -19,16 +19,16 @@ class Outlook:
     """What a decision depends on; times in seconds, infinite for what is impossible."""
 
     steps_left: int
-    arrival_s: float  # until the spare is here; 0 when it is, infinite when none is coming
+    arrival_s: float  # until the spare is ready; 0 if it is, infinite if none is coming
     step_full_s: float
-    step_now_s: float  # with the current plan and the slow member; infinite when a member is lost
+    step_now_s: float  # with the current plan and the straggler; infinite if a member has failed
     step_shrunk_s: float  # with a plan without the member; infinite when too few would be left
     shrink_s: float
     admit_s: float  # to admit the spare, from either plan
 
 
 def decide(outlook: Outlook) -> tuple[Choice, str]:
-    """The choice with which the run ends first, the less disruptive one on ties, and a one-line reason."""
+    """The choice that finishes the run first, the less disruptive one on ties, and a one-line reason."""
     if not all(value >= 0 for value in astuple(outlook)):
         raise ValueError(f"{outlook}: give times that are not negative")
     full_s = _steps_s(outlook.steps_left, outlook.step_full_s)
@@ -46,7 +46,7 @@ def decide(outlook: Outlook) -> tuple[Choice, str]:
 
 
 def _time_after_shrinking(outlook: Outlook) -> float:
-    """Without the spare to the end, or until the first step boundary after its arrival."""
+    """Time to finish without the spare, or with it from the first step boundary after its arrival."""
     alone = outlook.shrink_s + _steps_s(outlook.steps_left, outlook.step_shrunk_s)
     if math.isinf(alone) or math.isinf(outlook.arrival_s) or outlook.step_shrunk_s == 0:
         return alone

@@ -1,7 +1,7 @@
-"""What the planner knows from measurements: times of layers and links, and slow members.
+"""The planner's cost model: measured times of layers and messages, and stragglers.
 
-Medians of several steps count, so that a single outlier changes nothing. Plans must be equal on every member, so all
-of this is a function of reports that the members receive in the same commit.
+It uses medians over several steps, so a single outlier changes nothing. Every member must compute the same plan, so the
+model is a function of reports that all members receive in the same commit.
 """
 
 import hashlib
@@ -14,7 +14,7 @@ from elaswave.core.profile import Profile
 PASS_KINDS = "F", "I", "W"  # passes through a layer: forward, backward for its inputs, backward for its weights
 
 WINDOW = 64  # measurements kept per layer, and per member for messages
-FADING = 0.9  # share of a slow member's excess time that is left after each step in which it computed nothing
+FADING = 0.9  # share of a straggler's slowdown that remains after each step without work
 DRIFT = 1.1
 """The planner's costs are replaced when one of them has changed by more than this factor, relative to the others."""
 GRAIN = 20  # slowdowns are rounded to multiples of 1 / GRAIN
@@ -26,7 +26,7 @@ Pass = str  # a kind of pass, and the layer, such as F12
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SlownessRules:
-    """A member becomes slow at `slow`, and is cleared below `cleared`, after so many reports in a row."""
+    """A member is a straggler from `slow` on, and cleared below `cleared`, after so many reports in a row."""
 
     slow: float
     cleared: float
@@ -35,16 +35,16 @@ class SlownessRules:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CostReport:
-    """Measured times of one member's layers since its last report; work is what they are proportional to."""
+    """One member's layer timings since its last report, with the work that they are proportional to."""
 
     worker_id: str
     rows: tuple[tuple[int, int, int, int, int], ...]  # layer; ns of forward, backward for inputs, for weights; work
-    messages: tuple[int, int] = (0, 0)  # nanoseconds taken by some to it, and the work of their micro-batches
+    messages: tuple[int, int] = (0, 0)  # ns of sampled messages to it, and the work of their micro-batches
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Suspicion:
-    """What is known of a member's speed: its time relative to the others' in the last steps, and their median."""
+    """A member's time relative to the others' in the last steps, and the median of that."""
 
     slowdown: float = 1.0
     recent: tuple[float, ...] = ()
@@ -53,7 +53,7 @@ class Suspicion:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AgreedCosts:
-    """What members know after a report, and what the last plan was made from; equal after equal reports."""
+    """The shared measurements, and those that the last plan used; equal on members that got equal reports."""
 
     profile: Profile
     step: int = 0
@@ -64,7 +64,7 @@ class AgreedCosts:
     costs: tuple[float, ...] | None = None  # of each layer in the last plan; None for the profile's
     slowdowns: Mapping[str, float] = field(default_factory=dict)  # by worker id, as in the last plan
     considered: Mapping[str, float] = field(default_factory=dict)  # when a better plan was last looked for
-    relieved: tuple[int, ...] = ()  # ranks whose slow worker was replaced once
+    relieved: tuple[int, ...] = ()  # ranks whose straggler was replaced once
 
     @property
     def token(self) -> str:
@@ -73,9 +73,9 @@ class AgreedCosts:
 
 
 def add_reports(agreed: AgreedCosts, step: int, reports: Sequence[CostReport], rules: SlownessRules) -> AgreedCosts:
-    """Take in the reports of all members from the commit of a step, and forget former members.
+    """Merge the reports of all members from the commit of a step, and forget former members.
 
-    If all members are slow, none counts as slow; times of a slow member do not make its layers seem more expensive.
+    If all members are slow, none is a straggler. A straggler's times don't raise the costs of its layers.
     """
     members = {report.worker_id for report in reports}
     rows = [
@@ -106,9 +106,9 @@ def _update_suspicions(
     rows: Sequence[tuple[str, Pass, float, float]],
     rules: SlownessRules,
 ) -> dict[str, Suspicion]:
-    """Update what is known of each member's speed after a step, from rows of (worker id, pass, seconds, work).
+    """Update each member's speed from tuples of (worker id, pass, seconds, work).
 
-    A new layer is expected to take what the faster half of members takes now: if two members share it and one is slow,
+    A new layer's expected time is that of the faster half of the members: if two members share it and one is slow,
     their mean would make neither stand out.
     """
     now: dict[Pass, list[float]] = {}
@@ -131,12 +131,12 @@ def _update_suspicions(
 
 
 def _slowness_divisor(suspicion: Suspicion, rules: SlownessRules) -> float:
-    """Factor by which to divide a member's last times; even a first sign of slowness counts, to learn no slow times."""
+    """Divisor that normalizes a member's last times; it reacts at once, so that slow times never enter the costs."""
     return suspicion.recent[-1] if suspicion.slow or suspicion.recent[-1] >= rules.slow else 1.0
 
 
 def _next_suspicion(before: Suspicion, slowdown: float, rules: SlownessRules) -> Suspicion:
-    """Mark a member as slow, or clear it, only after enough consecutive steps agree."""
+    """Mark or clear a straggler, only after enough consecutive steps agree."""
     recent = (*before.recent, slowdown)[-rules.steps :]
     slow = before.slow
     if len(recent) == rules.steps:
@@ -145,7 +145,7 @@ def _next_suspicion(before: Suspicion, slowdown: float, rules: SlownessRules) ->
 
 
 def _faded(before: Suspicion) -> Suspicion:
-    """Forget the times of a slow member without work, or its next work would be taken away at once."""
+    """Forget the times of a straggler without work, or its next work would be taken away at once."""
     if not before.slow:
         return before
     slowdown = 1 + (before.slowdown - 1) * FADING
@@ -153,7 +153,7 @@ def _faded(before: Suspicion) -> Suspicion:
 
 
 def fix_for_plan(agreed: AgreedCosts) -> AgreedCosts:
-    """Fix costs and slowdowns for the next plan; costs only change by `DRIFT` or more, so that layers rarely move."""
+    """Freeze costs and slowdowns for the next plan; costs change only by `DRIFT` or more, so layers rarely migrate."""
     used = agreed.costs or agreed.profile.costs
     measured = _measured_costs(agreed)
     changed = measured is not None and _drift(used, measured) > DRIFT
@@ -171,7 +171,7 @@ def message_cost(agreed: AgreedCosts) -> float:
 
 
 def slowdowns(agreed: AgreedCosts) -> dict[str, float]:
-    """Rounded slowdown of slow members; it fades while one has no work, so that it is measured again."""
+    """Rounded slowdown of stragglers; it decays while one has no work, so that it is measured again."""
     slow = sorted((worker, suspicion.slowdown) for worker, suspicion in agreed.suspicions.items() if suspicion.slow)
     return {worker: round(times * GRAIN) / GRAIN for worker, times in slow}
 

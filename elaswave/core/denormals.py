@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 def choose_denormals(member: "Member", before: Denormals) -> None:
-    """Treat denormals by the config, or else as the run did `before`; every member calls this before its first step."""
+    """Set denormal flushing by the config, or else as `before` the resume. Call it before the first step."""
     training = member.config.training
     treatment = before if training.denormals is Denormals.AUTO else training.denormals
     if treatment is Denormals.FLUSH and training.denormals is Denormals.AUTO and not threads.can_flush():
@@ -27,9 +27,9 @@ def choose_denormals(member: "Member", before: Denormals) -> None:
 
 
 def denormals_of(optimizers: Iterable[Any]) -> Denormals:
-    """How the run of DeepSpeed that trained these optimizers treated denormals.
+    """Whether the DeepSpeed run that trained these optimizers flushed denormals.
 
-    A run that flushes them marks its optimizers, and so every checkpoint with their state, even a script's own.
+    Such a run marks its optimizers, and thereby every checkpoint with their state, even a script's own.
     """
     groups = [group for optimizer in optimizers for group in optimizer.param_groups]
     return Denormals.FLUSH if any(DENORMALS_MARK in group for group in groups) else Denormals.KEEP

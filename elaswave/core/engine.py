@@ -1,4 +1,4 @@
-"""What the core asks of an engine, in the order of a worker's life."""
+"""The interface between the core and an engine, in the order of a worker's life cycle."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -20,43 +20,43 @@ class StepResult:
     number: int
     loss: float
     seconds: float
-    is_typical: bool = True  # no recovery has interrupted it, so it tells how long the next ones take
-    digest: int = 0  # of the state behind it, if the engine knows that already
+    is_typical: bool = True  # no recovery has interrupted it, so its duration predicts the next steps
+    digest: int = 0  # of the state after the step, if the engine has it already
 
 
 class Engine:
-    """Trains one member's part. Methods that take a view or wait for others are called on all members alike.
+    """Trains one member's part of the job. Methods that take a view or wait for others are collective.
 
-    Methods that wait for others raise PeerLost when one of them is lost; then the next view is entered.
-    A member has this base class until its script has said what it trains.
+    They raise PeerLost when a member fails; the core then enters the next view. A member has this base class until the
+    script's first call selects an engine.
     """
 
-    takes_newcomers = True  # in the current step, so it can be worth waiting for them; otherwise in a later one
+    takes_newcomers = True  # new workers can join the current step, so waiting for them may pay
     saves_memory = "give each worker less to compute at once"  # advice for when a device runs out of memory
 
     # -- joining -----------------------------------------------------------------------------------------------
 
     def gives_way(self) -> bool:
-        """Whether another engine may take the place of this one, as it trains nothing yet."""
+        """Whether another engine may replace this one, as it trains nothing yet."""
         return type(self) is Engine
 
     def identity(self) -> dict[str, str]:
-        """What must be equal on all members, by name; the data is known by now."""
+        """What must be equal on all members, by name; call it once the data is known."""
         return {}
 
     def prepare(self) -> None:
-        """This worker is about to ask for a rank; as soon as it has one, the others wait for it."""
+        """Called before this worker asks for a rank: do slow setup here, as the others wait once it has one."""
 
     def begin(self) -> None:
-        """This worker has a rank, and is about to enter its first view."""
+        """Called when this worker has a rank, before it enters its first view."""
 
     @property
     def is_main(self) -> bool | None:
-        """Whether this worker prints for all; None: it does if it has the lowest rank."""
+        """Whether this is the main worker; None leaves it to the lowest rank."""
         return None
 
     def note_answer(self, is_main: bool) -> bool:
-        """The script has asked whether this is the main worker; returns the answer that it gets."""
+        """Called when the script asks whether this is the main worker; returns the answer that it gets."""
         return is_main
 
     @property
@@ -67,74 +67,73 @@ class Engine:
     # -- a step: see `core.step` -------------------------------------------------------------------------------
 
     def reduce(self) -> None:
-        """Sum the gradients of all members, and prove that every batch is in the sum once."""
+        """Reduce the gradients of all members, and verify that every batch was counted exactly once."""
 
     def update(self) -> None:
-        """Step the optimizer; the state before stays within reach until the next step has been reduced."""
+        """Step the optimizer; the previous state stays recoverable until the next step has been reduced."""
 
     def agree_on_step(self) -> StepResult | None:
-        """Find out with the others that the step counts; None if it doesn't, and is offered again."""
+        """Vote with the others on committing the step; None if it is aborted, and will be retried."""
         raise NotImplementedError
 
     def report_step(self, result: StepResult) -> None:
         """Write the events of a committed step."""
 
     def secure_step(self) -> None:
-        """Copy the state of the committed step to neighbours, and write a checkpoint if one is due."""
+        """Snapshot the committed state on neighbours, and write a checkpoint if one is due."""
 
     def wait_for_copies(self) -> None:
-        """Wait until all copies of the state are complete."""
+        """Wait until all snapshots of the state are complete."""
 
     # -- a recovery: see `core.recovery` -----------------------------------------------------------------------
 
     def note_view(self, view: View) -> None:
-        """There is a new view, which the worker may enter later."""
+        """A new view has arrived, which the worker may enter later."""
 
     def release(self) -> None:
-        """A step or transfer was interrupted: stop waiting for it. Data that has arrived counts."""
+        """Stop waiting for an interrupted step or transfer. Data that has arrived stays valid."""
 
     def make_plan(self, before: View | None, view: View) -> Mapping[str, GroupSpec]:
-        """Decide who computes and holds what in a view; returns the groups that this needs beside that of all.
+        """Assign work and state to the members of a view; returns the process groups needed besides the world.
 
-        All members come to the same plan, or raise ConfigError if they can't continue.
+        All members compute the same plan, or raise ConfigError if they can't continue.
         """
         return {}
 
     def describe_plan(self) -> str:
-        """The present plan, in a few words for people."""
+        """The current plan, in a few words for the report."""
         return ""
 
     def restore(self, times: dict[str, float], *, is_intact: bool) -> RecoveryFields | None:
-        """Restore the newest complete state, and continue from it; raises Unrecoverable if the members don't have it.
+        """Restore the newest complete state, and resume from it; raises Unrecoverable if the members don't have it.
 
-        `is_intact`: no member was lost and nothing is damaged, as far as all members know.
-        Returns fields for the event of the recovery; None if this worker gets the state later, and then calls
-        `recovery.report_recovery`.
+        `is_intact`: no member has failed and nothing is corrupted, as far as all members know. Returns fields for the
+        recovery event; None if this worker gets the state later, and then calls `recovery.report_recovery`.
         """
         raise NotImplementedError
 
     # -- only for engines that measure the speed of their members ----------------------------------------------
 
     def note_computing(self, seconds: float) -> None:
-        """This worker has computed for the current step."""
+        """Record the time that this worker has computed for the current step."""
 
     def costs_version(self) -> list[int]:
         """Version of the planner's input, in a few integers; every member returns the same number of them."""
         return []
 
     def share_costs(self, versions: Sequence[Sequence[int]]) -> bool:
-        """Given every member's `costs_version`, let all have the newest; returns whether the plan is invalid now."""
+        """Given every member's `costs_version`, broadcast the newest; returns whether that invalidates the plan."""
         return False
 
     def worker_to_relieve(self) -> str | None:
-        """The id of a slow worker whose place a spare takes now."""
+        """The id of a straggler that a spare replaces now."""
         return None
 
     def note_relieved(self, rank: int) -> None:
-        """The slow worker of this rank is being replaced."""
+        """The straggler of this rank is being replaced."""
 
     def rebalance(self) -> str | None:
-        """Make changes that need no recovery. Returns why work must be redistributed with one, if it must."""
+        """Rebalance what needs no recovery. Returns the reason if a recovery must redistribute the work."""
         return None
 
     # -- the end: see `core.ending` ----------------------------------------------------------------------------
@@ -144,22 +143,22 @@ class Engine:
         return world
 
     def save(self, timeout_s: float | None = None) -> None:
-        """Write the state after the last step, if checkpoints are on; None: wait half of `collective_timeout_s`."""
+        """Write the final checkpoint, if checkpoints are on; the default timeout is half of `collective_timeout_s`."""
 
     def wait_saved(self, timeout_s: float) -> None:
         """Wait for a checkpoint that is being written."""
 
     @property
     def loop_number(self) -> int:
-        """Which of the script's loops runs, from 1. `training.steps` is the last step of that one."""
+        """Which of the script's loops runs, from 1. `training.steps` is the last step of that loop."""
         return 1
 
     def stop_message(self) -> str:
-        """How to go on with a job that has stopped."""
+        """How to resume a job that has stopped."""
         return ""
 
     def finish(self) -> None:
-        """All members have finished their steps: complete all transfers, and write the last state."""
+        """All members have finished their steps: complete all transfers, and write the final checkpoint."""
 
     def dismiss(self) -> None:
         """The job ended before this worker could take part."""

@@ -1,4 +1,4 @@
-"""Where members that have finished their steps wait for each other."""
+"""The final barrier, at which members wait for each other after their last step."""
 
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
@@ -34,7 +34,7 @@ class FinishLine:
         world.wait([*sends, *receipts])
 
     def check_not_crossed(self, peers: Iterable[str]) -> None:
-        """Called while this member waits for others in a step: raise LaunchError if one of them has left the loop."""
+        """While waiting for others in a step: raise LaunchError if one of them has left the loop."""
         member = self._member
         if self.attempted_step != member.step + 1 or member.view is None:
             return

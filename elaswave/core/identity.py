@@ -1,6 +1,6 @@
-"""What must be equal on every worker of a job, compared when a worker joins: a digest, and readable settings.
+"""The fingerprint of a job: what must be equal on all workers, compared when one joins.
 
-The digest decides. The settings only tell people what differs, and are few enough for a message.
+A digest decides. A few readable settings come with it, to tell the user what differs.
 """
 
 import ast
@@ -49,7 +49,7 @@ CONTENT_BYTES_MAX = 1 << 20  # a larger file is not a settings file
 
 
 def command_identity(environ: Mapping[str, str]) -> dict[str, str]:
-    """The script and those arguments of this process that decide the result, by readable name.
+    """The script and those of its arguments that affect the result, by readable name.
 
     Empty for a process without a script, such as a notebook or `python -c`, and for ElasWave's trainer, which is fully
     described by its config.
@@ -80,9 +80,9 @@ def argument_identity(words: Sequence[str]) -> dict[str, str]:
 
 
 def _names_and_values(words: Iterable[str]) -> Iterator[tuple[str, str]]:
-    """Names and values: `--name value`, `--name=value`, `name=value`; a word without a name gets its position.
+    """Parse `--name value`, `--name=value` and `name=value`; a word without a name gets its position.
 
-    Which options take no value is unknown here, so the word behind any option counts as its value.
+    Which options take no value is unknown here, so the word after any option counts as its value.
     """
     option = ""
     number = 0
@@ -114,7 +114,7 @@ def _is_secret(name: str) -> bool:
 
 
 def public_command() -> str:
-    """The command of this job for reports, which are passed around: without the values of secret arguments."""
+    """The job's command line for reports, with the values of secret arguments redacted."""
     command = Command.of_this_job()
     words = list[str]()
     for before, word in pairwise(["", *command.rest]):
@@ -163,12 +163,12 @@ SETTINGS_BYTES_MAX = 4000  # for all settings of a worker. Its node reports them
 
 
 def job_identity(config: Config, data_identity: str, training: Mapping[str, str]) -> dict[str, str]:
-    """Everything that decides the result of a job, by name; the most useful names first."""
+    """Everything that affects the result of a job, by name; the most useful names first."""
     return {DATA: data_identity} | config_identity(config) | command_identity(os.environ) | dict(training)
 
 
 def readable_settings(identity: Mapping[str, str]) -> dict[str, str]:
-    """Readable settings behind the digest, for the message to a refused worker; as many as there is room for."""
+    """The readable settings that the digest covers, as many as fit; for the message to a refused worker."""
     shown = dict[str, str]()
     bytes_left = SETTINGS_BYTES_MAX
     for name, value in identity.items():
@@ -211,13 +211,13 @@ def shapes_identity(shapes: Mapping[str, tuple[int, ...]]) -> dict[str, str]:
 
 
 def versions(device: str = "cpu") -> dict[str, str]:
-    """Versions that change bits, and the kind of device, which does too."""
+    """Versions and the kind of device: both affect numerical results."""
     python = ".".join(platform.python_version_tuple()[:2])
     return {"torch": torch.__version__, "python": python, DEVICE: device}
 
 
 def cpu_limits(config: Config) -> dict[str, str]:
-    """What this CPU can't do, if the config may ask for it: other workers would compute other bits."""
+    """Capabilities that this CPU lacks and the config may need; its results would differ from the others'."""
     keeps = config.training.denormals is Denormals.KEEP
     return {} if keeps or can_flush() else {DENORMALS: "kept"}
 

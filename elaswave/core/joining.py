@@ -1,4 +1,4 @@
-"""How a worker joins its job: it connects to its node, and waits for a rank."""
+"""Joining a job: a worker connects to its node's agent, and waits for a rank."""
 
 import os
 import secrets
@@ -75,12 +75,12 @@ class SoloClient:
         raise DeadlineExceeded(f"no view after {newer_than}: this job has one process and no launcher")
 
     def ignore(self, *_: object, **__: object) -> None:
-        """There are no messages, no other workers, and nobody to tell."""
+        """A no-op: a job of one process has no peers and no agent."""
 
     on_readable = report_progress = report_waiting = report_awaited = suspect = depart = report_error = ignore
 
     def ask_to_leave(self, signal: int) -> None:
-        """Handle a signal to end: this process ends after the current step."""
+        """Handle a termination signal: this process exits after the current step."""
         self.is_leaving = True
         self.status = SIGNALLED + signal
         self.is_interrupted = signal == Signals.SIGINT
@@ -92,22 +92,22 @@ class SoloClient:
     close = finish
 
 
-Client = NodeClient | SoloClient  # what connects a worker to its node, or takes its place
+Client = NodeClient | SoloClient  # a worker's connection to its agent, or the stand-in without a launcher
 
 
 SLACK_S = 10.0  # the coordinator ends a paused job; workers wait a little longer than it does
 
 
 def patience_for_others_s(config: Config) -> float:
-    """How long a worker waits for others, which may be missing, and may then take long to start."""
+    """The timeout for other workers, which may first be missing, and then take long to start."""
     return config.elasticity.wait_for_workers_s + config.elasticity.start_timeout_s + SLACK_S
 
 
 def join(config: Config, *, recorder: Recorder | None = None, probe: Probe | None = None) -> Member:
     """Connect this process to its job; without a launcher, create a job of one process.
 
-    `config` is the same on every worker; `[elasticity]` settings of the launcher win over it. Raises ConfigError if the
-    process has trained layers before, after which a job ends.
+    `config` is the same on every worker; the launcher's `[elasticity]` settings override it. Raises ConfigError if the
+    process has trained a pipeline before, after which a job ends.
     """
     config = with_launcher_settings(config, os.environ, next_training())
     late_compiler.install()
@@ -115,7 +115,7 @@ def join(config: Config, *, recorder: Recorder | None = None, probe: Probe | Non
     if (stay := end_stay()) is None:
         connections = connect(config)
         if config.elasticity.recheck and isinstance(connections[0], NodeClient):
-            entry.burn_in()  # now, while a spare has time
+            entry.burn_in()  # now, while a spare is idle
         this_worker.has_finished = False
         return Member(config, *connections, recorder or Recorder(), probe)
     this_worker.has_finished = False
@@ -126,7 +126,7 @@ _client_with_rank: NodeClient | None = None  # of a spare that has a local rank,
 
 
 def wait_for_local_rank() -> None:
-    """Wait in a spare until it replaces a worker, whose rank and device a framework is about to choose by."""
+    """Block a spare until it replaces a worker: a framework is about to use its rank and device."""
     global _client_with_rank
     _client_with_rank = NodeClient.connect(deadline=Deadline(Config().elasticity.wait_for_workers_s))
     try:
@@ -136,7 +136,7 @@ def wait_for_local_rank() -> None:
 
 
 def connect(config: Config) -> tuple[Client, Mesh]:
-    """Connect this process to its node, if there is a launcher, and open its side of the links to other workers.
+    """Connect to the node's agent, if there is a launcher, and open this worker's end of the transport.
 
     From now on the first SIGTERM or SIGINT makes this worker leave after the current step. Without a launcher that
     applies only if checkpoints are on.

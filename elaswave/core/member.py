@@ -1,4 +1,4 @@
-"""One worker in a job, whatever it trains: its node, its links to the others, and its current view."""
+"""One worker of a job, for every engine: its agent, its transport to the other workers, and its current view."""
 
 import os
 import sys
@@ -59,18 +59,18 @@ def _is_first_process(client: "Client") -> bool:
 
 
 class Member:
-    """One worker in a job: its connections (see `joining.connect`), what it trains, and how far it is.
+    """One worker of a job: its connections (see `joining.connect`), its engine, and its progress.
 
     Attributes:
-        stay: of this process since its last training; None if this is its first.
-        starts_as_main: this worker prints and writes for all until the training begins.
+        stay: what this process keeps from its last training; None if this is its first.
+        starts_as_main: this is the main worker until the training begins.
         stays_in_job: the training has ended, and this process is still a member.
         last_step: the job ends after it: `training.steps`, unless the script leaves its loop earlier.
         has_committed_step: some member has committed a step in this job.
         has_left: this worker has left on purpose, or is not needed.
         leavers: ids of the members that leave after the last committed step.
         has_stopped: all members have left after the same step.
-        agreed_epoch: every member has received all views up to this epoch.
+        agreed_epoch: every member has received all views up to this number.
     """
 
     def __init__(
@@ -158,7 +158,7 @@ class Member:
 
     @property
     def is_exact(self) -> bool:
-        """Whether results must have the same bits, whichever workers compute them."""
+        """Whether results must be bitwise identical, whichever workers compute them."""
         return self.config.training.numerics is not Numerics.FAST
 
     @cached_property
@@ -196,7 +196,7 @@ class Member:
             self.mesh.await_device(device.record_event(self.device))
 
     def keep_pace(self) -> None:
-        """Called after a pass was queued: limit how many the device may lag behind, so that progress is known."""
+        """After a pass was enqueued: bound how far the device lags behind the host, so that progress is known."""
         if not self._computes_elsewhere:
             return
         self._passes.append(device.record_event(self.device))
@@ -248,7 +248,7 @@ class Member:
         return digest_of(self.identity)
 
     def prepare_offer(self) -> Offer:
-        """The settings that this process joins with: as they are before the first step of its first training."""
+        """The fingerprint that this process joins with, as of the first step of its first training."""
         if self._offer is None:
             facts = cpu_limits(self.config) | readable_settings(self.identity)
             self._offer = self.settings_digest, facts
@@ -284,12 +284,12 @@ class Member:
 
     @property
     def newer_views(self) -> list[View]:
-        """Views received that are newer than `view`, in order of epoch."""
+        """Received views that are newer than `view`, oldest first."""
         return self.views.newer
 
     @property
     def index(self) -> int:
-        """This worker's place among the members of its view."""
+        """This worker's index among the members of its view."""
         worker_ids = self.view.worker_ids() if self.view else ()
         return worker_ids.index(self.client.worker_id)
 
@@ -299,7 +299,7 @@ class Member:
 
     @property
     def size(self) -> int:
-        """The number of members; in a replay, as it was then."""
+        """The number of members; in a replay, that of the replayed step."""
         return self.replayed_size if this_worker.is_replaying or self.view is None else len(self.view.members)
 
     def newest_epoch(self) -> int:
@@ -313,7 +313,7 @@ class Member:
         return self.mesh.group(WORLD)
 
     def reach(self, point: StepPart | Phase) -> None:
-        """Report progress to the node, and trigger a fault that is due at this point."""
+        """Report progress to the agent, and trigger an injected fault that is due at this point."""
         self.liveness.note_point(self.step, point)
         if self._probe is not None:
             self._probe(self.step + 1, str(point), self)

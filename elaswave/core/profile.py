@@ -1,4 +1,4 @@
-"""A model as the planner and the measurements of speed see it: costs and sizes of its layers."""
+"""The profile of a model for the planner and the cost model: costs and sizes of its layers."""
 
 import math
 from dataclasses import dataclass
@@ -14,7 +14,7 @@ class Profile:
     costs: tuple[float, ...]  # of the forward of each layer, at any scale, all positive
     unit_elements: tuple[int, ...]
     users: tuple[tuple[int, ...], ...]  # layers that use each unit, ascending; (l,) for l < L
-    message: float = 0.0  # until a result is at another worker, in units of the costs
+    message: float = 0.0  # of a message to another worker, in units of the costs
     limit_gib: float = 0.0  # device memory for a worker's layers, as in `planner.layers_gib`; 0 for no limit
 
     def __post_init__(self) -> None:

@@ -1,6 +1,6 @@
-"""A recovery, with any engine: detect, agree, plan, relink, restore.
+"""Recovery, for every engine: detect, agree, plan, relink, restore.
 
-Every view is entered in this way: the first one, one in which members have joined or left, and one after a loss.
+Every view is entered in this way: the first one, one after a join or a leave, and one after a failure.
 """
 
 import os
@@ -31,7 +31,7 @@ LOST = "lost"  # the cause of a recovery that has interrupted a step
 
 @dataclass(slots=True, kw_only=True)
 class Recovery:
-    """One try to enter a view, for its event."""
+    """One attempt to enter a view, for its event."""
 
     before: View | None
     cause: str
@@ -41,14 +41,14 @@ class Recovery:
 
 
 def recover(member: Member, cause: str = LOST, target: View | None = None, *, is_intact: bool = False) -> None:
-    """Enter the next view. Starts again whenever another member is lost on the way.
+    """Enter the next view. Starts over whenever another member fails meanwhile.
 
     Args:
         target: the view to enter, if it does not interrupt a step; the current view to restore its state.
-        is_intact: no member was lost and nothing is damaged; all members pass the same value.
+        is_intact: no member has failed and nothing is corrupted; all members pass the same value.
 
     Raises:
-        Dismissed, Fenced, Unrecoverable; or LaunchError, after too many losses in one step.
+        Dismissed, Fenced, Unrecoverable; or LaunchError, after too many failures in one step.
     """
     before = member.view
     interrupted_at = member.recorder.clock.monotonic()
@@ -74,7 +74,7 @@ def _enter_view(
     engine = member.engine
     phases_s = recovery.phases_s
     with member.phase(Phase.DETECT, phases_s, since=interrupted_at):
-        member.carrier.end()  # first, as sums that can't end hold memory, and allocations may wait for them
+        member.carrier.end()  # first: stuck collectives hold memory, and allocations may wait for them
         engine.release()
     with member.phase(Phase.AGREE, phases_s):
         is_same_view = target is not None and target.epoch == member.entered_epoch
@@ -116,7 +116,7 @@ def _relink(member: Member, view: View, groups: Mapping[str, GroupSpec], *, is_s
 
 
 def _compare_measurements(member: Member, recovery: Recovery, view: View) -> View | None:
-    """Share what members have measured; wait for a replacement if that pays, and plan again if costs have changed.
+    """Exchange measurements; wait for a replacement if that saves time, and replan if costs have changed.
 
     Returns the view with the replacement, if it has arrived.
     """
@@ -170,7 +170,7 @@ def _warn_of_one_machine(member: Member, view: View) -> None:
 
 
 def rearrange(member: Member, cause: str) -> None:
-    """Redistribute the work between two steps; every member calls this after the same one, with the same cause."""
+    """Rebalance the work between two steps. Collective: after the same step, with the same cause."""
     try:
         member.engine.wait_for_copies()
         recover(member, cause, member.view, is_intact=True)

@@ -1,4 +1,4 @@
-"""Whether members wait for the replacement of a lost worker, by what they have measured of steps and recoveries."""
+"""Decides whether to wait for a failed worker's replacement, from measured times of steps and recoveries."""
 
 from collections import deque
 from collections.abc import Sequence
@@ -33,9 +33,9 @@ class MedianTimings:
 
     steps_left: int
     step_s: float | None = None
-    shrink_s: float | None = None  # duration of a recovery in which a member was lost
+    shrink_s: float | None = None  # duration of a recovery from a failure
     admit_s: float | None = None  # the same where a member was added
-    arrival_s: float | None = None  # time from a loss until the replacement was a member
+    arrival_s: float | None = None  # time from a failure until the replacement was a member
     is_loop_left: bool = False  # some script has left its loop, so the job ends even if steps of the config are left
 
 
@@ -77,7 +77,7 @@ class Timings:
             self._admits_s.append(seconds)
 
     def row(self, step: int) -> list[int]:
-        """What this worker tells the others: its last committed step, and its medians in microseconds."""
+        """This worker's report: its last committed step, and its medians in microseconds."""
         series = (self._steps_s, self._shrinks_s, self._admits_s, self._arrivals_s)
         medians_us = [round(1e6 * median(times_s)) if times_s else NOT_MEASURED for times_s in series]
         return [LOOP_LEFT if self.is_loop_left else step, *medians_us]
@@ -97,10 +97,10 @@ def _median_s(times_us: Sequence[int]) -> float | None:
 
 
 def choose_replacement(timings: MedianTimings, before: View | None, view: View) -> tuple[Choice | None, str]:
-    """What to do in a view in which members are lost, and why; nothing if none is lost or being replaced.
+    """What to do about failed members, and why; nothing if none has failed or is being replaced.
 
-    Each choice is rated by when the run would end, from what members have measured so far: the first time nobody is
-    waited for. A step with fewer members is assumed to take longer in proportion.
+    Each choice is rated by when the run would finish. Without measurements, at the first failure, nobody is waited for.
+    A step with fewer members is assumed to take longer in proportion.
     """
     lost = lost_between(before, view) if before is not None else ()
     retaken_ranks = {member.rank for member in lost} & set(view.ranks())
@@ -124,7 +124,7 @@ def choose_replacement(timings: MedianTimings, before: View | None, view: View) 
 
 
 def wait_for_replacements(member: "Member", view: View, limit_s: float) -> View | None:
-    """Wait, together with all members, for the view with the replacements; None if they don't come in time."""
+    """Wait for the view with the replacements; None after the timeout. Collective."""
     limit_us = round(1e6 * limit_s)
     began_s = member.recorder.clock.monotonic()
     while True:
@@ -141,11 +141,11 @@ def wait_for_replacements(member: "Member", view: View, limit_s: float) -> View 
 
 
 def make_room_if_chosen(client: "Client", *, is_last: bool, at_once: bool) -> None:
-    """Leave the job, if the main worker's node is gone, and its successor is to have this worker's device.
+    """Leave the job if the main worker's node is gone, and its successor needs this worker's device.
 
     Args:
         is_last: no other member has the state.
-        at_once: the others have all of it, so this process can end here; otherwise it leaves after the step.
+        at_once: the others have the whole state, so this process can exit here; otherwise it leaves after the step.
     """
     chosen = client.newest_view.successor
     if chosen is None or chosen.replaces != client.worker_id or client.is_leaving or not isinstance(client, NodeClient):

@@ -1,7 +1,7 @@
-"""Shared knowledge of costs and slow members: every few steps members exchange reports, so that all know the same.
+"""Straggler detection: every few steps members exchange timings, so that all have the same cost model.
 
-Reports are part of a commit. If a member is lost during a commit, some members may have the reports and others not. So
-a recovery compares what members know before it uses a plan made from it.
+The reports travel with a commit. If a member fails during a commit, only some of the others may have them. So a
+recovery compares the members' cost models before it uses a plan made from them.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -29,8 +29,7 @@ def spares_report(member: Member, step: int) -> list[int]:
 class Speeds:
     """Measured costs of this worker, and those that all members agree on.
 
-    `standby`: what all members have measured, and the spares on the node of each, from the commit of this step; None in
-    most steps.
+    `standby`: the timings of all members and the spares on their nodes, from this step's commit; None in most steps.
     """
 
     def __init__(self, config: Config) -> None:
@@ -64,11 +63,11 @@ class Speeds:
         self._agreed = add_reports(self.agreed, step, reports, self._rules)
 
     def version(self) -> list[int]:
-        """Version of this worker's knowledge, in a few integers."""
+        """Version of this worker's cost model, in a few integers."""
         return [self.agreed.step, int(self.agreed.token, 16) >> 1]  # 63 bits, to fit into an int64
 
     def share_newest(self, member: Member, rows: Sequence[Sequence[int]]) -> bool:
-        """Give all members the newest knowledge; true if any has learned something, so that their plan is invalid."""
+        """Give all members the newest cost model; true if that changes any, and so invalidates the plan."""
         own_version = Speeds.version(self)  # without what a subclass adds
         if all(list(row) == own_version for row in rows):
             return False
@@ -81,15 +80,14 @@ class Speeds:
         return True
 
     def relieve(self, rank: int) -> None:
-        """Remember that the slow worker of this rank was replaced; it is done only once."""
+        """Record that the straggler of this rank was replaced; that is done only once."""
         self._agreed = replace(self.agreed, relieved=(*self.agreed.relieved, rank))
 
     def worker_to_swap(self, member: Member, now: StepTime, best: StepTime) -> str | None:
-        """The worker id of the slow member that a spare replaces now, if any; the same on every member.
+        """The worker id of the straggler that a spare replaces now, if any; the same on every member.
 
-        This fixes a slow process, but not a slow device, so each rank is replaced only once. A member that has just
-        become slow gets less work at first, as that may soon be over. `now` and `best`: step times with the current and
-        the best plan.
+        This fixes a slow process, but not a slow device, so each rank is replaced only once. A new straggler first gets
+        less work, as it may soon recover. `now` and `best`: step times with the current and the best plan.
         """
         view = member.view
         timings, spares = self.standby or (None, {})

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Stay:
-    """A member between two trainings of its script; if it is lost there, it is replaced."""
+    """A member between two trainings of its script; if it fails there, it is replaced."""
 
     training_index: int
     client: NodeClient
@@ -31,7 +31,7 @@ class Stay:
     last_recovery: "Recovery | None"
     engine_state: Any  # what the engine keeps from one training to the next
     has_state: bool  # it has trained to the end; a new worker has only followed the script
-    successors: tuple[str, ...]  # ids of the main worker, and of those that take over from it, in this order
+    successors: tuple[str, ...]  # ids of the main worker and its successors, in this order
     pid: int = field(default_factory=os.getpid)  # children of the process inherit this
 
     @property
@@ -88,18 +88,18 @@ def leave_at_exit(end_open_training: Callable[[], None] | None = None) -> None:
     _end_open_training = end_open_training or _end_open_training
     if not _is_exiting:
         atexit.unregister(_leave_job)
-        atexit.register(_leave_job)  # anew, to run before the handlers of all that the training may still use
+        atexit.register(_leave_job)  # again, to run before the exit handlers of what the training still uses
 
 
 def _leave_job() -> None:
-    """The script has ended: so has the job, as all scripts are the same."""
+    """The script has ended, and with it the job: all workers run the same script."""
     global _is_exiting
     _is_exiting = True
     try:
         if _end_open_training is not None:
             _end_open_training()
     except BaseException as error:
-        exit_report.exit_with(error)  # Python drops errors that are raised at its exit
+        exit_report.exit_with(error)  # Python swallows errors that are raised at exit
         raise
     if (stay := end_stay()) is not None:
         if stay.has_state:

@@ -13,11 +13,11 @@ from elaswave.launch.exit_report import this_worker
 
 
 def first_interrupting(current: View, received: Sequence[View], *, is_recovered: bool) -> View | None:
-    """The first view that interrupts what a worker is doing in view `current`, or None.
+    """The first view that interrupts a worker in view `current`, or None.
 
-    Once it has recovered there, and computes steps, only a death interrupts: all others have too, and a join or
-    planned leave waits for the step boundary. During a recovery any departure interrupts, and so does a change of
-    primary, after which views that others have seen may never arrive.
+    Once the worker has recovered and trains, only a failure interrupts it; joins and planned leaves wait for the step
+    boundary. During a recovery any departure interrupts, and so does a change of primary, after which views that others
+    have seen may never arrive.
     """
     for view in received:
         if view.epoch <= current.epoch:
@@ -49,7 +49,7 @@ class WorkerViews:
 
     current: View | None = None
     entered_epoch: int = 0  # of the last view it has begun to enter; 0 before the first
-    newer: list[View] = field(default_factory=list)  # received since the last recovery, in order of epoch
+    newer: list[View] = field(default_factory=list)  # received since the last recovery, oldest first
     is_recovered: bool = False  # the recovery into `current` is complete, and the worker computes steps
     agreed_next: View | None = None  # members have agreed to enter it, although it only adds members
 
@@ -58,7 +58,7 @@ class WorkerViews:
         return self.newer[-1].epoch if self.newer else self.entered_epoch
 
     def note_received(self, view: View) -> int | None:
-        """Store a view; returns the epoch of the first view that invalidates current work, if there is one."""
+        """Store a view; returns the number of the first view that invalidates current work, if there is one."""
         self.newer.append(view)
         if self.current is None:
             return None

@@ -1,1 +1,1 @@
-"""A batch has the same bits on any worker, so a second one finds wrong results: who checks whom, and what follows."""
+"""Detection of silent data corruption: a batch is bitwise identical on any worker, so a second one can check it."""

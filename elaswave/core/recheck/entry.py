@@ -1,7 +1,7 @@
-"""What a worker must pass to take part: a round of the burn-in, and the list of devices that were left out.
+"""Admission checks for a worker: one round of the burn-in, and the list of excluded devices.
 
 The round is computed when the script joins, so a spare has it ready. Its digest travels with the worker's address, and
-each worker judges itself by its first view: that takes no message, and nobody waits.
+each worker compares itself with its first view: that takes no message, and nobody waits.
 """
 
 import json
@@ -36,9 +36,9 @@ CHANNELS = 4
 
 
 def one_round(own_device: torch.device, seed: int, size: int) -> int:
-    """The digest of a training's operations on fixed operands; `size` is a multiple of 64.
+    """The digest of typical training operations on fixed operands; `size` is a multiple of 64.
 
-    It leaves nothing behind that a fork would lack, as autograd's threads, and imports no optimizer.
+    It starts nothing that a fork would lack, such as autograd's threads, and imports no optimizer.
     """
     generator = torch.Generator(own_device).manual_seed(seed)
     inputs, weights = torch.randn(2, size, size, generator=generator, dtype=torch.float32, device=own_device)
@@ -65,7 +65,7 @@ def burn_in() -> str:
 
 
 def are_checks_on(member: "Member", *, is_on_cpu: bool) -> bool:
-    """The default of `elasticity.recheck` holds where all is known to repeat its bits."""
+    """Whether the default of `elasticity.recheck` applies: only where everything is known to be deterministic."""
     elasticity = member.config.elasticity
     return elasticity.recheck > 0 and ("recheck" in elasticity.model_fields_set or (member.is_exact and is_on_cpu))
 
@@ -76,7 +76,7 @@ def address_entries(member: "Member") -> dict[str, str]:
 
 
 def check_entry(member: "Member", view: View) -> None:
-    """This worker has got a rank in a view; raises Faulty if it must leave again."""
+    """Check a worker that has got a rank; raises Faulty if it must leave again."""
     if (path := _bar_against(member)) is not None:
         raise Faulty(f"the device has computed wrong results earlier in this run; to use it again, delete {path}")
     rounds = {peer.worker_id: str(peer.address.get(BURN_IN, "")).partition(" ") for peer in view.members}
@@ -104,9 +104,9 @@ def check_entry(member: "Member", view: View) -> None:
 
 
 def bar_device(member: "Member") -> None:
-    """This worker's agent knows already; the file is for those that are started later.
+    """Exclude this device for agents that start later; this worker's agent knows already.
 
-    It names the other agents of the job: on CPUs, one on the same host has the same local ranks.
+    The file names the other agents of the job: on CPUs, one on the same host has the same local ranks.
     """
     if member.run_folder is None:
         return

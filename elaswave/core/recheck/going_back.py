@@ -1,10 +1,10 @@
-"""Repeats the steps in which a faulty worker may have spoiled the weights, and compares them with the old ones.
+"""Rollback: repeat the steps that a faulty worker may have corrupted, and compare the weights with the old ones.
 
-The script's own state must go back, too: its counters, schedulers and hooks. A resumed run has that right, as it lives
-through the journal of its checkpoint. So all workers end, their agents start them again, and these resume. A file in
-the run folder tells them from where, until they have committed a step.
+The script's own state must roll back, too: its counters, schedulers and hooks. A resume does that, as it replays the
+journal of its checkpoint. So all workers exit, their agents restart them, and they resume. A file in the run folder
+tells them from where, until they have committed a step.
 
-Early in a run they may need no checkpoint: the script's start makes the state of step 0 again, which its digest proves.
+Early in a run no checkpoint may be needed: the script recreates the state of step 0, which its digest verifies.
 """
 
 import base64
@@ -61,12 +61,12 @@ class StepDigests:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Request:
-    """What the workers that end tell those that are started in their place."""
+    """What the exiting workers tell their restarted successors."""
 
     search: Search
     checkpoint: str  # empty for the script's start
-    old_workers: Sequence[str]  # the ids of those that end
-    num_workers: int  # that are started
+    old_workers: Sequence[str]  # ids of the workers that exit
+    num_workers: int  # that are restarted
     expelled_in: int  # the step in which the faulty worker was found
     digests: tuple[int, str]
 
@@ -75,12 +75,12 @@ class Request:
 
 
 class GoingBack:
-    """One worker's part; all members with the state call its methods alike.
+    """One worker's part in a rollback; its methods are collective over the members that have the state.
 
     Attributes:
         request: the one for which this process was started, until it has committed a step.
         search: while steps are repeated.
-        digests: the old ones stay until the search is over, as it may go further back.
+        digests: the old ones stay until the search is over, as it may roll back further.
     """
 
     def __init__(self, member: Member) -> None:
@@ -101,14 +101,14 @@ class GoingBack:
             self.digests.put(step, digest)
 
     def note_start(self, digest: int | None) -> None:
-        """The training begins with a state of this digest; None if another start of the script would not make it."""
+        """Record the digest of the initial state; None if a restart of the script would not reproduce it."""
         if self.search is None and digest is not None:
             self.digests.put(0, digest)
         elif self.search is not None and self.search.origin == 0:
             self.search = replace(self.search, has_other_start=digest != self.digests.get(0))
 
     def older_checkpoint(self, search: Search, distance: int = 0) -> str:
-        """The path of the undamaged checkpoint for the next try, or `START`; empty for none. One worker asks."""
+        """The path of an intact checkpoint for the next rollback, or `START`; empty for none. One worker calls this."""
         checkpoints = self._member.checkpoints
         if self._path is None or checkpoints.folder is None or self._member.client.fileno() is None:
             return ""
@@ -126,7 +126,7 @@ class GoingBack:
         return ""
 
     def conclude(self, search: Search, first_wrong: int | None, *, speaks: bool) -> None:
-        """No further try follows."""
+        """End the search: no further rollback follows."""
         self.search = None
         if not speaks:
             return
@@ -153,7 +153,7 @@ class GoingBack:
     # -- the workers that end ----------------------------------------------------------------------------------
 
     def ask(self, search: Search, checkpoint: str, num_workers: int, expelled_in: int, *, speaks: bool) -> None:
-        """Write the request for the next try; each worker does, as any may be lost."""
+        """Write the request for the next rollback; every worker does, as any may fail."""
         member = self._member
         assert self._path is not None
         origin = 0 if checkpoint == START else _step_of(folders.parse_path(checkpoint))
@@ -175,13 +175,13 @@ class GoingBack:
             tell_user(message)
 
     def leave(self, *, removes_newer: bool) -> NoReturn:
-        """Newer checkpoints go, so that no run resumes from one of them; they will be written again."""
+        """Delete newer checkpoints, so that no run resumes from them; they will be written again."""
         if removes_newer and self.search is not None:
             self._member.checkpoints.remove_after(self.search.origin)
         self._end_process()
 
     def follow_others(self) -> None:
-        """In a recovery: end, if the others have gone back while this worker was interrupted, or had no state yet."""
+        """In a recovery: exit, if the others have rolled back while this worker was interrupted or had no state."""
         if self._read_request() not in (None, self.request):
             self._end_process()
 
@@ -204,7 +204,7 @@ class GoingBack:
         return Request(**values | {"search": Search(**values["search"]), "digests": tuple(values["digests"])})
 
     def await_others(self) -> None:
-        """This worker has a rank. All begin together, as in a new job: a model may be too large for the first few."""
+        """Wait for all restarted workers, as in a new job: a model may be too large for the first few."""
         if self.request is None:
             return
         member = self._member

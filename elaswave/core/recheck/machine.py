@@ -1,4 +1,4 @@
-"""What gives a worker other bits than the others, although its processor and its script are right."""
+"""Properties of a machine that change numerical results although nothing is faulty."""
 
 import hashlib
 import os
@@ -24,7 +24,7 @@ KERNEL_VARIABLES = (
 
 
 def describe_machine(own_device: torch.device) -> str:
-    """As it is now, as scripts may change these settings at any time."""
+    """Describe the machine as it is now: scripts may change these settings at any time."""
     facts = [_describe_cpu(), torch.backends.cpu.get_cpu_capability(), f"{torch.get_num_threads()} threads"]
     facts += [f"{name}={value}" for name, value in sorted(os.environ.items()) if name.startswith(KERNEL_VARIABLES)]
     if own_device != device.CPU:

@@ -1,4 +1,4 @@
-"""What users are told about a wrong result: where it was, its cause, and the remedy."""
+"""Messages about silent data corruption: where it was, its cause, and the remedy."""
 
 import os
 from collections.abc import Sequence
@@ -34,7 +34,7 @@ class Finding:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerProfile:
-    """A worker, for people; `joined`: the last step that was committed without it."""
+    """A worker as messages name it; `joined`: the last step that was committed without it."""
 
     rank: int
     host: str

@@ -1,4 +1,4 @@
-"""Records the arguments and results of torch's operations, to find where two workers begin to differ."""
+"""Records the arguments and results of torch's operations, to find where two workers diverge."""
 
 import hashlib
 import sys
@@ -86,7 +86,7 @@ def _depends_only_on_arguments(func: Any) -> bool:
 
 
 def _without_garbage(tensor: Any) -> Any:
-    """Memory that nobody has written yet would give later operations other arguments on each worker."""
+    """Zero uninitialized memory, which would give later operations other arguments on each worker."""
     return tensor.zero_() if isinstance(tensor, torch.Tensor) and _has_values(tensor) else tensor
 
 

@@ -1,6 +1,6 @@
-"""Who computes which batch of another worker again (pure).
+"""Which worker recomputes which batch of another one (pure).
 
-All members draw the same, so no message is needed. They all check in the same steps, so nobody waits for one.
+All members draw the same schedule, so no message is needed. They check in the same steps, so none waits for another.
 """
 
 from dataclasses import dataclass
@@ -28,12 +28,12 @@ NO_CHECKS = Checks()
 
 
 def chance_of_check(share: float, num_batches: int, num_workers: int) -> float:
-    """That a step is checked, if this `share` of all batches is to be computed twice."""
+    """The probability that a step is checked, if this `share` of all batches is to be computed twice."""
     return min(1.0, share * num_batches / min(num_workers, num_batches))
 
 
 def is_drawn(seed: int, step: int, chance: float) -> bool:
-    """A step that is drawn with some chance is drawn with any larger one, too."""
+    """Monotonic: a step that is drawn with some probability is drawn with any larger one, too."""
     return _draw(seed, step) / DRAWS < chance
 
 

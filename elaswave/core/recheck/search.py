@@ -1,24 +1,25 @@
-"""How far to go back when a faulty worker was found, and what the repeated steps prove (pure).
+"""How far to roll back when a faulty worker was found, and what the repeated steps prove (pure).
 
-Training repeats bit for bit. So the first repeated step with another digest is the first wrong one behind the
-checkpoint, and from there on the run is right, if that checkpoint is.
+Training is bitwise reproducible. So the first repeated step with another digest is the first corrupted one after the
+checkpoint, and the repeated run is correct if that checkpoint is.
 """
 
 import math
 from collections.abc import Collection
 from dataclasses import dataclass
 
-CHECKS_UNTIL_FOUND = 1.5  # checked steps after which nearly every fault is found that spoils each batch
+CHECKS_UNTIL_FOUND = 1.5  # checked steps after which nearly every fault is found that corrupts each batch
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Search:
-    """Attributes:
-    joined: the last step without any result of the faulty worker.
-    last: the last step that was committed before it was found.
-    origin: the step of the checkpoint behind which the steps are repeated, 0 for the script's start; `last` before the
-        first try.
-    has_other_start: the script was started again for that, and has not begun as before.
+    """A search for corrupted steps.
+
+    Attributes:
+        joined: the last step without any result of the faulty worker.
+        last: the last step that was committed before it was found.
+        origin: the step of the checkpoint rolled back to, 0 for the script's start; `last` before the first rollback.
+        has_other_start: the script was restarted for that, and its initial state differed.
     """
 
     joined: int
@@ -30,20 +31,21 @@ class Search:
         return max(distance, 2 * (self.last - self.origin))
 
     def is_worth_starting_over(self, distance: int, steps_between_checkpoints: int) -> bool:
-        """Whether the start is near enough for the next try: nobody wants a long run repeated unasked."""
+        """Whether the start is near enough for the next rollback: nobody wants a long run repeated unasked."""
         return self.last <= 2 * self._reach(distance) + steps_between_checkpoints
 
     def next_origin(self, checkpoints: Collection[int], distance: int = 0) -> int | None:
-        """The checkpoint for the next try: `distance` steps back, or twice as far as before; None if none is older."""
+        """The checkpoint for the next rollback: `distance` steps back, or twice as far as before; None if none is
+        older."""
         older = [step for step in checkpoints if step < self.origin]
         wanted = max(self.joined, self.last - self._reach(distance))
         return max((step for step in older if step <= wanted), default=min(older, default=None))
 
     def proves_origin(self, first_wrong: int | None) -> bool:
-        """Whether the checkpoint counts as right, given the first repeated step that differs.
+        """Whether the checkpoint counts as correct, given the first repeated step that differs.
 
-        An older fault with n wrong results has all of them in the second half with the probability 2**-n. If no step
-        differs, the fault is rarer than these steps, and nothing is known of earlier ones.
+        An older fault with n corrupted results has all of them in the second half with the probability 2**-n. If no
+        step differs, the fault is rarer than these steps, and nothing is known of earlier ones.
         """
         if self.has_other_start:
             return False
@@ -53,5 +55,5 @@ class Search:
 
 
 def first_distance(chance_of_check: float, steps_since_first_strike: int) -> int:
-    """Twice the likely age of the fault, so that its first wrong step falls into the second half."""
+    """Twice the likely age of the fault, so that its first corrupted step falls into the second half."""
     return 2 * (math.ceil(CHECKS_UNTIL_FOUND / chance_of_check) + steps_since_first_strike)

@@ -1,10 +1,10 @@
-"""Why two workers had different gradients for one batch (pure).
+"""Diagnose why two workers had different gradients for one batch (pure).
 
 In an inquiry, all workers compute that batch twice, and a third time while their operations are recorded. The
-repetitions show whose results stand. The records show where a difference begins: an operation that gives another
-result for the same arguments proves a faulty processor, and other operations or arguments are the script's doing.
+repetitions show whose results are stable. The records show where they diverge: another result for the same arguments
+proves a faulty processor, while other operations or arguments are caused by the script.
 
-Whatever isn't proved costs no worker at once: a false alarm is worse than a fault that is found later.
+No worker is expelled without proof: a false alarm is worse than a fault that is found later.
 """
 
 import math
@@ -18,12 +18,12 @@ STRIKES_ALONE = 3
 STRIKES_UNPROVED = 30  # inquiries in which a faulty processor would have shown in some operation
 FEW_ELEMENTS = 0.25  # a script that updates a parameter in another way on one worker changes a larger share of it
 
-Strikes = Mapping[str, Sequence[int]]  # by worker id, the steps in which it had a wrong result that didn't come again
+Strikes = Mapping[str, Sequence[int]]  # by worker id, the steps in which it had a transient mismatch
 
 
 class Cause(StrEnum):
     PROCESSOR = "processor"  # the suspect leaves, and its device gets no other worker
-    ONCE = "once"  # the suspect stays, and the step is computed anew
+    ONCE = "once"  # the suspect stays, and the step is recomputed
     UNDECIDED = "undecided"  # some processor is faulty, and no majority tells which: the job ends
     NEW_WORKER = "new worker"  # the suspects have joined later, and leave again
     SCRIPT = "script"  # for this cause and the next two nobody leaves, and batches aren't compared any more
@@ -100,7 +100,7 @@ def reference_of(testimonies: Sequence[Testimony]) -> Testimony:
 
 
 def speaker_of(team: Sequence[Testimony]) -> Testimony:
-    """Of workers that have computed a batch together, the one whose operation has gone wrong, if any has."""
+    """Of workers that have computed a batch together, the one with a faulty operation, if any."""
     return next((testimony for testimony in team if testimony.divergence is Divergence.RESULT), team[0])
 
 
@@ -116,7 +116,7 @@ def with_teammates(verdict: Verdict, teams: Collection[Sequence[Testimony]]) -> 
 
 
 def judge(testimonies: Sequence[Testimony], strikes: Strikes) -> Verdict | None:
-    """None if all agree, as the worker with the other result has been lost since."""
+    """The verdict; None if all agree, because the deviating worker has failed since."""
     reference = reference_of(testimonies)
     dissenters = [testimony for testimony in testimonies if not testimony.agrees_with(reference)]
     if not dissenters:
@@ -141,7 +141,7 @@ def judge(testimonies: Sequence[Testimony], strikes: Strikes) -> Verdict | None:
 
 
 def _judge_scripts(testimonies: Sequence[Testimony], dissenters: Sequence[Testimony]) -> Verdict:
-    """Workers that have been there longest have the right state of the script, however few they are."""
+    """The oldest workers have the script's true state, however few they are."""
     seniority = min(testimony.seniority for testimony in testimonies)
     oldest = [testimony for testimony in testimonies if testimony.seniority == seniority]
     if not all(testimony.agrees_with(oldest[0]) for testimony in oldest):
@@ -152,7 +152,7 @@ def _judge_scripts(testimonies: Sequence[Testimony], dissenters: Sequence[Testim
 
 
 def _judge_processors(testimonies: Sequence[Testimony], dissenters: Sequence[Testimony], strikes: Strikes) -> Verdict:
-    """Some operation has given other results for the same arguments."""
+    """Whether some operation has given other results for the same arguments."""
     suspects = _ids(dissenters)
     if strikes.keys() - set(suspects):
         return Verdict(Cause.KERNEL, suspects)
@@ -166,7 +166,7 @@ def _judge_processors(testimonies: Sequence[Testimony], dissenters: Sequence[Tes
 
 
 def judge_unproved(suspects: Collection[str], strikes: Strikes, num_workers: int) -> Verdict:
-    """Wrong results that come and go are a processor's if they keep hitting one worker, and never another."""
+    """Transient mismatches are blamed on a processor if they keep hitting one worker, and never another."""
     if len({*suspects, *strikes}) > 1:
         return Verdict(Cause.KERNEL, tuple(suspects))
     (suspect,) = suspects
@@ -192,12 +192,12 @@ def outvoted(digests: Sequence[str]) -> int | None:
 def outvoted_owner(
     announced: Sequence[int], copies: Sequence[Mapping[int, int]], conditions: Sequence[str]
 ) -> tuple[int, int] | None:
-    """The one worker whose holders, two or more, agree on another digest of its shard; and that digest.
+    """The one worker whose shard differs from two or more agreeing snapshots of it; and their digest.
 
     Args:
         announced: by each worker, for its own shard.
-        copies: of each worker, the digests of its copies by owner.
-        conditions: of each worker, all that gives other bits without any fault.
+        copies: of each worker, the digests of its snapshots by owner.
+        conditions: of each worker, all that changes results without any fault.
     """
     outvoted_owners = list[tuple[int, int]]()
     for owner, digest in enumerate(announced):
@@ -210,7 +210,7 @@ def outvoted_owner(
 
 
 def wrong_shares(parts: Sequence[Sequence[int]], totals: Sequence[int]) -> list[int]:
-    """The workers whose share of the sums isn't the sum of its parts; digests are linear modulo 2**64.
+    """The workers whose share of the reduction isn't the sum of its parts; digests are linear modulo 2**64.
 
     Args:
         parts: of each worker, the digests of what it has added to each share.
