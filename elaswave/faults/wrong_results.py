@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from unittest.mock import patch
 
 import torch
-from torch.optim.optimizer import register_optimizer_step_post_hook
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from elaswave.base.device import ShardSlot
 from elaswave.base.patches import Patch
@@ -45,9 +45,7 @@ def set_faults(device: torch.device, faults: Sequence["Wrong"]) -> None:
     for fault in faults:
         spoil = partial(_spoil, fault, random.Random(fault.seed))
         if fault.operations == "optimizer":
-            hook: Any = register_optimizer_step_post_hook(partial(_after_optimizer, spoil))
-            hook.hooks_dict_ref().move_to_end(hook.id, last=False)  # no other hook sees the right results
-            _installed.callback(hook.remove)
+            _hook_optimizers(spoil)
             _replace_step_of_shards(spoil)
         else:
             _replace_products(device, spoil)
@@ -76,6 +74,18 @@ def _replace_step_of_shards(spoil: Callable[[torch.Tensor], None]) -> None:
         return slot
 
     _installed.enter_context(patch.object(ShardedOptimizer, "step", step))
+
+
+def _hook_optimizers(spoil: Callable[[torch.Tensor], None]) -> None:
+    """During each step, an optimizer gets a hook before all its others: none of them sees the right results."""
+    hooks = list[Any]()
+
+    def add_hook(optimizer: torch.optim.Optimizer, *_: object) -> None:
+        hooks.append(optimizer.register_step_post_hook(partial(_after_optimizer, spoil)))
+        hooks[-1].hooks_dict_ref().move_to_end(hooks[-1].id, last=False)
+
+    _installed.callback(register_optimizer_step_pre_hook(add_hook).remove)
+    _installed.callback(register_optimizer_step_post_hook(lambda *_: hooks.pop().remove()).remove)
 
 
 def _after_optimizer(spoil: Callable[[torch.Tensor], None], optimizer: torch.optim.Optimizer, *_: object) -> None:

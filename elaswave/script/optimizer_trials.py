@@ -1,18 +1,22 @@
 """Tries an optimizer out on small parameters, to learn whether its state can be divided among workers."""
 
 import copy
+import inspect
 from collections import OrderedDict, defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import chain
+from typing import Any
 
 import torch
 from torch import nn
 
 from elaswave.base.device import CPU
+from elaswave.state.states import is_immutable
 
 ROWS = 64  # of the parameters with which optimizers are tried out
 WIDTH = 7  # a row is shorter than a processor's vector
+LOUD = 1e4  # factor of gradients that would show in the updates of other parameters
 TRIAL_RATE = 0.1  # in place of a learning rate that a scheduler has made too small to show any difference
 
 
@@ -29,9 +33,9 @@ def steps_alone(optimizer: torch.optim.Optimizer) -> bool:
 
         def gradients() -> list[torch.Tensor]:
             of_first = torch.randn(first, generator=random)
-            return [of_first, *(torch.randn(shape, generator=random) * (1e4 if loud else 1) for shape in others)]
+            return [of_first, *(torch.randn(shape, generator=random) * (LOUD if loud else 1) for shape in others)]
 
-        _run_trial_steps(optimizer, groups, gradients)
+        _run_steps(_stand_in(optimizer, groups), gradients)
         return groups[0][0].detach()
 
     try:
@@ -44,9 +48,10 @@ def steps_by_row(optimizer: torch.optim.Optimizer, *, exactly: bool) -> bool:
     """Whether the update of a row depends only on that row, perhaps bit for bit; tested as above.
 
     Kernels may round the elements behind their last whole vector differently, in few of them. So many elements are
-    stepped both within one tensor, and in rows that are shorter than a vector.
+    stepped both within one tensor, and in rows that are shorter than a vector, beside a row with huge gradients.
     """
-    likes = [max(group["params"], key=torch.Tensor.dim, default=torch.empty(1)) for group in optimizer.param_groups]
+    examples = _examples(optimizer)
+    likes = [*chain(*examples)]
     shapes = [(ROWS, WIDTH, *[1] * (like.dim() - 2)) if like.dim() > 1 else (ROWS * WIDTH,) for like in likes]
 
     def stepped(parts: int, dtype: torch.dtype) -> list[torch.Tensor]:
@@ -55,11 +60,12 @@ def steps_by_row(optimizer: torch.optim.Optimizer, *, exactly: bool) -> bool:
         def drawn() -> list[list[torch.Tensor]]:
             values = [torch.randn(shape, generator=random, device=CPU) for shape in shapes]
             placed = [whole.to(like.device, dtype) for whole, like in zip(values, likes, strict=True)]
-            return [[part.clone() for part in whole.tensor_split(parts)] for whole in placed]
+            split = [[part.clone() for part in whole.tensor_split(parts)] for whole in placed]
+            return [[*rows, rows[0] * LOUD] if parts > 1 else rows for rows in split]
 
-        groups = [[*map(nn.Parameter, group)] for group in drawn()]
-        _run_trial_steps(optimizer, groups, lambda: [*chain(*drawn())])
-        return [torch.cat([*group]).detach().cpu() for group in groups]
+        parts_of = {like: [*map(nn.Parameter, values)] for like, values in zip(likes, drawn(), strict=True)}
+        _run_steps(_stand_in_for(optimizer, examples, parts_of), lambda: [*chain(*drawn())])
+        return [torch.cat(parameters[:parts]).detach().cpu() for parameters in parts_of.values()]
 
     dtypes = {torch.float32, *(like.dtype for like in likes if exactly)}  # narrow ones hide most differences
     same = torch.equal if exactly else partial(torch.allclose, atol=1e-6)
@@ -69,10 +75,69 @@ def steps_by_row(optimizer: torch.optim.Optimizer, *, exactly: bool) -> bool:
         return False
 
 
-def _run_trial_steps(
-    optimizer: torch.optim.Optimizer, groups: Sequence[list[nn.Parameter]], gradients: Callable[[], list[torch.Tensor]]
-) -> None:
-    """Do a few steps with other parameters, which leave no trace in the optimizer."""
+def steps_whole(optimizer: torch.optim.Optimizer) -> bool:
+    """Whether workers can each step some of the whole parameters, or none, with the results of one that steps all."""
+    examples = _examples(optimizer)
+    likes = [*chain(*examples)]
+    attributes = _constants(optimizer)
+
+    def stepped(seeds: Sequence[int]) -> tuple[list[list[torch.Tensor]], str]:
+        """For each seed, the weights of parameters of each kind; and what the optimizer holds beside their state."""
+        randoms = [torch.Generator().manual_seed(seed) for seed in seeds]
+
+        def drawn(like: torch.Tensor) -> list[torch.Tensor]:
+            values = [torch.randn([WIDTH] * like.dim(), generator=random, device=CPU) for random in randoms]
+            return [(value * LOUD**seed).to(like.device) for value, seed in zip(values, seeds, strict=True)]
+
+        parameters = {like: [*map(nn.Parameter, drawn(like))] for like in likes}
+        trial = _stand_in_for(optimizer, examples, parameters)
+        vars(trial).update(attributes)
+        _run_steps(trial, lambda: [*chain(*map(drawn, likes))])
+        if any(vars(trial)[name] != value for name, value in attributes.items()):
+            raise ValueError("no snapshot would have this attribute")
+        weights = [[of_kind[number].detach() for of_kind in parameters.values()] for number in range(len(seeds))]
+        return weights, repr([{**group, "params": None} for group in trial.param_groups])
+
+    try:
+        together, settings = stepped([0, 1])
+        apart = [stepped(seeds) for seeds in ([0], [1], [])]
+    except Exception:
+        return False
+    weights_apart = [weight for weights, _ in apart for weight in chain(*weights)]
+    return all(map(torch.equal, chain(*together), weights_apart)) and all(settings == other for _, other in apart)
+
+
+def step_apart(
+    optimizer: torch.optim.Optimizer, group: Mapping[str, Any], parameter: nn.Parameter, state: dict[str, Any]
+) -> dict[str, Any]:
+    """Step another parameter with a group's settings, which leaves no trace in the optimizer; returns its state."""
+    trial = _stand_in(optimizer, [[parameter] if other is group else [] for other in optimizer.param_groups])
+    vars(trial).update(_constants(optimizer))
+    trial.state[parameter] = state
+    inspect.unwrap(type(trial).step, stop=lambda step: not getattr(step, "hooked", False))(trial)
+    return trial.state[parameter]
+
+
+def _examples(optimizer: torch.optim.Optimizer) -> list[list[nn.Parameter]]:
+    """For each group, a parameter of each kind that an optimizer may tell apart: by dimensions, or by its flags."""
+    return [
+        [*{(like.dim(), like.dtype, *_flags(optimizer, like).items()): like for like in group["params"]}.values()]
+        for group in optimizer.param_groups
+    ]
+
+
+def _flags(optimizer: torch.optim.Optimizer, parameter: nn.Parameter) -> dict[str, bool | str]:
+    """Some optimizers note in the state how to treat a parameter, as in `use_muon`."""
+    return {name: value for name, value in optimizer.state.get(parameter, {}).items() if isinstance(value, bool | str)}
+
+
+def _constants(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
+    """Attributes that a copy lacks, and through which a trial can't change anything."""
+    return {name: value for name, value in vars(optimizer).items() if is_immutable(value)}
+
+
+def _stand_in(optimizer: torch.optim.Optimizer, groups: Sequence[list[nn.Parameter]]) -> torch.optim.Optimizer:
+    """The same optimizer for other parameters, without state or hooks."""
     trial = copy.copy(optimizer)
     trial.state = defaultdict(dict)
     trial._optimizer_step_pre_hooks = OrderedDict()
@@ -80,12 +145,27 @@ def _run_trial_steps(
     trial.param_groups = [
         {**group, "params": parameters} for group, parameters in zip(optimizer.param_groups, groups, strict=True)
     ]
+    return trial
+
+
+def _stand_in_for(
+    optimizer: torch.optim.Optimizer,
+    examples: Sequence[Sequence[nn.Parameter]],
+    parameters: Mapping[nn.Parameter, Sequence[nn.Parameter]],
+) -> torch.optim.Optimizer:
+    """With some `parameters` in the place of each of the `examples`."""
+    trial = _stand_in(optimizer, [[other for like in group for other in parameters[like]] for group in examples])
+    for like, others in parameters.items():
+        trial.state.update({other: _flags(optimizer, like) for other in others})
+    return trial
+
+
+def _run_steps(trial: torch.optim.Optimizer, gradients: Callable[[], list[torch.Tensor]]) -> None:
+    parameters = [parameter for group in trial.param_groups for parameter in group["params"]]
     for group in trial.param_groups:
         if isinstance(group.get("lr"), float):
             group["lr"] = TRIAL_RATE
     for _ in range(3):
-        for parameter, gradient in zip(
-            (parameter for group in groups for parameter in group), gradients(), strict=True
-        ):
+        for parameter, gradient in zip(parameters, gradients(), strict=True):
             parameter.grad = gradient
         type(trial).step(trial)

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import date, datetime, timedelta
 from enum import Enum
+from itertools import accumulate, pairwise
 from pathlib import PosixPath
 from typing import Any, NamedTuple
 
@@ -341,6 +342,27 @@ def send_to(group: Group, value: Any, source: int, receivers: Sequence[int]) -> 
     return _transfer(group, value, source, CPU, pass_on)
 
 
+def all_gather(group: Group, value: Any, device: torch.device = CPU) -> list[Any]:
+    """The values of all members, in order of rank; tensors on a device there come to `device`. Raises PeerLost."""
+    tensors = list[torch.Tensor]()
+    skeletons = [*map(json.loads, group.all_gather_bytes(json.dumps(pack(value, tensors)).encode()))]
+    buffers = [*map(_buffers_for, skeletons)]
+    targets = [_memory(buffer).view(torch.uint8) for of_member in buffers for buffer, _ in of_member if buffer.numel()]
+    if targets:
+        ends = [*accumulate(sum(buffer.nbytes for buffer, _ in of_member) for of_member in buffers)]
+        own_parts = group.mesh.read([part for message in _messages(tensors) for part in message])
+        data = torch.empty(ends[-1], dtype=torch.uint8)
+        group.all_gather(torch.cat([data[:0], *own_parts]), data, [[span] for span in pairwise([0, *ends])])
+        torch._foreach_copy_(targets, list(data.split([*map(len, targets)])))
+    return [_unpack_on(device, skeleton, of_member) for skeleton, of_member in zip(skeletons, buffers, strict=True)]
+
+
+def _unpack_on(device: torch.device, skeleton: Any, buffers: Sequence[tuple[torch.Tensor, bool]]) -> Any:
+    return unpack(
+        skeleton, [copy_to_device(buffer, device) if was_on_device else buffer for buffer, was_on_device in buffers]
+    )
+
+
 def _transfer(
     group: Group, value: Any, source: int, device: torch.device, pass_on: Callable[[torch.Tensor], None]
 ) -> Any:
@@ -370,9 +392,7 @@ def _transfer(
             torch._foreach_copy_(host_parts, list(message.split([len(part) for part in host_parts])))
     if group.rank == source:
         return value
-    return unpack(
-        skeleton, [copy_to_device(buffer, device) if was_on_device else buffer for buffer, was_on_device in buffers]
-    )
+    return _unpack_on(device, skeleton, buffers)
 
 
 def _messages(tensors: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
@@ -420,9 +440,7 @@ def from_text(text: str, device: torch.device = CPU) -> Any:
     for number, (buffer, _) in enumerate(buffers):
         memory = _memory(buffer).view(torch.uint8).numpy()
         memory[:] = 0 if data is None else np.frombuffer(base64.b64decode(data[number]), np.uint8)
-    return unpack(
-        skeleton, [copy_to_device(buffer, device) if was_on_device else buffer for buffer, was_on_device in buffers]
-    )
+    return _unpack_on(device, skeleton, buffers)
 
 
 def copy_state(value: Any, copy_of: Callable[[torch.Tensor], torch.Tensor]) -> Any:

@@ -78,6 +78,28 @@ def test_lost_workers_change_no_bit(what, workers, faults, folder: Path, job: Tr
     assert violations(check(job.run_folder)) == []
 
 
+@pytest.mark.parametrize(
+    ("what", "workers", "device"),
+    [
+        ("simple", 3, "cpu"),
+        pytest.param("simple", 3, "pretend", marks=pytest.mark.slow),
+        pytest.param("replicas", 4, "cpu", marks=pytest.mark.slow),
+        pytest.param("partners", 4, "cpu", marks=pytest.mark.slow),
+    ],
+)
+def test_optimizers_that_need_whole_parameters_survive_a_failure(what, workers, device, job: TrainJob, tmp_path: Path):
+    """Against a plain model; with tensor parallelism, against one group of workers."""
+    whole = {"WHOLE": "1", "STEPS": "4", **(pretended.environment() if device == "pretend" else {})}
+    reference = (2, what) if what == "partners" else (1, "simple" if device == "pretend" else "plain")
+    healthy = job.torchrun(reference[0], command=[SCRIPT, reference[1]], environment=whole)
+    assert job.ended(healthy) == 0, job.story()
+    wounding = {"KILLED_ONCE": str(tmp_path / "killed")}
+    agent = job.torchrun(workers, command=[SCRIPT, what, "--elasticity.recheck=0.5"], environment=whole | wounding)
+    assert job.ended(agent) == 0, job.story()
+    assert (tmp_path / "killed").exists()
+    assert sorted({*TOLD.findall(job.output(agent))}) == sorted(TOLD.findall(job.output(healthy))) != [], job.story()
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("what", ["replicas", "partners"])
 def test_the_main_worker_stays_rank_0_of_torch_when_the_first_rank_is_back(what, job: TrainJob, tmp_path: Path):

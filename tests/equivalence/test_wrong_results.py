@@ -119,6 +119,14 @@ def test_holders_of_copies_outvote_a_wrong_optimizer_and_the_job_goes_back(job: 
 
 
 @slow
+def test_a_worker_that_steps_whole_parameters_wrongly_is_outvoted(job: TrainJob, monkeypatch):
+    shown = train(job, [wrong(1, 15, operations="optimizer")], EACH_STEP, HABIT="whole", SHARDED="1")
+    assert findings(job) == [("processor", "weights", 1)]
+    monkeypatch.setenv("HABIT", "whole")
+    assert bits(shown) == bits(warm.run([SCRIPT], timeout_s=120).stdout) != []
+
+
+@slow
 def test_an_optimizer_that_changes_the_sharded_model_itself_is_no_faulty_processor(job: TrainJob):
     train(job, [], EACH_STEP, HABIT="clamps", SHARDED="1")
     assert findings(job) == []

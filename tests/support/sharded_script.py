@@ -5,7 +5,9 @@ Prints losses, and a digest of every bit of weights and optimizers. Usage: shard
 
 import hashlib
 import os
+import signal
 import sys
+from pathlib import Path
 
 import torch
 import torch.distributed as dist
@@ -75,7 +77,7 @@ def bits(*things):
         else:
             values = [*thing.values()] if isinstance(thing, dict) else [*thing.parameters(), *thing.buffers()]
         for value in values:
-            found.update(whole(value).detach().contiguous().numpy().tobytes())
+            found.update(whole(value).detach().cpu().contiguous().numpy().tobytes())
     return found.hexdigest()[:16]
 
 
@@ -83,23 +85,49 @@ def loss_of(model, ids):
     return cross_entropy(model(ids[:, :-1]).flatten(0, 1), ids[:, 1:].flatten())
 
 
+class Muon(torch.optim.Muon):
+    """With KILLED_ONCE, a file: rank 1 is killed in step 3, when it has got its matrices."""
+
+    is_doomed = False
+
+    def step(self, closure=None):
+        if self.is_doomed and not (marker := Path(os.environ["KILLED_ONCE"])).exists():
+            marker.touch()
+            os.kill(os.getpid(), signal.SIGKILL)
+        super().step(closure)
+
+
+def optimizers_of(model):
+    """With WHOLE, such that need whole parameters: for a matrix, for a state of other shapes, and for its rounding."""
+    if "WHOLE" not in os.environ:
+        return [torch.optim.AdamW(model.parameters(), lr=1e-2)]
+    first, *matrices = [weight for weight in model.parameters() if weight.ndim == 2]
+    vectors = [weight for weight in model.parameters() if weight.ndim == 1]
+    return [
+        torch.optim.AdamW([first, *vectors], lr=1e-2, fused=True),
+        Muon(matrices[:-2], lr=1e-2),
+        torch.optim.Adafactor(matrices[-2:]),
+    ]
+
+
 def simple(job, loader, *, shards=True, mesh=None):
-    model = Model()
+    model = Model().to(job.device)
     for block in [*model.blocks, model] if shards else ():
         fully_shard(block, mesh=mesh)
-    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
-    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 4, 0.5)
-    job.keep(model, optimizer, scheduler)
+    optimizers = optimizers_of(model)
+    scheduler = torch.optim.lr_scheduler.StepLR(optimizers[0], 4, 0.5)
+    job.keep(model, *optimizers, scheduler)
     for step in job.steps(loader, batches_per_step=6, steps=int(os.environ.get("STEPS", "10"))):
         for (ids,) in step:
-            loss = loss_of(model, ids)
+            loss = loss_of(model, ids.to(job.device))
             loss.backward()
             step.log(loss=loss)
         clip_grad_norm_(model.parameters(), 0.5)
-        optimizer.step()
+        for optimizer in optimizers:
+            optimizer.step()
         scheduler.step()
         say(job, step)
-    return model, optimizer
+    return model, *optimizers
 
 
 def partners(job, loader):
@@ -107,8 +135,8 @@ def partners(job, loader):
     from support.llama import divided
 
     model = divided(job.mesh(tp=2))
-    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
-    job.keep(model, optimizer)
+    optimizers = optimizers_of(model)
+    job.keep(model, *optimizers)
     for step in job.steps(loader, batches_per_step=4, steps=int(os.environ.get("STEPS", "8"))):
         for (ids,) in step:
             with loss_parallel():
@@ -116,9 +144,10 @@ def partners(job, loader):
                 loss.backward()
             step.log(loss=loss.detach().full_tensor())
         clip_grad_norm_(model.parameters(), 0.5)
-        optimizer.step()
+        for optimizer in optimizers:
+            optimizer.step()
         say(job, step)
-    return model, optimizer
+    return model, *optimizers
 
 
 def replicas(job, loader):
@@ -180,6 +209,7 @@ def say(job, step):
         assert dist.get_rank() == 0, "libraries gather and save on torch's rank 0"
     if job.is_main:
         sys.stdout.write(f"step {step.number} loss {step['loss'].hex()}\n")
+    Muon.is_doomed = "KILLED_ONCE" in os.environ and (job.rank, step.number) == (1, 2)
     pause(step.number)
     if str(step.number) == os.environ.get("COMPLETE_AT"):
         await_members(job, 4)

@@ -67,6 +67,8 @@ with ew.join(ew.load_config(None, sys.argv[1:])) as job:
         for part in (model[0], model[3], model):
             fully_shard(part, mesh=mesh and mesh["dp"])
     optimizer = (Clamping if HABIT == "clamps" else torch.optim.AdamW)(model.parameters(), lr=3e-3)
+    if HABIT == "whole":  # each parameter is stepped by one worker
+        optimizer = torch.optim.Adafactor(model.parameters())
     job.keep(model, optimizer)
     for step in job.steps(loader, batches_per_step=6, steps=STEPS):
         for x, y in step:

@@ -15,7 +15,6 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
 from elaswave.base.device import CPU
-from elaswave.config import Numerics
 from elaswave.core.engine import StepResult
 from elaswave.core.joining import SoloClient
 from elaswave.core.member import Member
@@ -30,16 +29,15 @@ from elaswave.engines.sharded.rows import CommittedRows
 from elaswave.engines.sharded.shards import split_state
 from elaswave.engines.sharded.sums import Reduce
 from elaswave.engines.sharded.torch_fsdp import Unit
+from elaswave.engines.sharded.whole_steps import WholeSteps
 from elaswave.engines.sharded.whole_tensors import Gather, WholeTensors
 from elaswave.errors import ConfigError, PeerLost
 from elaswave.links.group import Group, GroupSpec
 from elaswave.links.spans import Messages
 from elaswave.run.run_folder import has_begun
-from elaswave.script.kept import is_sharded
 from elaswave.script.loop.engine import LoopEngine
 from elaswave.script.loop.state import adopt_position, script_state_of
 from elaswave.script.loop.step import Step
-from elaswave.script.optimizer_trials import steps_by_row
 from elaswave.state import states
 from elaswave.state.numerics.collectives import CollectiveGroup
 from elaswave.state.numerics.digests import Digests
@@ -69,6 +67,8 @@ class ShardedEngine(LoopEngine):
         self.rows = CommittedRows(self)
         self.neighbours = Neighbours(self)
         self.whole_tensors = WholeTensors(self, self.kept)
+        self.whole_steps = WholeSteps(self)
+        self.kept.whole_steps = self.whole_steps
         self.unkept = UnkeptTensors(self.kept, lambda: loop.is_in_step and self.is_live)
         self.meshes = torch_fsdp.Meshes()
         self.gradients = ShardedGradients(self, lambda: self.kept.units)
@@ -96,6 +96,7 @@ class ShardedEngine(LoopEngine):
 
     def close(self) -> None:
         self.kept.by_row.close()
+        self.whole_steps.close()
         super().close()
 
     # -- what the script keeps ---------------------------------------------------------------------------------
@@ -112,15 +113,8 @@ class ShardedEngine(LoopEngine):
     def keep(self, thing: Any, copies: int | None) -> None:
         self.rows.copies = copies or self.rows.copies
         self._keep_calls.append((thing, copies))
-        groups = thing.param_groups if isinstance(thing, torch.optim.Optimizer) else ()
-        trains_sharded = any(is_sharded(parameter) for group in groups for parameter in group["params"])
-        exactly = self.member.config.training.numerics is not Numerics.FAST
-        if trains_sharded and not steps_by_row(thing, exactly=exactly):
-            why = (
-                "would have other results on another number of workers, as it needs whole parameters, or rounds by "
-                "position (on a CPU: fused=True, SGD on bfloat16): use an elementwise optimizer, such as AdamW"
-            )
-            raise ConfigError("job.keep", type(thing).__name__, why)
+        if isinstance(thing, torch.optim.Optimizer):
+            self.whole_steps.admit(thing)
         self.kept.add(thing)
 
     def gives_way(self) -> bool:
@@ -142,6 +136,7 @@ class ShardedEngine(LoopEngine):
     def _leave_torch(self) -> None:
         torch_fsdp.leave_group()
         self.kept.by_row.close()
+        self.whole_steps.close()
 
     def share_newly_kept(self) -> None:
         """As far as they are not sharded."""
@@ -272,6 +267,8 @@ class ShardedEngine(LoopEngine):
         self.kept.reshard()
 
     def before_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
+        if optimizer in self.whole_steps:
+            return
         callbacks = self.communicate(lambda: self.neighbours.join_step(optimizer)) if self.loop.is_in_step else None
         self.kept.by_row.begin(optimizer, callbacks)
 

@@ -1,7 +1,7 @@
 """The objects that a script keeps, some of them sharded, with their gradients; and who computes which batch."""
 
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, cast
 
 import torch
@@ -63,6 +63,7 @@ class ShardedKept(Kept):
 
     takes_sharded = True
     units: Sequence[tuple[Any, Unit]] = ()
+    whole_steps: Container[torch.optim.Optimizer] = ()  # those that never see shards
     grid = Grid()
     rank = 0
 
@@ -79,7 +80,7 @@ class ShardedKept(Kept):
         return super()._module_parameters()
 
     def _load_object(self, kept_object: Any, state: Any) -> None:
-        if not isinstance(kept_object, torch.optim.Optimizer):
+        if not isinstance(kept_object, torch.optim.Optimizer) or kept_object in self.whole_steps:
             return super()._load_object(kept_object, state)
         with self.by_row.shown_to(kept_object):
             return super()._load_object(

@@ -112,7 +112,15 @@ class Neighbours:
         twins = Twins(optimizer, self._numbers, self._copies, gradients)
         if not is_checked:
             return StepCallbacks(at_end=twins.remove)
-        return self._verify(optimizer, {self._rank: dict(enumerate(parameters)), **twins.parameters}, twins.remove)
+        end_check = self.verify(optimizer, {self._rank: dict(enumerate(parameters)), **twins.parameters})
+        _, digests = self._verified[-1]
+
+        def end() -> None:
+            end_check()
+            twins.remove()
+
+        # What the script does to its model meanwhile is a further input, which no twin gets.
+        return StepCallbacks(at_end=end, on_use=lambda: digests.note((self._rank, "inputs"), 1))
 
     def _take_copies_of_host(self, optimizer: torch.optim.Optimizer) -> bool:
         """For this step alone; false on a device, and where hooks of the script would see twins in some steps only."""
@@ -145,13 +153,10 @@ class Neighbours:
         self._engine.shift(own_shard.device, sends, [(owner, rows.shard) for owner, rows in gradients.items()])
         return gradients
 
-    def _verify(
-        self,
-        optimizer: torch.optim.Optimizer,
-        parameters: Mapping[int, Mapping[int, nn.Parameter]],
-        remove_twins: Callable[[], None],
-    ) -> StepCallbacks:
-        """Digest the `parameters` of each owner now, and when the optimizer has stepped; see `wrong_steppers`."""
+    def verify(
+        self, optimizer: torch.optim.Optimizer, parameters: Mapping[int, Mapping[int, nn.Parameter]]
+    ) -> Callable[[], None]:
+        """Digest the `parameters` of each owner; the result does so again after the step. See `wrong_steppers`."""
         digests = Digests(self._engine.member.mesh.read)
         self._verified.append(([*parameters], digests))
         for owner, its_parameters in parameters.items():
@@ -160,10 +165,8 @@ class Neighbours:
         def end() -> None:
             for owner, its_parameters in parameters.items():
                 add_digest(digests, (owner, "outputs"), optimizer, its_parameters, with_gradients=False)
-            remove_twins()
 
-        # What the script does to its model meanwhile is a further input, which no twin gets.
-        return StepCallbacks(at_end=end, on_use=lambda: digests.note((self._rank, "inputs"), 1))
+        return end
 
     def step_digests(self) -> list[StepDigests]:
         """Of the optimizer steps that were checked since the last commit."""

@@ -1,7 +1,7 @@
 """Steps of optimizers on this worker's rows alone.
 
 torch would dispatch each operation for sharded tensors, which takes longer than computing it, and longer still when the
-members have just changed. Optimizers whose results depend on more than a row are refused, so the bits are the same.
+members have just changed. For optimizers whose results depend on more than a row, see `whole_steps`.
 """
 
 from collections.abc import Callable, Iterator, Sequence

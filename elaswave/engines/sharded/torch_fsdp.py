@@ -26,6 +26,7 @@ from torch.distributed.tensor import DTensor, Placement, Replicate, Shard
 from torch.distributed.tensor._dtensor_spec import DTensorSpec, TensorMeta
 from torch.distributed.tensor.debug import _clear_sharding_prop_cache
 from torch.distributed.tensor.placement_types import _StridedShard
+from torch.utils.hooks import RemovableHandle
 
 from elaswave.base.patches import Patch
 from elaswave.engines.sharded.grid import ALONG, Grid
@@ -94,6 +95,12 @@ def has_step_hooks(optimizer: torch.optim.Optimizer) -> bool:
     return bool(optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks)
 
 
+def make_innermost(optimizer: torch.optim.Optimizer, before: RemovableHandle, after: RemovableHandle) -> None:
+    """Let two hooks of an optimizer run right before and after its step, within all others."""
+    optimizer._optimizer_step_pre_hooks.move_to_end(before.id)
+    optimizer._optimizer_step_post_hooks.move_to_end(after.id, last=False)
+
+
 def in_backward() -> bool:
     """Whether this thread computes gradients for another one, as for each device."""
     return torch._C._current_graph_task_id() != -1
@@ -124,7 +131,7 @@ def _leaf(placements: tuple[Placement, ...], shape: torch.Size, dtype: torch.dty
     return ShardedLeaf(tuple(shape), dtype, partners, along)
 
 
-def part_of(whole: torch.Tensor, like: DTensor) -> torch.Tensor:
+def part_of(whole: torch.Tensor, like: Any) -> torch.Tensor:
     """This worker's part of a whole tensor: tensor-parallel partners divide it first, then the rows are cut."""
     places = [*zip(like.placements, like.device_mesh.shape, like.device_mesh.get_coordinate() or (), strict=True)]
     for placement, parts, index in reversed(places):

@@ -82,11 +82,6 @@ def test_a_penalty_on_the_rows_is_refused():
     refused("compute that in forward", run)
 
 
-@pytest.mark.parametrize("options", [{}, {"lr": 0.0, "betas": (0.9, 0.95), "weight_decay": 0.1}])
-def test_an_optimizer_that_rounds_by_position_is_refused_with_any_options(options):
-    refused("fused=True", lambda job: job.keep(*make(fused=True, **options)))
-
-
 def test_an_average_that_is_not_kept_is_refused_in_the_second_step():
     def run(job):
         model, optimizer = make()

@@ -1,0 +1,311 @@
+"""Steps of optimizers that need whole parameters, such as Muon: each parameter is stepped by one worker.
+
+The workers send it their shards of the weights, the gradient and the optimizer's state. It steps them with the script's
+own optimizer, and sends the new shards back. Between steps all is sharded, so snapshots and checkpoints cover it.
+"""
+
+import heapq
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any, NoReturn
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from elaswave.config import Numerics
+from elaswave.engines.sharded import torch_fsdp
+from elaswave.engines.sharded.grid import Grid
+from elaswave.engines.sharded.torch_fsdp import leaf_of, own_rows, rows_of, with_rows
+from elaswave.errors import ConfigError
+from elaswave.script.kept import is_sharded
+from elaswave.script.optimizer_trials import step_apart, steps_by_row, steps_whole
+from elaswave.state import states
+from elaswave.state.states import ShardedLeaf
+
+if TYPE_CHECKING:
+    from elaswave.engines.sharded.engine import ShardedEngine
+
+VOTES = 3  # workers that step each parameter in a step that is rechecked
+
+
+def assign(sizes: Sequence[int], workers: int) -> list[int]:
+    """The rank that steps each parameter: the largest come first, each to the worker that has the least so far."""
+    loads = [(0, rank) for rank in range(workers)]
+    ranks = [0] * len(sizes)
+    for number in sorted(range(len(sizes)), key=lambda number: -sizes[number]):
+        load, ranks[number] = loads[0]
+        heapq.heapreplace(loads, (load + sizes[number], ranks[number]))
+    return ranks
+
+
+def shard_in(whole: torch.Tensor, leaf: ShardedLeaf, grid: Grid, rank: int) -> torch.Tensor:
+    """The view of a whole tensor that is the shard of a rank."""
+    _, index, partner = grid.coordinates(rank)
+    if leaf.is_divided:
+        whole = whole.tensor_split(grid.partners, leaf.divided_dim or 0)[partner]
+    rows = rows_of(len(whole), grid.shards, index)
+    return whole[rows.start : rows.stop]
+
+
+def sources(leaf: ShardedLeaf, grid: Grid, rank: int) -> tuple[int, ...]:
+    """The ranks in the replica of a worker whose shards make up a whole tensor."""
+    return grid.ranks_along("shards partners" if leaf.is_divided else "shards", rank)
+
+
+class WholeSteps:
+    """Lets optimizers that need whole parameters see them, between the script's own hooks."""
+
+    def __init__(self, engine: "ShardedEngine") -> None:
+        self._engine = engine
+        self._hooks = dict[Optimizer, tuple[Any, Any]]()
+        self._endings = list[Callable[[], None]]()  # several if a step calls that of its base class
+        self._early_hook = register_optimizer_step_pre_hook(self._before_hooks)
+
+    def close(self) -> None:
+        self._early_hook.remove()
+        for before, after in self._hooks.values():
+            before.remove()
+            after.remove()
+
+    def __contains__(self, optimizer: Optimizer) -> bool:
+        return optimizer in self._hooks
+
+    def admit(self, optimizer: Optimizer) -> None:
+        """Take over an optimizer unless it can step shards; raises ConfigError if it can't step parameters apart."""
+        exactly = self._engine.member.config.training.numerics is not Numerics.FAST
+        if optimizer in self or not _sharded_parameters(optimizer) or steps_by_row(optimizer, exactly=exactly):
+            return
+        if not steps_whole(optimizer):
+            why = (
+                "can't step each parameter of a sharded model by itself, as it needs all gradients together, a "
+                "closure, random numbers, collectives or state outside of its state_dict: use AdamW or Muon"
+            )
+            raise ConfigError("job.keep", type(optimizer).__name__, why)
+        before = optimizer.register_step_pre_hook(self._begin)
+        self._hooks[optimizer] = before, optimizer.register_step_post_hook(lambda *_: self._endings.pop()())
+
+    def _before_hooks(self, optimizer: Optimizer, *_: object) -> None:
+        if not self._engine.has_begun:  # to load a checkpoint, torch first makes a state by a step with a rate of 0
+            self.admit(optimizer)
+        if optimizer in self:
+            torch_fsdp.make_innermost(optimizer, *self._hooks[optimizer])
+
+    def _begin(self, optimizer: Optimizer, *_: object) -> None:
+        engine = self._engine
+        if not _sharded_parameters(optimizer):
+            self._endings.append(lambda: None)
+            return
+        if not engine.has_begun and any(group.get("lr") for group in optimizer.param_groups):
+            why = "needs whole parameters, and so the other workers: call it within job.steps"
+            raise ConfigError("optimizer.step()", type(optimizer).__name__, why)
+        engine.check_all_do(f"steps {type(optimizer).__name__}")
+        step = WholeStep(engine, optimizer)
+        step.begin()
+        self._endings.append(step.end)
+
+
+class WholeStep:
+    """One step of an optimizer. If the other workers can't answer, it changes no weights."""
+
+    def __init__(self, engine: "ShardedEngine", optimizer: Optimizer) -> None:
+        self._engine = engine
+        self._optimizer = optimizer
+        self._grid = engine.grid
+        self._rank = engine.kept.rank
+        self._groups = [group["params"] for group in optimizer.param_groups]
+        self._parameters = [
+            parameter
+            for parameter in _sharded_parameters(optimizer)
+            if parameter.requires_grad or parameter.grad is not None
+        ]
+        self._steppers = assign([parameter.numel() for parameter in self._parameters], self._grid.size)
+        self._wholes = dict[int, nn.Parameter]()  # by number among `_parameters`
+        self._end_check: Callable[[], None] | None = None
+
+    def begin(self) -> None:
+        optimizer = self._optimizer
+        is_checked = self._engine.is_live and self._engine.loop.rechecks.checks_updates
+        self._engine.communicate(partial(self._gather, min(VOTES if is_checked else 1, self._grid.size)))
+        whole_of = {self._parameters[number]: whole for number, whole in self._wholes.items()}
+        for group, parameters in zip(optimizer.param_groups, self._groups, strict=True):
+            shown = (whole_of.get(parameter, parameter) for parameter in parameters)
+            group["params"] = [parameter for parameter in shown if not is_sharded(parameter)]
+        if is_checked and self._engine.is_live:
+            by_stepper = defaultdict[int, dict[int, nn.Parameter]](dict)
+            for number, whole in self._wholes.items():
+                by_stepper[self._steppers[number]][number] = whole
+            self._end_check = self._engine.neighbours.verify(optimizer, by_stepper)
+        for parameter in self._parameters:
+            torch_fsdp.watch(parameter, partial(_refuse_use, optimizer))
+
+    def end(self) -> None:
+        optimizer = self._optimizer
+        for parameter in self._parameters:
+            torch_fsdp.unwatch(parameter)
+        if self._end_check is not None:
+            self._end_check()
+        for group, parameters in zip(optimizer.param_groups, self._groups, strict=True):
+            group["params"] = parameters
+        new_states = {number: optimizer.state.pop(whole, {}) for number, whole in self._wholes.items()}
+        self._engine.communicate(partial(self._scatter, new_states))
+        if not self._engine.is_live:
+            self._make_missing_states()
+
+    def _gather(self, votes: int) -> None:
+        """Each parameter goes to the worker that steps it, and to those after it that recheck it."""
+        transfer = Transfer(self._grid, self._rank)
+        gathered = dict[int, tuple[nn.Parameter, dict[str, Any]]]()
+        for number, (parameter, stepper) in enumerate(zip(self._parameters, self._steppers, strict=True)):
+            ranks = [(stepper + vote) % self._grid.size for vote in range(votes)]
+            whole, state = self._as_whole(parameter, partial(transfer.gather, ranks=ranks))
+            if self._rank in ranks:
+                gathered[number] = whole, state
+        transfer.run(self._engine)
+        for number, (whole, state) in gathered.items():
+            self._wholes[number] = whole
+            self._optimizer.state[whole] = state
+
+    def _as_whole(
+        self, parameter: nn.Parameter, whole_of: Callable[[torch.Tensor], torch.Tensor]
+    ) -> tuple[nn.Parameter, dict[str, Any]]:
+        """A plain parameter with its gradient, and its state."""
+        whole = nn.Parameter(whole_of(parameter), requires_grad=parameter.requires_grad)
+        whole.grad = None if parameter.grad is None else whole_of(parameter.grad)
+        state = self._optimizer.state.get(parameter, {})
+        return whole, {name: whole_of(value) if is_sharded(value) else value for name, value in state.items()}
+
+    def _scatter(self, new_states: Mapping[int, Mapping[str, Any]]) -> None:
+        """Tensors with the shape of their parameter are sharded like it; all workers get the rest of a state."""
+        engine = self._engine
+        own_outlines = [
+            self._outline(state, self._parameters[number])
+            for number, state in new_states.items()
+            if self._steppers[number] == self._rank
+        ]
+        outlines = [*map(iter, states.all_gather(engine.loop.workers.group, own_outlines, engine.member.device))]
+        transfer = Transfer(self._grid, self._rank)
+        for number, (parameter, stepper) in enumerate(zip(self._parameters, self._steppers, strict=True)):
+            transfer.scatter(self._wholes.get(number), parameter, stepper)
+            for name, sharded in self._adopt_outline(parameter, next(outlines[stepper])):
+                transfer.scatter(new_states.get(number, {}).get(name), sharded, stepper)
+        transfer.run(engine)
+
+    def _outline(self, state: Mapping[str, Any], parameter: nn.Parameter) -> list[tuple[str, torch.dtype | None, Any]]:
+        """For each entry of a state: its name, its dtype if it is to be sharded, and otherwise its value."""
+        outline = list[tuple[str, torch.dtype | None, Any]]()
+        for name, value in state.items():
+            if isinstance(value, torch.Tensor) and type(value) not in (torch.Tensor, nn.Parameter):
+                why = f"keeps {name} as a {type(value).__name__}, which can't be sharded: use a state of plain tensors"
+                raise ConfigError("job.keep", type(self._optimizer).__name__, why)
+            is_alike = isinstance(value, torch.Tensor) and value.shape == parameter.shape
+            outline.append((name, value.dtype, None) if is_alike else (name, None, value))
+        return outline
+
+    def _adopt_outline(
+        self, parameter: nn.Parameter, outline: Sequence[tuple[str, torch.dtype | None, Any]]
+    ) -> list[tuple[str, torch.Tensor]]:
+        """Give a parameter such a state; returns its sharded tensors, which are still to be filled."""
+        before = self._optimizer.state.pop(parameter, {})
+        state = dict[str, Any]()
+        for name, dtype, value in outline:
+            if dtype is None:
+                state[name] = value
+            elif is_sharded(before.get(name)) and before[name].dtype == dtype:
+                state[name] = before[name]
+            else:
+                state[name] = with_rows(torch.zeros_like(own_rows(parameter), dtype=dtype), parameter)
+        if state:
+            self._optimizer.state[parameter] = state
+        return [(name, value) for name, value in state.items() if is_sharded(value)]
+
+    def _make_missing_states(self) -> None:
+        """Scripts and checkpoints expect a state after the first step: make it from this worker's shards alone."""
+        for group in self._optimizer.param_groups:
+            for parameter in filter(is_sharded, group["params"]):
+                entries = self._optimizer.state.get(parameter, {}).values()
+                if parameter.grad is None or any(isinstance(value, torch.Tensor) for value in entries):
+                    continue
+                state = step_apart(self._optimizer, group, *self._as_whole(parameter, _among_zeros))
+                for name, sharded in self._adopt_outline(parameter, self._outline(state, parameter)):
+                    own_rows(sharded).copy_(torch_fsdp.part_of(state[name], sharded))
+
+
+class Transfer:
+    """Collects what travels between shards and whole tensors; all workers ask for the same, in the same order."""
+
+    def __init__(self, grid: Grid, rank: int) -> None:
+        self._grid = grid
+        self._rank = rank
+        self._sends = list[tuple[int, torch.Tensor]]()
+        self._receives = list[tuple[int, torch.Tensor]]()
+        self._copies = list[tuple[torch.Tensor, torch.Tensor]]()  # targets and sources, when all has arrived
+
+    def gather(self, sharded: torch.Tensor, ranks: Sequence[int]) -> torch.Tensor:
+        """The whole tensor on these ranks, which `run` fills; an empty one on the others."""
+        leaf = leaf_of(sharded, self._grid.partners)
+        rows = own_rows(sharded)
+        own_sources = sources(leaf, self._grid, self._rank)
+        for rank in ranks:
+            if rank != self._rank and rank in own_sources:
+                self._sends.append((rank, rows.contiguous()))
+        if self._rank not in ranks:
+            return rows.new_empty(0)
+        whole = rows.new_empty(leaf.shape)
+        for rank in own_sources:
+            self._receive(shard_in(whole, leaf, self._grid, rank), rank, rows)
+        return whole
+
+    def scatter(self, whole: torch.Tensor | None, sharded: torch.Tensor, source: int) -> None:
+        """Fill the shards of all workers from the whole tensor that rank `source` has."""
+        rows = own_rows(sharded)
+        if source != self._rank:
+            self._receive(rows, source, rows)
+            return
+        assert whole is not None
+        leaf = leaf_of(sharded, self._grid.partners)
+        for rank in range(self._grid.size):
+            shard = shard_in(whole.detach(), leaf, self._grid, rank)
+            if rank == self._rank:
+                self._copies.append((rows, shard))
+            else:
+                self._sends.append((rank, shard.contiguous()))
+
+    def _receive(self, target: torch.Tensor, rank: int, own_shard: torch.Tensor) -> None:
+        if rank == self._rank:
+            self._copies.append((target, own_shard))
+        elif target.is_contiguous():
+            self._receives.append((rank, target))
+        else:
+            buffer = target.new_empty(target.shape)
+            self._receives.append((rank, buffer))
+            self._copies.append((target, buffer))
+
+    def run(self, engine: "ShardedEngine") -> None:
+        """Raises PeerLost."""
+        devices = (part.sharded_param.device for _, unit in engine.kept.units for part in unit.fsdp_params)
+        for device in dict.fromkeys(devices):
+            engine.shift(device, [*_on(device, self._sends)], [*_on(device, self._receives)])
+        for target, source in self._copies:
+            target.copy_(source)
+
+
+def _on(device: torch.device, messages: Sequence[tuple[int, torch.Tensor]]) -> Iterator[tuple[int, torch.Tensor]]:
+    return ((rank, tensor.view(-1)) for rank, tensor in messages if tensor.device == device and tensor.numel())
+
+
+def _sharded_parameters(optimizer: Optimizer) -> list[nn.Parameter]:
+    return [parameter for group in optimizer.param_groups for parameter in group["params"] if is_sharded(parameter)]
+
+
+def _among_zeros(sharded: Any) -> torch.Tensor:
+    whole = own_rows(sharded).new_zeros(sharded.shape)
+    torch_fsdp.part_of(whole, sharded).copy_(own_rows(sharded))
+    return whole
+
+
+def _refuse_use(optimizer: Optimizer) -> NoReturn:
+    why = "steps whole parameters on other workers, and uses the model meanwhile: do that in a hook, or after the step"
+    raise ConfigError("optimizer.step()", type(optimizer).__name__, why)
