@@ -65,7 +65,7 @@ def steps_by_row(optimizer: torch.optim.Optimizer, *, exactly: bool) -> bool:
 
         parts_of = {like: [*map(nn.Parameter, values)] for like, values in zip(likes, drawn(), strict=True)}
         _run_steps(_stand_in_for(optimizer, examples, parts_of), lambda: [*chain(*drawn())])
-        return [torch.cat(parameters[:parts]).detach().cpu() for parameters in parts_of.values()]
+        return [torch.cat([*parameters[:parts]]).detach().cpu() for parameters in parts_of.values()]
 
     dtypes = {torch.float32, *(like.dtype for like in likes if exactly)}  # narrow ones hide most differences
     same = torch.equal if exactly else partial(torch.allclose, atol=1e-6)
@@ -156,7 +156,7 @@ def _stand_in_for(
     """With some `parameters` in the place of each of the `examples`."""
     trial = _stand_in(optimizer, [[other for like in group for other in parameters[like]] for group in examples])
     for like, others in parameters.items():
-        trial.state.update({other: _flags(optimizer, like) for other in others})
+        trial.state.update((other, _flags(optimizer, like)) for other in others)
     return trial
 
 

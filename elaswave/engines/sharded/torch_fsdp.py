@@ -95,7 +95,7 @@ def has_step_hooks(optimizer: torch.optim.Optimizer) -> bool:
     return bool(optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks)
 
 
-def make_innermost(optimizer: torch.optim.Optimizer, before: RemovableHandle, after: RemovableHandle) -> None:
+def make_innermost(optimizer: Any, before: RemovableHandle, after: RemovableHandle) -> None:
     """Let two hooks of an optimizer run right before and after its step, within all others."""
     optimizer._optimizer_step_pre_hooks.move_to_end(before.id)
     optimizer._optimizer_step_post_hooks.move_to_end(after.id, last=False)

@@ -224,7 +224,7 @@ class WholeStep:
     def _make_missing_states(self) -> None:
         """Scripts and checkpoints expect a state after the first step: make it from this worker's shards alone."""
         for group in self._optimizer.param_groups:
-            for parameter in filter(is_sharded, group["params"]):
+            for parameter in [parameter for parameter in group["params"] if is_sharded(parameter)]:
                 entries = self._optimizer.state.get(parameter, {}).values()
                 if parameter.grad is None or any(isinstance(value, torch.Tensor) for value in entries):
                     continue
