@@ -174,7 +174,7 @@ def _let_each_begin_with_its_state() -> None:
 def _let_each_report_its_batches() -> None:
     """Otherwise those of the first one would be all, and gradients that were divided by more be reduced again."""
 
-    def merge(reports: Sequence[Mapping[str, Any]]) -> dict[int, Any]:
+    def merge(reports: Sequence[Mapping[str, Any]], _: int) -> dict[int, Any]:
         return dict(enumerate(batch for report in reports for batch in report["done"].values()))
 
     replace(step, "merge_results", merge)

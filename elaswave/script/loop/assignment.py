@@ -1,10 +1,13 @@
 """Which worker computes which batch of a pass."""
 
 from collections.abc import Iterator, Mapping
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from elaswave.script.loop.workers import ActiveWorkers
+
+Computed = tuple[tuple[str, frozenset[int]], ...]  # each worker's id, and the batches that it has computed
 
 
 class BatchAssignment:
@@ -26,7 +29,7 @@ class BatchAssignment:
         self.current = 0
         self.counts = True
         self.done: dict[int, dict[str, Any]] = {}
-        self._redistributed: tuple[int, list[int] | None] = (-1, None)
+        self._redistributed: tuple[int, Computed] = -1, ()
 
     def begin(self, batches: int) -> None:
         self.all_batches = range(batches)
@@ -49,9 +52,10 @@ class BatchAssignment:
         self.counts = False
 
     def missing(self) -> list[int]:
-        agreed, planned = self._redistributed
-        if agreed != self._workers.agreements or planned is None:
-            planned = list(self.even_share(len(self.all_batches)))
+        agreed, computed = self._redistributed
+        size = len(self.all_batches)
+        is_redistributed = computed and agreed == self._workers.agreements
+        planned = share_of_rest(self._workers.own_id, computed, size) if is_redistributed else self.even_share(size)
         return [number for number in planned if number not in self.done]
 
     def even_share(self, batches: int) -> range:
@@ -59,12 +63,21 @@ class BatchAssignment:
         return range(self._workers.turn_after_main, batches, len(self._workers.ids))
 
     def redistribute(self, reports: Mapping[str, Any]) -> None:
-        """Distribute the batches that no member has computed; `reports`: what each has, None for one that is behind."""
-        have = {worker_id: set(done or ()) for worker_id, done in reports.items()}
-        kept = set[int]().union(*have.values())
-        own_batches = []
-        for number in [number for number in self.all_batches if number not in kept]:
-            worker_id = min(have, key=lambda candidate: (len(have[candidate]), candidate))
-            have[worker_id].add(number)
-            own_batches += [number] if worker_id == self._workers.own_id else []
-        self._redistributed = (self._workers.agreements, own_batches if kept else None)
+        """Distribute the batches that no member has computed; `reports`: what each has, None for one that is behind.
+
+        A worker that is behind has not begun the pass, and doesn't know its size yet: so `missing` works out its share.
+        """
+        computed = tuple((worker_id, frozenset(done or ())) for worker_id, done in reports.items())
+        self._redistributed = self._workers.agreements, computed if any(done for _, done in computed) else ()
+
+
+@lru_cache(maxsize=1)
+def share_of_rest(own_id: str, computed: Computed, num_batches: int) -> list[int]:
+    """Each batch that nobody has goes to the worker that has the fewest."""
+    counts = {worker_id: len(done) for worker_id, done in computed}
+    own_batches = []
+    for number in sorted(set(range(num_batches)).difference(*(done for _, done in computed))):
+        worker_id = min(counts, key=lambda candidate: (counts[candidate], candidate))
+        counts[worker_id] += 1
+        own_batches += [number] if worker_id == own_id else []
+    return own_batches

@@ -100,7 +100,7 @@ class Evaluation(SharedBatches):
                         workers.recover()
             else:
                 return
-            self._average(merge_results(reports))
+            self._average(merge_results(reports, self._size))
             self.collected = collected
         finally:
             self._on_end()

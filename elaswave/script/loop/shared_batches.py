@@ -8,7 +8,7 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from elaswave.base.device import PendingRead
-from elaswave.errors import ConfigError
+from elaswave.errors import ConfigError, CorruptState
 from elaswave.state import states
 
 if TYPE_CHECKING:
@@ -161,9 +161,12 @@ def pending_logs(done: Mapping[int, dict[str, Any]]) -> list[PendingRead]:
     return [(torch.stack([logged[name].reshape(()).double() for logged, name in on_device]), take)] if on_device else []
 
 
-def merge_results(rows: list[dict[str, Any]]) -> dict[int, dict[str, Any]]:
+def merge_results(reports: list[dict[str, Any]], num_batches: int) -> dict[int, dict[str, Any]]:
     """Merge what all workers report about their batches, in order of batch."""
-    return dict(sorted((int(number), batch) for row in rows for number, batch in row["done"].items()))
+    numbers = sorted(int(number) for report in reports for number in report["done"])
+    if numbers != [*range(num_batches)]:
+        raise CorruptState(f"the workers have computed the batches {numbers}, and not each of {num_batches} once")
+    return dict(sorted((int(number), batch) for report in reports for number, batch in report["done"].items()))
 
 
 class NoCommunication(TorchDispatchMode):

@@ -307,7 +307,7 @@ class Step(SharedBatches):
         largest = largest_of_workers([report["largest"] for report in reports])
         if self._must_recompute(sums, reports, largest):
             return False
-        results = merge_results(reports)
+        results = merge_results(reports, len(self.batches))
         total_weight = sum(result["weight"] for result in results.values()) or 1.0
         sum_digests = self._reduce_gradients(sums, reports, total_weight)
         if self._is_overruled(sums, loop.rechecks.review_sums(sum_digests)):

@@ -3,7 +3,13 @@
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from elaswave.errors import CorruptState
 from elaswave.script.loop.assignment import BatchAssignment
+from elaswave.script.loop.shared_batches import merge_results
 
 
 def assignments(ids: str, num_batches: int) -> dict[str, BatchAssignment]:
@@ -40,6 +46,23 @@ def test_what_nobody_has_goes_to_those_that_have_least():
     for assignment in survivors.values():
         assignment.redistribute(reports)
     assert [assignment.missing() for assignment in survivors.values()] == [[], [3, 6], [2, 5, 7]]
+
+
+@given(st.integers(1, 12), st.integers(0, 12), st.sets(st.integers(0, 11), min_size=1))
+def test_a_worker_that_has_not_begun_the_pass_gets_its_share(size, size_of_last_pass, computed):
+    ahead, behind = assignments("ab", size).values()
+    ahead.done = {number: {} for number in computed if number < size}
+    behind.begin(size_of_last_pass)
+    for assignment in (ahead, behind):
+        assignment.redistribute({"a": [*ahead.done], "b": None})
+    behind.begin(size)
+    assert sorted([*ahead.done, *ahead.missing(), *behind.missing()]) == [*range(size)]
+
+
+@pytest.mark.parametrize("numbers", [["0", "2"], ["01", "12"], ["01", "23"]])
+def test_results_must_have_each_batch_once(numbers):
+    with pytest.raises(CorruptState, match="not each of 3 once"):
+        merge_results([{"done": dict.fromkeys(done, 0)} for done in numbers], 3)
 
 
 def test_if_nothing_is_kept_workers_take_turns_as_if_nothing_had_happened():
