@@ -97,16 +97,17 @@ def _other_ranks(group: "Group") -> list[int]:
 
 
 def agree(group: "Group", vote: bool) -> bool:
-    """Whether all members pass true; the first member collects the answers and sends the result."""
+    """Whether all members pass true."""
     if group.size == 1:
         return vote
-    tag = group.next_tag()
-    if group.rank:
-        send_notes(group, tag, group.members[:1], bytes([vote]))
-        return receive_notes(group, tag, group.members[:1], [1]) == [YES]
-    vote = receive_notes(group, tag, group.peers, [1] * len(group.peers)) == [YES] * len(group.peers) and vote
-    send_notes(group, tag, group.peers, bytes([vote]))
-    return vote
+
+    def count(votes: list[Payload]) -> bytes:
+        _check_sizes(group, group.members, votes, [len(YES)] * group.size)
+        return bytes([votes == [YES] * group.size])
+
+    result = _combine_notes(group, bytes([vote]), count)
+    _check_sizes(group, group.members[:1], [result], [len(YES)])
+    return result == YES
 
 
 def broadcast(group: "Group", data: np.ndarray, src: int) -> None:

@@ -45,6 +45,7 @@ class Boundaries:
         self._begins_later_training = False  # with the next loop, whose state only the first worker makes
         self._has_started_training = False
         self._awaits_main = False  # as all have agreed
+        self._had_news = False  # the last exchange of reports has told something that a worker must not miss
 
     # -- the start ---------------------------------------------------------------------------------------------
 
@@ -142,7 +143,18 @@ class Boundaries:
                 if decide(self._exchange_reports(activity)):
                     return
             except PeerLost:
-                self._workers.recover()
+                if self._have_others_gone_on():
+                    return
+
+    def _have_others_gone_on(self) -> bool:
+        """Recover from a failure in an exchange; true if others have completed it, and found nothing to do."""
+        loop = self._loop
+        agreements_before = self._workers.agreements
+        self._workers.recover()
+        if not loop.engine.computes_alone or self._workers.agreements == agreements_before:
+            return False
+        loop.script.main_values.learn({})
+        return True
 
     def _exchange_reports(self, activity: str) -> bool:
         """Returns whether all new members are ready to be met."""
@@ -165,11 +177,14 @@ class Boundaries:
         reports = exchange_reports(self._member, workers.group, own_report, partial(workers.gather, activity))
         hurried, ready, due, awaiting, values = zip(*reports, strict=True)
         self._awaits_main = any(awaiting)
-        loop.script.main_values.learn(values[workers.ids.index(loop.main_id)])
+        values_of_main = values[workers.ids.index(loop.main_id)]
+        loop.script.main_values.learn(values_of_main)
         loop.rechecks.is_hurried = any(hurried)
         if any(hurried):
             self._member.agreed_epoch = self._member.entered_epoch
-        if any(due) or (all(ready) and self._has_new_members):  # they skip up to here
+        must_inspect = any(due) or (all(ready) and self._has_new_members)  # they skip up to here
+        self._had_news = must_inspect or bool(values_of_main)
+        if must_inspect:
             loop.inspector.inspect()
         return all(ready)
 
@@ -195,8 +210,11 @@ class Boundaries:
             if self._loop.is_main:
                 leader.invite(self._loop)
             wait_a_moment(self._loop)
-        else:
+        elif self._had_news:
             return engine.agree()
+        else:
+            workers.count_agreement()  # whoever was interrupted in the exchange learns its outcome from the count
+            return True
         return False
 
     def _end_script(self) -> NoReturn:

@@ -141,10 +141,14 @@ class ActiveWorkers:
         agreements_before = self.agreements
         try:
             self.group.barrier()
-            self.agreements += 1
+            self.count_agreement()
         except PeerLost:
             self.recover()
         return self.agreements > agreements_before
+
+    def count_agreement(self) -> None:
+        """This worker has completed a collective that all have entered, and that counts as an agreement."""
+        self.agreements += 1
 
     def run_together(self, work: Callable[[], Result]) -> Result:
         """Run `work` on all of them, and repeat it until no member was lost before all have finished."""
