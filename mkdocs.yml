@@ -51,6 +51,7 @@ nav:
           - data.md
           - optimizers.md
           - sharded.md
+          - pipeline.md
           - model.md
           - huggingface.md
           - continual.md

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from elaswave.config import load as load_config
     from elaswave.engines.layers.handles import Attempt
     from elaswave.engines.layers.models.transformer import LayerSpec
+    from elaswave.engines.layers.pipeline.experts import balance_experts
     from elaswave.errors import ElasWaveError, PeerLost
     from elaswave.job import Job, join
 
@@ -27,11 +28,23 @@ _HOMES = {
     "Job": ("elaswave.job", "Job"),
     "LayerSpec": ("elaswave.engines.layers.models.transformer", "LayerSpec"),
     "PeerLost": ("elaswave.errors", "PeerLost"),
+    "balance_experts": ("elaswave.engines.layers.pipeline.experts", "balance_experts"),
     "join": ("elaswave.job", "join"),
     "load_config": ("elaswave.config", "load"),
 }
 
-__all__ = ["Attempt", "Config", "ElasWaveError", "Job", "LayerSpec", "PeerLost", "__version__", "join", "load_config"]
+__all__ = [
+    "Attempt",
+    "Config",
+    "ElasWaveError",
+    "Job",
+    "LayerSpec",
+    "PeerLost",
+    "__version__",
+    "balance_experts",
+    "join",
+    "load_config",
+]
 
 
 def __getattr__(name: str) -> Any:

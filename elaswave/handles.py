@@ -18,6 +18,7 @@ if TYPE_CHECKING:  # an engine is imported when the script first uses it
 
     from elaswave.engines.layers.build import Schedule
     from elaswave.engines.layers.data.dataset import Dataset
+    from elaswave.engines.layers.data.torch_dataset import Collate
     from elaswave.engines.layers.engine import LayersEngine
     from elaswave.engines.layers.handles import Attempt, ModelHandle, OptimizerHandle
     from elaswave.engines.layers.pipeline.counting import LossSum
@@ -70,16 +71,25 @@ class PipelineCalls:
             raise ConfigError(call, "no model", "call job.pipeline(model, dataset) first")
         return engine
 
-    def pipeline(self, model: object, dataset: "Dataset | Source", *, loss: "LossSum | None" = None) -> "ModelHandle":
+    def pipeline(
+        self,
+        model: object,
+        dataset: "Dataset | Source",
+        *,
+        loss: "LossSum | None" = None,
+        collate: "Collate | None" = None,
+    ) -> "ModelHandle":
         """Register a model for pipeline parallelism, with its data; return its handle.
 
         Call it on every worker. The planner assigns layers and micro-batches to the workers, and again after a failure.
 
         Args:
-            model: an `nn.Sequential`, a list of modules or LayerSpecs, or an object with `layers()` and
-                `loss_sum(output, targets)`.
+            model: a causal language model of transformers, also with PEFT's adapters; an `nn.Sequential`, a list of
+                modules or LayerSpecs; or an object with `layers()` and `loss_sum(output, targets)`.
             dataset: a `torch.utils.data.Dataset` of pairs (input, target), map-style or iterable; see docs/data.md.
+                For a model of transformers, samples may be dicts with `input_ids`.
             loss: a loss of torch with any reduction, or (output, targets) -> sum of the losses, or (sum, count).
+            collate: list of samples -> (inputs, targets), or a data collator of transformers.
 
         Raises:
             ConfigError: the model cannot be trained in this way; the message says why and what to do.
@@ -89,7 +99,8 @@ class PipelineCalls:
         """
         from elaswave.engines.layers.handles import ModelHandle
 
-        return ModelHandle(self._layers_to_train("job.pipeline", needs_model=False), model, dataset, loss=loss)
+        engine = self._layers_to_train("job.pipeline", needs_model=False)
+        return ModelHandle(engine, model, dataset, loss=loss, collate=collate)
 
     def shard(
         self,

@@ -1,4 +1,4 @@
-"""`elaswave export`: writes a checkpoint's weights as a safetensors file, or all its state for DeepSpeed."""
+"""`elaswave export`: writes a checkpoint's weights as a safetensors file, for transformers, or for DeepSpeed."""
 
 import argparse
 from collections.abc import Sequence
@@ -18,7 +18,11 @@ def run(argv: Sequence[str]) -> int:
     parser.add_argument("--state", nargs="+", default=(), metavar="NAME", help="also optimizer state: importance, ...")
     about = "write a universal checkpoint of DeepSpeed into the folder FILE"
     parser.add_argument("--universal", action="store_true", help=about)
+    about = "write the folder FILE for from_pretrained: a pipeline's model of transformers, with config and tokenizer"
+    parser.add_argument("--transformers", action="store_true", help=about)
     arguments = parser.parse_args(list(argv))
+    if arguments.transformers and (arguments.universal or arguments.state):
+        raise ConfigError("--transformers", True, "use it without --universal and --state")
     if arguments.universal and arguments.state:
         raise ConfigError("--state", " ".join(arguments.state), "remove it: --universal writes the whole state")
     try:
@@ -44,6 +48,11 @@ def _export(arguments: argparse.Namespace) -> int:
         option, value = ("--universal", folder) if arguments.universal else ("--state", " ".join(arguments.state))
         why = f"remove it: {folder.name} is of a loop; its optimizers are in {folders.KEPT_FILE}, for torch.load"
         raise ConfigError(option, str(value), why)
+    if arguments.transformers:
+        from elaswave.engines.layers.models.export import export_pretrained
+
+        print(f"the model of step {export_pretrained(folder, target).step}: {target}")
+        return 0
     if arguments.universal:
         manifest = export.export_universal(folder, target)
         print(f"{len(manifest.shapes)} parameters of step {manifest.step} with their state: {target}")

@@ -1,10 +1,12 @@
 """Models of every kind, in every precision, have the bits of one worker on a grid that loses a worker and gets one."""
 
+import re
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 from support.huggingface import save_config
-from support.training import MiniJob, Starter, digests, fault
+from support.training import ROOT, MiniJob, Starter, digests, fault
 
 MODELS = {
     "gpt": ("--model.name", "gpt"),
@@ -65,3 +67,25 @@ def test_any_setting(starter: Starter, folder: Path, reference: dict[int, str], 
 
 def test_settings_together(starter: Starter, folder: Path) -> None:
     check(starter, folder, MODELS["encoder"] + BF16 + sum(SAME_BITS.values(), ()))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("kind", "words"),
+    [("deepseek_v3", ()), ("deepseek_v3", (*BF16, "--snapshot.mode", "gradient")), ("qwen3_moe", ()), ("llama", ())],
+)
+def test_a_loaded_model_survives_the_failure_of_a_stage(folder: Path, kind: str, words: tuple[str, ...]) -> None:
+    """With routers' biases; with the routers' loss and LoRA; with packed samples and a tied embedding."""
+    pytest.importorskip("peft", reason="needs pip install 'elaswave[hf]' peft")
+    script = [str(ROOT / "tests/support/pretrained_script.py"), kind, *words]
+    with closing(Starter(f"transformers.models.{kind}.modeling_{kind}", *["peft"] * (kind == "qwen3_moe"))) as starter:
+        with MiniJob(starter, folder / "one", workers=1, script=script) as job:
+            reference, weights = digests(job.wait()), re.findall(r"weights \S+", job.log())
+        faults = fault([1, 3], "backward", 3) + fault([0], "vote", 5)
+        with MiniJob(
+            starter, folder / "grid", workers=4, script=[*script, "--parallelism.stages=2"], faults=faults
+        ) as job:
+            history = job.wait()
+            assert set(re.findall(r"weights \S+", job.log())) == {*weights}
+    assert digests(history) == reference
+    assert (len(reference), len(history.faults)) == (6, 3)

@@ -78,6 +78,7 @@ ENTRIES = [
     ),
     Entry("OptimizerHandle", OptimizerHandle, "sharded", ("step", "lr")),
     Entry("ew.LayerSpec", elaswave.LayerSpec),
+    Entry("ew.balance_experts", elaswave.balance_experts),
     Entry("ew.ElasWaveError", errors.ElasWaveError),
 ]
 

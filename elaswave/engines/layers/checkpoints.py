@@ -13,12 +13,12 @@ from elaswave.base.log import log
 from elaswave.core.carrier import gather_rows
 from elaswave.core.member import Member
 from elaswave.engines.layers.build import began_with_config_rates
-from elaswave.engines.layers.pipeline.layers import Layers
 from elaswave.engines.layers.sharded_state import ShardedState
 from elaswave.state.checkpoint.folders import CONFIG_RATES
 from elaswave.state.numerics.digests import combine
 
 if TYPE_CHECKING:
+    from elaswave.engines.layers.handles import ModelHandle
     from elaswave.state.checkpoint.tensors import CheckpointPart
 
 
@@ -31,13 +31,13 @@ class ArrivingShard(NamedTuple):
 
 
 class ShardSaver:
-    """Gives this worker's shard to the job's checkpoints; `layers` returns those of the model."""
+    """Gives this worker's shard to the job's checkpoints."""
 
-    def __init__(self, member: Member, state: ShardedState, layers: Callable[[], Layers]) -> None:
+    def __init__(self, member: Member, state: ShardedState, model: Callable[[], "ModelHandle"]) -> None:
         self._member = member
         self._checkpoints = member.checkpoints
         self._state = state
-        self._layers = layers
+        self._model = model
         self._copy: ShardSlot | None = None
         self._arriving: ArrivingShard | None = None
         if self._checkpoints.are_on:
@@ -119,7 +119,8 @@ class ShardSaver:
         from elaswave.state.checkpoint.tensors import CheckpointPart
 
         shards = self._state.shards
-        layers = self._layers()
+        model = self._model()
+        layers = model.stage.layers
         shard, arrived = shards.optimizer.committed_slot()
         manifest = self._checkpoints.manifest(self._member, step, combine(shards.digests[step]), layers.table.shapes())
         part = CheckpointPart(
@@ -127,7 +128,13 @@ class ShardSaver:
             epoch=shards.layout_number,
             spans=layers.table.named_spans(),
             ranges=shards.layout.ranges(shards.index),
-            manifest=replace(manifest, num_parts=shards.layout.num_shards, scalars=shard.scalars, rates=self._rates),
+            manifest=replace(
+                manifest,
+                num_parts=shards.layout.num_shards,
+                scalars=shard.scalars,
+                rates=self._rates,
+                model=model.description,
+            ),
             buffers=layers.listed.buffers(),
         )
         if arrived is None:

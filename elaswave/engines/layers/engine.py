@@ -123,7 +123,7 @@ class LayersEngine(Engine):
         self.model: ModelHandle | None = None
         self.optimizer: OptimizerHandle | None = None
         self.state = ShardedState(config.snapshot)
-        self.saver = ShardSaver(member, self.state, lambda: self.stage.layers)
+        self.saver = ShardSaver(member, self.state, lambda: self.model_handle)
         self.closing_step = LayersStep(self)
         self.rechecks = LayersRechecks(self)
         self.governor = Governor(config, member.recorder)

@@ -22,11 +22,12 @@ from elaswave.engines.layers.build import (
     scheduler_copier,
 )
 from elaswave.engines.layers.data.dataset import Dataset
-from elaswave.engines.layers.data.torch_dataset import as_indexed_dataset
+from elaswave.engines.layers.data.torch_dataset import Collate, as_indexed_dataset
 from elaswave.engines.layers.engine import LayersEngine
 from elaswave.engines.layers.pipeline.counting import LossSum
 from elaswave.engines.layers.pipeline.executor import Executor
 from elaswave.engines.layers.pipeline.mirror import ELSEWHERE, TOO_LATE, Replica
+from elaswave.engines.layers.pretrained import LoadedLM, is_of_transformers, token_collator
 from elaswave.errors import ConfigError, Dismissed
 from elaswave.state.numerics.digests import Digests
 from elaswave.state.zero import schema
@@ -66,7 +67,13 @@ class ModelHandle:
     """
 
     def __init__(
-        self, engine: LayersEngine, model: object, dataset: Dataset | Source, *, loss: LossSum | None = None
+        self,
+        engine: LayersEngine,
+        model: object,
+        dataset: Dataset | Source,
+        *,
+        loss: LossSum | None = None,
+        collate: Collate | None = None,
     ) -> None:
         """See `Job.pipeline`."""
         member = engine.member
@@ -74,7 +81,12 @@ class ModelHandle:
         if member.stay is not None:
             why = "only the first training of a script can have layers; start this one with a command of its own"
             raise ConfigError("job.pipeline", f"training {member.training_index + 1}", why)
-        samples = as_indexed_dataset(dataset, training.train_batch_size, training.seed)
+        self.description: Mapping[str, Any] = {}  # for checkpoints, see `LoadedLM.description`
+        if is_of_transformers(model):
+            model = LoadedLM(model, checks_loss=loss is None)
+            collate = token_collator(dataset, collate)
+            self.description = model.description()
+        samples = as_indexed_dataset(dataset, training.train_batch_size, training.seed, collate)
         member.data_identity = samples.identity()
         self._engine = engine
         self.stage = build_stage(member.config, model, samples, loss)
@@ -354,6 +366,9 @@ def groups_of_optimizer(optimizer: torch.optim.Optimizer, model: ModelHandle) ->
     parameters = [
         (number, parameter) for number, group in enumerate(optimizer.param_groups) for parameter in group["params"]
     ]
+    originals = [module for modules in layers.listed.originals.values() for module in modules]
+    constants = {id(parameter) for module in originals for parameter in module.parameters()} - index_of.keys()
+    parameters = [(number, parameter) for number, parameter in parameters if id(parameter) not in constants]
     if any(id(parameter) not in index_of for _, parameter in parameters):
         index_of |= {id(parameter): index for index, parameter in enumerate(model.parameters())}
     numbers: list[int | None] = [None] * len(table.parameters)

@@ -25,10 +25,11 @@ from elaswave.engines.layers.vote import (
     CommitReport,
     Vote,
     VoteSize,
+    adjusted_shard,
     count_ballots,
     encode_ballot,
+    encode_expert_loads,
     encode_renormalized_rows,
-    renormalized_shard,
 )
 from elaswave.links.device_group import block_elements
 from elaswave.links.group import Group
@@ -91,11 +92,11 @@ class LayersStep:
         assert gradient is not None
         assert self._accepted is not None
         with member.part(StepPart.STEP):
-            renormalised = renormalized_shard(engine.stage, shards, self._accepted.vote)
+            adjusted = adjusted_shard(engine.stage, shards, self._accepted.vote)
             scalars = engine.open_step.scales.to_scalars()
             exchange = _UpdateExchange(engine) if member.carrier.expects_nccl() else None
             state, digest_before, self._new_digests = shards.step(
-                gradient, self._gradient_scale, engine.stage, snapshot, renormalised, scalars, exchange
+                gradient, self._gradient_scale, engine.stage, snapshot, adjusted, scalars, exchange
             )
             self._was_shard_damaged = snapshot.verify and digest_before != shards.digests[member.step][shards.index]
             if self._was_shard_damaged:
@@ -306,6 +307,7 @@ def _vote(engine: "LayersEngine", gradient: torch.Tensor) -> Vote:
         num_shards=engine.shards.layout.num_shards,
         num_fits=len(ballot.fit),
         num_row_words=len(ballot.renormalized_rows),
+        num_experts=len(ballot.expert_loads),
     )
     total = encode_ballot(ballot, size)
     member.world().all_reduce(total)
@@ -335,4 +337,5 @@ def _fill_in_ballot(engine: "LayersEngine", gradient: torch.Tensor) -> Ballot:
         damaged_copies=engine.state.damaged_copies(member.step),
         fit=rescaling.encode_fit(engine),
         renormalized_rows=encode_renormalized_rows(stage),
+        expert_loads=encode_expert_loads(stage),
     )

@@ -17,13 +17,15 @@ from typing import TYPE_CHECKING, NamedTuple, Self
 import numpy as np
 import torch
 
-from elaswave.base.ranges import Range
+from elaswave.base.ranges import Range, intersect
 from elaswave.core.carrier import signed, unsigned
 from elaswave.engines.layers.pipeline.counting import TargetCount
+from elaswave.engines.layers.pipeline.experts import bias_change
 from elaswave.engines.layers.pipeline.stage import Stage
 from elaswave.errors import CorruptState
 from elaswave.state.max_norm import renormalize_in_shard
 from elaswave.state.numerics.norm import LIMBS
+from elaswave.state.zero.optimizer import runs_in_shard
 from elaswave.state.zero.schema import MASTER
 
 if TYPE_CHECKING:
@@ -46,6 +48,7 @@ class Vote:
         damaged_weights, damaged_copies: units of the weights used in the step, and copies of shards, of all members.
         fit: how gradients fit the scales of their sums, see `numerics.scales.encode`.
         renormalized_rows: of embeddings with `max_norm`, see `encode_renormalized_rows`.
+        expert_loads: tokens per expert, of all routers with a bias that is updated.
     """
 
     losses: tuple[float, ...]
@@ -57,6 +60,7 @@ class Vote:
     damaged_copies: int = 0
     fit: tuple[int, ...] = ()
     renormalized_rows: tuple[int, ...] = ()
+    expert_loads: tuple[int, ...] = ()
 
     @property
     def loss(self) -> float:
@@ -127,6 +131,7 @@ class Ballot:
     damaged_copies: int = 0
     fit: Sequence[int] | np.ndarray = ()
     renormalized_rows: Sequence[int] | np.ndarray = ()
+    expert_loads: Sequence[int] | np.ndarray = ()
 
 
 class VoteSize(NamedTuple):
@@ -137,6 +142,7 @@ class VoteSize(NamedTuple):
     num_shards: int
     num_fits: int = 0
     num_row_words: int = 0
+    num_experts: int = 0
 
 
 class _Sections:
@@ -144,7 +150,8 @@ class _Sections:
 
     def __init__(self, size: VoteSize, values: np.ndarray | None = None) -> None:
         lengths = [size.num_micro_batches] * SLOTS_PER_MICRO_BATCH
-        lengths += [size.num_layers, LIMBS, DAMAGE_SLOTS, size.num_fits, size.num_row_words, size.num_shards]
+        lengths += [size.num_layers, LIMBS, DAMAGE_SLOTS, size.num_fits]
+        lengths += [size.num_row_words, size.num_experts, size.num_shards]
         self.values = np.zeros(sum(lengths), np.int64) if values is None else values
         views = iter(np.split(self.values, np.cumsum(lengths[:-1])))
         self.num_losses = next(views)
@@ -157,6 +164,7 @@ class _Sections:
         self.damages = next(views)
         self.fit = next(views)
         self.renormalized_rows = next(views)
+        self.expert_loads = next(views)
         self.digests = next(views)
 
 
@@ -178,6 +186,7 @@ def encode_ballot(ballot: Ballot, size: VoteSize) -> torch.Tensor:
     sections.damages[:] = ballot.damaged_weights, ballot.damaged_copies
     sections.fit[:] = ballot.fit
     sections.renormalized_rows[:] = ballot.renormalized_rows
+    sections.expert_loads[:] = ballot.expert_loads
     for shard, digest in ballot.digests.items():
         sections.digests[shard] = signed(unsigned(digest))
     return torch.from_numpy(sections.values)
@@ -199,6 +208,7 @@ def count_ballots(total: torch.Tensor, size: VoteSize, targets_per_step: float) 
         damaged_copies=damaged_copies,
         fit=tuple(sections.fit.tolist()),
         renormalized_rows=tuple(sections.renormalized_rows.tolist()),
+        expert_loads=tuple(sections.expert_loads.tolist()),
     )
 
 
@@ -218,7 +228,7 @@ def _check_counted_once(sections: _Sections, size: VoteSize) -> None:
         raise CorruptState("; ".join(problems))
 
 
-# -- embeddings with `max_norm`, see `state.max_norm` --------------------------------------------------------------
+# -- weights that change without the optimizer: see `state.max_norm` and `pipeline.experts` -------------------------
 
 ROWS_PER_WORD = 4  # rows in one integer of a vote: 16 bits count the members that have renormalised a row
 
@@ -227,7 +237,7 @@ def encode_renormalized_rows(stage: Stage) -> Sequence[int] | np.ndarray:
     """This member's part of the vote; empty for models without such embeddings."""
     if not stage.layers.norm_limits:
         return ()
-    bounds = _row_bounds(stage)
+    bounds = _row_bounds(stage, stage.layers.norm_limits)
     num_rows = max(stop for _, stop in bounds.values())
     counts = np.zeros(num_rows + -num_rows % ROWS_PER_WORD, np.uint16)
     for index, rows in stage.gradients.renormalized_rows.items():
@@ -235,25 +245,50 @@ def encode_renormalized_rows(stage: Stage) -> Sequence[int] | np.ndarray:
     return counts.view(np.int64)
 
 
-def renormalized_shard(stage: Stage, shards: "LocalShards", vote: Vote) -> torch.Tensor | None:
-    """This member's shard of the weights with rows renormalised; None if no row was in the whole step."""
-    if not any(vote.renormalized_rows):
+def encode_expert_loads(stage: Stage) -> np.ndarray:
+    """This member's part of the vote; empty for models without routers' biases."""
+    bounds = _row_bounds(stage, stage.layers.bias_rates)
+    loads = np.zeros(sum(stop - start for start, stop in bounds.values()), np.int64)
+    for index, load in stage.gradients.expert_loads.items():
+        loads[slice(*bounds[index])] = load.numpy()
+    return loads
+
+
+def adjusted_shard(stage: Stage, shards: "LocalShards", vote: Vote) -> torch.Tensor | None:
+    """This member's shard of the weights, with rows renormalised and biases updated; None if the step has neither."""
+    if not any(vote.renormalized_rows) and not vote.expert_loads:
         return None
     ranges = shards.layout.ranges(shards.index)
-    counts = np.array(vote.renormalized_rows, np.int64).view(np.uint16)
     shard = shards.optimizer.state().tensors[MASTER].clone()
-    for index, (start, stop) in _row_bounds(stage).items():
+    _renormalize(stage, shard, ranges, vote)
+    _update_biases(stage, shard, ranges, vote)
+    return shard
+
+
+def _update_biases(stage: Stage, shard: torch.Tensor, ranges: Sequence[Range], vote: Vote) -> None:
+    rates = stage.layers.bias_rates
+    for index, (start, stop) in _row_bounds(stage, rates).items():
+        bias = stage.layers.table.parameters[index]
+        change = bias_change(torch.tensor(vote.expert_loads[start:stop]), rates[index])
+        bounds = [(bias.start, bias.stop)]
+        parts = [change[first - bias.start : last - bias.start] for first, last in intersect(ranges, bounds)]
+        for first, last in runs_in_shard(ranges, bounds):  # one at most, as the bias is contiguous
+            shard[first:last] += torch.cat(parts)
+
+
+def _renormalize(stage: Stage, shard: torch.Tensor, ranges: Sequence[Range], vote: Vote) -> None:
+    counts = np.array(vote.renormalized_rows, np.int64).view(np.uint16)
+    for index, (start, stop) in _row_bounds(stage, stage.layers.norm_limits).items():
         parameter = stage.layers.table.parameters[index]
         rows = torch.from_numpy(np.flatnonzero(counts[start:stop]))
         weights = stage.weights.parameter(index) if parameter.unit in stage.weights.buckets.units else None
         if len(rows) and weights is not None:
             bounds = parameter.start, parameter.stop
             renormalize_in_shard(shard, ranges, bounds, weights, rows, stage.layers.norm_limits[index])
-    return shard
 
 
-def _row_bounds(stage: Stage) -> dict[int, Range]:
-    """By index of the parameter, where its rows are among those of all embeddings with a limit."""
-    indices = sorted(stage.layers.norm_limits)
+def _row_bounds(stage: Stage, parameters: Collection[int]) -> dict[int, Range]:
+    """By index of the parameter, where its rows are among those of all these parameters."""
+    indices = sorted(parameters)
     sizes = [stage.layers.table.parameters[index].shape[0] for index in indices]
     return dict(zip(indices, pairwise(accumulate(sizes, initial=0)), strict=True))

@@ -206,16 +206,21 @@ def export_universal(folder: Path, target: Path) -> folders.Manifest:
 def export(folder: Path, target: Path, state: Sequence[str] = ()) -> folders.Manifest:
     """Write the parameters of a complete checkpoint of layers, and kinds of optimizer state, like `NAME.importance`."""
     manifest = folders.read_manifest(folder)
+    write_safetensors(target, read_parameters(folder, state), manifest)
+    return manifest
+
+
+def read_parameters(folder: Path, state: Sequence[str] = ()) -> dict[str, torch.Tensor]:
+    """What `export` writes, by name."""
     wanted = list[Piece]()
     named = dict[str, torch.Tensor]()
-    for name, shape in manifest.shapes.items():
+    for name, shape in folders.read_manifest(folder).shapes.items():
         size = math.prod(shape)
         tensors = {kind: torch.empty(size, dtype=torch.float32) for kind in (MASTER, *state)}
         wanted += pieces([(name, 0, size)], [(0, size)], tensors)
         named |= {name if kind == MASTER else f"{name}.{kind}": tensor.view(shape) for kind, tensor in tensors.items()}
     read_into(folder, wanted)
-    write_safetensors(target, named, manifest)
-    return manifest
+    return named
 
 
 def write_safetensors(target: Path, tensors: Mapping[str, torch.Tensor], manifest: folders.Manifest) -> None:

@@ -58,6 +58,7 @@ class Manifest:
         run: name of the run that wrote it; empty in older checkpoints, which lack this and what follows.
         made: settings of the optimizer as the script made it, by dotted key; the state may have later ones.
         rates: `CONFIG_RATES` if the config has set the learning rates of the script's optimizer.
+        model: config, source and adapters of a model of transformers that the script gave to `job.pipeline`.
     """
 
     step: int
@@ -71,6 +72,7 @@ class Manifest:
     run: str = ""
     made: Mapping[str, str] = field(default_factory=dict)
     rates: str = ""
+    model: Mapping[str, Any] = field(default_factory=dict)
 
     def setting(self, section: str, key: str) -> Any:
         return settings_in(self.config)[section][key]

@@ -15,10 +15,10 @@ from elaswave.engines.layers.vote import (
     CommitReport,
     Vote,
     VoteSize,
+    adjusted_shard,
     count_ballots,
     encode_ballot,
     encode_renormalized_rows,
-    renormalized_shard,
 )
 from elaswave.errors import CorruptState
 from elaswave.state.max_norm import NormLimit
@@ -185,7 +185,7 @@ def stage_with_embeddings(changed_rows: dict[int, list[int]], held: tuple[int, .
     changed = {index: torch.tensor(rows, dtype=torch.bool) for index, rows in changed_rows.items()}
     held_weights = {index: weights[index] for index in held}
     return SimpleNamespace(
-        layers=SimpleNamespace(norm_limits=limits, table=SimpleNamespace(parameters=parameters)),
+        layers=SimpleNamespace(bias_rates={}, norm_limits=limits, table=SimpleNamespace(parameters=parameters)),
         gradients=SimpleNamespace(renormalized_rows=changed),
         weights=SimpleNamespace(parameter=held_weights.__getitem__, buckets=SimpleNamespace(units=held)),
     )
@@ -204,9 +204,9 @@ def test_a_row_that_any_member_has_renormalised_is_renormalised_once_in_the_shar
         optimizer=SimpleNamespace(state=lambda: SimpleNamespace(tensors={MASTER: master})),
     )
     stage = stage_with_embeddings({}, held)
-    shard = renormalized_shard(stage, holding, vote)
+    shard = adjusted_shard(stage, holding, vote)
     assert shard is not None
     norms = [1.0 if row in expected_rows else 5.0 for row in range(num_rows)]
     assert shard.view(-1, 2).norm(dim=1).tolist() == pytest.approx(norms)
     assert master.tolist() == [3.0, 4.0] * num_rows, "the step may still be given up"
-    assert renormalized_shard(stage, holding, vote_of(num_row_words=2)) is None
+    assert adjusted_shard(stage, holding, vote_of(num_row_words=2)) is None

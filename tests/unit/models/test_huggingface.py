@@ -27,6 +27,7 @@ KINDS = {
         "max_window_layers": 1,
         "tie_word_embeddings": True,
     },
+    "mixtral": {"num_local_experts": 4, "num_key_value_heads": 2, "output_router_logits": True},
 }
 
 SMALL_EYES = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
@@ -49,7 +50,8 @@ def test_loss_and_gradients_are_those_of_the_unmodified_model(kind, tmp_path):
         parameter.data.copy_(ours[name].data)
     loss = uncut(input_ids=ROWS, labels=ROWS).loss
     loss.backward()
-    total = cut.loss_sum(cut(ROWS[:, :-1]), ROWS[:, 1:]) / ROWS[:, 1:].numel()
+    targets = torch.nn.functional.pad(ROWS[:, 1:], (0, 1), value=-100)
+    total = cut.loss_sum(cut(ROWS), targets) / ROWS[:, 1:].numel()
     total.backward()
     torch.testing.assert_close(total, loss, rtol=1e-6, atol=0)
     for name, parameter in own.items():
@@ -135,9 +137,6 @@ def test_dropout_is_drawn_by_place_where_it_can_be(tmp_path):
     layers = Layers(build_model(model_config(tmp_path), 1), seed=3)
     found = [[m for m in layers.build(n).modules() if isinstance(m, KeyedDropout)] for n in range(2)]
     assert [[m.rate for m in modules] for modules in found] == [[0.1], [0.2, 0.2]]
-    save_config(tmp_path, "gpt2")
-    with pytest.raises(ConfigError, match="attn_pdrop to 0"):
-        build_model(model_config(tmp_path), 1)
 
 
 def test_settings_that_do_not_suit_the_model_are_refused(tmp_path):
@@ -158,8 +157,6 @@ def test_settings_that_do_not_suit_the_model_are_refused(tmp_path):
         ("modernbert-decoder", {"pad_token_id": 0}, "in a loop of your own"),
         ("gemma3", {"text_config": {**SHAPE, "head_dim": 8}, "vision_config": SMALL_EYES}, "in a loop of your own"),
         ("vit", {}, "no causal"),
-        ("qwen3_moe", {"num_experts": 4, "output_router_logits": True}, "load-balancing loss"),
-        ("mixtral", {"num_local_experts": 4, "output_router_logits": True}, "load-balancing loss"),
         ("modernbert-decoder", {}, r"cannot make this model from its config\.json"),
     ],
 )

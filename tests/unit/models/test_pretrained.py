@@ -1,93 +1,191 @@
-"""Models that begin with weights from a file: what they compute, what they train, and what is refused."""
+"""A model of transformers that the script has loaded trains as it does in a plain loop, and is exported as it saves."""
 
-from pathlib import Path
+import copy
+from functools import partial
 
 import pytest
 import torch
-from safetensors.torch import save_file
+from safetensors.torch import load_file
+from support.huggingface import ROWS, save_config
+from support.lazy import Lazy, needs
+from support.pretrained_script import (
+    BIAS,
+    BIAS_RATE,
+    KINDS,
+    balance,
+    make_model,
+    make_samples,
+    routers_of,
+    train,
+    with_lora,
+)
 
-from elaswave.config import Model
-from elaswave.engines.layers.models.build import build_model
-from elaswave.engines.layers.models.transformer import MASK
-from elaswave.engines.layers.pipeline.layers import Layers
+import elaswave as ew
+from elaswave.cli import export
+from elaswave.engines.layers.data.microbatch import sample_ids
 from elaswave.errors import ConfigError
+from elaswave.train import train as train_by_config
 
-SIZES = {"layers": 1, "width": 16, "heads": 2, "sequence_length": 16, "dropout": 0.0}
-STRENGTH = 3.0
-
-
-def weights_of(layers: Layers) -> dict[str, torch.Tensor]:
-    found = {}
-    for number in range(layers.num_layers):
-        own = dict(layers.build(number).named_parameters())
-        for name, index in layers.table.of_layer(number):
-            found.setdefault(layers.table.parameters[index].name, own[name].detach().clone())
-    return found
+transformers, pytestmark = Lazy("transformers"), needs("hf", "transformers")
+STEPS, BATCH, MICRO_BATCH = 2, 4, 2
+SGD = partial(torch.optim.SGD, lr=0.5)
 
 
-@pytest.fixture(params=["gpt", "encoder", "mixer", "perceptron"])
-def trained(request: pytest.FixtureRequest, tmp_path: Path) -> tuple[Layers, str, str]:
-    """A model, its name, and the file with its weights, of which each is as important as it is large."""
-    layers = Layers(build_model(Model(name=request.param, **SIZES), 1), seed=1)
-    weights = weights_of(layers)
-    save_file(weights | {f"{name}.importance": w.abs() for name, w in weights.items()}, tmp_path / "base")
-    return layers, request.param, str(tmp_path / "base")
+@pytest.fixture(autouse=True)
+def run_folder(tmp_path, monkeypatch):
+    monkeypatch.setenv("ELASWAVE_RUN_FOLDER", str(tmp_path))
 
 
-def images() -> torch.Tensor:
-    x = torch.randint(1, 256, (3, 16), generator=torch.Generator().manual_seed(0))
-    x[:, :2] = MASK
-    return x
+def config_of(*settings):
+    sizes = {"steps": STEPS, "train_batch_size": BATCH, "micro_batch_size": MICRO_BATCH, "clip_norm": 0, "seed": 1}
+    words = [f"--training.{key}={value}" for key, value in sizes.items()]
+    return ew.load_config(None, [*words, "--run.progress=false", *settings])
 
 
-def test_all_weights_come_from_the_file(trained: tuple[Layers, str, str]) -> None:
-    layers, name, base = trained
-    again = weights_of(Layers(build_model(Model(name=name, base=base, **SIZES), 1), seed=2))
-    for key, weight in weights_of(layers).items():
-        assert torch.equal(again[key], weight), key
+def padded_on_the_left(samples):
+    longest = max(len(sample["input_ids"]) for sample in samples)
+
+    def rows(values, filling):
+        return torch.tensor([[filling] * (longest - len(row)) + row for row in values])
+
+    tokens = [sample["input_ids"] for sample in samples]
+    mask = rows([[1] * len(row) for row in tokens], 0)
+    return {"input_ids": rows(tokens, 0), "attention_mask": mask, "labels": rows([s["labels"] for s in samples], -100)}
 
 
-def test_adapters_begin_with_the_models_output_and_are_all_that_is_trained(trained: tuple[Layers, str, str]) -> None:
-    layers, name, base = trained
-    config = Model(name=name, base=base, adapter_rank=2, adapter_hold=STRENGTH, **SIZES)
-    adapted = Layers(build_model(config, 1), seed=2)
-    x, plain = images(), images()
-    for number in range(layers.num_layers):
-        plain = layers.build(number)(plain)
-        x = adapted.build_uninitialised(number)(x) if number == 0 else adapted.build(number)(x)
-    torch.testing.assert_close(x[0], plain)
-    assert x[-1].tolist() == [0.0]
-    assert {p.name.rpartition(".")[2] for p in adapted.table.parameters} == {"down", "up"}
+def plain_loop(net, data, collate):
+    """Gradient accumulation in which every target has the same weight; routers' biases as in DeepSeek-V3."""
+    optimizer, losses, choices = SGD(net.train().parameters()), [], {router: [] for router in routers_of(net)}
+    for router in choices:
+        router.register_forward_hook(lambda router, inputs, output: choices[router].append(output[2].flatten()))
+    for step in range(1, STEPS + 1):
+        sizes = {"micro_batch_size": MICRO_BATCH, "train_batch_size": BATCH, "num_samples": len(data)}
+        ids = [sample_ids(seed=1, step=step, micro_batch=number, **sizes) for number in range(BATCH // MICRO_BATCH)]
+        batches = [batch for numbers in ids for batch in collate([data[number] for number in numbers])]
+        counts = [(batch["labels"][:, 1:] != -100).sum() for batch in batches]
+        parts = [net(**batch, use_cache=False).loss * count for batch, count in zip(batches, counts, strict=True)]
+        loss = sum(parts) / sum(counts)
+        loss.backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        losses.append(loss.item())
+        for router, chosen in choices.items():
+            load = torch.bincount(torch.cat(chosen), minlength=5).float()
+            getattr(router, BIAS).add_(BIAS_RATE * torch.sign(load.mean() - load))
+            chosen.clear()
+    return losses
 
 
-def test_the_penalty_counts_once_in_the_mean_over_targets(tmp_path: Path) -> None:
-    name, sizes = "perceptron", {**SIZES, "layers": 2}
-    weights = weights_of(Layers(build_model(Model(name=name, **sizes), 1), seed=1))
-    save_file(weights | {f"{key}.importance": w.abs() for key, w in weights.items()}, tmp_path / "base")
-    config = Model(name=name, base=str(tmp_path / "base"), adapter_rank=2, adapter_hold=STRENGTH, **sizes)
-    model = build_model(config, 1)
-    layers, x, expected = Layers(model, seed=2), images(), 0.0
-    for number in range(layers.num_layers):
-        layer = layers.build(number)
-        for key, part in layer.named_modules():
-            if hasattr(part, "up"):
-                torch.nn.init.normal_(part.up)
-                weight = f"{layers.names[number]}.{key}.weight".replace(".layer", "")
-                expected += STRENGTH * float((weights[weight].abs() * part.change().detach().square()).sum())
-        x = layer(x)
-    targets = torch.tensor([[1], [2], [3]])
-    plain = torch.nn.functional.cross_entropy(x[0], targets[:, 0], reduction="sum")
-    assert expected > 0
-    assert float((model.loss_sum(x, targets) - plain).detach()) / 3 == pytest.approx(expected, rel=1e-4)
+def assert_trains_alike(net, data, reference_collate, *settings, **options):
+    reference = copy.deepcopy(net)
+    expected = plain_loop(reference, data, reference_collate)
+    balance(net)
+    assert train(net, data, config_of(*settings), SGD, **options) == pytest.approx(expected, rel=1e-5)
+    torch.testing.assert_close(net.state_dict(), reference.state_dict(), rtol=1e-4, atol=1e-5)
 
 
-def test_what_cannot_be_a_base_is_refused(trained: tuple[Layers, str, str], tmp_path: Path) -> None:
-    layers, name, base = trained
-    with pytest.raises(ConfigError, match="cannot be read"):
-        build_model(Model(name=name, base=str(tmp_path / "nothing"), **SIZES), 1)
-    with pytest.raises(ConfigError, match="the model's"):
-        Layers(build_model(Model(name=name, base=base, **{**SIZES, "width": 32}), 1), seed=1).build(0)
-    save_file(weights_of(layers), tmp_path / "plain")
-    held = Model(name=name, base=str(tmp_path / "plain"), adapter_rank=2, adapter_hold=1.0, **SIZES)
-    with pytest.raises(ConfigError, match="--state importance"):
-        Layers(build_model(held, 1), seed=1)
+def as_one_batch(samples):
+    return [padded_on_the_left(samples)]
+
+
+def one_by_one(samples):
+    return [{name: torch.tensor([row]) for name, row in sample.items()} for sample in samples]
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_masks_labels_and_routers_count_as_in_transformers(kind):
+    assert_trains_alike(make_model(kind), make_samples(8), as_one_batch, collate=padded_on_the_left)
+
+
+@pytest.mark.parametrize(("kind", "packed"), [("llama", True), ("gemma3_text", True), ("qwen3", False)])
+def test_padding_changes_nothing_and_packed_documents_stay_apart(kind, packed):
+    assert_trains_alike(make_model(kind), make_samples(8, packed=packed), one_by_one)
+
+
+@pytest.mark.parametrize("kind", ["qwen3_moe", "deepseek_v3"])
+def test_adapters_and_recomputed_activations(kind):
+    pytest.importorskip("peft")
+    net = with_lora(make_model(kind), modules_to_save=["lm_head"])
+    setting = "--training.activation_checkpointing=true"
+    assert_trains_alike(net, make_samples(8), as_one_batch, setting, collate=padded_on_the_left)
+
+
+def test_frozen_weights_are_not_in_the_state_and_absent_ones_are_refused():
+    net = make_model("llama").bfloat16().requires_grad_(False)
+    net.model.norm.requires_grad_(True)
+    with ew.join(config_of("--training.precision=bf16")) as job:
+        model = job.pipeline(net, make_samples(8))
+        assert [name for name, _ in model.named_parameters()] == ["model.norm.weight"]
+        optimizer = job.shard(SGD(net.parameters()), model)
+        for attempt in job.attempts():
+            with attempt:
+                model.forward_backward(attempt.micro_batches)
+                optimizer.step()
+                for use in (net.state_dict, partial(net, ROWS)):
+                    with pytest.raises(ConfigError, match="collect"):
+                        use()
+    assert net(ROWS).logits.isfinite().all()
+
+
+def test_what_would_train_differently_is_refused():
+    class Penalised(transformers.LlamaForCausalLM):
+        def forward(self, **inputs):
+            output = super().forward(**inputs)
+            output["loss"] = output.get("loss", 0) + 1
+            return output
+
+    class Normalised(transformers.LlamaForCausalLM):
+        def forward(self, input_ids=None, **inputs):
+            output = super().forward(input_ids, **inputs)
+            output["logits"] = output.logits * (1 if input_ids is None else 2)
+            return output
+
+    config, samples = make_model("llama").config, make_samples(8)
+    for net, data, told in (
+        (Penalised(config), samples, "computes other values"),
+        (Normalised(config), samples, "computes other values"),
+        (transformers.LlamaForSequenceClassification(config), samples, "cannot be cut"),
+        (make_model("llama"), [sample | {"completion_mask": [1]} for sample in samples], "remove other columns"),
+        (make_model("llama"), [{"text": "words"}], "tokenize"),
+    ):
+        with pytest.raises(ConfigError, match=told):
+            train(net, data, config_of())
+
+
+def save_tokenizer(folder):
+    from tokenizers import Tokenizer, models
+
+    words = Tokenizer(models.WordLevel({"?": 0, "ahoy": 7}, unk_token="?"))
+    transformers.PreTrainedTokenizerFast(tokenizer_object=words).save_pretrained(folder)
+
+
+def exported(run_folder):
+    assert export.run([str(run_folder), str(run_folder / "out"), "--transformers"]) == 0
+    assert transformers.AutoTokenizer.from_pretrained(run_folder / "out")("ahoy").input_ids == [7]
+    return transformers.AutoModelForCausalLM.from_pretrained(run_folder / "out")
+
+
+@pytest.mark.parametrize(("kind", "trained"), [("llama", "all"), ("llama", "lora"), ("deepseek_v3", "norm")])
+def test_the_export_is_the_model_that_the_script_ends_with(kind, trained, tmp_path):
+    make_model(kind).save_pretrained(tmp_path / "base")
+    save_tokenizer(tmp_path / "base")
+    net = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "base")
+    if trained == "lora":
+        pytest.importorskip("peft")
+        net = with_lora(net)
+    elif trained == "norm":
+        net.requires_grad_(False).model.norm.requires_grad_(True)
+    before = net(ROWS).logits
+    balance(net)
+    train(net, make_samples(8), config_of("--checkpoint.every_steps=2"))
+    assert not torch.allclose(net.eval()(ROWS).logits, before, atol=1e-3)
+    torch.testing.assert_close(exported(tmp_path)(ROWS).logits, net(ROWS).logits)
+
+
+def test_the_model_of_a_config_is_exported_with_its_tokenizer(tmp_path):
+    save_config(tmp_path / "base", "qwen3_moe", **KINDS["qwen3_moe"])
+    save_tokenizer(tmp_path / "base")
+    model = ["--model.name=transformers", f"--model.path={tmp_path / 'base'}", "--model.sequence_length=16"]
+    train_by_config(config_of(*model, "--checkpoint.every_steps=2"))
+    export.run([str(tmp_path), str(tmp_path / "flat.safetensors")])
+    torch.testing.assert_close(dict(exported(tmp_path).state_dict()), load_file(tmp_path / "flat.safetensors"))

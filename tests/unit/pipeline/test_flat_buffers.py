@@ -297,3 +297,14 @@ def test_a_change_of_buckets_copies_no_weights_and_uses_memory_again():
         advance(weights, version, 1.0)
         assert weights.flat((0, 1, 3)).data_ptr() == memory
         assert torch.equal(weights.unit(3), of_unit(3))
+
+
+@given(keys(), st.booleans(), st.sampled_from([torch.float32, torch.bfloat16]))
+def test_a_unit_is_aligned_alike_in_every_layout(mine, stepped, dtype):
+    """The last digits of a product with a single row depend on that."""
+    weights = weights_of(mine, dtype)
+    for version in (1, 2) if stepped else ():
+        advance(weights, version, 1.0)
+    for unit in (unit for unit in weights.buckets.units if SIZES[unit]):
+        assert weights.unit(unit).data_ptr() % 64 == TABLE.unit_bounds[unit][0] * dtype.itemsize % 64
+        assert torch.equal(weights.unit(unit), of_unit(unit).to(dtype))

@@ -19,6 +19,7 @@ from elaswave.state import rng
 # global generators are seeded for each sample, and then get back the state that the script left them in.
 
 T = TypeVar("T")
+Collate = Callable[[list[Any]], Any]
 SeedSample = Callable[[int], None]
 """Called with a sample's place in the batch, before that sample is loaded: seeds the generators for it."""
 
@@ -61,14 +62,15 @@ STEPS_KEPT = 3  # steps whose samples are kept of a stream: the current one, and
 
 
 class CollatedDataset:
-    """Collates pairs (input, target) by the data set's own `collate(samples)`, or else torch's `default_collate`."""
+    """Collates any samples by `collate`; or pairs (input, target) by the data set's own method, or as torch does."""
 
     repeatable = True
 
-    def __init__(self, dataset: Any) -> None:
+    def __init__(self, dataset: Any, collate: Collate | None) -> None:
         self._dataset = dataset
         self._name = type(dataset).__name__
-        self._collate: Callable[[list[Any]], Any] = getattr(dataset, "collate", default_collate)
+        self._needs_pairs = collate is None
+        self._collate: Collate = collate or getattr(dataset, "collate", default_collate)
         self.probes: Sequence[int] = [0]  # samples that may differ in their number of targets
 
     def sample(self, index: int) -> Any:
@@ -95,7 +97,7 @@ class CollatedDataset:
         return inputs, targets
 
     def check_sample(self, sample: Any) -> None:
-        if isinstance(sample, tuple | list) and len(sample) == 2:
+        if not self._needs_pairs or (isinstance(sample, tuple | list) and len(sample) == 2):
             return
         if isinstance(sample, Mapping):
             names = ", ".join(map(str, sample))
@@ -122,8 +124,8 @@ class CollatedDataset:
 class MapDataset(CollatedDataset):
     """A `torch.utils.data.Dataset` of pairs; sample i is the same on every worker, apart from random draws."""
 
-    def __init__(self, dataset: Any) -> None:
-        super().__init__(dataset)
+    def __init__(self, dataset: Any, collate: Collate | None) -> None:
+        super().__init__(dataset, collate)
         self._loading = SeededLoading(never=_draws_nothing(dataset))
         if not len(dataset):
             raise self.refuse("has no samples; see that it finds its files, and that no filter drops them all")
@@ -162,8 +164,8 @@ class StreamDataset(CollatedDataset):
 
     in_order = True
 
-    def __init__(self, dataset: Any, train_batch_size: int, seed: int = 0) -> None:
-        super().__init__(dataset)
+    def __init__(self, dataset: Any, train_batch_size: int, seed: int, collate: Collate | None) -> None:
+        super().__init__(dataset, collate)
         self._num_kept_max = max(PROBES, STEPS_KEPT * train_batch_size)
         self._seed = seed
         self._kept: OrderedDict[int, Any] = OrderedDict()
@@ -242,16 +244,16 @@ def _draws_nothing(dataset: Any) -> bool:
     return type(dataset) is TensorDataset or getattr(dataset, "repeatable", False)
 
 
-def as_indexed_dataset(dataset: Any, train_batch_size: int, seed: int = 0) -> Any:
+def as_indexed_dataset(dataset: Any, train_batch_size: int, seed: int = 0, collate: Collate | None = None) -> Any:
     """Any data set as samples by number; one that has `sample` is returned unchanged."""
-    if hasattr(dataset, "sample"):
+    if hasattr(dataset, "sample") and collate is None:
         return dataset
     if isinstance(dataset, DataLoader) and dataset.batch_size is not None:
         why = "each batch of the DataLoader counts as one sample; pass its data set, and set training.train_batch_size"
         warnings.warn(why, stacklevel=3)
     if isinstance(dataset, IterableDataset) or (hasattr(dataset, "__iter__") and not hasattr(dataset, "__getitem__")):
-        return StreamDataset(dataset, train_batch_size, seed)
+        return StreamDataset(dataset, train_batch_size, seed, collate)
     if hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__"):
-        return MapDataset(dataset)
+        return MapDataset(dataset, collate)
     why = "give it __len__ and __getitem__, as torch.utils.data.Dataset has them, or __iter__"
     raise ConfigError("dataset", type(dataset).__name__, why)

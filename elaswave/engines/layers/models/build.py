@@ -1,7 +1,7 @@
 """Build the model that a config names. It may start from weights in a file, and train all of them or only adapters."""
 
 import math
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -147,7 +147,7 @@ class Adapted(nn.Module):
         self._strength = config.adapter_hold
         targets = {name.rpartition(".")[2] for name, part in self.named_modules() if type(part) is nn.Linear}
         self._adapters = adapt(self, targets, config.adapter_rank, config.adapter_rank * config.adapter_scale)
-        _frozen_to_buffers(self)
+        frozen_to_buffers(self)
         for number, name in enumerate(self._adapters if importance else ()):
             self.register_buffer(f"importance_{number}", importance[f"{name}.weight".removeprefix("layer.")])
 
@@ -193,11 +193,11 @@ def _first_uses(specs: Sequence[LayerSpec]) -> Mapping[tuple[str, str], str]:
     return {(layer, name): first.setdefault(key, f"{layer}.{name}") for layer, name, key in shared}
 
 
-def _frozen_to_buffers(module: nn.Module) -> None:
+def frozen_to_buffers(module: nn.Module, excepted: Container[nn.Parameter] = frozenset()) -> None:
     """Turn frozen parameters into buffers, so that the optimizer keeps no state for them."""
     for part in module.modules():
         for name, parameter in list(part.named_parameters(recurse=False)):
-            if not parameter.requires_grad:
+            if not parameter.requires_grad and parameter not in excepted:
                 delattr(part, name)
                 part.register_buffer(name, parameter.detach())
 

@@ -30,11 +30,27 @@ ABSENT = "_elaswave_absent"
 """Attribute of a listed module if this worker lacks some of its weights; a copy for computation doesn't have it."""
 
 
-def copy_of(module: nn.Module, replace: Callable[[nn.Parameter], nn.Parameter]) -> nn.Module:
+class ListedLayer(NamedTuple):
+    """A layer that was cut from a model of the script. It shares parameters, buffers and hooks with its `originals`."""
+
+    module: nn.Module
+    name: str
+    originals: Sequence[nn.Module]
+
+
+def copy_of(
+    module: nn.Module,
+    replace: Callable[[nn.Parameter], nn.Parameter],
+    *,
+    originals: Sequence[nn.Module] = (),
+    shares_buffers: bool = False,
+) -> nn.Module:
     """A copy of a module that shares its hooks, including those registered later; `replace` gives its parameters."""
     inside = {id(submodule) for submodule in module.modules()}
     memo: dict[int, Any] = {id(original): replace(original) for original in module.parameters()}
-    for submodule in module.modules():
+    if shares_buffers:
+        memo |= {id(buffer): buffer for buffer in module.buffers()}
+    for submodule in (*module.modules(), *originals):
         for name in HOOKS:
             hooks = vars(submodule).get(name)
             if hooks is None:
@@ -148,11 +164,13 @@ class ListedModules:
     as a fault may require them again.
 
     Attributes:
+        originals: by layer, the modules that the script itself calls and saves.
         loaded_weights: from `load_state_dict`, for layers without a module; by index of the parameter.
     """
 
-    def __init__(self, modules: Mapping[int, nn.Module], names: Sequence[str]) -> None:
-        self.modules = modules
+    def __init__(self, layers: Mapping[int, ListedLayer], names: Sequence[str]) -> None:
+        self.modules = {number: layer.module for number, layer in layers.items()}
+        self.originals = {number: layer.originals for number, layer in layers.items()}
         self._names = names
         self._frozen_digests: dict[int, str] | None = None
         self.loaded_weights: dict[int, torch.Tensor] = {}

@@ -43,6 +43,7 @@ class StageGradients:
         self.exponents: Mapping[int, int] = {}  # of this step's scales, by parameter; 0 if missing
         self.largest_magnitudes: dict[int, float] = {}  # in the sums, by parameter; complete without pending reads
         self.renormalized_rows: dict[int, torch.Tensor] = {}  # rows of embeddings that were renormalised here
+        self.expert_loads: dict[int, torch.Tensor] = {}  # tokens per expert, by index of the router's bias
         self.magnitudes = MagnitudeReader(self._note_magnitude)
         self.buckets = buckets
         self.dtype = make(0).buffer.dtype
@@ -96,6 +97,7 @@ class StageGradients:
         self.set_aside = {}
         self.largest_magnitudes = {}
         self.renormalized_rows = {}
+        self.expert_loads = {}
         self.magnitudes.clear()
         self.arriving_losses = {}
 
@@ -107,11 +109,13 @@ class StageGradients:
         self.largest_magnitudes[target.index] = max(magnitude, self.largest_magnitudes.get(target.index, 0.0))
 
     def pending_reads(self) -> list[PendingRead]:
-        """Magnitudes and renormalised rows that are still on a device; reading may raise NumericsError."""
-        row_reads = [
-            (rows, partial(self.renormalized_rows.__setitem__, index)) for index, rows in self.renormalized_rows.items()
+        """Magnitudes, renormalised rows and loads that are still on a device; reading may raise NumericsError."""
+        reads = [
+            (tensor, partial(by_index.__setitem__, index))
+            for by_index in (self.renormalized_rows, self.expert_loads)
+            for index, tensor in by_index.items()
         ]
-        return [*self.magnitudes.pending_reads(), *row_reads]
+        return [*self.magnitudes.pending_reads(), *reads]
 
     def note_renormalized(self, index: int, rows: torch.Tensor) -> None:
         before = self.renormalized_rows.get(index)  # on the host, if a vote has read it before a member was lost
@@ -140,6 +144,13 @@ class SummingSink:
         exponent = self._gradients.exponents.get(target.index, 0)
         magnitudes = self._gradients.sums[span.bucket].add(dense(gradient).reshape(-1), span.start, exponent)
         self._gradients.magnitudes.add([(target, self._micro_batch)], magnitudes)
+
+    def add_load(self, bias: torch.Tensor, load: torch.Tensor) -> None:
+        """Count a router's choices together with its layer's gradients, so that they count once as well."""
+        if (target := self._targets.get(bias)) is not None:
+            loads = self._gradients.expert_loads
+            before = loads.get(target.index)  # on the host, if a vote has read it before a failure
+            loads[target.index] = load if before is None else before.to(load.device, non_blocking=True) + load
 
     def add_product(self, parameter: torch.Tensor, rows: torch.Tensor, columns: torch.Tensor) -> None:
         if parameter in self._targets:

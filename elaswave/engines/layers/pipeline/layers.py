@@ -12,6 +12,7 @@ from elaswave.core.profile import Profile
 from elaswave.engines.layers.models.shape import SMALL_SHARE
 from elaswave.engines.layers.models.transformer import LayerSpec
 from elaswave.engines.layers.pipeline.copies import (
+    ListedLayer,
     ListedModules,
     SkipInit,
     check_layer,
@@ -21,12 +22,17 @@ from elaswave.engines.layers.pipeline.copies import (
 )
 from elaswave.engines.layers.pipeline.counting import LossSum
 from elaswave.engines.layers.pipeline.embeddings import limits_of
+from elaswave.engines.layers.pipeline.experts import biases_of
 from elaswave.engines.layers.pipeline.table import ParameterUse, Table, tabulate
 from elaswave.errors import ConfigError
 
 
 class Layers:
-    """The layers of a model; `norm_limits` has the `max_norm` of embeddings, by index of the parameter.
+    """The layers of a model.
+
+    Attributes:
+        norm_limits: the `max_norm` of embeddings, by index of the parameter.
+        bias_rates: the step size of routers' biases, by index of the parameter.
 
     Args:
         model: an object with `layers()`, which lists modules or LayerSpecs, and `loss_sum(output, targets)`; or the
@@ -41,14 +47,17 @@ class Layers:
         self._entries = _entries_of(model)
         self.loss_sum = loss or _loss_of(model)
         self.num_layers = len(self._entries)
-        given = [entry.name if isinstance(entry, LayerSpec) else "" for entry in self._entries]
+        given = [entry.name for entry in self._entries]
         self.names = tuple(name or str(number) for number, name in enumerate(given))
         if twice := sorted({name for name in self.names if self.names.count(name) > 1}):
             raise model_error(model, f"layers have the same name {twice[0]!r}; give each a name of its own")
-        modules = {number: entry for number, entry in enumerate(self._entries) if isinstance(entry, nn.Module)}
-        self.listed = ListedModules(modules, self.names)
+        listed = {number: entry for number, entry in enumerate(self._entries) if isinstance(entry, ListedLayer)}
+        self.listed = ListedModules(listed, self.names)
         skeletons = [self._skeleton(number) for number in range(self.num_layers)]
-        self._matrix_elements = tuple(_elements_multiplied(skeleton) for skeleton in skeletons)
+        self._matrix_elements = tuple(
+            sum(map(_elements_multiplied, self.listed.originals.get(number, [skeleton])))
+            for number, skeleton in enumerate(skeletons)
+        )
         uses = [self._parameter_uses(number, skeleton) for number, skeleton in enumerate(skeletons)]
         self._measured_costs: tuple[float, ...] | None = None
         self._needing_init: set[int] = set()  # layers that can't be built under `SkipInit`
@@ -58,6 +67,13 @@ class Layers:
             self.norm_limits = limits_of(skeletons, self.names, self.table)
         except ValueError as error:
             raise model_error(model, str(error)) from error
+        self.bias_rates = {
+            index: rates[parameter]
+            for number, skeleton in enumerate(skeletons)
+            if (rates := biases_of(skeleton))
+            for parameter, (_, index) in zip(skeleton.parameters(), self.table.of_layer(number), strict=True)
+            if parameter in rates
+        }
 
     def build(self, number: int) -> nn.Module:
         """A new layer `number` with its initial values; each use of a shared weight has a parameter of its own."""
@@ -133,7 +149,7 @@ class Layers:
         first = {self.table.parameters[index].uses[0] for _, index in self.table.of_layer(number)}
         shared = {
             id(parameter)
-            for name, parameter in entry.named_parameters()
+            for name, parameter in entry.module.named_parameters()
             if (number, name) in first and dtype is parameter.dtype
         }
         copied = self._copy_listed(
@@ -216,7 +232,7 @@ class Layers:
 
     def _copy_listed(self, number: int, replace: Callable[[nn.Parameter], nn.Parameter]) -> nn.Module:
         try:
-            return copy_of(self.listed.modules[number], replace).cpu()
+            return copy_of(self.listed.modules[number], replace, originals=self.listed.originals[number]).cpu()
         except (RuntimeError, TypeError) as error:
             why = f"layer {self.names[number]} cannot be copied: {error}; list a LayerSpec that makes it"
             raise model_error(self._model, why) from error
@@ -224,7 +240,7 @@ class Layers:
     def _skeleton(self, number: int) -> nn.Module:
         """Layer `number` with its shapes, if possible without allocated memory."""
         entry = self._entries[number]
-        module = entry if isinstance(entry, nn.Module) else self._build_without_values(number, entry)
+        module = entry.module if isinstance(entry, ListedLayer) else self._build_without_values(number, entry)
         check_layer(self._model, self.names[number], module)
         return module
 
@@ -292,7 +308,7 @@ def _seeded(seed: int, number: int) -> Iterator[None]:
         yield
 
 
-def _entries_of(model: object) -> tuple[nn.Module | LayerSpec, ...]:
+def _entries_of(model: object) -> tuple[ListedLayer | LayerSpec, ...]:
     if isinstance(model, Sequence | nn.Sequential | nn.ModuleList) and not hasattr(model, "layers"):
         entries = list(model)
     elif callable(list_layers := getattr(model, "layers", None)) and not isinstance(list_layers, nn.Module):
@@ -302,9 +318,9 @@ def _entries_of(model: object) -> tuple[nn.Module | LayerSpec, ...]:
     if not entries:
         raise model_error(model, "it has no layers; list at least one")
     for number, entry in enumerate(entries):
-        if not isinstance(entry, nn.Module | LayerSpec):
+        if not isinstance(entry, nn.Module | ListedLayer | LayerSpec):
             raise model_error(model, f"layer {number} is a {type(entry).__name__}; list modules or LayerSpecs")
-    return tuple(entries)
+    return tuple(ListedLayer(entry, "", [entry]) if isinstance(entry, nn.Module) else entry for entry in entries)
 
 
 def _loss_of(model: object) -> LossSum:

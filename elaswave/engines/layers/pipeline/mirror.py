@@ -35,12 +35,15 @@ class Mirror:
             for number, module in listed.modules.items()
             for parameter, (_, index) in zip(module.parameters(), table.of_layer(number), strict=True)
         }
-        self._requires_grad = [parameter.requires_grad for parameter, _ in self._parameters.values()]
+        self._originals = [module for modules in listed.originals.values() for module in modules]
+        self._requires_grad = [
+            (parameter, parameter.requires_grad) for module in self._originals for parameter in module.parameters()
+        ]
         self._shared: list[nn.Parameter] = []
         self._separate: list[tuple[nn.Parameter, nn.Parameter]] = []
         self._noted_versions: list[tuple[int, int]] = []
         self._handles: list[RemovableHandle] = []
-        self._refusal_hooks: dict[int, RemovableHandle] = {}
+        self._refusal_hooks: dict[nn.Module, RemovableHandle] = {}
 
     def __contains__(self, parameter: nn.Parameter) -> bool:
         return id(parameter) in self._parameters
@@ -48,7 +51,7 @@ class Mirror:
     def follow(self, computing: Mapping[int, Sequence[tuple[nn.Parameter, int]]]) -> None:
         """Adapt to a new layout: parameters either share memory with those of the computation, or have none."""
         if not self._handles:
-            for module in self._listed.modules.values():
+            for module in self._originals:
                 protect_listed_module(module)
                 self._handles += [
                     module.register_state_dict_pre_hook(_refuse_if_absent),
@@ -67,13 +70,13 @@ class Mirror:
                 parameter.data = torch.tensor(torch.nan, dtype=torch.float32).expand(parameter.shape)
         for number, module in self._listed.modules.items():
             lacks_weights = any(id(parameter) not in shared_ids for parameter in module.parameters())
-            self._mark_missing(number, module, absent=lacks_weights)
+            self._mark_missing(number, absent=lacks_weights)
         self.note_versions()
 
     def dismiss(self) -> None:
         """Mark all weights as missing, as this worker has not trained and will not."""
         self.follow({})
-        for module in self._listed.modules.values():
+        for module in self._originals:
             vars(module)[ABSENT] = TOO_LATE
 
     def note_versions(self) -> None:
@@ -95,32 +98,33 @@ class Mirror:
         return addresses != old_addresses, versions != old_versions
 
     def has_requires_grad_changed(self) -> bool:
-        return self._requires_grad != [parameter.requires_grad for parameter, _ in self._parameters.values()]
+        return any(parameter.requires_grad is not before for parameter, before in self._requires_grad)
 
     def fill(self, values: Callable[[int], torch.Tensor]) -> None:
         """Give every parameter of the script its own memory."""
         for parameter, index in self._parameters.values():
             parameter.data = values(index).clone()
-        for number, module in self._listed.modules.items():
-            self._mark_missing(number, module, absent=False)
+        for number in self._listed.modules:
+            self._mark_missing(number, absent=False)
 
     def release(self) -> None:
         for handle in self._handles:
             handle.remove()
-        for module in self._listed.modules.values():
+        for module in self._originals:
             release_listed_module(module)
         self._handles = []
         self._shared = []
         self._separate = []
         self._noted_versions = []
 
-    def _mark_missing(self, number: int, module: nn.Module, *, absent: bool) -> None:
-        if absent and number not in self._refusal_hooks:
-            vars(module)[ABSENT] = ELSEWHERE
-            self._refusal_hooks[number] = module.register_forward_pre_hook(_refuse_if_absent)
-        elif not absent and number in self._refusal_hooks:
-            del vars(module)[ABSENT]
-            self._refusal_hooks.pop(number).remove()
+    def _mark_missing(self, number: int, *, absent: bool) -> None:
+        for module in self._listed.originals[number]:
+            if absent and module not in self._refusal_hooks:
+                vars(module)[ABSENT] = ELSEWHERE
+                self._refusal_hooks[module] = module.register_forward_pre_hook(_refuse_if_absent)
+            elif not absent and module in self._refusal_hooks:
+                del vars(module)[ABSENT]
+                self._refusal_hooks.pop(module).remove()
 
 
 # Hooks are functions without state, so that modules can still be copied and pickled.

@@ -18,6 +18,7 @@ from elaswave.engines.layers.pipeline import modules
 from elaswave.engines.layers.pipeline.copies import ChangeWatch, refusing_changes
 from elaswave.engines.layers.pipeline.counting import Loss
 from elaswave.engines.layers.pipeline.embeddings import protect_layer
+from elaswave.engines.layers.pipeline.experts import Loads, counting_loads
 from elaswave.engines.layers.pipeline.gradients import SquaringSink, StageGradients, SummingSink, SumTarget
 from elaswave.engines.layers.pipeline.layers import Layers
 from elaswave.engines.layers.pipeline.meter import DeviceMeter, Meter
@@ -49,6 +50,7 @@ class Pass:
     inputs: Tensors  # received activations, detached; those that take a gradient require one
     ends: tuple[GradientEdge, ...]  # of the graph, for outputs that take a gradient
     missing: tuple[Range, ...]
+    expert_loads: Loads
     sums_squares: bool = False  # sum the squares of gradients instead
     gradients: dict[torch.Tensor, torch.Tensor] = field(default_factory=dict)
     deferred: DeferredProducts = field(default_factory=DeferredProducts)
@@ -108,7 +110,7 @@ class Stage:
         self.loss.set_device(device)
         self.meter = DeviceMeter(self.layers.num_layers, device)
         self._seeded_layers = SeededLayers(self.layers.seed, generators(device))
-        self.weights = Weights(self.weights.buckets, self._dtype, partial(pinned, device=device))
+        self.weights = Weights(self.weights.buckets, self._dtype, partial(pinned, device=device), aligns=False)
         self.weights.device_parts = self._device_weights.parts
         self.gradients = StageGradients(self.weights.buckets, partial(self._make_accumulator, device=device))
 
@@ -265,8 +267,11 @@ class Stage:
             incoming = ()
             x = cast(copy_to_device(inputs, self.device), self._dtype)
 
+        expert_loads: Loads = {}
+
         def compute() -> Tensors:
-            output = self._compute((step, ids), start, stop, x)
+            with counting_loads(expert_loads):
+                output = self._compute((step, ids), start, stop, x)
             if not is_last_leg:
                 return modules.as_tuple(output)
             output = output if isinstance(output, Mapping) else as_argument(modules.as_tuple(output))
@@ -280,6 +285,7 @@ class Stage:
                 inputs=incoming,
                 ends=tuple(get_gradient_edge(x) for x in outputs if x.requires_grad),
                 missing=missing,
+                expert_loads=expert_loads,
                 sums_squares=self.sums_squares(step),
             )
         return outputs
@@ -345,6 +351,8 @@ class Stage:
             sink.add(parameter, gradient)
         if isinstance(sink, SquaringSink):
             sink.close()
+        for bias, load in leg.expert_loads.items():
+            sums.add_load(bias, load)
         self.gradients.record(micro_batch, within(leg.missing, start, stop))
 
     def _summing_sink(self, micro_batch: int, start: int, stop: int, missing: tuple[Range, ...]) -> SummingSink:

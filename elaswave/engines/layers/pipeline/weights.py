@@ -2,6 +2,10 @@
 
 Each step overwrites the weights of the last one. If it is rolled back, they are restored from the shards' master
 weights, which exist in two versions.
+
+The rounding of some CPU kernels depends on the address of their operands, as that of a product with a single row. So
+each unit has the alignment that it has in the flat order of the whole model. Where its place in a bucket has another,
+as behind a layer with an odd number of elements, it is copied.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -10,7 +14,7 @@ import torch
 from torch import nn
 
 from elaswave.base.device import Wait, allocate
-from elaswave.engines.layers.pipeline.copies import with_same_hooks
+from elaswave.engines.layers.pipeline.copies import ALIGNMENT, with_same_hooks
 from elaswave.engines.layers.pipeline.table import BucketKey, Buckets
 from elaswave.state.numerics.digests import Digests
 from elaswave.state.zero.schema import MASTER
@@ -23,22 +27,32 @@ SPARE_DIVISOR = 4  # a new bucket gets a quarter more memory, for units that joi
 class Weights:
     """Weights in the dtype of the computation; in a new layout they stay in their memory until the next version."""
 
-    def __init__(self, buckets: Buckets, dtype: torch.dtype, allocate: Callable[..., torch.Tensor] = allocate) -> None:
+    def __init__(
+        self,
+        buckets: Buckets,
+        dtype: torch.dtype,
+        allocate: Callable[..., torch.Tensor] = allocate,
+        *,
+        aligns: bool = True,
+    ) -> None:
+        """Without `aligns`, units stay where they arrive: a device computes with copies of its own."""
         self.buckets = buckets
         self.dtype = dtype
         self._allocate = allocate
+        self._aligns = aligns
         self.versions: dict[int, int] = {}  # per unit, the step whose weights it has; incomplete units are missing
         self.has_new_memory = True  # the memory of some unit has changed; reset by whoever handles this
         self.device_parts: Callable[[int, int], Parts | None] = lambda unit, version: None  # on the device, if any
         self._memory: dict[BucketKey, torch.Tensor] = {}
         self._units: dict[int, torch.Tensor] = {}
+        self._misaligned: dict[int, torch.Tensor] = {}  # by unit, its place in a bucket, from which it is copied
         self._arriving: list[torch.Event] = []
 
     @classmethod
     def carried_over(cls, before: "Weights", buckets: Buckets, version: int) -> "Weights":
         """The weights of a new layout, in the memory of the old one; units that are not here at `version` are empty."""
         before.await_arrival()
-        new = cls(buckets, before.dtype, before._allocate)
+        new = cls(buckets, before.dtype, before._allocate, aligns=before._aligns)
         new._memory = before._memory
         new.device_parts = before.device_parts
         for unit in buckets.units:
@@ -73,8 +87,10 @@ class Weights:
         return flat[start : start + parameter.stop - parameter.start].view(parameter.shape)
 
     def put(self, unit: int, values: torch.Tensor, version: int) -> None:
-        """Set the weights of a unit, of any float dtype; used without a copy if the dtype is right."""
-        self._units[unit] = values.to(self.dtype)
+        """Set the weights of a unit, of any float dtype; used without a copy if dtype and alignment are right."""
+        values = values.to(self.dtype)
+        self._units[unit] = values if self._is_aligned(unit, values) else self._aligned_memory(unit).copy_(values)
+        self._misaligned.pop(unit, None)
         self.has_new_memory = True
         self.versions[unit] = version
 
@@ -82,6 +98,8 @@ class Weights:
         """Invalidate all weights, and prepare memory for the next version, unless that of a bucket is `provided`."""
         self.await_arrival()
         self.versions = {}
+        before_misaligned = self._misaligned
+        self._misaligned = {}
         provided = provided or {}
         own_keys = [key for key in self.buckets.keys if key not in provided]
         unused = [self._memory.pop(key) for key in list(self._memory) if key not in own_keys]
@@ -92,8 +110,25 @@ class Weights:
             for unit in key:
                 span = self.buckets.of_unit(unit)
                 before = self._units.get(unit)
-                self._units[unit] = memory[span.start : span.stop]
+                place = memory[span.start : span.stop]
+                if self._is_aligned(unit, place):
+                    self._units[unit] = place
+                else:
+                    self._misaligned[unit] = place
+                    if unit not in before_misaligned:
+                        self._units[unit] = self._aligned_memory(unit)
                 self.has_new_memory |= before is None or before.data_ptr() != self._units[unit].data_ptr()
+
+    def _offset_bytes(self, unit: int) -> int:
+        return self.buckets.table.unit_bounds[unit][0] * self.dtype.itemsize % ALIGNMENT
+
+    def _is_aligned(self, unit: int, values: torch.Tensor) -> bool:
+        return not (self._aligns and values.numel()) or values.data_ptr() % ALIGNMENT == self._offset_bytes(unit)
+
+    def _aligned_memory(self, unit: int) -> torch.Tensor:
+        start, stop = self.buckets.table.unit_bounds[unit]
+        skipped = self._offset_bytes(unit) // self.dtype.itemsize
+        return self._allocate(skipped + stop - start, self.dtype)[skipped:]
 
     def _reuse_or_allocate(self, unused: list[torch.Tensor], num_elements: int) -> torch.Tensor:
         """The smallest unused memory for this number of elements; or new memory, with some spare."""
@@ -103,7 +138,10 @@ class Weights:
         return self._allocate(num_elements, self.dtype, spare=num_elements // SPARE_DIVISOR)
 
     def mark_filled(self, units: Iterable[int], version: int) -> None:
-        self.versions.update((unit, version) for unit in units)
+        for unit in units:
+            if unit in self._misaligned:
+                self._units[unit].copy_(self._misaligned[unit])
+            self.versions[unit] = version
 
     def damaged_units(self, version: int, expected: Sequence[int], digests: Digests) -> list[int]:
         """The units of this version whose digest is not the `expected` one."""
