@@ -11,6 +11,8 @@ from elaswave.base import linux
 from elaswave.base.topology import MACHINE_DIGITS
 
 _STOPPED_STATES = frozenset("tT")
+_RUNNING_STATES = frozenset("RD")
+_CPU_TIME_FIELDS = slice(11, 15)  # fields 14 to 17 in proc_pid_stat(5)
 _EXIT_STATUS_FIELD = 49  # field 52 in proc_pid_stat(5)
 
 
@@ -27,6 +29,45 @@ def is_stopped(pid: int) -> bool:
     """Whether a process is in state T: stopped by a signal or a debugger."""
     fields = _stat(pid)
     return fields is not None and fields[0] in _STOPPED_STATES
+
+
+def is_running(pid: int) -> bool:
+    """Whether the main thread of a process runs, waits for a processor, or waits for a disk."""
+    fields = _stat(pid)
+    return fields is not None and fields[0] in _RUNNING_STATES
+
+
+def cpu_seconds(pid: int) -> float:
+    """Processor time of a process, and of those of its children that have ended."""
+    fields = _stat(pid)
+    return 0.0 if fields is None else sum(map(int, fields[_CPU_TIME_FIELDS])) / os.sysconf("SC_CLK_TCK")
+
+
+def io_bytes(pid: int) -> int:
+    """How much a process has read and written."""
+    try:
+        lines = Path(f"/proc/{pid}/io").read_text().splitlines()
+    except OSError:
+        return 0
+    return sum(int(line.split()[1]) for line in lines if line.startswith(("rchar:", "wchar:")))
+
+
+def children(pid: int) -> list[int]:
+    """The processes that its main thread has started."""
+    try:
+        return [int(word) for word in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
+    except OSError:
+        return []
+
+
+def read_memory_file(pid: int, name: str) -> bytes | None:
+    """The content of a file that a process has made by `memfd_create`; None if it has none of this name."""
+    with contextlib.suppress(OSError), os.scandir(f"/proc/{pid}/fd") as descriptors:
+        for descriptor in descriptors:
+            with contextlib.suppress(OSError):
+                if os.readlink(descriptor.path) == f"/memfd:{name} (deleted)":
+                    return Path(descriptor.path).read_bytes()
+    return None
 
 
 def exit_code(pid: int) -> int | None:

@@ -24,6 +24,7 @@ It writes report.html, report.json and trace.json into the run's folder.
 Exit status: 0 the run is live, finished or was stopped by a signal, 1 it has
 failed or was lost, 2 there is no such run."""
 
+REMARKS_MAX = 5  # the page has all
 NAME_WIDTH = 14  # width of the names in the list of facts
 
 
@@ -95,6 +96,9 @@ def facts(report: RunReport) -> list[tuple[str, str]]:
         )
         for healing in report.healings
     )
+    hangs = [("hang", f"rank {death.rank}: {death.evidence}") for death in report.history.deaths if death.silent_s]
+    warnings = [("warning", note.text) for note in report.history.notes if note.kind == "warning"]
+    rows += [*hangs[-REMARKS_MAX:], *list(dict.fromkeys(warnings))[-REMARKS_MAX:]]
     if rechecks := rechecks_text(report.history):
         rows.append(("rechecked", rechecks))
     if report.devices:

@@ -65,6 +65,9 @@ class Elasticity(Section):
     first batch of each of the first eight shapes, and the only worker that has the state."""
     hang_s: Seconds = 10.0
     """Lower bound of that limit; capped at three quarters of `collective_timeout_s`."""
+    on_hang: Annotated[Literal["auto", "replace", "warn"], Field(repr=False)] = "auto"
+    """What follows when a worker [hangs](stuck.md), after its stacks were saved: `replace` it, or only `warn`. `auto`
+    replaces a worker of a job, and warns of an unedited script that keeps its own processes."""
     tries: Count = 20
     """End the job when workers are lost in the same step this many times in a row: the step itself kills or hangs them.
     0: no limit. An exception that repeats ends the job sooner."""

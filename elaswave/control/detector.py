@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Timeouts:
-    """Durations in seconds; the first seven are the settings of the same names in `[elasticity]`."""
+    """Durations in seconds, and what follows a hang; all but the last three are the settings in `[elasticity]`."""
 
     heartbeat_s: float = 0.2  # interval of heartbeats; at most half of `suspicion_s`
     suspicion_s: float = 2.0  # silence after which a worker or a node counts as dead (the lease)
@@ -27,6 +27,10 @@ class Timeouts:
     rejoin_timeout_s: float = 1800.0  # how long a node that was cut off keeps looking for its job
     leave_timeout_s: float = 20.0  # how long a planned leave may take
     young_s: float = 0.0  # a worker lost within this time of joining counts as an early loss; 0: none does
+    hang_s: float = 10.0
+    hang_factor: float = 10.0
+    collective_timeout_s: float = 600.0
+    on_hang: str = "auto"
     loss_coalesce_s: float = 0.002  # losses this close together share one view
     join_coalesce_s: float = 0.03  # joins this close together share one view
     # how long the first seed waits for an existing primary to contact it before it becomes the primary
@@ -63,6 +67,7 @@ STOPPED_SHARE = 0.5
 """A silent process in state T counts as dead after this share of the lease: it can't resume by itself."""
 BUSY_FACTOR = 2.0
 """A silent process that isn't stopped may hold the interpreter lock in a long call: it gets this many leases."""
+UNKNOWN_SHARE = 0.75  # timeout for work of unknown duration, as a share of the longest wait between members
 AWAITED_S = 3.0  # a blocked worker reports every second which worker blocks it; a report counts for this long
 
 

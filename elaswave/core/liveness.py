@@ -5,6 +5,7 @@ from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from elaswave.config import Elasticity
+from elaswave.control.detector import UNKNOWN_SHARE
 from elaswave.errors import LaunchError
 from elaswave.run.events import Phase, StepPart
 
@@ -14,7 +15,6 @@ if TYPE_CHECKING:
 
 REMEMBERED = 8  # number of last steps whose longest duration is the estimate for the next
 KNOWN_AFTER = 2  # steps with the same layers before the estimate is used: the first may compile them
-UNKNOWN_SHARE = 0.75  # patience for work of unknown duration, as a share of the longest wait between members
 LOADING = "loading"  # name of the wait for a batch
 GROWTH = 4.0
 LOSSES_MAX = 9

@@ -12,7 +12,8 @@ from dataclasses import dataclass, replace
 from signal import SIGINT
 from typing import Self
 
-from elaswave.base.clock import Deadline
+from elaswave.base import stack_text, stacks
+from elaswave.base.clock import SYSTEM, Deadline
 from elaswave.base.life_mutex import LifeMutex
 from elaswave.base.topology import View
 from elaswave.control.protocol import messages as msg
@@ -32,6 +33,8 @@ LOCAL_RANK = "ELASWAVE_LOCAL_RANK"
 """Replaces torchrun's `LOCAL_RANK` where that is hidden from a framework that would act on it."""
 SPARE_POLL_S = 1.0
 CLOSE_TIMEOUT_S = 1.0
+STACKS_EVERY_S = 1.0  # a worker that has reached no new point for this long publishes its stacks
+STACK_REPEATED_S = 10.0  # a worker that waits for another one sends its stack this often
 WHY_MAX = 256
 ERROR_MAX = 2000
 
@@ -112,6 +115,7 @@ class NodeClient(NodeClientCore):
         self._lock = threading.Lock()
         self._stopping = threading.Event()
         self._heartbeats: threading.Thread | None = None
+        self._stack_sent_at: dict[str, float] = {}  # by the worker that this one waits for
         self.was_signalled = False
         self.memory_inode = os.fstat(life_mutex.descriptor).st_ino
 
@@ -144,6 +148,7 @@ class NodeClient(NodeClientCore):
         self._send_hello(deadline)
 
     def _send_hello(self, deadline: Deadline) -> None:
+        stacks.enable()
         while not self._stream.channel.ready:
             self._exchange_messages(deadline, "authenticate")
         spare = is_spare()
@@ -270,6 +275,7 @@ class NodeClient(NodeClientCore):
         """Report the point that this worker has reached. After `patience_s` there it counts as hung; 0: never."""
         points = self._pulse.points + 1
         this_worker.step = step
+        self._stack_sent_at.clear()
         self._pulse = msg.Pulse(step=step, stage=stage, points=points, patience_s=patience_s)
 
     def report_waiting(self, waits: bool) -> None:
@@ -287,7 +293,12 @@ class NodeClient(NodeClientCore):
 
     def report_awaited(self, worker_id: str, why: str, waited_s: float, *, is_guess: bool = False) -> None:
         """Report that this worker has waited so long for another one, whose node then checks whether that hangs."""
-        self._send(msg.Await(worker_id=worker_id, why=why[:WHY_MAX], waited_s=waited_s, is_guess=is_guess))
+        now = SYSTEM.monotonic()
+        stack = ""
+        if now - self._stack_sent_at.get(worker_id, -STACK_REPEATED_S) >= STACK_REPEATED_S:
+            self._stack_sent_at[worker_id] = now
+            stack = stack_text.of_main_thread(stacks.capture())[: msg.TEXT_MAX]
+        self._send(msg.Await(worker_id=worker_id, why=why[:WHY_MAX], waited_s=waited_s, is_guess=is_guess, stack=stack))
 
     def depart(self, *, replace: bool = False) -> None:
         """Leave by the next view, which interrupts no other worker; `replace`: a spare takes over the rank in it."""
@@ -339,7 +350,13 @@ class NodeClient(NodeClientCore):
 
     def _send_heartbeats(self, interval_s: float) -> None:
         """Send heartbeats from a separate thread, so that a long computation doesn't look like a dead process."""
+        points = self._pulse.points
+        stacks_due = Deadline(STACKS_EVERY_S)
         while not self._stopping.wait(interval_s):
+            if stacks_due.passed():
+                stacks.publish(self._pulse.points == points and self._pulse.patience_s > 0)
+                points = self._pulse.points
+                stacks_due = Deadline(STACKS_EVERY_S)
             with self._lock:
                 if self._stream.fileno() < 0:
                     return

@@ -1,15 +1,17 @@
 """A worker whose main thread hangs while its heartbeats go on is found, taken out and replaced; the bits stay."""
 
+import re
 from pathlib import Path
 
 from support.training import TINY, MiniJob, Starter, digests, fault
 
 
-def test_a_worker_that_hangs_with_live_heartbeats_is_replaced(starter: Starter, folder: Path) -> None:
+def test_a_worker_that_hangs_with_live_heartbeats_is_replaced(starter: Starter, folder: Path, monkeypatch) -> None:
     patience = ["--elasticity.hang_s", "4"]
     steps = {"config": TINY.format(steps=10), "overrides": patience}
     with MiniJob(starter, folder.with_name("one"), workers=1, **steps) as job:
         unharmed = digests(job.wait())
+    monkeypatch.setenv("ELASWAVE_RUN_FOLDER", str(folder))  # this process is the agent
     with MiniJob(starter, folder, faults=fault([2], "forward", step=8, what="hold"), **steps) as job:
         history = job.wait()
     assert digests(history) == unharmed
@@ -17,4 +19,11 @@ def test_a_worker_that_hangs_with_live_heartbeats_is_replaced(starter: Starter, 
     assert death.rank == 2
     assert "it hangs" in death.evidence
     assert "since forward of step 8 began" in death.evidence
+    (saved,) = (folder / "stacks").iterdir()
+    hung, *waiting = saved.read_text().split("\n== ")
+    assert f"see stacks/{saved.name}" in death.evidence
+    assert re.search(r"it hangs at \w+\.py:\d+ in \w+: ", death.evidence)
+    assert "injector.py" in hung
+    assert waiting
+    assert all("has waited for it" in section and "mesh.py" in section for section in waiting)
     assert [recovered.lost for recovered in history.recovered if recovered.lost] == [[2]] * 3

@@ -360,3 +360,24 @@ def test_a_framework_that_is_not_elastic_keeps_its_processes_on_several_nodes(te
     agents = [start(job, text, "2") for _ in "ab"]
     assert [job.ended(agent) for agent in agents] == [status] * 2, job.story()
     assert told in "".join(map(job.output, agents))
+
+
+HANGS = f"""{GROUP}import time, torch
+dist.barrier()
+if dist.get_rank() == 1 and not os.path.exists("hung"):
+    open("hung", "w").close()
+    time.sleep(600)
+dist.all_reduce(torch.ones(1))
+"""
+
+
+def test_a_script_that_stands_still_is_noticed_on_all_nodes_and_its_line_is_named(job: ToyJob):
+    (job.folder / "script.py").write_text(HANGS)
+    started = {"options": ["--rdzv-conf=hang_s=0.5,on_hang=replace"], "command": ["script.py"], "environment": FORKED}
+    agents = [job.torchrun(1, "2", **started) for _ in range(2)]
+    assert [job.ended(agent) for agent in agents] == [0, 0], job.story()
+    shown = "".join(map(job.output, agents))
+    assert "rank 0 is at script.py:8 in <module>, having begun 2 collectives" in shown
+    assert "rank 1 is at script.py:7 in <module>, having begun 1 collective;" in shown
+    assert shown.count("was ended: it hangs at script.py:7 in <module>; all processes began again on 2 nodes") == 2
+    assert len(list(job.folder.glob("**/stacks/*.txt"))) == 2

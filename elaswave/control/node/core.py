@@ -266,12 +266,12 @@ class NodeCore:
                 self.is_told_to_stop = True
             case msg.Suspect(worker_id=worker_id):
                 self.workers.suspected(worker_id)
-            case msg.Await(worker_id=worker_id):
-                self.workers.awaited(now, worker_id)
+            case msg.Await():
+                self.workers.awaited(now, message)
             case msg.Turned(turn=turn, worker_id="", reason=reason):
                 self._end_with(now, msg.ERRORS[turn](reason))
             case msg.Turned(turn=msg.Turn.FENCED) if self.view and self.view.member(message.worker_id):
-                self.workers.evict(now, message.worker_id, message.reason)
+                self.workers.evict(now, message.worker_id, message.reason, is_deadlocked=message.is_deadlocked)
             case msg.Turned():
                 self.workers.turn_away(now, message)
             case _:

@@ -4,7 +4,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
 from elaswave.base.topology import View
-from elaswave.control.detector import AWAITED_S, Evidence, Timeouts, examine_worker
+from elaswave.control.detector import Evidence, Timeouts, examine_worker
+from elaswave.control.node.hangs import SaveStacks, Warn, describe_hang
+from elaswave.control.node.worker import Worker
 from elaswave.control.primary.membership import RecordEvent, lowest_free
 from elaswave.control.protocol import messages as msg
 from elaswave.run.event_fields import Death, SilenceFields, Spare
@@ -28,58 +30,7 @@ class ToPrimary:
     message: msg.Message
 
 
-WorkerAction = ToWorker | Kill | RecordEvent | ToPrimary
-
-
-@dataclass(slots=True)
-class Worker:
-    worker_id: str
-    pid: int
-    local_rank: int  # -1 for a waiting spare
-    spare: bool
-    # when its first and its last message arrived
-    connected_at: float
-    heard_at: float
-    join: msg.Join | None = None  # its join message; None before
-    stands_by: bool = False  # a spare that joins only after it was activated
-    is_main: bool = False  # it has sent `IsMain`
-    ends_script: bool = False  # a successor that runs the code after a training, for which it need not join
-    rank: int = -1  # in the newest view that contains it; -1 before any
-    replaces: str = ""  # worker id of the worker that it replaces, or empty
-    fate: msg.Fate | None = None  # how it has ended, when that was planned
-    turned_away: msg.Turn | None = None  # why it was asked to stop, if it was
-    suspected: bool = False  # another worker has reported that it doesn't respond
-    sent_epoch: int = msg.NO_EPOCH  # epoch of the last view sent to it
-    kill_at: float | None = None  # when to kill it if it has not stopped by then
-    error: str = ""  # the error that it reported before its end
-    silent_s: float = 0.0  # how long it had made no progress when it was killed for that
-    killed_for: str = ""  # why it was killed although it lived
-    final_step: int | None = None  # of a dead worker: the last step of its training, once that has ended here
-    # its last heartbeat, and when it last made progress or waited for others
-    progress: msg.Pulse = field(default_factory=msg.Pulse)
-    progressed_at: float = 0.0
-    awaited_at: float = float("-inf")  # when another worker last reported to be blocked by it
-
-    def is_overdue(self, now: float) -> bool:
-        """Whether it has made no progress for too long."""
-        return 0 < self.progress.patience_s <= now - self.progressed_at
-
-    @property
-    def has_ended(self) -> bool:
-        """It has been stopped or has finished: its end doesn't count as a loss."""
-        return self.turned_away is not None or self.fate is not None
-
-    def record(self) -> msg.WorkerRecord | None:
-        if self.join is None or self.spare or self.has_ended:
-            return None
-        return msg.WorkerRecord(
-            worker_id=self.worker_id,
-            pid=self.pid,
-            local_rank=self.local_rank,
-            join=self.join,
-            replaces=self.replaces,
-            member=self.rank >= 0,
-        )
+WorkerAction = ToWorker | Kill | RecordEvent | ToPrimary | SaveStacks | Warn
 
 
 @dataclass(slots=True)
@@ -116,6 +67,7 @@ class NodeWorkers:
     expected_workers: int
     timeouts: Timeouts
     is_stopped: Callable[[int], bool]  # whether the process with this pid is in state T
+    stacks_of: Callable[[int, bool], str] = lambda pid, is_silent: ""  # see `stacks.read`
     leaving: bool = False
     finished: bool = False
     report_is_due: bool = False  # the primary needs a new report
@@ -484,13 +436,17 @@ class NodeWorkers:
         if worker_id in self._workers:
             self._workers[worker_id].suspected = True
 
-    def awaited(self, now: float, worker_id: str) -> None:
-        if worker_id in self._workers:
-            self._workers[worker_id].awaited_at = now
+    def awaited(self, now: float, report: msg.Await) -> None:
+        if report.worker_id in self._workers:
+            self._workers[report.worker_id].waiters.add(now, report)
 
-    def evict(self, now: float, worker_id: str, reason: str) -> None:
+    def evict(self, now: float, worker_id: str, reason: str, *, is_deadlocked: bool = False) -> None:
         worker = self._workers.get(worker_id)
-        if worker is not None and not worker.has_ended:
+        if worker is None or worker.has_ended:
+            return
+        if is_deadlocked:
+            self._on_hang(now, worker, reason, max((report.waited_s for report in worker.waiters.at(now)), default=0.0))
+        else:
             self._declare_dead(now, worker, reason)
 
     def resumed(self, now: float) -> None:
@@ -541,22 +497,40 @@ class NodeWorkers:
             suspected=worker.suspected,
             silence_s=now - worker.heard_at,
             age_s=now - worker.connected_at,
-            awaited=now - worker.awaited_at < AWAITED_S,
+            awaited=bool(worker.waiters.at(now)),
             still_s=still_s,
             patience_s=worker.progress.patience_s,
             others_overdue=sum(other.is_overdue(now) for other in self._workers.values() if other is not worker),
         )
         if verdict is None:
             return
-        evidence = str(verdict)
-        if worker.rank >= 0:
-            worker.silent_s = still_s if verdict is Evidence.HUNG else now - worker.heard_at
+        silent_s = still_s if verdict is Evidence.HUNG else now - worker.heard_at
         if verdict is Evidence.HUNG:
             point = f"{worker.progress.stage} of step {worker.progress.step + 1}"
-            evidence += f" ({still_s:.3g} s since {point} began; elasticity.hang_s is the least limit)"
-        self._declare_dead(now, worker, evidence)
+            how_long = f"{still_s:.3g} s since {point} began; elasticity.hang_s is the least limit"
+            self._on_hang(now, worker, f"{verdict} ({how_long})", silent_s)
+        elif verdict is Evidence.LEASE:
+            self._on_hang(now, worker, str(verdict), silent_s, is_silent=True)
+        else:
+            self._declare_dead(now, worker, str(verdict), silent_s)
 
-    def _declare_dead(self, now: float, worker: Worker, evidence: str) -> None:
+    def _on_hang(self, now: float, worker: Worker, why: str, silent_s: float, *, is_silent: bool = False) -> None:
+        """Save the stacks; then end the worker, or warn once for each point at which it hangs."""
+        if worker.warned_at_points == worker.progress.points:
+            return
+        worker.hangs += 1
+        name = f"rank-{worker.rank}-pid-{worker.pid}-hang-{worker.hangs}"
+        own_stacks = self.stacks_of(worker.pid, is_silent)
+        evidence, saved = describe_hang(name, why, own_stacks, worker.waiters.at(now), self._view)
+        self.actions += saved
+        if self.timeouts.on_hang == "warn":
+            worker.warned_at_points = worker.progress.points
+            self.actions.append(Warn(f"rank {worker.rank} (pid {worker.pid}) is left running: {evidence}"))
+        else:
+            self._declare_dead(now, worker, evidence, silent_s)
+
+    def _declare_dead(self, now: float, worker: Worker, evidence: str, silent_s: float = 0.0) -> None:
+        worker.silent_s = silent_s if worker.rank >= 0 else 0.0
         self.actions.append(ToWorker(worker.worker_id, msg.Turned(turn=msg.Turn.FENCED, reason=evidence)))
         worker.killed_for = evidence
         self._on_death(now, worker, evidence, kill=True)

@@ -246,7 +246,7 @@ class Coordinator:
         deadlock = self._wait_graph.deadlock(now, view)
         if deadlock is not None:
             victim, reason = deadlock
-            turned = msg.Turned(turn=msg.Turn.FENCED, reason=reason, worker_id=victim.worker_id)
+            turned = msg.Turned(turn=msg.Turn.FENCED, reason=reason, worker_id=victim.worker_id, is_deadlocked=True)
             actions.append(Send(victim.node_id, turned))
             self._wait_graph.forget()
 

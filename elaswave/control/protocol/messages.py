@@ -17,7 +17,7 @@ from elaswave.base.topology import View, ViewMember
 from elaswave.control.protocol.codec import from_json, to_json
 from elaswave.errors import Dismissed, ElasWaveError, Fenced, LaunchError, ProtocolError, RefusedError
 
-VERSION = 8  # both ends of a connection must have the same version
+VERSION = 9  # both ends of a connection must have the same version
 NO_EPOCH = -1  # stands for the epoch of a view where there is none, or none is known
 
 _ID = re.compile(r"[0-9a-f]{12}")
@@ -79,6 +79,7 @@ class Await(Message):
     waited_s: float  # time since the last message between the two
     by: str = ""  # the waiting worker, filled in by its node
     is_guess: bool = False  # it may wait for another member instead, so this is no part of a deadlock
+    stack: str = ""  # of the waiting worker's main thread; empty in most repetitions of the report
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -119,6 +120,7 @@ class Turned(Message):
     turn: Turn
     reason: str
     worker_id: str = ""
+    is_deadlocked: bool = False  # it is fenced only to end a deadlock, of which its node may just warn
 
 
 NODES_MAX = 1_000_000  # the limit of a job that sets none
@@ -371,6 +373,8 @@ def _check(message: Message) -> None:
         case Join():
             if len(message.address) > ADDRESS_KEYS_MAX or len(str(message.address)) > TEXT_MAX:
                 raise ProtocolError(f"Join.address: larger than {TEXT_MAX} characters")
+        case Await(stack=stack) if len(stack) > TEXT_MAX:
+            raise ProtocolError(f"Await: stack longer than {TEXT_MAX} characters")
         case Suspect(why=text) | Await(why=text) | Turned(reason=text) | Failed(error=text):
             if len(text) > TEXT_MAX:
                 raise ProtocolError(f"{type(message).__name__}: text longer than {TEXT_MAX} characters")

@@ -10,12 +10,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
 
-from elaswave.base import processes
+from elaswave.base import processes, stacks
 from elaswave.base.clock import SYSTEM, Clock, Deadline
+from elaswave.base.files import write_file
+from elaswave.base.log import agent_log
 from elaswave.base.topology import View
 from elaswave.control.detector import Evidence, Timeouts
 from elaswave.control.node.core import Action, CloseLink, ClosePeer, NodeCore, ToPeer, ToPrimary, WatchNode
 from elaswave.control.node.failover import Dial, Failover
+from elaswave.control.node.hangs import SaveStacks, Warn
 from elaswave.control.node.workers import Kill, NodeWorkers, ToWorker
 from elaswave.control.primary.membership import JobLimits, Published, RecordEvent
 from elaswave.control.protocol.messages import NODES_MAX, Failed, Fate, Join, NodeEntry, Terms, WorkerRecord
@@ -25,7 +28,7 @@ from elaswave.control.service.connections import NodeConnections, WorkerConnecti
 from elaswave.control.service.witness import file_witness
 from elaswave.errors import DeadlineExceeded, ElasWaveError, LaunchError
 from elaswave.run import run_folder as run_folders
-from elaswave.run.event_fields import Node, ViewChange
+from elaswave.run.event_fields import Error, Node, ViewChange
 from elaswave.run.events import Recorder
 
 TICKS_PER_HEARTBEAT = 4
@@ -112,7 +115,10 @@ class NodeService:
             ),
             timeouts=timeouts,
             workers=NodeWorkers(
-                expected_workers=self.expected_workers, timeouts=timeouts, is_stopped=processes.is_stopped
+                expected_workers=self.expected_workers,
+                timeouts=timeouts,
+                is_stopped=processes.is_stopped,
+                stacks_of=stacks.read,
             ),
             failover=Failover(
                 now=now,
@@ -210,6 +216,11 @@ class NodeService:
                 self._node_connections.watch_node(entry)
             case Kill(pid):
                 processes.kill_session(pid)
+            case SaveStacks():
+                _save_stacks(action)
+            case Warn(message):
+                agent_log.warning("%s", message)
+                self.recorder.emit(Error, message=message, is_warning=True)
             case RecordEvent(kind, fields):
                 self.recorder.emit(kind, **fields)
             case Published(view, follows):
@@ -320,6 +331,10 @@ class NodeService:
     def withdraw(self, fate: Fate) -> None:
         self._post_to_thread(lambda core, now: core.workers.withdraw(fate))
 
+    def report_hang(self, saved: SaveStacks, message: str) -> None:
+        """Of processes that don't join the job."""
+        self._call_in_thread(lambda core, now: core.actions.extend([saved, Warn(message)]))
+
     def give_up_successor(self) -> None:
         """The launcher starts no successor of the main worker."""
         self._post_to_thread(lambda core, now: core.workers.give_up_successor())
@@ -371,3 +386,14 @@ class NodeService:
             self.wait(lambda: self._has_left, deadline, "leave")
             return
         self._post_to_thread(lambda core, now: core.workers.kill_rest())
+
+
+def _save_stacks(saved: SaveStacks) -> None:
+    if (folder := run_folders.current_run_folder()) is None:
+        return
+    path = folder / saved.path
+    try:
+        path.parent.mkdir(exist_ok=True)
+        write_file(path, saved.text)
+    except OSError as error:
+        agent_log.warning("cannot write %s: %s", path, error)

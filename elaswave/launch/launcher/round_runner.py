@@ -22,6 +22,7 @@ from elaswave.launch.launcher.local_ranks import LocalRanks, Rank
 from elaswave.launch.launcher.peers import NoPeers, Peers, announcements_in
 from elaswave.launch.launcher.rounds import Announcement, Nodes, ProcessLoss, RoundPhase
 from elaswave.launch.launcher.spares import Spares
+from elaswave.launch.launcher.standstill import HangWatch
 from elaswave.launch.restarts import Action, RestartHistory, decide, shell_status
 from elaswave.launch.unedited import marks, progress
 
@@ -49,6 +50,7 @@ class RoundRunner:
         self._shortage_deadline: Deadline | None = None  # while there are too few nodes
 
         self._is_round_running = True
+        self._hang_watch = HangWatch(ranks.service, 0)
         self._began_s = SYSTEM.monotonic()
         self._began_wall_s = SYSTEM.wall()
         self._stopped_s = self._began_s
@@ -123,6 +125,8 @@ class RoundRunner:
             return
         if self._is_round_running and (self._exit_codes or self.has_peers):
             self._watch_round()
+        if self._is_round_running and self.keeps_processes:
+            self._watch_for_hang()
         if not self._is_round_running:
             self._prepare_round()
         self._renew_expectations()
@@ -162,6 +166,14 @@ class RoundRunner:
             if nodes and rounds.all_done(nodes):
                 self._finish()
 
+    def _watch_for_hang(self) -> None:
+        pids = {int(rank.environment["RANK"]): rank.process.pid for rank in self._living_ranks}
+        self._announce(replace(self._announcement, stall=self._hang_watch.stall(pids)))
+        hung_node = rounds.node_that_hangs(self._peers.nodes())
+        if (loss := self._hang_watch.check(pids, hung_node, self._peers.node_id)) is not None:
+            self._loss_report = None
+            self._stop_round(loss)
+
     def _first_loss(self, failures: dict[Rank, int]) -> ProcessLoss:
         losses = {rank: self._loss_of(rank, exit_code) for rank, exit_code in failures.items()}
         first_rank = min(losses, key=lambda rank: losses[rank].order)
@@ -183,6 +195,7 @@ class RoundRunner:
             phase=RoundPhase.STOPPING,
             port=free_port(),
             loss=loss,
+            stall=None,
             has_progressed=bool(snapshots_read - self._snapshots_read),
         )
         self._announce(stopping)
@@ -218,7 +231,7 @@ class RoundRunner:
     def rejoin_peers(self) -> None:
         """The node has joined the job anew, and its processes have been killed."""
         self._wait_for_peers(
-            replace(self._announcement, port=free_port(), phase=RoundPhase.READY, loss=None, nodes_seen="")
+            replace(self._announcement, port=free_port(), phase=RoundPhase.READY, loss=None, nodes_seen="", stall=None)
         )
 
     def _wait_for_peers(self, announcement: Announcement) -> None:
@@ -275,8 +288,9 @@ class RoundRunner:
         self._history = decision.history
         if decision.action is not Action.RESTART:
             self._fail(loss, decision.why)
-        how = f"{'died' if loss.exit_code < 0 else 'ended'}: {describe_exit(loss.exit_code)}"
-        self._restart_message = f"rank {loss.rank} (pid {loss.pid}) {how}; all processes began again{where}"
+        self._restart_message = (
+            f"rank {loss.rank} (pid {loss.pid}) {loss.description}; all processes began again{where}"
+        )
         return decision.delay_s
 
     def _show_traceback(self, loss: ProcessLoss) -> None:
@@ -287,6 +301,7 @@ class RoundRunner:
         variables = self._variables_of_round()
         self._round_nodes = nodes
         self._is_round_running = True
+        self._hang_watch = HangWatch(self._ranks.service, self._announcement.round)
         self._has_restarted = True
         self._began_wall_s = SYSTEM.wall()
         self._began_s = SYSTEM.monotonic() + delay_s

@@ -36,11 +36,18 @@ class ProcessLoss:
     exit_code: int
     error: str = ""  # the last line of its traceback, if it has one
     failed_at: float | None = None  # wall time of that error
+    is_hung: bool = False  # it still runs; `error` names its line
 
     @property
-    def order(self) -> tuple[bool, bool, float, int]:
-        """The least of several losses has caused the others: a killed process, or that whose error is the oldest."""
-        return self.exit_code > 0, self.failed_at is None, self.failed_at or 0.0, self.rank
+    def description(self) -> str:
+        if self.is_hung:
+            return f"was ended: {self.error}"
+        return f"{'died' if self.exit_code < 0 else 'ended'}: {describe_exit(self.exit_code)}"
+
+    @property
+    def order(self) -> tuple[bool, bool, bool, float, int]:
+        """The least of several losses has caused the others: a hung or killed process, or else the oldest error."""
+        return not self.is_hung, self.exit_code > 0, self.failed_at is None, self.failed_at or 0.0, self.rank
 
 
 class RoundPhase(StrEnum):
@@ -48,6 +55,15 @@ class RoundPhase(StrEnum):
     READY = "ready"  # for this round; it stays so while the round runs
     DONE = "done"  # all its processes have ended with status 0
     LEAVING = "leaving"  # it has got a signal, and its processes may still save something
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Stall:
+    """No process of a node has begun a collective for a while."""
+
+    collectives: int  # the fewest that one of them has begun
+    is_idle: bool  # the processes with so few have done nothing all that time
+    is_overdue: bool  # it lasts too long even for processes that compute
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -62,6 +78,7 @@ class Announcement:
     nodes_seen: str = ""  # `digest_of` the nodes with which it would begin the round, or has begun it
     loss: ProcessLoss | None = None  # the first one on this node in the round before
     has_progressed: bool = False  # that round went on from a newer snapshot than the one before it
+    stall: Stall | None = None  # in the round that runs
 
 
 Nodes = Mapping[str, Announcement]
@@ -97,6 +114,18 @@ def all_ready(waiting: Announcement, nodes: Nodes) -> bool:
 
 def all_done(nodes: Nodes) -> bool:
     return all(node.phase is RoundPhase.DONE for node in nodes.values())
+
+
+def node_that_hangs(nodes: Nodes) -> str | None:
+    """If all nodes stand still for too long: the first one with a process that has begun the fewest collectives."""
+    running = {node_id: node for node_id, node in nodes.items() if node.phase is not RoundPhase.DONE}
+    stalls = {node_id: node.stall for node_id, node in running.items() if node.stall is not None}
+    if not stalls or len(stalls) < len(running):
+        return None
+    fewest = min(stall.collectives for stall in stalls.values())
+    behind = [node_id for node_id, stall in stalls.items() if stall.collectives == fewest]
+    is_hung = all(stalls[node_id].is_idle for node_id in behind) or all(stall.is_overdue for stall in stalls.values())
+    return behind[0] if is_hung else None
 
 
 def cause_of(old_nodes: Nodes, nodes: Nodes) -> ProcessLoss | None:

@@ -20,7 +20,7 @@ from elaswave.launch.bootstrap import EXIT_FENCED
 from elaswave.launch.exit_report import is_worker, this_worker
 from elaswave.launch.import_hooks import AfterImport
 from elaswave.launch.launch_settings import OWN_PROCESSES, RANKS_PENDING
-from elaswave.launch.unedited import marks, progress
+from elaswave.launch.unedited import collectives, marks, progress
 from elaswave.launch.unused_settings import warn_without_job
 from elaswave.run.run_folder import current_run_folder
 
@@ -194,6 +194,7 @@ def _before_process_group() -> None:
         why = "that needs elaswave's own agent; install a torch that `elaswave doctor` accepts"
         raise ConfigError("torchrun", script, f"creates a torch process group over several nodes: {why}")
     marks.note_group()
+    collectives.watch()
     if os.environ.get("RANK") == os.environ.get("TORCHELASTIC_RESTART_COUNT") == "0":
         what = "if one is lost, all start again from its last checkpoint; to train on instead, see docs/from_ddp.md"
         log.info(f"{script} keeps its {size} processes: {what}")

@@ -1,11 +1,13 @@
 """What a node does about its workers: whom it kills and whom it lets go, who takes whose place, what it reports."""
 
+import re
 from dataclasses import dataclass, field, replace
 
 import pytest
 
 from elaswave.base.topology import View, ViewMember
 from elaswave.control.detector import AWAITED_S, Evidence, Timeouts
+from elaswave.control.node.hangs import SaveStacks, Warn
 from elaswave.control.node.workers import DEAD_MAX, FENCE_GRACE_S, Kill, NodeWorkers, ToPrimary, ToWorker
 from elaswave.control.primary.membership import RecordEvent
 from elaswave.control.protocol.messages import (
@@ -30,6 +32,7 @@ from elaswave.control.protocol.messages import (
 from elaswave.run.event_fields import Death, Spare
 
 TIMEOUTS = Timeouts(heartbeat_s=0.2, suspicion_s=2.0)
+AWAITS_A = Await(worker_id="a", by="b", why="reduce", waited_s=1.0)
 
 
 @dataclass
@@ -144,7 +147,7 @@ def test_who_hangs_goes_when_others_wait_for_it_and_its_time_is_up(node: Node) -
         node.now += delay_s
         node.workers.on_message(node.now, "a", Pulse(points=1, patience_s=4.0))
         node.workers.on_message(node.now, "b", Pulse(points=1, patience_s=4.0, waiting=True))
-        node.workers.awaited(node.now, "a")
+        node.workers.awaited(node.now, AWAITS_A)
         node.workers.tick(node.now)
         assert node.done(Kill) == killed
 
@@ -443,7 +446,7 @@ def test_the_newest_dead_are_remembered_and_no_more(node: Node):
 def test_workers_that_stall_together_get_longer_and_the_user_hears_where(node: Node, other_patience_s, after_s):
     pulses = {"a": Pulse(step=6, stage="forward", points=1, patience_s=0.5), "b": Pulse(patience_s=other_patience_s)}
     node.runs(0.0, **pulses)
-    node.workers.awaited(node.now, "a")
+    node.workers.awaited(node.now, AWAITS_A)
     node.runs(after_s - 0.125, **pulses)
     assert node.done(Kill) == []
     node.runs(0.125, **pulses)
@@ -451,7 +454,7 @@ def test_workers_that_stall_together_get_longer_and_the_user_hears_where(node: N
 
 
 def test_a_report_that_others_wait_counts_for_a_limited_time(node: Node):
-    node.workers.awaited(node.now, "a")
+    node.workers.awaited(node.now, AWAITS_A)
     node.runs(AWAITED_S, a=Pulse(patience_s=1.0))
     assert node.done(Kill) == []
 
@@ -465,3 +468,48 @@ def test_no_spare_takes_the_place_of_a_worker_with_a_faulty_processor(node: Node
     assert node.done(Activate) == []
     node.workers.death_sign(node.now, "b", Evidence.EXIT)
     assert node.done(Activate) == ["s"]
+
+
+STACK = 'Thread 0x1 (most recent call first):\n  File "/home/me/{}.py", line 41 in load\n'
+
+
+def stand_still(node: Node, seconds: int, points: int = 1) -> None:
+    """Worker b waits for a, and sends its stack only with the first report."""
+    node.workers.stacks_of = lambda pid, is_silent: STACK.format("silent" if is_silent else "train")
+    for second in range(seconds):
+        node.workers.awaited(node.now, replace(AWAITS_A, stack="" if second else STACK.format("waiter")))
+        node.runs(1.0, a=Pulse(points=points, patience_s=3.0))
+
+
+def actions_of(node: Node, *kinds: type) -> list:
+    return [action for action in node.workers.actions if isinstance(action, kinds)]
+
+
+def test_stacks_are_saved_before_a_hung_worker_is_killed_and_its_line_is_named(node: Node):
+    stand_still(node, 6)
+    saved, kill = actions_of(node, SaveStacks, Kill)
+    assert kill == Kill(ord("a"))
+    assert re.search("train.py.*== rank 1 has waited for it for 1 s in reduce.*waiter.py", saved.text, re.DOTALL)
+    assert node.workers.why_killed("a").startswith("it hangs at train.py:41 in load: ")
+    assert saved.path in node.workers.why_killed("a")
+
+
+def test_a_detector_that_only_warns_does_so_once_for_each_hang_and_kills_no_process_that_runs(node: Node):
+    node.workers.timeouts = replace(TIMEOUTS, on_hang="warn")
+    stand_still(node, 20)
+    node.runs(1.0, a=Pulse(points=2, waiting=True))
+    for _ in range(2):
+        node.workers.evict(node.now, "a", "deadlock for 9 s: they wait", is_deadlocked=True)
+    node.runs(1.0, a=Pulse(points=3))
+    for _ in range(20):
+        node.now += 1
+        node.workers.on_message(node.now, "b", Pulse())
+        node.workers.tick(node.now)
+    hang, deadlock, silence = (warning.message for warning in actions_of(node, Warn))
+    assert "is left running: it hangs at train.py:41" in hang
+    assert "deadlock for 9 s at train.py:41 in load: they wait" in deadlock
+    assert "its lease ran out at silent.py:41" in silence
+    assert len({saved.path for saved in actions_of(node, SaveStacks)}) == 3
+    assert not actions_of(node, Kill)
+    node.workers.evict(node.now, "a", "nobody reaches it")
+    assert node.done(Kill) == ["a"]

@@ -58,7 +58,7 @@ def broken(change):
         (encode(Pulse()) | {"step": True}, "step"),
         (encode(Pulse()) | {"step": 1.5}, "step"),
         (encode(Pulse()) | {"step": 2**70}, "out of range"),
-        ({"kind": "Turned", "turn": "x", "reason": "", "worker_id": ""}, "turn"),
+        ({"kind": "Turned", "turn": "x", "reason": "", "worker_id": "", "is_deadlocked": False}, "turn"),
         ({"kind": "Redirect", "hint": ["h"]}, "2 items"),
         (broken(lambda p: p["node"].update(node_id="../../etc")), "12 hex digits"),
         (broken(lambda p: p["report"].update(workers={})), "report.workers"),

@@ -1,0 +1,47 @@
+"""What the stacks of `stacks` say: the line at which a process is, and their text for the run folder (pure)."""
+
+import os
+import re
+import sysconfig
+from pathlib import Path
+
+FOLDER = "stacks"  # in the run folder
+_WRITER = str(Path(__file__).with_name("stacks.py"))
+_FRAME = re.compile(r'^  File "(?P<path>.*)", line (?P<line>\d+) in (?P<function>.*)$', re.MULTILINE)
+_LIBRARIES = (sysconfig.get_path("stdlib") + os.sep, str(Path(__file__).parents[1]) + os.sep, "<")
+_INSTALL_FOLDERS = frozenset({"site-packages", "dist-packages"})
+
+
+def of_main_thread(stacks: str) -> str:
+    return stacks.rstrip().rpartition("\n\n")[2]
+
+
+def line_of(stacks: str) -> str:
+    """Where the main thread is, such as `train.py:41 in evaluate`: in the user's own code, if that is on the stack."""
+    frames = list(_FRAME.finditer(of_main_thread(stacks)))
+    if not frames:
+        return ""
+    frame = next((frame for frame in frames if not _is_library(frame["path"])), frames[0])
+    return f"{os.path.basename(frame['path'])}:{frame['line']} in {frame['function']}"
+
+
+def _is_library(path: str) -> bool:
+    return path.startswith(_LIBRARIES) or not _INSTALL_FOLDERS.isdisjoint(path.split(os.sep))
+
+
+def section(title: str, stacks: str) -> str:
+    """One process in a file of the run folder: its main thread first, and without the thread that has written this."""
+    *others, main = stacks.rstrip().split("\n\n")
+    threads = [_from_script_on(main), *(thread for thread in others if _WRITER not in thread)]
+    return f"== {title}\n" + "".join(f"{thread}\n\n" for thread in threads)
+
+
+def _from_script_on(main: str) -> str:
+    """Without the launcher's calls that have led to the script."""
+    frames = [frame for frame in _FRAME.finditer(main) if frame["path"] != _WRITER]
+    if not frames:
+        return "Its stacks could not be read."
+    outermost = max(
+        (index for index, frame in enumerate(frames) if not _is_library(frame["path"])), default=len(frames)
+    )
+    return "\n".join(["Main thread (most recent call first):", *(frame[0] for frame in frames[: outermost + 1])])

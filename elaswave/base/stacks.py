@@ -1,0 +1,104 @@
+"""Python stacks of a worker that stands still: how it publishes them, and how its node reads them.
+
+The stacks lie in files in memory, which the node finds in /proc. A background thread of the worker writes them, as
+that is safe: it holds the interpreter lock. Only a worker whose threads can't run is made to write them by a signal.
+Source files are never read, as the storage may be what hangs.
+"""
+
+import contextlib
+import faulthandler
+import os
+import signal
+import threading
+import time
+from dataclasses import dataclass, field
+
+from elaswave.base import linux, processes
+from elaswave.base.clock import Deadline
+
+TEXT_MAX = 1 << 16
+SIGNAL = signal.SIGRTMAX - 3  # schedulers and scripts use SIGUSR1 and SIGUSR2
+ANSWER_S = 0.25  # how long the node waits for a worker that it has signalled
+POLL_S = 0.01
+_PUBLISHED = "elaswave-stacks"
+_DUMPED = "elaswave-stack-dump"
+
+
+@dataclass(slots=True)
+class _Files:
+    published: int
+    dumped: int
+    lock: threading.Lock = field(default_factory=threading.Lock)
+
+
+_files: _Files | None = None
+
+
+# -- in the worker ---------------------------------------------------------------------------------------------
+
+
+def enable() -> None:
+    """Call it in every worker, also in one that is a fork of another."""
+    global _files
+    inherited = _files
+    _files = _Files(linux.memfd_create(_PUBLISHED), linux.memfd_create(_DUMPED))
+    faulthandler.register(SIGNAL, _files.dumped, all_threads=True)
+    if inherited is not None:
+        os.close(inherited.published)
+        os.close(inherited.dumped)
+
+
+def capture() -> str:
+    """The stacks of all threads, the main thread's last, each with its most recent call first."""
+    if _files is None:
+        return ""
+    with _files.lock, contextlib.suppress(OSError):
+        faulthandler.dump_traceback(_files.dumped, all_threads=True)
+        size = os.lseek(_files.dumped, 0, os.SEEK_CUR)
+        dump = os.pread(_files.dumped, TEXT_MAX, max(0, size - TEXT_MAX))
+        os.ftruncate(_files.dumped, 0)
+        os.lseek(_files.dumped, 0, os.SEEK_SET)
+        return dump.decode(errors="replace")
+    return ""
+
+
+def publish(stands_still: bool) -> None:
+    """Call it in a background thread, once a second. Old stacks are withdrawn, as they would name a wrong line."""
+    if _files is not None:
+        record = f"{threading.get_native_id()}\n{capture() if stands_still else ''}\0"
+        with contextlib.suppress(OSError):
+            os.pwrite(_files.published, record.encode(), 0)
+
+
+# -- in its node -----------------------------------------------------------------------------------------------
+
+
+def read(pid: int, is_silent: bool) -> str:
+    """The stacks that a worker has last published; empty if there are none.
+
+    `is_silent`: its background threads don't run, as a long call holds the interpreter lock.
+    """
+    record = (processes.read_memory_file(pid, _PUBLISHED) or b"").partition(b"\0")[0]
+    thread_id, _, stacks = record.decode(errors="replace").partition("\n")
+    if not is_silent:
+        return stacks
+    is_thread_alive = thread_id.isdigit() and os.path.exists(f"/proc/{pid}/task/{thread_id}")
+    return _read_after_signal(pid, int(thread_id) if is_thread_alive else pid)
+
+
+def _read_after_signal(pid: int, thread_id: int) -> str:
+    """Linux hands the signal to the thread that is named; in the main thread it would interrupt a system call."""
+    earlier = processes.read_memory_file(pid, _DUMPED)
+    if earlier is None:
+        return ""  # it has no handler, and the signal would end it
+    with contextlib.suppress(OSError):
+        os.kill(thread_id, SIGNAL)
+    deadline = Deadline(ANSWER_S)
+    dump = b""
+    while not deadline.passed():
+        time.sleep(POLL_S)
+        grown = (processes.read_memory_file(pid, _DUMPED) or b"")[len(earlier) :]
+        if dump and grown == dump:
+            break
+        dump = grown
+    return dump[-TEXT_MAX:].decode(errors="replace")

@@ -1,0 +1,64 @@
+"""What a node says about a worker that hangs: its line, and a file with its stacks and its waiters' (pure)."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field, replace
+
+from elaswave.base import stack_text
+from elaswave.base.topology import View
+from elaswave.control.detector import AWAITED_S
+from elaswave.control.protocol.messages import Await
+
+WAITERS_MAX = 64  # whose stacks are kept
+
+
+@dataclass(frozen=True, slots=True)
+class SaveStacks:
+    path: str  # in the run folder
+    text: str
+
+
+@dataclass(frozen=True, slots=True)
+class Warn:
+    """A line for the terminal and for the run's events."""
+
+    message: str
+
+
+@dataclass(slots=True)
+class Waiters:
+    """The workers that have reported to be blocked by one worker, with the time of their last report."""
+
+    _reports: dict[str, tuple[float, Await]] = field(default_factory=dict)
+
+    def add(self, now: float, report: Await) -> None:
+        self._reports = {by: entry for by, entry in self._reports.items() if now - entry[0] < AWAITED_S}
+        if report.by in self._reports:
+            self._reports[report.by] = now, replace(report, stack=report.stack or self._reports[report.by][1].stack)
+        elif len(self._reports) < WAITERS_MAX:
+            self._reports[report.by] = now, report
+
+    def at(self, now: float) -> list[Await]:
+        return [report for reported_at, report in self._reports.values() if now - reported_at < AWAITED_S]
+
+
+def describe_hang(
+    name: str, why: str, own_stacks: str, waiters: list[Await], view: View | None
+) -> tuple[str, list[SaveStacks]]:
+    """`why` with the line, as in `it hangs at train.py:41 in load: ...`, and the file, if there are stacks."""
+    if not own_stacks and not any(report.stack for report in waiters):
+        return why, []
+    verdict, colon, reasons = why.partition(": ")
+    line = stack_text.line_of(own_stacks)
+    evidence = f"{verdict} at {line}{colon}{reasons}" if line else why  # early, as tables shorten the rest
+    sections = [stack_text.section(evidence, own_stacks), *_sections_of(waiters, view)]
+    path = f"{stack_text.FOLDER}/{name}.txt"
+    return f"{evidence}, see {path} in the run folder", [SaveStacks(path, "".join(sections))]
+
+
+def _sections_of(waiters: list[Await], view: View | None) -> Iterator[str]:
+    for report in waiters:
+        rank = None if view is None else view.rank_of(report.by)
+        waiter = f"worker {report.by}" if rank is None else f"rank {rank}"
+        yield stack_text.section(
+            f"{waiter} has waited for it for {report.waited_s:.3g} s in {report.why}", report.stack
+        )

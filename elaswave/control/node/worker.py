@@ -1,0 +1,59 @@
+"""What a node knows about one of its workers."""
+
+from dataclasses import dataclass, field
+
+from elaswave.control.node.hangs import Waiters
+from elaswave.control.protocol import messages as msg
+
+
+@dataclass(slots=True)
+class Worker:
+    worker_id: str
+    pid: int
+    local_rank: int  # -1 for a waiting spare
+    spare: bool
+    # when its first and its last message arrived
+    connected_at: float
+    heard_at: float
+    join: msg.Join | None = None  # its join message; None before
+    stands_by: bool = False  # a spare that joins only after it was activated
+    is_main: bool = False  # it has sent `IsMain`
+    ends_script: bool = False  # a successor that runs the code after a training, for which it need not join
+    rank: int = -1  # in the newest view that contains it; -1 before any
+    replaces: str = ""  # worker id of the worker that it replaces, or empty
+    fate: msg.Fate | None = None  # how it has ended, when that was planned
+    turned_away: msg.Turn | None = None  # why it was asked to stop, if it was
+    suspected: bool = False  # another worker has reported that it doesn't respond
+    sent_epoch: int = msg.NO_EPOCH  # epoch of the last view sent to it
+    kill_at: float | None = None  # when to kill it if it has not stopped by then
+    error: str = ""  # the error that it reported before its end
+    silent_s: float = 0.0  # how long it had made no progress when it was killed for that
+    killed_for: str = ""  # why it was killed although it lived
+    final_step: int | None = None  # of a dead worker: the last step of its training, once that has ended here
+    # its last heartbeat, and when it last made progress or waited for others
+    progress: msg.Pulse = field(default_factory=msg.Pulse)
+    progressed_at: float = 0.0
+    waiters: Waiters = field(default_factory=Waiters)
+    hangs: int = 0
+    warned_at_points: int = -1  # `progress.points` when the node has last warned that it hangs
+
+    def is_overdue(self, now: float) -> bool:
+        """Whether it has made no progress for too long."""
+        return 0 < self.progress.patience_s <= now - self.progressed_at
+
+    @property
+    def has_ended(self) -> bool:
+        """It has been stopped or has finished: its end doesn't count as a loss."""
+        return self.turned_away is not None or self.fate is not None
+
+    def record(self) -> msg.WorkerRecord | None:
+        if self.join is None or self.spare or self.has_ended:
+            return None
+        return msg.WorkerRecord(
+            worker_id=self.worker_id,
+            pid=self.pid,
+            local_rank=self.local_rank,
+            join=self.join,
+            replaces=self.replaces,
+            member=self.rank >= 0,
+        )

@@ -1,0 +1,87 @@
+"""Lets the agent see whether a script that keeps its processes makes progress: it begins new collectives.
+
+A thread of the worker publishes their number, and its stacks while that number stays the same.
+"""
+
+import atexit
+import contextlib
+import os
+import struct
+import sys
+import threading
+from typing import Any
+
+from elaswave.base import linux, processes, stacks
+from elaswave.base.clock import SYSTEM
+from elaswave.base.patches import Patch
+
+COLLECTIVE_COUNT = Patch(
+    name="collective-count",
+    reads=(
+        "torch.distributed.distributed_c10d:_world",
+        "torch.distributed.distributed_c10d:ProcessGroup._get_sequence_number_for_group",
+    ),
+    reason="An unedited script that begins no new collective stands still; a thread reads torch's count of them.",
+    tested="torch",
+    switch="As group-watch. With a torch that lacks these names, no hang is noticed.",
+)
+
+INTERVAL_S = 1.0
+SILENT_S = 5.0  # without a record for this long, a call holds the interpreter lock
+_FILE = "elaswave-collectives"
+_RECORD = struct.Struct("qd")  # the count, and the monotonic time at which it was read
+
+_thread: threading.Thread | None = None
+
+
+def watch() -> None:
+    """In a worker, before it creates a process group. With a torch that has no such count, nothing is published."""
+    global _thread
+    if _thread is not None or COLLECTIVE_COUNT.missing_target():
+        return
+    COLLECTIVE_COUNT.check()
+    stacks.enable()
+    stopping = threading.Event()
+    arguments = linux.memfd_create(_FILE), stopping
+    thread = _thread = threading.Thread(target=_publish, args=arguments, name="elaswave-collectives", daemon=True)
+    thread.start()
+
+    @atexit.register
+    def stop() -> None:
+        """A thread that returns from torch's C++ while Python shuts down would abort the process."""
+        stopping.set()
+        thread.join(INTERVAL_S)
+
+
+def _publish(descriptor: int, stopping: threading.Event) -> None:
+    previous = 0
+    while not stopping.wait(INTERVAL_S):
+        count = _count()
+        stacks.publish(0 < count == previous)
+        os.pwrite(descriptor, _RECORD.pack(count, SYSTEM.monotonic()), 0)
+        previous = count
+
+
+def _count() -> int:
+    """In all groups of this process; 0 before the first collective, and after `destroy_process_group`."""
+    c10d: Any = sys.modules["torch.distributed.distributed_c10d"]
+    count = 0
+    for group in list(c10d._world.pg_map):
+        with contextlib.suppress(RuntimeError):  # a backend that doesn't count
+            count += group._get_sequence_number_for_group()
+    return count
+
+
+def count_of(pid: int) -> int:
+    """In the agent: how many collectives a worker has begun; 0 if it tells none."""
+    return _record_of(pid)[0]
+
+
+def stacks_of(pid: int) -> str:
+    """In the agent: the stacks of a worker that begins no collectives."""
+    return stacks.read(pid, SYSTEM.monotonic() - _record_of(pid)[1] >= SILENT_S)
+
+
+def _record_of(pid: int) -> tuple[int, float]:
+    record = processes.read_memory_file(pid, _FILE)
+    return _RECORD.unpack(record) if record else (0, 0.0)
