@@ -12,8 +12,9 @@ import torch
 from elaswave.base.log import log
 from elaswave.config import Numerics
 from elaswave.core.checkpoints import Content
+from elaswave.engines.sharded.frozen import replace_frozen_marks
 from elaswave.engines.sharded.kept import ShardedKept
-from elaswave.engines.sharded.shards import ShardVersion
+from elaswave.engines.sharded.shards import ShardVersion, layout
 from elaswave.script.loop import checkpoints
 from elaswave.state import states
 from elaswave.state.checkpoint import folders, kept_file
@@ -43,6 +44,28 @@ def read_rows(folder: Path, layout: Layout, index: int) -> torch.Tensor:
     rows = torch.empty(layout.size(index), dtype=torch.uint8)
     read_into(folder, [*pieces(_spans(layout), layout.ranges(index), {MASTER: rows})])
     return rows
+
+
+def _with_frozen_leaves(snapshot: ShardVersion) -> tuple[Any, tuple[states.ShardedLeaf, ...]]:
+    """Its unsharded part and its leaves, followed by the frozen parameters: a checkpoint needs no other file."""
+    numbered = enumerate(snapshot.frozen.items(), len(snapshot.leaves))
+    marks = {number: shard.leaf.mark(place) for place, (number, shard) in numbered}
+    leaves = *snapshot.leaves, *(shard.leaf for shard in snapshot.frozen.values())
+    return replace_frozen_marks(snapshot.unsharded, marks.__getitem__), leaves
+
+
+def _with_frozen_shards(snapshot: ShardVersion) -> torch.Tensor:
+    """This worker's flat shard of `_with_frozen_leaves`."""
+    own_shard = snapshot.shards[snapshot.own_part]
+    if not snapshot.frozen:
+        return own_shard
+    sizes = [len(shard.source.elements) * shard.source.dtype.itemsize for shard in snapshot.frozen.values()]
+    extended = torch.empty(len(own_shard) + sum(sizes), dtype=torch.uint8)
+    first, *others = extended.split([len(own_shard), *sizes])
+    first.copy_(own_shard)
+    for shard, target in zip(snapshot.frozen.values(), others, strict=True):
+        shard.read_into(target)
+    return extended
 
 
 class RowSaver(checkpoints.StateSaver):
@@ -91,14 +114,16 @@ class RowSaver(checkpoints.StateSaver):
 
     def _snapshot(self, digest: str) -> Content:
         snapshot = self._committed()
-        state = {**snapshot.unsharded, **self._stored(), KNOWS_COMPACT: True}
+        unsharded, leaves = _with_frozen_leaves(snapshot)
+        state = {**unsharded, **self._stored(), KNOWS_COMPACT: True}
+        cut_as = layout(leaves, snapshot.grid)
         part = CheckpointPart(
             index=snapshot.own_part,
             epoch=snapshot.cut,
-            spans=_spans(snapshot.layout),
-            ranges=snapshot.layout.ranges(snapshot.own_part),
-            manifest=replace(self._manifest(int(digest or "0", 16), state), num_parts=snapshot.layout.num_shards),
+            spans=_spans(cut_as),
+            ranges=cut_as.ranges(snapshot.own_part),
+            manifest=replace(self._manifest(int(digest or "0", 16), state), num_parts=cut_as.num_shards),
             files={folders.KEPT_FILE: partial(torch.save, states.storable(state))},
         )
         # only the writer waits for a shard that a device is still copying
-        return lambda path: write(part, {MASTER: snapshot.shards[snapshot.own_part]}, path)
+        return lambda path: write(part, {MASTER: _with_frozen_shards(snapshot)}, path)

@@ -1,9 +1,9 @@
 """The rows of the last committed step, here and on neighbours; after a loss they are cut anew for the survivors."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import torch
@@ -15,7 +15,9 @@ from elaswave.core.ending import note_departure
 from elaswave.core.replacements import wait_for_replacements
 from elaswave.engines.sharded import torch_fsdp
 from elaswave.engines.sharded.checkpoints import read_rows
+from elaswave.engines.sharded.frozen import FrozenShard, FrozenWeights, changed_numbers
 from elaswave.engines.sharded.grid import Grid
+from elaswave.engines.sharded.mapped_loading import read_shards_only
 from elaswave.engines.sharded.neighbours import Report
 from elaswave.engines.sharded.process_group import JobGroup
 from elaswave.engines.sharded.shards import (
@@ -47,6 +49,25 @@ if TYPE_CHECKING:
 SENDS_MAX = 2  # of stale copies between devices in one step; if they still differ then, the hosts exchange them
 
 
+class _StepDigests(NamedTuple):
+    """Of this worker's shards: its part of the digest of all `weights`, and one for each `frozen` parameter."""
+
+    weights: Digests
+    frozen: Digests
+
+
+class _FrozenChanged(Exception):
+    """The script has changed frozen parameters on some worker, so they need snapshots from now on."""
+
+    def __init__(self, numbers: set[int]) -> None:
+        self.numbers = numbers
+
+
+def _in_files_of_all(reports: Sequence[dict[str, Any]]) -> list[int]:
+    """The frozen parameters of which every worker that begins the job has found its shard in a file."""
+    return sorted(set.intersection(*({*report["in_files"]} for report in reports if report["in_files"] is not None)))
+
+
 class CommittedRows:
     """What this worker goes back to after a loss, and how it gets there.
 
@@ -71,6 +92,9 @@ class CommittedRows:
         self._arriving: ShardVersion | None = None  # complete here, and perhaps on all
         self._versions: list[tuple[torch.Tensor, int]] = []  # of the sharded tensors that `_committed` has the rows of
         self._tensor_specs: dict[int | None, Any] = {}
+        self._frozen_weights = FrozenWeights(engine.kept, engine.member.checkpoints.advice)
+        self._equal_to_files: list[int] = []  # frozen parameters, as this worker's script has made them
+        read_shards_only()
 
     def committed(self) -> ShardVersion:
         assert self._committed is not None
@@ -83,9 +107,18 @@ class CommittedRows:
     def tensors(self) -> list[torch.Tensor]:
         return [tensor for tensor, _ in self._versions]
 
+    @property
+    def frozen(self) -> Mapping[int, FrozenShard]:
+        """The parameters that are read again from their files, and have no snapshots."""
+        return self._committed.frozen if self._committed else {}
+
     def present_state(self) -> SplitState:
+        return self._split(self.frozen, self._engine.grid)
+
+    def _split(self, frozen: Collection[int], grid: Grid) -> SplitState:
         with detaching_by_row():
-            return split_state(state_of(self._loop), self._engine.grid.partners)
+            state = state_of(self._loop)
+            return split_state(state, grid.partners, self._frozen_weights.numbers_by_memory(frozen))
 
     def has_changed(self, state: SplitState) -> bool:
         """Whether the script has changed sharded tensors since they were copied.
@@ -97,6 +130,8 @@ class CommittedRows:
             return True
         if any(tensor._version != version for tensor, version in self._versions):
             return True
+        if changed_numbers(self.frozen, self._frozen_weights.start_digests(self.frozen)):
+            return True
         return not torch.equal(packed(state.tensors), snapshot.shards[snapshot.own_part])
 
     # -- after a step ------------------------------------------------------------------------------------------
@@ -106,68 +141,82 @@ class CommittedRows:
 
         `activity`: where they are in their scripts; `weights`: has this worker's part of the digest of all weights.
         """
-        state = self.present_state()
-        weights = weights or Digests()
-        cut = self._committed.cut if self._committed else 0
-        if state.device == CPU or not self._copy_on_devices(state, cut, activity, weights):
-            reports = self._gather_reports(activity, {"steps": self._engine.neighbours.step_digests()}, weights)
-            self._engine.neighbours.forget()
-            weights_digest = combine(report["weights"] for report in reports)
-            self._copy_on_hosts(state.unsharded, packed(state.tensors), state.leaves, cut, weights_digest)
-        self._versions = [(tensor, tensor._version) for tensor in state.tensors]
+        digests = _StepDigests(
+            weights or Digests(), self._frozen_weights.start_digests(self.frozen, self._member.mesh.read)
+        )
+        try:
+            self._copy(self.frozen, activity, digests)
+        except _FrozenChanged as changed:
+            unchanged = {number: shard for number, shard in self.frozen.items() if number not in changed.numbers}
+            self._copy(unchanged, activity, digests)
         self._engine.whole_tensors.receivers.clear()
 
-    def _copy_on_hosts(
-        self, unsharded: Any, own_shard: torch.Tensor, leaves: tuple[ShardedLeaf, ...], cut: int, weights_digest: int
-    ) -> None:
+    def _copy(self, frozen: Mapping[int, FrozenShard], activity: str, digests: _StepDigests) -> None:
+        state = self._split(frozen, self._engine.grid)
+        draft = self._draft(state.unsharded, state.leaves, frozen, self._committed.cut if self._committed else 0)
+        if state.device == CPU or not self._copy_on_devices(state, draft, activity, digests):
+            own_report = {"steps": self._engine.neighbours.step_digests()}
+            reports = self._gather_reports(activity, own_report, draft, digests)
+            self._engine.neighbours.forget()
+            self._copy_on_hosts(draft, packed(state.tensors), combine(report["weights"] for report in reports))
+        self._versions = [(tensor, tensor._version) for tensor in state.tensors]
+
+    def _copy_on_hosts(self, draft: ShardVersion, own_shard: torch.Tensor, weights_digest: int) -> None:
         """A state counts when all have their copies: then some member passes the barrier."""
         group = self._loop.workers.group
-        grid = self._engine.grid
-        shards = copy_to_neighbours(group, own_shard, layout(leaves, grid), grid, self._routes())
-        self._arriving = self._snapshot_of(unsharded, leaves, shards, cut)
+        shards = copy_to_neighbours(group, own_shard, draft.layout, self._engine.grid, draft.routes)
+        self._arriving = replace(draft, shards=shards)
         group.barrier()
         self._commit(self._arriving, weights_digest)
 
-    def _copy_on_devices(self, state: SplitState, cut: int, activity: str, weights: Digests) -> bool:
+    def _copy_on_devices(self, state: SplitState, draft: ShardVersion, activity: str, digests: _StepDigests) -> bool:
         """A state counts when some member has learnt that all copies have their owners' digests; false if never."""
         engine = self._engine
         neighbours = engine.neighbours
         read = self._member.mesh.read
-        shards = neighbours.begin_commit(state, self._routes())
-        self._arriving = self._snapshot_of(state.unsharded, state.leaves, shards, cut)
+        shards = neighbours.begin_commit(state, draft.routes)
+        self._arriving = replace(draft, shards=shards)
         for _ in range(SENDS_MAX + 1):
-            finish_reads([*neighbours.start_digests(read), *weights.pending_reads()], read)
+            of_step = [*digests.weights.pending_reads(), *digests.frozen.pending_reads()]
+            finish_reads([*neighbours.start_digests(read), *of_step], read)
             engine.confirm_results()
-            reports = self._gather_reports(activity, neighbours.report(), weights)
+            reports = self._gather_reports(activity, neighbours.report(), draft, digests)
             if not neighbours.send_stale(reports):
                 self._commit(self._arriving, combine(report["weights"] for report in reports))
                 neighbours.end_commit(shards)
                 return True
         return False
 
-    def _gather_reports(self, activity: str, own_report: Report, weights: Digests) -> list[Report]:
-        """Returns only if no optimizer was outvoted."""
-        reports = self._loop.workers.gather(activity, {**own_report, "weights": weights.total})
+    def _gather_reports(
+        self, activity: str, own_report: Report, draft: ShardVersion, digests: _StepDigests
+    ) -> list[Report]:
+        """Returns only if no optimizer was outvoted, and the frozen parameters of the draft are in their files."""
+        of_step = {"weights": digests.weights.total, "changed": changed_numbers(draft.frozen, digests.frozen)}
+        reports = self._loop.workers.gather(activity, {**own_report, **of_step})
         if suspects := self._engine.neighbours.wrong_steppers(reports):
             self._loop.rechecks.refuse_update(suspects, self._member.step)
+        if numbers := {number for report in reports for number in report["changed"]}:
+            raise _FrozenChanged(numbers)
         return reports
 
     def _routes(self) -> tuple[CopyRoute, ...]:
         workers = self._loop.workers
         return copy_routes(workers.domains_of(workers.ids), self.copies, self._engine.grid)
 
-    def _snapshot_of(
-        self, unsharded: Any, leaves: tuple[ShardedLeaf, ...], shards: Mapping[int, torch.Tensor], cut: int
+    def _draft(
+        self, unsharded: Any, leaves: tuple[ShardedLeaf, ...], frozen: Mapping[int, FrozenShard], cut: int
     ) -> ShardVersion:
+        """A snapshot in the present grid, without its shards."""
         grid = self._engine.grid
         return ShardVersion(
             step=self._member.step,
             cut=cut,
-            layout=layout(leaves, grid),
+            grid=grid,
             own_part=grid.part_of(self._loop.workers.group.rank),
             unsharded=unsharded,
             leaves=leaves,
-            shards=shards,
+            shards={},
+            frozen=frozen,
             routes=self._routes(),
         )
 
@@ -215,20 +264,26 @@ class CommittedRows:
         self._engine.neighbours.forget()
         self._leave_without_partners()
         if self._committed is None and loop.is_founder:
-            self._committed = self._as_script_made_it()
+            self._equal_to_files = self._frozen_weights.equal_to_files()
+            self._committed = self._as_script_made_it(self._equal_to_files)
         own_state = self.present_state()
+        frozen_before = self.frozen.keys()
         is_inside_step = loop.is_in_step or loop.step_is_abandoned or loop.is_ending
         is_outside_steps = bool(self.cut_for) and self.have_copies and not is_inside_step
         reports = self._exchange_reports(own_state, is_outside_steps=is_outside_steps)
         decision = self._choose_state(reports)
         weights_digest = self._adopt_decision(decision, reports)
-        unsharded, leaves, own_shard = self._fetch(decision, reports)
+        unsharded, leaves, own_shard, whole_digests = self._fetch(decision, reports)
+        frozen = self._frozen_weights.verify(loop.workers.group, self._engine.grid, whole_digests)
+        if frozen.keys() != frozen_before:
+            own_state = self._split(frozen, self._engine.grid)
 
         step_before = self._member.step
         loop.move_to(decision.version)
         newest_cut = max(cut for report in reports for _, cut, *_ in report["has"])
         try:
-            self._copy_on_hosts(unsharded, own_shard, leaves, max(0, newest_cut + 1), weights_digest)
+            draft = self._draft(unsharded, leaves, frozen, max(0, newest_cut + 1))
+            self._copy_on_hosts(draft, own_shard, weights_digest)
         except PeerLost:
             loop.move_to(step_before)
             raise
@@ -272,10 +327,10 @@ class CommittedRows:
         if member.views.agreed_next is not None:
             raise PeerLost(member.views.agreed_next.epoch)
 
-    def _as_script_made_it(self) -> ShardVersion:
-        """The state with which the job begins, as it is on this worker."""
+    def _as_script_made_it(self, frozen: Collection[int]) -> ShardVersion:
+        """The state with which the job begins, as it is on this worker; `frozen`: see `_in_files_of_all`."""
         grid = torch_fsdp.grid_of(self._engine.kept.units)
-        unsharded, tensors, leaves = split_state(state_of(self._loop), grid.partners)
+        unsharded, tensors, leaves = self._split(frozen, grid)
         own_part = grid.part_of(dist.get_rank())
         shards = {own_part: packed(tensors)}
         if self._loop.rechecks.referee.going_back.request is not None:
@@ -285,11 +340,12 @@ class CommittedRows:
         return ShardVersion(
             step=self._member.step,
             cut=-grid.size,  # workers of several agents may have been told different numbers of workers
-            layout=layout(leaves, grid),
+            grid=grid,
             own_part=own_part,
             unsharded=unsharded,
             leaves=leaves,
             shards=shards,
+            frozen={},
         )
 
     def _candidates(self) -> dict[tuple[int, int], ShardVersion]:
@@ -303,6 +359,7 @@ class CommittedRows:
             "stranded": is_outside_steps and (self.is_stranded or has_lost_receiver or self.has_changed(own_state)),
             "agreed": self._committed and self._committed.key,
             "weights": self._committed and self._committed.weights_digest,
+            "in_files": None if self.have_copies or self._committed is None else self._equal_to_files,
             "has": [snapshot.row for snapshot in self._candidates().values()],
         }
         return gather_json(workers.group, own_report)
@@ -326,17 +383,22 @@ class CommittedRows:
 
     def _fetch(
         self, decision: ring.RestorePlan, reports: Sequence[dict[str, Any]]
-    ) -> tuple[Any, tuple[ShardedLeaf, ...], torch.Tensor]:
-        """The unsharded part of a state, its leaves, and this worker's shard of it in the present grid."""
+    ) -> tuple[Any, tuple[ShardedLeaf, ...], torch.Tensor, Mapping[int, int | None]]:
+        """Of a state: its unsharded part, its leaves, this worker's shard in the present grid, and frozen digests."""
         workers = self._loop.workers
         group = workers.group
         grid = self._engine.grid
         key = decision.version, decision.layout_epoch
         have_it = [[*key] in [row[:2] for row in report["has"]] for report in reports]
         snapshot = self._candidates().get(key)
+        whole_digests: Mapping[int, int | None] = {number: shard.whole_digest for number, shard in self.frozen.items()}
+        if snapshot is not None and snapshot.cut < 0:
+            whole_digests = dict.fromkeys(_in_files_of_all(reports))
+            if self._equal_to_files:
+                snapshot = self._as_script_made_it(whole_digests)
         unsharded = snapshot.unsharded if snapshot else None
         if not all(have_it) or decision.version == 0:  # all begin with the values of the first worker
-            unsharded = states.broadcast(group, unsharded, have_it.index(True))
+            unsharded, whole_digests = states.broadcast(group, (unsharded, whole_digests), have_it.index(True))
 
         leaves = snapshot.leaves if snapshot and unsharded is snapshot.unsharded else marked_leaves(unsharded)
         old_layout = layout(leaves, Grid(1, len(decision.holders) // grid.partners, grid.partners))
@@ -348,7 +410,7 @@ class CommittedRows:
         sources = {part: Part(ranges=old_layout.ranges(part), tensors={"": data}) for part, data in old_shards.items()}
         target = Part(ranges=new_layout.ranges(own_part), tensors={"": own_shard})
         Remap(group, supply(old_layout, decision.holders, wanted), sources, target).start().finish()
-        return unsharded, leaves, own_shard
+        return unsharded, leaves, own_shard, whole_digests
 
     def save_stranded(self) -> LaunchError:
         """The script can't go on from the last step: save that, and return the error; all members call this."""
@@ -380,6 +442,7 @@ class CommittedRows:
         self._loop.step_is_abandoned = False
         engine.has_lost_member = False
         engine.gradients.restart(proven=snapshot.step > 0)
+        unsharded = self._frozen_weights.restore(snapshot.frozen, unsharded)
         self._load(unsharded, snapshot.leaves, snapshot.shards[snapshot.own_part])
         new_tensors = self.present_state().tensors
         engine.unkept.renew(aliases, new_tensors, rows_move=rows_move)

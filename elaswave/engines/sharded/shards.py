@@ -20,10 +20,12 @@ from torch.distributed.tensor import DTensor
 
 from elaswave.base.device import CPU
 from elaswave.config import ZeroLayout
+from elaswave.engines.sharded.frozen import FROZEN, FrozenShard
 from elaswave.engines.sharded.grid import Grid
-from elaswave.engines.sharded.torch_fsdp import leaf_of, own_rows, place_in_memory, rows_of
+from elaswave.engines.sharded.torch_fsdp import leaf_of, memory_of, own_rows, place_in_memory, rows_of
 from elaswave.links.group import Group
 from elaswave.state import states
+from elaswave.state.mapped_tensors import bytes_of
 from elaswave.state.states import ShardedLeaf
 from elaswave.state.zero import ring
 from elaswave.state.zero.layout import Layout
@@ -62,14 +64,19 @@ def cloning() -> Iterator[Callable[[torch.Tensor], torch.Tensor]]:
         torch._foreach_copy_(targets, originals[kind])
 
 
-def split_state(state: Any, partners: int) -> SplitState:
-    """A copy of a state with a mark in place of each sharded tensor, and these tensors in order."""
+def split_state(state: Any, partners: int, frozen: Mapping[Hashable, int] | None = None) -> SplitState:
+    """A copy of a state with a mark in place of each sharded tensor, and these tensors in order.
+
+    `frozen`: the numbers of parameters that are read from their files, by `memory_of`; these are only marked.
+    """
     tensors = list[DTensor]()
     leaves = list[ShardedLeaf]()
 
     def of(tensor: torch.Tensor) -> Any:
         if not isinstance(tensor, DTensor):
             return clone(tensor)
+        if frozen and (number := frozen.get(memory_of(tensor))) is not None:
+            return FROZEN, number
         tensors.append(tensor)
         leaves.append(leaf_of(tensor, partners))
         return leaves[-1].mark(len(leaves) - 1)
@@ -103,13 +110,9 @@ def layout(leaves: tuple[ShardedLeaf, ...], grid: Grid) -> Layout:
     )
 
 
-def _as_bytes(rows: torch.Tensor) -> torch.Tensor:
-    return rows.reshape(-1).view(torch.uint8) if rows.numel() else rows.new_empty(0, dtype=torch.uint8)
-
-
 def packed(tensors: Sequence[DTensor]) -> torch.Tensor:
     """This worker's rows as one flat shard on the host."""
-    pieces = [_as_bytes(rows) for rows in map(own_rows, tensors) if rows.numel()]
+    pieces = [bytes_of(rows) for rows in map(own_rows, tensors) if rows.numel()]
     shard = torch.empty(sum(map(len, pieces)), dtype=torch.uint8)
     if pieces:
         torch._foreach_copy_(list(shard.split([*map(len, pieces)])), pieces)
@@ -118,7 +121,7 @@ def packed(tensors: Sequence[DTensor]) -> torch.Tensor:
 
 def packed_on_device(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
     """The same on the device of the tensors, of which there is at least one."""
-    return torch.cat([_as_bytes(own_rows(tensor)) for tensor in tensors])
+    return torch.cat([bytes_of(own_rows(tensor)) for tensor in tensors])
 
 
 def _shapes_of_rows(leaves: Sequence[ShardedLeaf], grid: Grid, rank: int) -> list[tuple[int, ...]]:
@@ -165,7 +168,7 @@ class ShardRows:
         """Put rows into the shard, unless they are there, or don't fit."""
         is_there = number in self._views and place_in_memory(rows) == place_in_memory(self._views[number])
         if not is_there and (rows.shape, rows.dtype) == (self._shapes[number], self._leaves[number].dtype):
-            self._pieces[number].copy_(_as_bytes(rows))
+            self._pieces[number].copy_(bytes_of(rows))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -175,23 +178,29 @@ class ShardVersion:
     Attributes:
         step: the last that it contains.
         cut: number of the layout, which grows whenever the members change.
-        layout: of the shards.
+        grid: of the workers that share it.
         own_part: number of this worker's shard.
         unsharded: the state with marks, which `leaves` describe.
         shards: by number, this worker's shard and copies of others, on the host.
+        frozen: by number, this worker's shards of the parameters that are in their files instead.
         routes: of all workers' copies.
         weights_digest: of all weights; 0 if workers have not compared them after this step.
     """
 
     step: int
     cut: int
-    layout: Layout
+    grid: Grid
     own_part: int
     unsharded: Any
     leaves: tuple[ShardedLeaf, ...]
     shards: Mapping[int, torch.Tensor]
+    frozen: Mapping[int, FrozenShard]
     routes: tuple["CopyRoute", ...] = ()
     weights_digest: int = 0
+
+    @property
+    def layout(self) -> Layout:
+        return layout(self.leaves, self.grid)
 
     @property
     def key(self) -> tuple[int, int]:

@@ -82,7 +82,11 @@ class Script:
     # -- code that runs twice ------------------------------------------------------------------------------------
 
     def _snapshot(self) -> Undo | None:
-        return None if self._is_off else Undo(self._roots(), self._kept_ids())
+        if self._is_off:
+            return None
+        # FSDP2 swaps sharded and gathered parameters, and leaves those of a model without a backward pass gathered.
+        layers = (layer for module in self._kept.modules if self._kept.takes_sharded for layer in module.modules())
+        return Undo(self._roots(), self._kept_ids() | {id(layer._parameters) for layer in layers})
 
     def hides(self, number: int) -> bool:
         """Whether the script is not to see that it computes this batch of the step."""

@@ -1,0 +1,191 @@
+"""Frozen weights that equal the files they were loaded from: they have no snapshots, and are read again from there.
+
+Nothing is taken on trust. The job begins by comparing each shard with its file. After each step, digests tell whether
+the script has changed one, which then gets snapshots like any other tensor. Whenever the shards are cut anew, the
+digests of what the workers read must add up to those that the job began with.
+
+Parameters are known by their numbers among those of all units.
+"""
+
+import math
+from collections.abc import Callable, Collection, Hashable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any, NamedTuple, NoReturn
+
+import torch
+
+from elaswave.base.device import Read, fetch_all
+from elaswave.core.carrier import gather_json, gather_rows, signed
+from elaswave.engines.sharded.grid import Grid
+from elaswave.engines.sharded.kept import ShardedKept
+from elaswave.engines.sharded.mapped_loading import source_regions
+from elaswave.engines.sharded.torch_fsdp import leaf_of, memory_of, own_rows, rows_of, with_rows
+from elaswave.errors import Differs, Unrecoverable
+from elaswave.links.group import Group
+from elaswave.state.mapped_tensors import FileRegion, bytes_of
+from elaswave.state.numerics.digests import Digests, combine, digest, flat
+from elaswave.state.states import ShardedLeaf, map_items
+
+FROZEN = "elaswave.frozen"  # with its number, marks the place of such a parameter in a state
+CHUNK_BYTES = 2 << 20  # read at a time; it is digested while it is in the processor's cache
+
+
+class FileShard(NamedTuple):
+    """Some `elements` of a parameter in its file, if it has one."""
+
+    region: FileRegion | None
+    dtype: torch.dtype
+    elements: range
+
+    def read(self, target: torch.Tensor | None = None) -> int | None:
+        """Their digest, or None if they can't be read; fills the bytes of a `target` on any device."""
+        total = 0
+        try:
+            for start, chunk in self._chunks():
+                total += digest([(start, start + len(chunk))], {"": chunk})
+                if target is not None:
+                    offset = (start - self.elements.start) * self.dtype.itemsize
+                    bytes_of(target).narrow(0, offset, chunk.nbytes).copy_(bytes_of(chunk))
+        except OSError:
+            return None
+        return combine([total])
+
+    def _chunks(self) -> Iterator[tuple[int, torch.Tensor]]:
+        if self.region is None:
+            raise FileNotFoundError
+        length = CHUNK_BYTES // self.dtype.itemsize
+        buffer = torch.empty(min(length, len(self.elements)), dtype=self.dtype)
+        for start in self.elements[::length]:
+            chunk = buffer[: self.elements.stop - start]
+            self.region.read_into(chunk, start * self.dtype.itemsize)
+            yield start, chunk
+
+
+def _shard_of(part: Any, num_shards: int, index: int) -> FileShard:
+    shape = part.sharded_param.shape
+    rows = rows_of(shape[0], num_shards, index)
+    width = math.prod(shape[1:])
+    return FileShard(source_regions.get(part), part.sharded_param.dtype, range(rows.start * width, rows.stop * width))
+
+
+def _present_shard(part: Any) -> FileShard:
+    return _shard_of(part, part.mesh_info.shard_mesh_size, part.mesh_info.shard_mesh_rank)
+
+
+def replace_frozen_marks(state: Any, make: Callable[[int], Any]) -> Any:
+    """A state like this one in which `make` has replaced the marks of frozen parameters, given their number."""
+    if type(state) is tuple and state[:1] == (FROZEN,):
+        return make(state[1])
+    return map_items(state, lambda item: replace_frozen_marks(item, make))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FrozenShard:
+    """A worker's shard of a frozen parameter, in a snapshot.
+
+    Attributes:
+        own_digest: of the shard.
+        whole_digest: of the parameter.
+    """
+
+    leaf: ShardedLeaf
+    source: FileShard
+    own_digest: int
+    whole_digest: int
+
+    def read_into(self, target: torch.Tensor) -> None:
+        if self.source.read(target) != self.own_digest:
+            raise Differs(_why_changed("frozen weights", self.source.region))
+
+
+def _why_changed(what: str, region: FileRegion | None) -> str:
+    if region is None:
+        return f"has not loaded {what} from a file, as the other workers have"
+    return f"can't read {what} again: {region.path} is missing, or is not the file that the job began with"
+
+
+class FrozenWeights:
+    """Compares the frozen parameters of the kept models with their files; `advice` tells how to resume."""
+
+    def __init__(self, kept: ShardedKept, advice: Callable[[], str]) -> None:
+        self._kept = kept
+        self._advice = advice
+
+    def _parts(self) -> list[Any]:
+        """torch's `FSDPParam`s, by number."""
+        return [part for _, unit in self._kept.units for part in unit.fsdp_params]
+
+    def numbers_by_memory(self, numbers: Collection[int]) -> dict[Hashable, int]:
+        parts = self._parts()
+        return {memory_of(parts[number].sharded_param): number for number in numbers}
+
+    def equal_to_files(self) -> list[int]:
+        """The untrained parameters whose shards on this worker, as the script has made them, are in their files."""
+        if self._kept.grid.partners > 1:
+            return []  # their parameters are cut twice
+        trained = {id(parameter) for parameter in self._kept.parameters() if parameter.requires_grad}
+        candidates = {
+            number: _present_shard(part)
+            for number, part in enumerate(self._parts())
+            if part in source_regions and id(part.sharded_param) not in trained
+        }
+        digests = self.start_digests(candidates).results()
+        return [number for number, source in candidates.items() if source.read() == digests.get(number, 0)]
+
+    def start_digests(self, numbers: Collection[int], read: Read = fetch_all) -> Digests:
+        """Of this worker's shards as they are in memory, by number."""
+        digests = Digests(read)
+        parts = self._parts()
+        for number in numbers:
+            elements = _present_shard(parts[number]).elements
+            digests.add(number, [(elements.start, elements.stop)], {"": flat(own_rows(parts[number].sharded_param))})
+        return digests
+
+    def restore(self, shards: Mapping[int, FrozenShard], state: Any) -> Any:
+        """Read the parameters from their files; returns the state with them in place of their marks."""
+        parameters = [part.sharded_param for part in self._parts()]
+        for number, shard in shards.items():
+            shard.read_into(own_rows(parameters[number]))
+        return replace_frozen_marks(state, lambda number: with_rows(own_rows(parameters[number]), parameters[number]))
+
+    def verify(self, group: Group, grid: Grid, whole_digests: Mapping[int, int | None]) -> dict[int, FrozenShard]:
+        """Check this worker's shards in a new grid against the digests of the whole parameters. Collective.
+
+        When the job begins these are None, and the files decide. Raises Differs on workers with other files.
+        """
+        if not whole_digests:
+            return {}
+        _, index, _ = grid.coordinates(group.rank)
+        parts = self._parts()
+        sources = {number: _shard_of(parts[number], grid.shards, index) for number in whole_digests}
+        own_digests = [source.read() or 0 for source in sources.values()]
+        table = gather_rows(group, [*map(signed, own_digests)])
+        shards = dict[int, FrozenShard]()
+        for number, own_digest, by_rank in zip(sources, own_digests, zip(*table, strict=True), strict=True):
+            by_replica = [combine(by_rank[first : first + grid.shards]) for first in range(0, grid.size, grid.shards)]
+            expected = by_replica[0] if (known := whole_digests[number]) is None else known
+            if set(by_replica) != {expected}:
+                self._refuse_other_files(group, parts[number], expected)
+            leaf = leaf_of(parts[number].sharded_param, grid.partners)
+            shards[number] = FrozenShard(
+                leaf=leaf, source=sources[number], own_digest=own_digest, whole_digest=expected
+            )
+        return shards
+
+    def _refuse_other_files(self, group: Group, part: Any, expected: int) -> NoReturn:
+        """A sum doesn't tell whose file is wrong, so each worker reads all of this parameter."""
+        whole = _shard_of(part, 1, 0)
+        name = self._kept.names_by_id()[id(part.sharded_param)]
+        why = _why_changed(f"the frozen weight {name}", whole.region)
+        are_right = gather_json(group, whole.read() == expected)
+        if len(set(are_right)) > 1:
+            if not are_right[group.rank]:
+                raise Differs(f"{why}. The others continue")
+            group.barrier()  # raises PeerLost once those are gone
+        raise Unrecoverable(f"the job {why}. Restore that file. {self._advice()}")
+
+
+def changed_numbers(shards: Mapping[int, FrozenShard], digests: Digests) -> list[int]:
+    """The parameters that the script has changed on this worker; `digests`: see `FrozenWeights.start_digests`."""
+    results = digests.results()
+    return [number for number, shard in shards.items() if results.get(number, 0) != shard.own_digest]

@@ -1,0 +1,74 @@
+"""Lets `fully_shard` read only this worker's shard of a parameter that is mapped from a file, and notes that file."""
+
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import torch
+from torch import nn
+from torch.distributed.fsdp._fully_shard import _fsdp_init
+from torch.distributed.fsdp._fully_shard._fsdp_param import FSDPParam
+from torch.utils.weak import WeakIdKeyDictionary
+
+from elaswave.base.patches import Patch
+from elaswave.engines.sharded.torch_fsdp import rows_of
+from elaswave.state.mapped_tensors import FileRegion, regions_of
+
+MAPPED_LOADING = Patch(
+    name="mapped-loading",
+    replaces=(
+        "torch.distributed.fsdp._fully_shard._fsdp_init:_move_states_to_device",
+        "torch.distributed.fsdp._fully_shard._fsdp_param:FSDPParam._init_sharded_param",
+    ),
+    reason=(
+        "`fully_shard` would copy whole parameters to the GPU before it cuts them, and forget which files they came "
+        "from, so that frozen weights needed snapshots."
+    ),
+    tested="torch for fully_shard",
+    switch="Only for parameters that are mapped from files: clone them before `fully_shard`.",
+)
+
+MAPPED_LOADING.check()
+
+source_regions = WeakKeyDictionary[FSDPParam, FileRegion]()
+"""The file that each sharded parameter was read from."""
+
+_unread = WeakIdKeyDictionary()  # regions by parameter, between the two calls below
+_move_states_to_device = _fsdp_init._move_states_to_device
+_init_sharded_param = FSDPParam._init_sharded_param
+
+
+def read_shards_only() -> None:
+    """From now on."""
+    _fsdp_init._move_states_to_device = _move_unmapped  # pyrefly: ignore [bad-assignment]
+    FSDPParam._init_sharded_param = _shard_parameter  # pyrefly: ignore [bad-assignment]
+
+
+def _move_unmapped(parameters: list[nn.Parameter], *others: Any) -> None:
+    regions = zip(parameters, regions_of(parameters), strict=True)
+    _unread.update({parameter: region for parameter, region in regions if region and parameter.ndim})
+    _move_states_to_device([parameter for parameter in parameters if parameter not in _unread], *others)
+
+
+def _shard_parameter(
+    part: FSDPParam, parameter: nn.Parameter, device: torch.device, placement: Any, info: Any, *others: Any
+) -> None:
+    if (region := _unread.pop(parameter, None)) is not None:
+        source_regions[part] = region
+    if region is None or device.type == "cpu":
+        _init_sharded_param(part, parameter, device, placement, info, *others)
+        return
+    on_device = _shard_on_device(parameter, device, info) if placement is None else parameter.detach().to(device)
+    stand_in = nn.Parameter(on_device, parameter.requires_grad)
+    # torch marks a parameter with an attribute, to refuse one that two units share
+    attributes_before = {*vars(stand_in)}
+    vars(stand_in).update(vars(parameter))
+    _init_sharded_param(part, stand_in, device, placement, info, *others)
+    vars(parameter).update({name: value for name, value in vars(stand_in).items() if name not in attributes_before})
+
+
+def _shard_on_device(parameter: nn.Parameter, device: torch.device, info: Any) -> torch.Tensor:
+    """A whole tensor of which only the rows are filled that torch keeps."""
+    rows = rows_of(len(parameter), getattr(info, "shard_mesh_size", 1), getattr(info, "shard_mesh_rank", 0))
+    whole = torch.empty(parameter.shape, dtype=parameter.dtype, device=device)
+    whole[rows.start : rows.stop].copy_(parameter.detach()[rows.start : rows.stop])
+    return whole

@@ -1,0 +1,76 @@
+"""Tensors whose memory is a mapping of a file, as those of safetensors.
+
+Such a tensor is an ordinary CPU tensor. Its pages are read when they are used, all processes of a node share them, and
+the kernel drops them when it needs memory. So a process can have a whole model without holding it.
+"""
+
+import os
+from bisect import bisect
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import NamedTuple
+
+import torch
+
+
+@dataclass(frozen=True, slots=True)
+class FileRegion:
+    """Where the bytes of a tensor came from. The tensor or the file may have changed since: compare before use."""
+
+    path: Path
+    offset: int
+    num_bytes: int
+
+    def read_into(self, target: torch.Tensor, start: int) -> None:
+        """Fill a contiguous CPU tensor, from byte `start` of the region on; raises OSError."""
+        memory = bytes_of(target).numpy().data
+        with self.path.open("rb") as file:
+            file.seek(self.offset + start)
+            if start + len(memory) > self.num_bytes or file.readinto(memory) != len(memory):
+                raise OSError(f"{self.path} is too short")
+
+
+class _Mapping(NamedTuple):
+    """A line of /proc/self/maps; `path` is empty for memory without a file."""
+
+    start: int
+    stop: int
+    offset: int
+    path: str
+
+
+def regions_of(tensors: Sequence[torch.Tensor]) -> list[FileRegion | None]:
+    """The file behind each tensor; None for one in ordinary memory."""
+    mappings = _mappings() if any(map(_has_foreign_memory, tensors)) else []
+    return [_region_of(tensor, mappings) if _has_foreign_memory(tensor) else None for tensor in tensors]
+
+
+def _has_foreign_memory(tensor: torch.Tensor) -> bool:
+    """Whether something else than torch's allocator provides its contiguous host memory."""
+    is_plain = tensor.is_cpu and tensor.layout is torch.strided and not hasattr(tensor, "__tensor_flatten__")
+    return is_plain and tensor.numel() > 0 and tensor.is_contiguous() and not tensor.untyped_storage().resizable()
+
+
+def _mappings() -> list[_Mapping]:
+    mappings = []
+    for line in Path("/proc/self/maps").read_bytes().splitlines():
+        addresses, _, offset, _, _, *path = line.split(maxsplit=5)
+        start, stop = (int(address, 16) for address in addresses.split(b"-"))
+        mappings.append(_Mapping(start, stop, int(offset, 16), os.fsdecode(b"".join(path))))
+    return mappings
+
+
+def _region_of(tensor: torch.Tensor, mappings: Sequence[_Mapping]) -> FileRegion | None:
+    address = tensor.data_ptr()
+    mapping = mappings[bisect(mappings, address, key=lambda mapping: mapping.start) - 1]
+    if address + tensor.nbytes > mapping.stop or not os.path.isabs(mapping.path) or not os.path.isfile(mapping.path):
+        return None
+    return FileRegion(Path(mapping.path), mapping.offset + address - mapping.start, tensor.nbytes)
+
+
+def bytes_of(tensor: torch.Tensor) -> torch.Tensor:
+    """The elements of a tensor as flat uint8; in the same memory if it is contiguous."""
+    if not tensor.numel():
+        return tensor.new_empty(0, dtype=torch.uint8)
+    return tensor.detach().contiguous().view(-1).view(torch.uint8)
