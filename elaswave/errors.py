@@ -5,7 +5,7 @@ from typing import Self, TypeGuard
 
 
 class ElasWaveError(Exception):
-    """Base class of all errors that elaswave raises on purpose."""
+    """Base class of all errors that ElasWave raises on purpose; its subclasses are in `elaswave.errors`."""
 
 
 class ConfigError(ElasWaveError, ValueError):
@@ -28,15 +28,15 @@ class WorkersDiffer(ConfigError):
 
 
 class LaunchError(ElasWaveError):
-    """The job could not start, or has failed: too few workers, or members were lost in the same step each time."""
+    """The job could not start, or has failed: too few workers, or repeated failures in the same step."""
 
 
 class Differs(LaunchError):
-    """A new worker does something else than the others: they go on without it, and no other one takes its place."""
+    """A new worker has diverged from the others: they continue without it, and it is not replaced."""
 
 
 class Faulty(Differs):
-    """This worker's processor computes wrong results: the others go on, and no other worker gets its place."""
+    """This worker's processor silently corrupts data: the others continue, and its device is excluded."""
 
 
 class ProtocolError(ElasWaveError):
@@ -56,15 +56,15 @@ class RefusedError(ElasWaveError):
 
 
 class PeerLost(ElasWaveError):
-    """A member of the current view died; every blocked operation raises this at once, with the next view's epoch."""
+    """A worker has failed. Every blocked operation raises this at once; `epoch` is the number of the next view."""
 
     def __init__(self, epoch: int) -> None:
-        super().__init__(f"a member was lost; view {epoch} replaces the current one")
+        super().__init__(f"a worker has failed; view {epoch} replaces the current one")
         self.epoch = epoch
 
 
 class Dismissed(ElasWaveError):
-    """A spare or newcomer is not needed, as the job is finished or this node leaves it; the process may exit with 0."""
+    """A spare or new worker is not needed, as the job has finished or this node leaves; it may exit with 0."""
 
 
 class Interrupted(SystemExit, KeyboardInterrupt):
@@ -90,15 +90,15 @@ class NumericsError(ElasWaveError):
 
 
 class CorruptState(ElasWaveError):
-    """Two holders of the same state disagree, and no good copy is left."""
+    """Two holders of the same state disagree, and no intact snapshot is left."""
 
 
 class Damaged(CorruptState):
-    """A member's part of the state differs from the committed one; the members restore it from copies."""
+    """A worker's shard differs from the committed one; it is restored from a snapshot."""
 
 
 class Unrecoverable(ElasWaveError):
-    """State and all its copies are lost; the message names what was lost, and where to resume."""
+    """A shard and all its snapshots are lost; the message names what was lost, and where to resume."""
 
 
 class BenchError(ElasWaveError):

@@ -161,7 +161,7 @@ class Job(Handle, PipelineCalls, FormerNames):
             job.keep(model, optimizer, best, buffers={"*.tokens_per_expert": "sum"})
         """
         if copies is not None and copies < 1:
-            raise ConfigError("copies", copies, "give at least 1, so that a lost worker takes no state with it")
+            raise ConfigError("copies", copies, "give at least 1, so that a failed worker takes no state with it")
         for thing in things:
             loop_of(self).engine.keep(thing, copies)
         if buffers:

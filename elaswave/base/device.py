@@ -193,7 +193,7 @@ def enter(device: torch.device, *, exactly: bool = True, replaces: bool = False)
         torch.backends.cudnn.benchmark = False  # kernels must not be chosen by their speed
         if device.type == "cuda" and (workspace := os.environ.get(WORKSPACE, "")) not in REPRODUCIBLE_WORKSPACES:
             remedy = f"leave it out, use {REPRODUCIBLE_WORKSPACES[0]!r}, or {FAST_NUMERICS_REMEDY}"
-            problem = f"matrix products have other bits each time; {remedy}"
+            problem = f"matrix products are not deterministic; {remedy}"
             raise ConfigError(WORKSPACE, workspace, problem)
     if replaces:
         wait_until_freed(lambda: memory(device).free_bytes)
@@ -283,7 +283,7 @@ def usage(device: torch.device, *, exactly: bool = True) -> Usage:
         return {}
     if exactly and torch.backends.cudnn.benchmark:
         problem = (
-            f"kernels chosen by their speed give other bits on each worker; remove it, or use {FAST_NUMERICS_REMEDY}"
+            f"kernels chosen by their speed give other results on each worker; remove it, or use {FAST_NUMERICS_REMEDY}"
         )
         raise ConfigError("torch.backends.cudnn.benchmark", True, problem)
     fields: Usage = {
@@ -307,7 +307,7 @@ def explain_error(error: BaseException, device: torch.device, remedy: str) -> No
     elif isinstance(error, RuntimeError) and "use_deterministic_algorithms" in str(error):  # a setting of ours
         instead = "import elaswave before the first product" if "CuBLAS" in str(error) else "replace it"
         error.add_note(
-            f"elaswave: this operation has other bits each time on {device}; {instead}, or use {FAST_NUMERICS_REMEDY}"
+            f"elaswave: this operation is not deterministic on {device}; {instead}, or use {FAST_NUMERICS_REMEDY}"
         )
 
 

@@ -26,7 +26,7 @@ def run(argv: Sequence[str]) -> int:
     about = "Check a run: no sample lost or trained twice, equal state on all workers, no leftovers."
     parser = Parser("check", about, EPILOG)
     parser.add_argument("run", metavar="RUN", help="run folder, or its name in --runs, such as latest")
-    parser.add_argument("--reference", metavar="RUN", help="run of the same config without faults; compares bits")
+    parser.add_argument("--reference", metavar="RUN", help="run of the same config without faults, which it must equal")
     parser.add_argument("--runs", default="runs", metavar="FOLDER", help=RUNS_HELP)
     parser.add_argument("--live", action="store_true", help="the run is still running: ignore its live processes")
     arguments = parser.parse_args(argv)

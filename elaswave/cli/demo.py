@@ -46,7 +46,7 @@ def show_result(wounded: Path, unharmed: Path) -> int:
     if failures := result.failures or (() if result.recoveries else ("the run ended before the kill took effect",)):
         print(f"The demo has failed: {'; '.join(failures)}.")
     else:
-        print("Both runs are bitwise equal: losing a worker has changed no parameter.")
+        print("Both runs are bitwise identical: the failure has changed no parameter.")
     return 1 if failures else 0
 
 

@@ -112,7 +112,7 @@ def _software(machine: Machine) -> Iterator[Finding]:
     yield _failure_if("torchrun plug-in", problem, remedy, "--rdzv-backend=elaswave")
     remedy = "nothing to do: every worker gets a supervisor process instead"
     yield _warning_if("torchrun's agent", "; ".join(machine.missing_torch_names), remedy, "restarts single workers")
-    remedy = "install gcc, then pip install elaswave again; until then numpy gives the same bits, but slower"
+    remedy = "install gcc, then pip install elaswave again; until then numpy gives identical results, but slower"
     yield _warning_if("inner loops", "" if machine.has_compiled_loops else "not compiled", remedy, "compiled")
     remedy = "install gcc, then elaswave again; until then there is no standby, and a replacement may overwrite files"
     yield _warning_if("write sandbox", "" if machine.has_write_sandbox else "not compiled", remedy, "compiled")
@@ -144,7 +144,7 @@ def _accelerators(machine: Machine) -> Iterator[Finding]:
             remedy = "end the processes that use it, such as those of an earlier job; for CUDA, nvidia-smi lists them"
             yield Finding("accelerator", Level.WARNING, state, remedy)
     if machine.kernels_problem:
-        remedy = "install the Triton version that this torch needs; the bits are the same without it"
+        remedy = "install the Triton version that this torch needs; results are identical without it"
         yield Finding("Triton", Level.WARNING, machine.kernels_problem, remedy)
     if machine.gpu_problem or not accelerators:
         problem = f"torch does not find the GPU: {machine.gpu_problem}" if machine.gpu_problem else ""
@@ -253,8 +253,8 @@ def _burn_in(seconds: float) -> Iterator[Finding]:
     for kind, results in burn_in.run_rounds(seconds).items():
         wrong = burn_in.count_wrong(results)
         problem = ", ".join(f"{name} in {count} of {len(results[name])} rounds" for name, count in wrong.items())
-        good = f"{len(results)} x {kind}: the same bits in {sum(map(len, results.values())):,} rounds"
-        yield _failure_if("burn-in", problem and f"wrong results: {problem}", "take it out of service", good)
+        good = f"{len(results)} x {kind}: bitwise identical in {sum(map(len, results.values())):,} rounds"
+        yield _failure_if("burn-in", problem and f"silent data corruption: {problem}", "take it out of service", good)
 
 
 def run(argv: Sequence[str]) -> int:

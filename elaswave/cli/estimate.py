@@ -24,13 +24,13 @@ from elaswave.engines.layers.planner.estimate import (
 
 UNITS = {"": 1.0, "K": 1e3, "M": 1e6, "B": 1e9, "G": 1e9, "T": 1e12}
 ASSUMPTION_OPTIONS = {f"--{field.name.replace('_', '-')}": field for field in fields(JobSize) if field.metadata}
-HEADER = ("model", "trained by", "fits", "device", "host", "traffic", "step", "", "lost worker")
-CARRIER_NAMES = {"links": "by links", "nccl": "ElasWave"}
+HEADER = ("model", "trained by", "fits", "device", "host", "traffic", "step", "", "failure")
+CARRIER_NAMES = {"links": "no NCCL", "nccl": "ElasWave"}
 TEXT_ABOVE_TABLE = "For each worker: GB in memory of device and host, and GB received in a step."
 TEXT_BELOW_TABLE = """\
 These are estimates: no job has run on GPUs yet. They are for AdamW with float32
 weights and bfloat16 autocast; activations need device memory besides.
-by links: where workers share a GPU. lost worker: at most, for that step."""
+no NCCL: where workers share a GPU. failure: at most, for the step that it hits."""
 
 
 def parse_amount(word: str) -> float:
@@ -51,12 +51,12 @@ def format_amount(value: float) -> str:
 
 
 def add_options(parser: Parser) -> None:
-    about = "in place of CONFIG: show whether such a model fits, and what a step costs; 1e9, 7B or 350M"
+    about = "in place of CONFIG: estimate such a model (7B, 1e9) by the assumptions below"
     parser.add_argument("--model-parameters", type=parse_amount, metavar="P", help=about)
     parser.add_argument("--json", action="store_true", help="print this as one JSON object")
     for option, field in ASSUMPTION_OPTIONS.items():
         default: Any = field.default
-        about = f"assumed for it: {field.metadata['about']} (default {format_amount(default)})"
+        about = f"{field.metadata['about']} (default {format_amount(default)})"
         parser.add_argument(option, type=parse_amount, default=default, metavar="X", help=about)
 
 
@@ -124,5 +124,5 @@ def advice(job: JobSize) -> str:
         remedy = f"at least {wanted} workers"
     device = f"{_gb(shard.device_bytes)} {room}"
     host = f"{_gb(shard.host_bytes)} of {_gb(job.host_memory)} GB"
-    why = f"after a loss, a worker would need {device} on its device, and {host} on its host"
+    why = f"after a failure, a worker would need {device} on its device, and {host} on its host"
     return f"It doesn't fit, even sharded. Use {remedy}: {why}."

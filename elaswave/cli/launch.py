@@ -126,11 +126,11 @@ def _copy_into_run(file: str, copy: Path) -> str:
 
 
 def _parser() -> Parser:
-    about = "Train a config on this machine; lost workers are replaced."
+    about = "Train a config on this machine; failed workers are replaced."
     parser = Parser("launch", about, EPILOG, settings=True)
     parser.add_argument("config", metavar="CONFIG", help="TOML file, such as configs/train/gpt_tiny.toml")
     parser.add_argument("--workers", type=int, required=True, metavar="N", help="number of workers of the whole job")
-    parser.add_integer("--spares", "S", "number of spares, which replace lost workers (default 1)")
+    parser.add_integer("--spares", "S", "number of hot standby processes (default 1)")
     parser.add_integer("--agents", "A", "number of torchrun agents (default 1, or one per host)")
     about = "emulate H hosts on this machine, whose network faults can cut"
     parser.add_argument("--hosts", type=int_at_least(2), default=0, metavar="H", help=about)

@@ -21,13 +21,13 @@ from elaswave.base.spelling import did_you_mean
 from elaswave.errors import ConfigError, ElasWaveError
 
 COMMANDS = {
-    "run": "run your training script on this machine; lost workers are replaced",
+    "run": "run your training script on this machine; failed workers are replaced",
     "launch": "the same for a config instead of a script",
     "inject": "inject faults into a running job",
     "demo": "train, kill a worker, and compare with a run without faults",
     "top": "show a live job on the terminal, rank by rank",
     "serve": "show a live job as a web page, with metrics for Prometheus",
-    "verify": "compare two runs step by step, bit by bit",
+    "verify": "check that two runs are bitwise identical in every step",
     "check": "check that a run has kept all guarantees",
     "report": "show how a run ended, and what happened in it",
     "export": "write a checkpoint's parameters as a safetensors file",
@@ -48,7 +48,7 @@ def usage() -> str:
     listed = "\n".join(f"  {name:<{width}}{text}" for name, text in COMMANDS.items())
     return f"""usage: elaswave COMMAND [ARGUMENTS]
 
-Distributed training that survives kill -9: survivors keep going, bit for bit.
+Fault-tolerant, elastic training for PyTorch, with bitwise identical results.
 
 commands:
 {listed}

@@ -150,7 +150,7 @@ def run(argv: Sequence[str]) -> int:
     about = "Show whether a model fits, or how a job would continue without some workers. Starts nothing."
     parser = Parser("plan", about, EPILOG, settings=True)
     parser.add_argument("config", nargs="?", metavar="CONFIG", help="TOML file, such as configs/train/gpt_tiny.toml")
-    parser.add_argument("--lose", type=int, nargs="+", default=[], metavar="RANK", help="ranks of lost workers")
+    parser.add_argument("--lose", type=int, nargs="+", default=[], metavar="RANK", help="ranks of failed workers")
     about = "number of workers of the job (default: two whole pipelines, or more for --lose; without CONFIG 8)"
     parser.add_argument("--devices", "--workers", dest="workers", type=int, metavar="N", help=about)
     parser.add_integer(
@@ -216,7 +216,7 @@ def _plan_table(title: str, forecast: Forecast, workers: int, lost: frozenset[in
         if is_summary:
             cells = [_stage_summary(forecast, members, len(lost.intersection(ranks)))]
         else:
-            gone = {rank: Text(f"{rank}: lost", style="red") for rank in lost}
+            gone = {rank: Text(f"{rank}: failed", style="red") for rank in lost}
             cells = [gone.get(rank) or _cell(forecast, rank, index[rank], layers) for rank in ranks]
         table.add_row(str(stage), number_ranges(layers), *cells, *[Text()] * (len(table.columns) - 2 - len(cells)))
     clocks = [] if forecast.clocks is None else [Text(f"clocks of simulated devices: {forecast.clocks.reason}")]
@@ -235,13 +235,13 @@ def _cell(forecast: Forecast, rank: int, member: int, usual: tuple[int, ...]) ->
 
 def _stage_summary(forecast: Forecast, members: Sequence[int], lost: int) -> Text:
     if not members:
-        return Text(f"none ({lost} lost)", style="red")
+        return Text(f"none ({lost} failed)", style="red")
     busy = [round(100 * forecast.busy[member]) for member in members]
     counts = [forecast.counts[member] for member in members]
     summary = f"{len(members)} workers: {min_to_max(counts)} each, {min_to_max(busy)} %"
     if forecast.clocks is not None:
         summary += f", {min_to_max([forecast.clocks.mhz[member] for member in members])} MHz"
-    return Text(summary + (f" ({lost} lost)" if lost else ""))
+    return Text(summary + (f" ({lost} failed)" if lost else ""))
 
 
 def _facts(config: Config, before: Forecast, after: Forecast, moved: DataToMove) -> list[Text]:
@@ -256,7 +256,7 @@ def _facts(config: Config, before: Forecast, after: Forecast, moved: DataToMove)
     if moved.lost:
         ranks = ", ".join(map(str, moved.lost))
         lines.append(
-            f"lost: the state of rank {ranks} with all its copies (snapshot.copies = {config.snapshot.copies}); "
+            f"lost: the state of rank {ranks} with all its snapshots (snapshot.copies = {config.snapshot.copies}); "
             "the job must resume from its last checkpoint"
         )
     else:

@@ -181,9 +181,9 @@ class _Setting(argparse.Action):
 
 
 def _parser(argv: Sequence[str] = ()) -> Parser:
-    parser = Parser("run", "Run a training script on this machine; lost workers are replaced.", EPILOG)
+    parser = Parser("run", "Run a training script on this machine; failed workers are replaced.", EPILOG)
     parser.add_integer("--workers", "N", f"number of workers (default: one per accelerator, or {DEFAULT_WORKERS})")
-    parser.add_integer("--spares", "S", "number of spares, which replace lost workers (default 1)")
+    parser.add_integer("--spares", "S", "number of hot standby processes (default 1)")
     parser.add_argument("--faults", metavar="FILE", help="scenario of faults to inject, such as configs/faults/x.toml")
     parser.add_argument("--name", help="part of the run folder's name (default: the script's name)")
     parent = Path(os.environ.get(run_folder.PARENT_VARIABLE) or run_folder.RUNS)

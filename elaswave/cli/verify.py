@@ -15,7 +15,7 @@ EXIT_STATUS = {Verdict.EQUAL: 0, Verdict.DIFFERENT: 1, Verdict.INCOMPARABLE: 2}
 
 def run(argv: Sequence[str]) -> int:
     ends = "Exit status: 0 equal, 1 different, 2 not comparable."
-    parser = Parser("verify", "Compare two runs step by step, bit by bit.", ends)
+    parser = Parser("verify", "Check that two runs are bitwise identical in every step.", ends)
     parser.add_argument("run_a", metavar="RUN_A", help="run folder, or its name in --runs")
     parser.add_argument("run_b", metavar="RUN_B", help="the same")
     parser.add_argument("--runs", default="runs", metavar="FOLDER", help=RUNS_HELP)

@@ -29,12 +29,12 @@ class ZeroLayout(StrEnum):
 
 
 class Parallelism(Section):
-    """How layers, micro-batches and optimizer state are distributed over workers."""
+    """Pipeline parallelism and ZeRO sharding."""
 
     stages: PositiveInt = 1
-    """Pipeline stages P; the worker of rank r computes stage r % P. Workers of one stage share its micro-batches."""
+    """Pipeline stages P; rank r computes stage r % P. Workers of one stage are data parallel."""
     virtual_stages: PositiveInt = 1
-    """Model chunks V per stage: of P * V chunks in order, stage c % P computes chunk c."""
+    """Interleaved schedule: V model chunks per stage; stage c % P computes chunk c."""
     schedule: Schedule = Schedule.ONE_F_ONE_B
     """`gpipe`, `1f1b` or `1f1b-split`."""
     fluid: bool = False
@@ -64,24 +64,24 @@ class PolicyName(StrEnum):  # the recovery is the same for all, and no step is l
 
 
 class Planner(Section):
-    """How work is distributed after a change of membership, and when a worker counts as slow."""
+    """Redistribution of work after failures, and detection of stragglers."""
 
     policy: PolicyName = PolicyName.ELASWAVE
-    """`elaswave`; or, for comparison, the decisions of `torchft`, `recycle` (with its split backward), `oobleck` or
-    `restart`. Policies that need whole replicas leave other workers idle, and end the job when no replica is whole."""
+    """`elaswave`; or, for comparison, the decisions of `torchft`, `recycle`, `oobleck` or `restart`. Policies that need
+    whole replicas leave other workers idle, and end the job when none is whole."""
     measure_steps: Count = 8
     """Steps between exchanges of measured layer times, which later plans use; 0: never."""
     slow_factor: Annotated[float, Field(gt=1, le=100)] = 1.5
-    """A worker is slow when it takes this many times as long as its peers for the same work."""
+    """A straggler takes this many times as long as its peers for the same work."""
     cleared_factor: Annotated[float, Field(gt=1, le=100)] = 1.2
-    """A slow worker counts as normal again below this factor."""
+    """A straggler is cleared below this factor."""
     slow_reports: PositiveInt = 3
-    """Consecutive measurements that must agree before a worker counts as slow."""
+    """Consecutive measurements that must agree before a worker counts as a straggler."""
     layers_gib: Annotated[float, Field(ge=0)] = 0.0
-    """Memory limit for the layers of one worker, at 16 bytes per parameter for weights and gradient sums; shards and
-    copies of the optimizer state are extra. 0: no limit."""
+    """Memory limit for the layers of one worker, at 16 bytes per parameter for weights and accumulated gradients;
+    optimizer shards and snapshots are extra. 0: no limit."""
     relieve: bool = True
-    """Replace a slow worker by a spare of its node if the run then ends sooner; once per rank."""
+    """Replace a straggler by a spare of its node if the run then ends sooner; once per rank."""
 
     @model_validator(mode="after")
     def _check_factors(self) -> Self:
@@ -97,18 +97,18 @@ class SnapshotMode(StrEnum):
 
 
 class Snapshot(Section):
-    """Copies of the optimizer state in the memory of neighbours, updated every step."""
+    """In-memory snapshots of the optimizer shards on neighbouring workers, updated every step."""
 
     copies: Count = 2
-    """Neighbours that hold a copy of each shard: this many workers may die at once without loss."""
+    """Snapshots of each shard: this many workers may fail at once."""
     mode: SnapshotMode = SnapshotMode.STATE
-    """What neighbours bring their copies up to date with: `state`, or `gradient` (they repeat the optimizer step)."""
+    """What updates the snapshots: `state`, or `gradient` (neighbours repeat the optimizer step)."""
     verify: bool = True
     """Compare digests of the state between workers, in every step and before a recovered job resumes."""
     verify_weights: bool = True
     """Compare digests of the weights that each step was computed with; costs one pass over them."""
     scrub_steps: Count = 8
-    """Steps between checks of the copies against the digests of their owners; 0: never."""
+    """Steps between checks of the snapshots against the digests of their owners; 0: never."""
 
 
 class DvfsBackend(StrEnum):
@@ -119,12 +119,12 @@ class DvfsBackend(StrEnum):
 
 
 class Dvfs(Section):
-    """Device clocks, chosen with every plan: raised on the workers that others wait for, lowered on those that wait.
-    Clocks never change the bits.
+    """Dynamic voltage and frequency scaling: clocks rise on the workers that others wait for, and fall on those that
+    wait. It never changes results.
 
-    At clock f = x * nominal, work of t seconds takes t * (1 - compute_share + compute_share / x), and a busy device
-    draws static_w + dynamic_w * x * v(x)**2. The voltage v falls linearly from 1 at the nominal clock to knee_voltage
-    at x = knee, and is constant below.
+    At clock f = x * nominal, work of t seconds takes `t * (1 - compute_share + compute_share / x)`, and a busy device
+    draws `static_w + dynamic_w * x * v(x)**2`. The voltage v falls linearly from 1 at the nominal clock to
+    `knee_voltage` at x = `knee`, and is constant below.
     """
 
     backend: DvfsBackend = DvfsBackend.OFF

@@ -20,15 +20,15 @@ from elaswave.config.training import Decay, Denormals, Numerics, Precision, Rate
 
 
 class Checkpoint(Section):
-    """The whole state on disk."""
+    """Checkpoints on disk or in object storage."""
 
     every_steps: Count = 0
     """Steps between checkpoints; another one follows the last step. 0: write none."""
     keep: PositiveInt = 2
     """Number of checkpoints to keep."""
     keep_older: Annotated[Count, Field(le=30, repr=False)] = 4
-    """Further ones, 2, 4, 8... intervals old, to go back to after [wrong results](wrong_results.md). They are kept
-    while a training runs with `elasticity.recheck`; none if you set `keep`, but not this."""
+    """Further ones, 2, 4, 8... intervals old, to roll back to after [silent data corruption](wrong_results.md). They
+    are kept while a training runs with `elasticity.recheck`; none if you set `keep`, but not this."""
     folder: str = ""
     """Shared storage if the job spans hosts, or a URL such as `s3://bucket/run`. Empty: `checkpoints` in the run
     folder."""
@@ -53,8 +53,7 @@ class Run(Section):
     progress: bool = True
     """Show progress."""
     detailed_steps: Annotated[Count, Field(repr=False)] = 1000  # see `Data.encoding`
-    """Write the time of every part of a step for this many steps; after that, only around changes of membership, and
-    for one step in a hundred."""
+    """Trace every part of this many steps; later only around membership changes, and one step in a hundred."""
     loggers: tuple[str, ...] = ()
     """Trackers: `package.module:name` of a function that creates an object with `log(values, step=...)`."""
     callbacks: tuple[str, ...] = ()

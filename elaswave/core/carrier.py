@@ -305,12 +305,12 @@ class Carrier:
         self._failures += 1
         self._successes = 0
         if why:
-            then = "tries again" if self._failures < FAILURES_MAX else "stays with them until a worker comes or goes"
+            then = "tries again" if self._failures < FAILURES_MAX else "keeps it until a worker joins or leaves"
             self._tell_failure(why, then)
 
     def _tell_failure(self, why: str, then: str) -> None:
         fails = f"elasticity.collectives = {str(self._kind)!r} fails: {why}"
-        self._recorder.emit(Error, message=f"{fails}. The job goes on over its links, and {then}")
+        self._recorder.emit(Error, message=f"{fails}. The job falls back to the built-in transport, and {then}")
 
     def event_fields(self) -> CommitFields:
         return {} if self.used is Collectives.LINKS else {"collectives": str(self.used)}

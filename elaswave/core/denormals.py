@@ -18,7 +18,7 @@ def choose_denormals(member: "Member", before: Denormals) -> None:
     if treatment is Denormals.FLUSH and training.denormals is Denormals.AUTO and not threads.can_flush():
         treatment = Denormals.KEEP
         if member.rank == min(member.client.newest_view.ranks()):
-            text = "this processor can't flush denormals to zero: a run on one that can has other bits"
+            text = "this processor can't flush denormals to zero: a run on one that can has other results"
             member.recorder.emit(Error, message=text)
     member.config = member.config.model_copy(update={"training": training.model_copy(update={"denormals": treatment})})
     if treatment is Denormals.FLUSH and not member.flushes_denormals:

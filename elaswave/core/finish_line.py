@@ -47,7 +47,7 @@ class FinishLine:
                 rank = member.view.rank_of(worker_id)
                 raise LaunchError(
                     f"rank {rank} has left the training loop after step {member.step}, and rank {member.rank} "
-                    "goes on: decide whether to stop by a value that is the same on every worker, such as attempt.loss"
+                    "continues: decide whether to stop by a value that is equal on all workers, such as attempt.loss"
                 )
 
     def _listen_to(self, peer: int) -> tuple[torch.Tensor, PendingMessage]:

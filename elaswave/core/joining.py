@@ -144,7 +144,7 @@ def connect(config: Config) -> tuple[Client, Mesh]:
     elasticity = config.elasticity
     is_launched = "ELASWAVE_NODE_SOCKET" in os.environ
     if is_launched and this_worker.has_finished:
-        why = "the job has ended with the training of layers before; start this one with a command of its own"
+        why = "the job has ended with an earlier pipeline training; start this one with a command of its own"
         raise ConfigError("elaswave.join", "a further training", why)
     global _client_with_rank
     client_with_rank = _client_with_rank
@@ -196,7 +196,7 @@ def take_rank(member: Member) -> None:
         settings = config.model_dump(mode="json")
         recorder.emit(Run, config=settings, name=name, workers=len(view.members), command=public_command())
         if not member.is_exact and member.device_kind != "cpu":
-            why = "sums and kernels that are fast, not exact; a lost worker, or another run, changes the last digits"
+            why = "results are not bitwise reproducible; a failure, or another run, changes the last digits"
             log.warning(f"training.numerics = 'fast': {why}")
     recorder.emit(
         Joined,

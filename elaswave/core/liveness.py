@@ -1,4 +1,4 @@
-"""Tells the node how far a worker is, and how long it may stand still before it counts as hung."""
+"""Hang detection, the worker's side: report progress to the agent, with a timeout for the next report."""
 
 from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Sequence
@@ -26,10 +26,10 @@ NAMED_MAX = 8  # maximum number of workers in such a report
 def patience_s(
     settings: Elasticity, steps_s: Sequence[float], point: StepPart | Phase, *, is_new: bool = False, losses: int = 0
 ) -> float:
-    """How long a worker may stand still at a point before it counts as hung; 0: forever.
+    """How long a worker may make no progress at a point before it counts as hung; 0: forever.
 
-    `is_new`: the last steps say nothing about what the worker does now. `losses`: how often workers were lost in this
-    step; if that was for their slowness, the next ones need as long.
+    `is_new`: the last steps don't predict what the worker does now. `losses`: the failures in this step so far; if they
+    were timeouts of merely slow workers, their successors need as long.
     """
     if not settings.hang_factor:
         return 0.0
@@ -41,11 +41,11 @@ def patience_s(
 
 
 class Liveness:
-    """Reports to the node every point that a worker reaches, and every long wait.
+    """Reports every point that a worker reaches, and every long wait, to the agent.
 
     Attributes:
         check_peers: called with the workers that are waited for; raises if they will never come.
-        is_last: no other member has the state, so this one must not be ended for being slow.
+        is_last: no other member has the state, so this one must not be killed for being slow.
     """
 
     def __init__(self, settings: Elasticity, client: "Client") -> None:
@@ -91,7 +91,7 @@ class Liveness:
         self._steps_s.clear()
 
     def count_loss(self, step: int) -> None:
-        """Members were lost in the step after `step`; raises LaunchError after too many times in a row."""
+        """Count a failure in the step after `step`; raises LaunchError after too many in a row."""
         self._losses = self._losses + 1 if step == self._step else 1
         self._step = step
         if 0 < self._settings.tries <= self._losses:

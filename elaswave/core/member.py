@@ -125,7 +125,7 @@ class Member:
         self.carrier = Carrier(kind, mesh, recorder)
         if kind not in (Collectives.AUTO, Collectives.LINKS):
             if config.model.name == DEEPSPEED_MODEL_NAME:
-                why = "DeepSpeed's sums travel by links; leave this out"
+                why = "the DeepSpeed engine uses the built-in transport; leave this out"
                 raise ConfigError("elasticity.collectives", str(kind), why)
             check(kind, device.choose(config.training.device, 0))
         self.liveness = Liveness(config.elasticity, client)
@@ -180,7 +180,9 @@ class Member:
     def _enter(self, chosen: torch.device, *, replaces: bool) -> None:
         device.enter(chosen, exactly=self.is_exact, replaces=replaces)
         if chosen.type in in_torch.KINDS and (why := in_torch.why_not(chosen)):
-            self.recorder.emit(Error, message=f"sums and digests take longer on {chosen} than necessary: {why}")
+            self.recorder.emit(
+                Error, message=f"gradient accumulation and digests take longer on {chosen} than necessary: {why}"
+            )
 
     def check_placement(self, parameters: Iterable[torch.Tensor]) -> None:
         """Raise ConfigError for parameters on another worker's device; only for a worker that has a rank."""

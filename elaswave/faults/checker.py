@@ -158,13 +158,13 @@ def _digests(record: RunRecord, reference: Mapping[int, str] | None) -> Iterator
     workers_by_bits: dict[tuple[int, int], dict[tuple[str, str], str]] = {}
     for event in record.all(Kind.REVIEWED):
         if event.get("doubtful_from") is not None and reference is None:
-            yield f"steps from {event['doubtful_from']} on are doubtful, as a worker has computed wrong results"
+            yield f"steps from {event['doubtful_from']} on may be corrupted, as a worker was faulty"
     for event in record.trusted_commits:
         key = event["step"], 0 if exact else event["voted"]
         workers_by_bits.setdefault(key, {}).setdefault((event["digest"], repr(event["loss"])), event["worker_id"])
     for (step, _), kinds in sorted(workers_by_bits.items()):
         if len(kinds) > 1:
-            yield f"step {step}: workers {', '.join(kinds.values())} have different bits"
+            yield f"step {step}: workers {', '.join(kinds.values())} have different digests"
         for (digest, _), worker_id in kinds.items():
             wanted = digest if reference is None else reference.get(step, "no such step")
             if (digest or exact) and wanted != digest:

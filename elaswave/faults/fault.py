@@ -190,7 +190,7 @@ class Fault(Section):
         if self.step > job.steps:
             yield "step", f"the job ends with step {job.steps}"
         if self.holder is not None and not (job.copies and job.workers > 1):
-            yield "holder", "nobody holds copies: see snapshot.copies"
+            yield "holder", "nobody holds snapshots: see snapshot.copies"
         if self.ends_agents and self.hits is not Victim.WORKER and job.agents < 2:
             yield "what", "would end the job with its only agent: launch with --agents 2 or more"
 
@@ -291,7 +291,7 @@ class Fault(Section):
         if self.micro_batch is not None and self.phase not in (StepPart.FORWARD, StepPart.BACKWARD):
             yield "micro_batch", "is computed in phase = 'forward' and 'backward'"
         if self.newcomer and self.phase not in list(Phase):
-            yield "phase", "a newcomer is in its first recovery: name a phase of one"
+            yield "phase", "a new worker is in its first recovery: name a phase of one"
 
     def _timing_refusals(self) -> Iterator[Refusal]:
         if self.after is not None and self.repeated:

@@ -152,7 +152,7 @@ class Flip(Fault):
     def refusals_for(self, job: Limits) -> Iterator[Refusal]:
         yield from super().refusals_for(job)
         if self.target is Target.COPY and not (job.copies and job.workers > 1):
-            yield "target", "nobody holds copies: see snapshot.copies"
+            yield "target", "nobody holds snapshots: see snapshot.copies"
         if not job.checked:
             problem = "nobody would notice: DeepSpeed's engine has no digests of its memory; flip bits in other jobs"
             yield "what", problem

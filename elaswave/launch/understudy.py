@@ -64,7 +64,7 @@ def leave_copy(prepare: Callable[[], str], close_connections: Callable[[], None]
     with agent_connection:
         shared = _shared_memory()
         if why := _why_no_copy(shared) or prepare():
-            _print_once(f"further lost workers will run the script from its first line, as {why}")
+            _print_once(f"further replacements will run the script from its first line, as {why}")
             return False
         contents = {start: ctypes.string_at(start, size) for start, size in shared}
         positions = _file_positions()
@@ -72,7 +72,7 @@ def leave_copy(prepare: Callable[[], str], close_connections: Callable[[], None]
         try:
             intermediate_pid = _fork()
         except OSError as error:
-            _print_once(f"further lost workers will run the script from its first line, as a fork has failed: {error}")
+            _print_once(f"further replacements will run the script from its first line, as a fork has failed: {error}")
             return False
         if intermediate_pid:
             threading.Thread(target=_reap, args=(intermediate_pid,), name="elaswave-reaper", daemon=True).start()
@@ -103,14 +103,14 @@ def _why_no_copy(shared: list[tuple[int, int]]) -> str:
     """A copy would lack threads and children, and wait for ever for what they hold."""
     threads = [thread for thread in threading.enumerate() if thread is not threading.main_thread()]
     if names := [thread.name for thread in threads if thread.name not in HARMLESS_THREADS]:
-        return f"it has threads that a copy would lack ({', '.join(names)})"
+        return f"it has threads that a fork would lack ({', '.join(names)})"
     with contextlib.suppress(OSError):
         if any(path.read_text() for path in Path("/proc/self/task").glob("*/children")):
-            return "it has processes of its own, which a copy would lack"
+            return "it has processes of its own, which a fork would lack"
     if seal.has_temporary_files():
-        return "it has temporary files, which it would change or remove under a copy"
+        return "it has temporary files, which it would change or remove under a fork"
     if (size := sum(size for _, size in shared)) > SHARED_BYTES_MAX:
-        return f"it shares {size >> 20} MB of memory, which a copy would change, too"
+        return f"it shares {size >> 20} MB of memory, which a fork would change, too"
     return ""
 
 

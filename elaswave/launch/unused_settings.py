@@ -20,11 +20,11 @@ WATCHED_ARGUMENTS = Patch(
     name="watched-arguments",
     replaces=("sys:argv",),
     reason=(
-        "A setting behind the name of a script that never reads its arguments would be lost in silence. `sys.argv` "
+        "A setting after the name of a script that never reads its arguments would be silently ignored. `sys.argv` "
         "becomes a list that notes whether it is read."
     ),
     tested="python",
-    switch="Only if settings stand behind the script's name; put them before it.",
+    switch="Only if settings come after the script's name; put them before it.",
 )
 
 _OF_ANY_JOB = (
@@ -77,7 +77,7 @@ def check(config: Config, *, informs_user: bool) -> None:
     if not is_unread:
         ignored = [given for given in ignored if given.key.startswith(_SELDOM_OF_SCRIPTS)]
     if ignored and is_unread:
-        why = "stands behind the name of a script that doesn't read its arguments"
+        why = "comes after the name of a script that doesn't read its arguments"
         raise ConfigError(ignored[0].key, ignored[0].value, f"{why}; start it with: {_moved_to_launcher(ignored)}")
     if ignored and informs_user:
         why = f"the script has not passed {ignored[0].word} on to elaswave.load_config"

@@ -115,15 +115,15 @@ class Ended(Event):
     status: int
     """Exit status of the job; 128 plus the signal's number if a signal stopped it."""
     missed_faults: Sequence[str] | None = None
-    """A sentence for each fault of the scenario that never came; the run has failed then."""
+    """A sentence for each fault of the scenario that never happened; the run has failed then."""
 
 
 @event(Kind.JOINED)
 class Joined(Event):
-    """A worker has become a member."""
+    """A worker has joined the job."""
 
     epoch: int
-    """Number of the view."""
+    """The view number, as in all events; not an epoch of the data."""
     step: int
     """The last step that the worker has committed."""
     node_id: str
@@ -145,7 +145,7 @@ class Left(Event):
 
 @event(Kind.STOPPED)
 class Stopped(Event):
-    """The job was told to stop, and has done so after a step; written by one worker."""
+    """The job has stopped on request, after a step; written by one worker."""
 
     step: int
     message: str
@@ -154,7 +154,7 @@ class Stopped(Event):
 
 @event(Kind.VIEW)
 class ViewChange(Event):
-    """The members have changed; written by the primary before it publishes the view."""
+    """The membership has changed; written by the primary before it publishes the view."""
 
     epoch: int
     members: Sequence[tuple[int, str, int]]
@@ -175,7 +175,7 @@ class ViewChange(Event):
 
 @event(Kind.SPAN)
 class Span(Event):
-    """The duration of a part of a step or a recovery. Long runs record only some steps: see `run.detailed_steps`."""
+    """The duration of a part of a step or a recovery; see `run.detailed_steps`."""
 
     name: str
     """`forward`, `backward`, `reduce`, `vote`, `step`, `gather`, `commit`, `snapshot`; or a phase of a recovery."""
@@ -200,12 +200,12 @@ class PassFields(TypedDict, total=False):
 
 @event(Kind.BALLOT)
 class Ballot(Event):
-    """The losses and gradients that a worker is about to add to a step's sums; written before it does."""
+    """What a worker is about to contribute to a step's all-reduce."""
 
     step: int
     epoch: int
     losses: Sequence[int]
-    """Micro-batches."""
+    """Micro-batches whose loss it has computed."""
     gradients: Sequence[tuple[int, int, int]]
     """Micro-batch, first layer, and last layer plus one."""
     of: int | None = None
@@ -235,9 +235,9 @@ class Commit(ByWorker):
     step_s: Annotated[float | None, Column("median step", duration)]
     """Duration of the step."""
     counted: int | None = None
-    """Number of micro-batches in the sums, according to the vote."""
+    """Number of micro-batches in the all-reduce, according to the vote."""
     rechecked: int = 0
-    """Number of micro-batches of the whole step that a second worker has computed, with the same result."""
+    """Number of micro-batches that a second worker has recomputed, with the same result."""
     copied_bytes: Annotated[int | None, Column("copied per step", size)] = None
     """Bytes sent to neighbours for snapshots since the previous step."""
     last: int | None = None
@@ -260,7 +260,7 @@ class Commit(ByWorker):
     device_busy: Annotated[int | None, Column("device busy", "{:.0f} %".format, fmean)] = None
     """Recent utilization of the device in percent, by all processes."""
     collectives: str = ""
-    """The collectives that carried gradients and weights, if not the links."""
+    """The collective backend, unless it was the built-in transport."""
 
 
 class SizeFields(TypedDict, total=False):
@@ -297,17 +297,18 @@ COLUMNS: dict[str, Column] = {
 
 @event(Kind.RECOVERY)
 class Recovered(ByWorker):
-    """A worker has entered a view, and resumes training. Written again in the same view after damage was repaired."""
+    """A worker has entered a view, and resumes training. Written again in the same view after corrupted state was
+    restored."""
 
     epoch: int
     step: int
     """The last committed step."""
     lost: Sequence[int]
-    """Lost ranks."""
+    """Failed ranks."""
     lowest_rank: int
     """The lowest rank of the view."""
     workers: int | None = None
-    """Number of its members."""
+    """Number of its workers."""
     last: int | None = None
     """As in `step_committed`."""
     cause: str
@@ -316,7 +317,7 @@ class Recovered(ByWorker):
     plan: str
     """The reason for this plan."""
     recomputed: int = 0
-    """Number of micro-batches that must be computed again, and of which this worker computes the first part."""
+    """Number of micro-batches to recompute, of which this worker has the first part."""
     recomputed_share: float = 0.0
     """The recomputed share of a step's work, over all workers."""
     bytes_moved: int = 0
@@ -332,7 +333,7 @@ class Recovered(ByWorker):
     memory: int
     """As in `joined`: a survivor keeps it."""
     keeps: Sequence[int] = ()
-    """Ranks of whose state this worker has snapshots."""
+    """Ranks whose snapshots this worker holds."""
 
 
 class RecoveryFields(TypedDict, total=False):
@@ -429,7 +430,7 @@ class Slow(Event):
 
 @event(Kind.SCALES)
 class Scales(Event):
-    """All workers repeat a step, as gradients exceeded the range of their sums, whose scales were changed."""
+    """All workers repeat a step with new scales, as gradients exceeded the fixed-point range of their accumulators."""
 
     step: int
     epoch: int
@@ -441,7 +442,7 @@ class Scales(Event):
 
 @event(Kind.SERVER)
 class Server(Event):
-    """A worker has found a generation server lost or back, or waits as all are lost; each worker reports for itself."""
+    """A generation server has failed or is back, or all have failed; each worker reports for itself."""
 
     step: int
     what: str
@@ -453,16 +454,16 @@ class Server(Event):
 
 @event(Kind.WRONG)
 class Wrong(Event):
-    """Workers had different results for the same computation, and have found out why."""
+    """Possible silent data corruption: workers had different results for the same computation."""
 
     step: int
     what: str
     """`gradients`, `weights`, `sums`, or `burn-in`: the round that a worker computes before it joins."""
     cause: str
-    """`processor` and `new worker`: the worker leaves. `once`: the step is computed anew. `undecided`: the job ends.
-    `script`, `kernel` and `machine`: batches aren't compared any more."""
+    """`processor`, `new worker`: the worker leaves. `once`: the step is recomputed. `undecided`: the job ends.
+    `script`, `kernel`, `machine`: the checks stop."""
     target_rank: int
-    """Of the worker with the other result, like the next three fields."""
+    """Of the deviating worker, like the next three fields."""
     target_worker_id: str
     host: str
     device: str
@@ -475,12 +476,12 @@ class Wrong(Event):
 
 @event(Kind.WENT_BACK)
 class WentBack(Event):
-    """All workers are started again, and repeat steps that may be wrong. What was committed of these doesn't count."""
+    """A rollback: all workers restart, and repeat steps that may be corrupted. Their earlier commits are void."""
 
     step: int
     """The last committed one."""
     to: int
-    """The step of the checkpoint from which they resume; 0 if they begin as the script does."""
+    """The step of the checkpoint from which they resume; 0 for the script's start."""
     epoch: int
     """Number of the last view of the workers that end."""
     message: str
@@ -488,21 +489,21 @@ class WentBack(Event):
 
 @event(Kind.REVIEWED)
 class Reviewed(Event):
-    """What is known of the steps before a worker was left out for wrong results."""
+    """The result of a rollback: which steps a faulty worker has corrupted."""
 
     first_wrong: int | None = None
     """The first repeated step that has given other weights."""
     doubtful_from: int | None = None
-    """The first step that may still be wrong; absent if all are right."""
+    """The first step that may still be corrupted; absent if none."""
     message: str
 
 
 @event(Kind.REST)
 class Rest(Event):
-    """A newcomer has to wait, as the last workers at its place were lost soon after they joined."""
+    """Crash-loop backoff: a new worker has to wait, as its predecessors failed soon after they joined."""
 
     worker_id: str
-    """Of the newcomer."""
+    """Of the new worker."""
     node_id: str
     rest_s: float
     message: str
@@ -543,16 +544,16 @@ class Spare(Event):
 
 @event(Kind.REPLAYED)
 class Replayed(Event):
-    """A new worker or a resumed run has come to the others' step, or to that of the checkpoint."""
+    """A new worker or a resumed run has caught up."""
 
     step: int
     replayed: int
-    """Number of the steps whose code it has run; it has skipped the others."""
+    """Number of replayed steps; it has skipped the others."""
 
 
 @event(Kind.VARIABLES)
 class Variables(Event):
-    """A new worker or a resumed run has compared the script's variables with those of the others, or the checkpoint."""
+    """A new worker or a resumed run has compared the script's variables with the others', or the checkpoint's."""
 
     restored: Sequence[str]
     """Paths of the values that differed, and are now the same."""
@@ -578,7 +579,7 @@ class Checkpoint(Event):
 
 @event(Kind.ERROR)
 class Error(Event):
-    """An error has occurred, or damaged state was found."""
+    """An error has occurred, or corrupted state was found."""
 
     message: str
     ended: bool | None = None

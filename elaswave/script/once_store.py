@@ -122,7 +122,7 @@ class OnceStore:
         except (FileNotFoundError, NotADirectoryError):
             return MISSING
         except (OSError, ValueError) as error:
-            self._warn(f"the kept result {path} is got anew, as {error}")
+            self._warn(f"the kept result {path} is computed again, as {error}")
             with suppress(OSError):
                 path.unlink()
             return MISSING

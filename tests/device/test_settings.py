@@ -58,7 +58,7 @@ def test_with_fast_sums_the_script_chooses_all_kernels(capfd: pytest.CaptureFixt
     torch.use_deterministic_algorithms(False)  # others in this process have joined exactly before
     try:
         assert not train(late=False, numerics="fast")
-        assert "training.numerics = 'fast': sums and kernels that are fast, not exact" in capfd.readouterr().err
+        assert "training.numerics = 'fast': results are not bitwise reproducible" in capfd.readouterr().err
         assert not train(late=True, numerics="fast")
         assert not torch.are_deterministic_algorithms_enabled()
     finally:

@@ -140,10 +140,10 @@ def test_the_demo_shows_a_recovery_and_equal_bits(session: Session, columns: int
     assert terminal.wait_end(TIMEOUT_S) == 0, terminal.text
     assert "rank 2 died: SIGKILL" in terminal.text
     end = terminal.text[terminal.text.index("\n3. ") :]
-    assert f"all {STEPS} steps are equal, bit for bit" in end
+    assert f"all {STEPS} steps are bitwise identical" in end
     assert f"{STEPS * MICRO_BATCHES} trained, 0 lost, 0 twice" in end
     assert "A new process has taken over rank 2 in step" in end
-    assert "Both runs are bitwise equal" in end
+    assert "Both runs are bitwise identical" in end
     assert ("\nMTTR ms" in end) == turned
     assert max(map(len, end.partition("steps  ")[0].splitlines()[3:])) <= columns
     assert terminal.raw.rfind(SHOWS_CURSOR) >= terminal.raw.rfind(HIDES_CURSOR)

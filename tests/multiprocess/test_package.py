@@ -72,7 +72,7 @@ def test_demo_and_report_work_from_the_installed_wheel_with_the_python_of_conda(
     unrelated = "import sys, torch.distributed.run; print(*sorted(name for name in sys.modules if 'elaswave' in name))"
     assert "elaswave" not in run(sys.executable, "-c", unrelated).split(), "other jobs under torchrun are left alone"
     command = site / "bin/elaswave"
-    assert "bitwise equal" in run(command, "demo", "--workers", "3")
+    assert "bitwise identical" in run(command, "demo", "--workers", "3")
     (wounded,) = (tmp_path / "runs").glob("*demo*")
     (wounded / "report.html").unlink()
     run(command, "report", wounded)

@@ -105,8 +105,11 @@ def test_links_do_what_a_process_group_fails_to_do():
         ranks.view(range(2))
         told = ranks.result(0)
         assert len(told) == 3
-        assert "'gloo' fails: RuntimeError: out of order. The job goes on over its links, and tries again" in told[0]
-        assert "stays with them until a worker comes or goes" in told[2]
+        assert (
+            "'gloo' fails: RuntimeError: out of order. The job falls back to the built-in transport, and tries again"
+            in told[0]
+        )
+        assert "keeps it until a worker joins or leaves" in told[2]
         ranks.result(1)
 
 
@@ -132,7 +135,10 @@ def test_groups_that_do_not_end_are_told_and_a_new_one_forms_behind_them():
     with start(2, body) as ranks:
         ranks.view(range(2))
         (message,) = ranks.result(0)
-        assert "4 aborted process groups of this worker have not ended. The job goes on over its links" in message
+        assert (
+            "4 aborted process groups of this worker have not ended. The job falls back to the built-in transport"
+            in message
+        )
         assert ranks.result(1) == []
 
 

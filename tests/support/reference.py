@@ -3,8 +3,12 @@
 import argparse
 import ast
 import inspect
+import json
+import re
 import textwrap
 import types
+from collections import defaultdict
+from collections.abc import Iterable
 from enum import Enum
 from itertools import pairwise
 from pathlib import Path
@@ -26,12 +30,12 @@ from elaswave.run.event_fields import EVENT_CLASSES
 from elaswave.run.events import Kind
 
 DOCS = Path(__file__).parents[2] / "docs"
-NAMES = {int: "number", float: "number", str: "text", bool: "`true`, `false`"}
-BOUNDS = {"ge": "from {}", "gt": "above {}", "le": "to {}", "lt": "below {}"}
+CHOICES_MAX = 10  # more are the kinds of events, which have a page of their own
+BOUNDS = {"ge": "≥", "gt": ">", "le": "≤", "lt": "<"}
 HEAD = """# Settings
 
-A config is a TOML file with the sections below; missing settings have their defaults. Any setting can also be given on
-the command line, as `--section.key value`; it overrides the file and the script:
+A config is a TOML file with the sections below; [configs/](../configs/README.md) has examples. A script loads one with
+[`ew.load_config`](api.md#ewload_config). Settings on the command line override the file and the script:
 
 ```
 elaswave run --checkpoint.every_steps 50 train.py                    # before the script's name
@@ -39,17 +43,8 @@ elaswave launch configs/train/gpt_tiny.toml --workers 4 --checkpoint.every_steps
 ELASWAVE_SETTINGS="--checkpoint.every_steps 50" torchrun ... train.py
 ```
 
-A script passes a config of its own to `elaswave.join`:
-
-```python
-job = ew.join(ew.load_config("job.toml", ["--checkpoint.every_steps=50"]))
-```
-
-Spares are started before the script, so its config can't set their number: use `elaswave run --spares 2`, or
-`--rdzv-conf=spares=2` with torchrun.
-
-Invalid settings are refused before anything starts; the error has the key, the value and the remedy.
-[`configs/`](../configs/README.md) has examples.
+Spares start before the script, so its config can't set their number: use `elaswave run --spares 2`, or
+`--rdzv-conf=spares=2` with torchrun. Invalid settings are refused before anything starts.
 """
 
 
@@ -77,11 +72,11 @@ soon as the step before `step` is committed. Phases are the parts of a step (`fo
 
 EVENTS_HEAD = """# Events
 
-Every process of a job writes its events to its own file, `runs/NAME/events/*.jsonl`, with one JSON object per line.
-`report`, `top`, `check` and `serve` read only these files, and callbacks (`run.callbacks`) get the same objects.
+Every process writes one JSON object per line to its own file in `runs/NAME/events/`. `report`, `top`, `check` and
+`serve` read only these files; `run.callbacks` get the same objects.
 
 Each event has `t` (wall-clock seconds) and `kind`; those of workers also have `rank`, `worker_id` and `pid`. Fields in
-italics are optional. Readers should ignore unknown kinds and fields: later releases may add some.
+italics are optional. Ignore unknown kinds and fields: later releases may add some.
 """
 
 
@@ -91,15 +86,15 @@ def settings_page() -> str:
     for name, field in Config.model_fields.items():
         section = field.annotation
         parts.append(f"## [{name}]\n\n{inspect.cleandoc(section.__doc__)}\n\n{_table(section)}")
-    return "\n".join(parts)
+    return re.sub(r"docs/(\w+\.md)", r"[\1](\1)", "\n".join(parts))
 
 
 def _table(section: type[BaseModel], keys: list[str] | None = None) -> str:
     told = {key: text for base in reversed(section.__mro__[:-2]) for key, text in _sentences(base).items()}
-    rows = ["| key | takes | default | |", "|---|---|---|---|"]
+    rows = ["| key | default | meaning |", "|---|---|---|"]
     for key in section.model_fields if keys is None else keys:
         field = section.model_fields[key]
-        rows.append(f"| `{key}` | {_takes(field)} | {_default(field)} | {told[key]} |")
+        rows.append(f"| `{key}` | {_default(field)} | {told[key]}{_limits(field, told[key])} |")
     return "\n".join(rows) + "\n"
 
 
@@ -113,41 +108,43 @@ def _sentences(section: type) -> dict[str, str]:
     return found
 
 
+def _list(items: Iterable[str]) -> str:
+    return "".join(f"- {item}\n" for item in items)
+
+
 def _default(field: FieldInfo) -> str:
     if field.default is PydanticUndefined:
         return ""
     value = field.default.value if isinstance(field.default, Enum) else field.default
-    if value in ("", (), {}) or value is None:
+    if value in ("", (), {}):
+        return f"`{json.dumps(value)}`"
+    if value is None:
         return ""
     if isinstance(value, BaseModel):
         return "see there"
     return f"`{str(value).lower() if isinstance(value, bool) else value}`"
 
 
-def _takes(field: FieldInfo) -> str:
-    bounds = [
-        told.format(f"{getattr(one, name):,}")
-        for one in field.metadata
-        for name, told in BOUNDS.items()
-        if getattr(one, name, None) is not None
+def _limits(field: FieldInfo, description: str) -> str:
+    """The bounds of a number, or the choices if the description doesn't name them all."""
+    limits = [
+        f"{sign}{getattr(rule, name):,}"
+        for rule in field.metadata
+        for name, sign in BOUNDS.items()
+        if getattr(rule, name, None) is not None
     ]
-    return " ".join([_kind(field.annotation), *bounds])
+    choices = [f"`{choice}`" for choice in _choices(field.annotation) if choice]
+    if len(choices) <= CHOICES_MAX and not all(choice in description for choice in choices):
+        limits = choices
+    return f" ({', '.join(limits)})" if limits else ""
 
 
-def _kind(kind: Any) -> str:
-    if get_origin(kind) is Annotated:
-        return _kind(get_args(kind)[0])
+def _choices(kind: Any) -> list[str]:
     if isinstance(kind, type) and issubclass(kind, Enum):
-        return ", ".join(f"`{one.value}`" for one in kind)
+        return [member.value for member in kind]
     if get_origin(kind) is Literal:
-        return ", ".join(f"`{one}`" for one in get_args(kind))
-    if get_origin(kind) in (tuple, list):
-        return "list"
-    if get_origin(kind) is types.UnionType and types.NoneType in get_args(kind):
-        return _kind(get_args(kind)[0])
-    if get_origin(kind) in (dict, types.UnionType) or kind not in NAMES:
-        return "table"
-    return NAMES[kind]
+        return list(get_args(kind))
+    return _choices(get_args(kind)[0]) if get_origin(kind) in (Annotated, types.UnionType) else []
 
 
 def scenarios_page() -> str:
@@ -165,19 +162,18 @@ def events_page() -> str:
     for kind in Kind:
         fields = EVENT_CLASSES[kind]
         told = _sentences(fields)
-        rows = [
-            f"| {f'`{name}`' if name in fields.__required_keys__ else f'*{name}*'} | {told.get(name, '')} |"
-            for name in fields.__annotations__
-        ]
-        parts.append(
-            f"## {kind}\n\n{inspect.cleandoc(fields.__doc__)}\n\n| field | |\n|---|---|\n" + "\n".join(rows) + "\n"
-        )
+        shown = {
+            name: f"`{name}`" if name in fields.__required_keys__ else f"*{name}*" for name in fields.__annotations__
+        }
+        plain = ", ".join(text for name, text in shown.items() if name not in told)
+        items = [plain] * bool(plain) + [f"{text}: {told[name]}" for name, text in shown.items() if name in told]
+        parts.append(f"## {kind}\n\n{inspect.cleandoc(fields.__doc__)}\n\n{_list(items)}")
     return "\n".join(parts)
 
 
 COMMANDS_HEAD = """# Commands
 
-Each command prints its part with `--help`. With wrong arguments, a command ends with status 2 before anything starts.
+This is what `--help` prints. With wrong arguments, a command exits with status 2 before anything starts.
 """
 
 
@@ -191,13 +187,12 @@ def commands_page() -> str:
     for name in COMMANDS:
         parser = _parser_of(name)
         rows = [
-            f"| `{_shown(action)}` | {(action.help or '') % {'default': action.default}} |"
+            f"`{_shown(action)}`: {(action.help or '') % {'default': action.default}}"
             for action in parser._actions
             if not isinstance(action, argparse._HelpAction) and action.help != argparse.SUPPRESS
         ]
-        table = "| argument | |\n|---|---|\n" + "\n".join(row.replace("| |", "|  |") for row in rows)
-        more = f"\n\n```\n{parser.epilog.strip()}\n```" if parser.epilog else ""
-        parts.append(f"## {name}\n\n{parser.description}\n\n{table}{more}\n")
+        epilog = f"\n```\n{parser.epilog.strip()}\n```\n" if parser.epilog else ""
+        parts.append(f"## {name}\n\n{parser.description}\n\n{_list(rows)}{epilog}")
     return "\n".join(parts)
 
 
@@ -224,16 +219,15 @@ def _shown(action: argparse.Action) -> str:
 
 PATCHES_HEAD = """# Patches
 
-ElasWave finds a script's state by itself, and makes frameworks elastic without edits. For that it replaces some
-functions of other libraries, and looks into running code. This page lists all of it. It is generated from the
-declarations in the code, and a test fails for a patch that has none.
+To find a script's state, and to make frameworks elastic without edits, ElasWave replaces some functions of other
+libraries and inspects running code. This page is generated from the declarations of these patches; a test fails for
+a patch without one.
 
-A patch is applied only in processes that need it. If a release lacks one of its targets, one error names the release
-to install. `elaswave doctor` checks all patches, and warns of releases that they were not tested with.
+A patch is applied only in processes that need it. If a release lacks one of its targets, the error names the release
+to install. `elaswave doctor` checks all patches.
 
-`import elaswave` changes nothing in torch outside of a worker. It only sets two variables unless they are set,
-`CUBLAS_WORKSPACE_CONFIG` and `FLASH_ATTENTION_DETERMINISTIC`, as kernels read them once. torchrun with another backend
-doesn't import it at all.
+Outside of a worker, `import elaswave` changes nothing in torch. It only sets defaults for `CUBLAS_WORKSPACE_CONFIG`
+and `FLASH_ATTENTION_DETERMINISTIC`, which kernels read once. torchrun with another backend doesn't import it.
 
 ## One switch
 
@@ -248,28 +242,27 @@ one without, if the script follows these rules:
 - Give `job.keep` all that changes from step to step and matters: counters in a dict, averages, random generators.
   A batch that is computed again changes other variables twice.
 - Write the loop inside `with ew.join() as job:`.
-- Loops of Accelerate and Fabric can't go on after a failure. If they are unedited, all processes start again.
+- Loops of Accelerate and Fabric can't continue after a failure. If they are unedited, all processes restart.
 
 Generators that only the script's variables hold get other numbers than without the switch, so keep the setting when
 you resume.
 
 ## All patches
+
+Grouped by their switch; each with the releases that it was tested with.
 """
 
 
 def patches_page() -> str:
-    parts = [PATCHES_HEAD]
+    by_switch = defaultdict(list)
     for path, patch in declared_patches():
-        rows = {
-            "in": f"`elaswave/{path}`",
-            "replaces": ", ".join(f"`{target.replace(':', '.')}`" for target in patch.replaces),
-            "relies on": ", ".join(f"`{target.replace(':', '.')}`" for target in patch.reads),
-            "tested with": f"{patch.package.replace('python', 'Python')} {TESTED[patch.tested]}",
-            "switch": patch.switch,
-        }
-        items = "".join(f"- **{name}** {text}\n" for name, text in rows.items() if text)
-        parts.append(f"### {patch.name}\n\n{patch.reason}\n\n{items}")
-    return "\n".join(parts)
+        releases = str(TESTED[patch.tested]).replace(" to ", "–")
+        text = f"[**{patch.name}**](../elaswave/{path}) ({patch.package} {releases}). {patch.reason}"
+        for verb, targets in (("Replaces", patch.replaces), ("Uses", patch.reads)):
+            if targets:
+                text += f" {verb} {', '.join(f'`{target}`' for target in targets).replace(':', '.')}."
+        by_switch[patch.switch].append(text)
+    return "\n".join([PATCHES_HEAD, *(f"{_list(items)}\n> Switch: {switch}\n" for switch, items in by_switch.items())])
 
 
 PAGES = {

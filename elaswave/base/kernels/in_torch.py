@@ -249,5 +249,5 @@ def differs(kernels: ModuleType | SimpleNamespace, device: torch.device) -> str:
 
     for name, trial in (("sums", added), ("means", converted), ("digests", weighed), ("norms", squared)):
         if not all(map(torch.equal, trial(kernels), trial(PLAIN))):
-            return f"Triton's kernel for {name} gives other bits there than torch"
+            return f"Triton's kernel for {name} gives other results there than torch"
     return ""

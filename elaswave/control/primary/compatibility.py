@@ -37,7 +37,7 @@ def mismatch(reference: msg.Join, join: msg.Join, worker_id: str, *, formed: boo
         worker_can, others_can = ("can't", "can") if DENORMALS in actual else ("can", "can't")
         return (
             f"the processor of worker {worker_id} {worker_can} flush denormals to zero, those {in_reference} "
-            f"{others_can}: they give other bits; use the same kind everywhere, or training.denormals = 'keep'"
+            f"{others_can}: results would differ; use the same kind everywhere, or training.denormals = 'keep'"
         )
     libraries = [name for name in names if "." not in name and " " not in name]
     if libraries:

@@ -143,7 +143,7 @@ class Quarantine:
             if (worker_id := worker.worker_id) in waiting and worker_id not in waited_before:
                 losses, rest_s = waiting[worker_id]
                 message = (
-                    f"the last {losses} workers at this place were lost soon after they joined: the next one waits "
+                    f"the last {losses} workers at this place failed soon after they joined: the next one waits "
                     f"{rest_s:.3g} s"
                 )
                 node_id = node.entry.node_id

@@ -78,7 +78,7 @@ def address_entries(member: "Member") -> dict[str, str]:
 def check_entry(member: "Member", view: View) -> None:
     """Check a worker that has got a rank; raises Faulty if it must leave again."""
     if (path := _bar_against(member)) is not None:
-        raise Faulty(f"the device has computed wrong results earlier in this run; to use it again, delete {path}")
+        raise Faulty(f"the device has corrupted data earlier in this run; to use it again, delete {path}")
     rounds = {peer.worker_id: str(peer.address.get(BURN_IN, "")).partition(" ") for peer in view.members}
     own_kind = rounds[member.client.worker_id][0]
     digests = {worker_id: digest for worker_id, (kind, _, digest) in rounds.items() if kind == own_kind}

@@ -54,23 +54,23 @@ def describe(finding: Finding, suspects: Sequence[WorkerProfile], others: Sequen
     match finding.verdict.cause:
         case Cause.PROCESSOR:
             return (
-                f"{who} has computed wrong {what}{where}; {len(others)} others agree. It leaves the job, and no other "
-                f"worker gets this device. Take it out of service, or test it: {BURN_IN}"
+                f"silent data corruption: {who} has computed wrong {what}{where}; {len(others)} others agree. It "
+                f"leaves the job, and no other worker gets this device. Take it out of service, or test it: {BURN_IN}"
             )
         case Cause.ONCE:
             return (
-                f"{who} has computed wrong {what}, which doesn't repeat; the step is computed anew. If that keeps "
+                f"{who} has computed wrong {what}, which doesn't repeat; the step is recomputed. If that keeps "
                 "happening to this worker alone, its processor is faulty"
             )
         case Cause.UNDECIDED:
             return (
-                f"a processor computes wrong {what}{where}, and too few workers agree to go on without it. Test "
+                f"a processor computes wrong {what}{where}, and too few workers agree to continue without it. Test "
                 f"{who} with `{BURN_IN}`; earlier steps may be wrong, too"
             )
         case Cause.NEW_WORKER:
             return (
                 f"the new worker of {who} has other {what} than the older ones{where}. It doesn't join, and the others "
-                "go on. Its script lacks something that theirs has got in the steps before: give that to job.keep. "
+                "continue. Its script lacks something that theirs has got in the steps before: give that to job.keep. "
                 f"Otherwise test its processor: {BURN_IN}"
             )
         case Cause.SCRIPT:
@@ -81,15 +81,15 @@ def describe(finding: Finding, suspects: Sequence[WorkerProfile], others: Sequen
             )
         case Cause.KERNEL:
             return (
-                f"a kernel is not deterministic: workers get varying {what}{where}. So a lost worker, or another run, "
+                f"a kernel is not deterministic: workers get varying {what}{where}. So a failure, or another run, "
                 "changes the last digits. Choose a deterministic kernel, as with FLASH_ATTENTION_DETERMINISTIC=1 for "
                 f"flash-attn, or set elasticity.recheck = 0. {NOT_COMPARED}"
             )
         case Cause.MACHINE:
             usual = next((other.machine for other in others if other.machine != suspects[0].machine), "")
             return (
-                f"{who} has other {what}, as it computes with {suspects[0].machine}, and others with {usual}. For the "
-                f"same bits, give all workers the same. {NOT_COMPARED}"
+                f"{who} has other {what}, as it computes with {suspects[0].machine}, and others with {usual}. For "
+                f"identical results, give all workers the same. {NOT_COMPARED}"
             )
 
 

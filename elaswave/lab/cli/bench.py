@@ -19,9 +19,9 @@ if TYPE_CHECKING:
     from elaswave.lab.bench.result import Result
 
 BENCHES = {
-    "accelerator": "checks that need a GPU: equal bits, the loss of a worker, the step time compared with torch",
-    "communicator": "repair after a loss, collectives, and interrupting blocked operations, compared with gloo",
-    "consistency": "runs with faults against one worker, bit for bit; deviation of other systems for the same faults",
+    "accelerator": "checks that need a GPU: identical results, a worker's failure, the step time compared with torch",
+    "communicator": "repair after a failure, collectives, and interrupting blocked operations, compared with gloo",
+    "consistency": "runs with faults against a single worker, bitwise; deviation of other systems for the same faults",
     "continual": "continual learning: how well optimizers, elastic and binary weights remember earlier tasks",
     "growth": "cost with ten times the parameters, batches, steps or data; resume and replacement late in a run",
     "migration": "cost of moving a layer to another stage: blocking or not, contiguous or interleaved ZeRO",
@@ -33,7 +33,7 @@ BENCHES = {
     "snapshot": "cost per step of the snapshots of optimizer state on neighbours",
     "soak": "one job under all kinds of faults for minutes or hours: its bits, speed and memory",
     "start": "time from the command to the end of the first step, compared with torchrun and DDP",
-    "throughput": "throughput after permanent losses, by policy, in simulated time and relative to the bound",
+    "throughput": "throughput after permanent failures, by policy, in simulated time and relative to the bound",
 }
 WIDTH = 160
 STOPPING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)

@@ -348,7 +348,7 @@ def page(report: Mapping[str, Any]) -> str:
     console.print(
         f"{report['days']:g} days of {cluster['ranks']:,} workers among failures, under a virtual clock, "
         f"{report['seeds']} time{'s' * (report['seeds'] != 1)}. {best} keeps {100 * policies[best]['goodput']:.1f} % "
-        "of what the full grid would have done in the time.\n\nAll live through the same failures. again: work that "
+        "of what the full grid would have done in the time.\n\nAll get the same failures. again: work that "
         "was lost and computed once more; stopped: time without work; fallbacks: to a checkpoint.\n"
     )
     console.print(by_policy("By policy", policies))

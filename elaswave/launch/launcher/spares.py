@@ -130,7 +130,7 @@ class Spares:
         self._wanted_count = 0
         is_unneeded = service.view is None or (exit_code == 0 and service.has_finished(spare.process.worker_id))
         if report is not None and report.is_replaying:
-            agent_log.warning("lost workers probably can't be replaced; a spare has ended: %s", report.error)
+            agent_log.warning("failed workers probably can't be replaced; a spare has ended: %s", report.error)
         elif not is_unneeded:
             agent_log.warning("spares end before they are activated; starting no more")
 

@@ -24,9 +24,7 @@ WRITE_SANDBOX = Patch(
         "libc's functions for files go to a library of ElasWave, and the heap is searched for open files to flush."
     ),
     tested="python",
-    switch=(
-        "Only in such processes. Without it they would overwrite the script's files, so it has no switch of its own."
-    ),
+    switch="None: without the write sandbox, processes that repeat code would overwrite the script's files.",
 )
 
 SANDBOXED_SAFETENSORS = Patch(
@@ -34,7 +32,7 @@ SANDBOXED_SAFETENSORS = Patch(
     replaces=("safetensors:serialize_file",),
     reason="It renames its file by a system call of its own, which the write sandbox doesn't see.",
     tested="safetensors",
-    switch="As write-sandbox.",
+    switch="None: without the write sandbox, processes that repeat code would overwrite the script's files.",
 )
 
 STREAMS = (1, 2)

@@ -140,7 +140,7 @@ def members_chart(report: RunReport) -> Markup:
     seen: set[int] = set()
     lanes = []
     for member in history.members:
-        until = f"lost at step {member.left_step}: {member.reason}" if member.lost else member.reason or "to the end"
+        until = f"failed at step {member.left_step}: {member.reason}" if member.lost else member.reason or "to the end"
         title = f"worker {member.worker_id} (pid {member.pid}), from step {member.joined_step}, {until}"
         end = (history.ended_t if member.left_t is None else member.left_t) - start
         css_class = "life later" if member.rank in seen else "life first"
@@ -270,7 +270,7 @@ BLOCK_NAMES = {
 TIMELINE_LEGEND = markup.legend("t-", {**BLOCK_NAMES, "bubble": "waits"})
 WINDOW_TITLES = {
     "healthy": "the last healthy step",
-    "hit": "the step that was hit",
+    "hit": "the interrupted step",
     "after": "the first whole step after it",
 }
 

@@ -72,8 +72,8 @@ def compare(a: History, b: History) -> Comparison:
     else:
         verdict = Verdict.EQUAL
         by = "losses and parameters" if digests == len(common) else f"losses (and the state of {digests} steps)"
-        reason = f"all {len(common)} steps are equal, bit for bit: {by}"
-        reason += f"; one run goes on from a checkpoint and begins at step {start}" if start else ""
+        reason = f"all {len(common)} steps are bitwise identical: {by}"
+        reason += f"; one run resumes from a checkpoint and begins at step {start}" if start else ""
     return Comparison(
         verdict=verdict,
         equal_steps=len(common) - len(mismatches),

@@ -62,29 +62,29 @@ def _headline(report: RunReport) -> str:
     if report.status.is_bad:
         return "The run has failed." if report.status is RunStatus.FAILED else "The run was lost."
     if report.failures:
-        return "A promise was broken."
+        return "A guarantee was violated."
     if report.status.is_ongoing:
         return "The run is in progress."
     if report.status is RunStatus.STOPPED:
         return "Stopped as asked."
     if not report.recoveries:
-        return "A quiet run."
+        return "A run without failures."
     if report.comparison is not None:
-        return "Wounded, and equal to the last bit."
-    return f"Workers died. {'The run went on.' if report.ledger.unconfirmed_samples else 'Nothing was lost.'}"
+        return "Recovered, and bitwise identical."
+    return f"Workers failed. {'The run continued.' if report.ledger.unconfirmed_samples else 'Nothing was lost.'}"
 
 
 def _lead(report: RunReport) -> str:
     died = sum(len(recovery.lost_ranks) for recovery in report.recoveries)
     first = f"{report.last_step:,} steps on {counted(_first_worker_count(report), 'worker')}. "
     if not died:
-        return first + "No worker was lost."
+        return first + "No worker failed."
     middle = f"{died} worker{'s' * (died != 1)} died"
     if report.mttrs_s:
         middle += f", and the survivors committed their next step {duration(median(report.mttrs_s))} after the fault"
     middle += " (median)." if len(report.mttrs_s) > 1 else "."
     equal = report.comparison
-    end = f" Against the unharmed run: {equal.reason}." if equal is not None and equal.verdict is Verdict.EQUAL else ""
+    end = f" Against the reference run: {equal.reason}." if equal is not None and equal.verdict is Verdict.EQUAL else ""
     return first + middle + end
 
 
@@ -105,9 +105,9 @@ def _tiles(report: RunReport) -> Markup:
     target = report.steps_text() if report.target_steps else "no target known"
     tiles.append(tile("Steps committed", f"{report.last_step:,}", target, "bad" if report.status.is_bad else ""))
     if (comparison := report.comparison) is not None:
-        about = f"of {comparison.common_steps:,} steps, to the unharmed run"
+        about = f"of {comparison.common_steps:,} steps, to the reference run"
         tone = "good" if comparison.verdict is Verdict.EQUAL else "bad"
-        tiles.append(tile("Bitwise equal", f"{comparison.equal_steps:,}", about, tone))
+        tiles.append(tile("Bitwise identical", f"{comparison.equal_steps:,}", about, tone))
     elif steps:
         agree = ledger.num_steps - len(ledger.disagreements)
         about = f"of {ledger.num_steps:,} losses and digests"
@@ -124,14 +124,14 @@ def _tiles(report: RunReport) -> Markup:
 
 
 def _loss(report: RunReport) -> Markup:
-    keys = {"own": "this run"} | ({} if report.reference is None else {"ref": "unharmed run"})
-    note = "Mean over the whole batch of each step; dashed lines mark lost workers."
+    keys = {"own": "this run"} | ({} if report.reference is None else {"ref": "reference run"})
+    note = "Mean over the whole batch of each step; dashed lines mark failures."
     return section("Loss", note, legend("k-", keys), charts.loss_chart(report))
 
 
 def _members(report: RunReport) -> Markup:
     return section(
-        "Members and throughput",
+        "Workers and throughput",
         "A rank is a slot; the worker is the process that holds it.",
         legend("k-", MEMBERS_LEGEND),
         charts.members_chart(report),
@@ -143,7 +143,7 @@ def _members(report: RunReport) -> Markup:
 def _recoveries(report: RunReport) -> Markup:
     note = (
         "Time from the fault to the next committed step of the slowest survivor, divided into its phases; redo is the "
-        "rest of the interrupted step. Recomputed work includes the whole share of lost workers, as their progress is "
+        "rest of the interrupted step. Recomputed work includes the whole share of failed workers, whose progress is "
         "unknown."
     )
     header = ["view", "lost", "cause", "step", *(str(phase) for phase in Phase), "redo", "MTTR", "stall"]
@@ -171,7 +171,7 @@ def _recoveries(report: RunReport) -> Markup:
         charts.mttr_chart(report.recoveries),
         el("h3", "In milliseconds"),
         table(header, time_rows, left=(1, 2), strong=(len(header) - 2,)),
-        el("h3", "What it took"),
+        el("h3", "Cost"),
         table(cost_header, cost_rows, left=(1, 6)),
     )
 
@@ -220,8 +220,8 @@ def _healings(report: RunReport) -> Markup:
             ]
         )
     header = ["time", "from step", "found", "stall ms", "recomputed", "damaged"]
-    note = "State with a wrong digest; the same members restored it from intact copies."
-    return section("Repaired damage", note, table(header, rows, left=(2, 5)))
+    note = "State with a wrong digest; it was restored from intact snapshots."
+    return section("Repaired corruption", note, table(header, rows, left=(2, 5)))
 
 
 def _changes(report: RunReport) -> Markup:
@@ -232,7 +232,7 @@ def _changes(report: RunReport) -> Markup:
         rows.append(
             [str(change.epoch), change.cause, str(change.step + 1), str(change.members), stall, moved, change.plan]
         )
-    header = ["view", "change", "from step", "members", "stall ms", "moved", "plan"]
+    header = ["view", "change", "from step", "workers", "stall ms", "moved", "plan"]
     note = "Joins and planned leaves take effect between two steps, and interrupt no worker."
     return section("Planned changes", note, table(header, rows, left=(1, 6)))
 
@@ -259,7 +259,7 @@ def _evidence(report: RunReport) -> Markup:
             [f"{note.t - start_t:.2f} s", note.kind, "-" if note.rank is None else str(note.rank), note.text]
             for note in history.notes[:ROWS_MAX]
         ]
-        title = "Errors, damage, slow workers and checkpoints"
+        title = "Errors, corruption, stragglers and checkpoints"
         pieces.append(collapsible(title, table(["time", "kind", "rank", ""], notes, left=(1, 3))))
     return section("Evidence", "Totals from the commits of all ranks.", *pieces)
 
@@ -275,7 +275,7 @@ def _totals(report: RunReport) -> list[list[str]]:
         ["Loss of the last step, exact", loss],
     ]
     if comparison is not None:
-        rows.append(["Against the unharmed run", comparison.reason])
+        rows.append(["Against the reference run", comparison.reason])
         rows += [
             [f"Differs: {difference.what}", f"{difference.a} / {difference.b}"] for difference in comparison.differences
         ]
@@ -290,7 +290,7 @@ def _totals(report: RunReport) -> list[list[str]]:
     if report.devices:
         rows.append(["Devices", devices_text(report.devices)])
     if carriers := carriers_text(report.history):
-        rows.append(["Sums of gradients by", carriers])
+        rows.append(["Collective backend", carriers])
     if report.energy is not None:
         rows.append([report.energy.label.capitalize(), energy_text(report.energy)])
     return [*rows, ["Views", f"{len(report.history.views)}"], ["Invalid events", f"{report.history.skipped}"]]
@@ -304,7 +304,7 @@ def _table_of_workers(report: RunReport) -> Markup:
     for member in report.history.members[:ROWS_MAX]:
         figures = report.figures.get(member.worker_id, {})
         until = "-" if member.left_step is None else str(member.left_step)
-        end = ("lost: " if member.lost else "") + (member.reason or "stayed to the end")
+        end = ("failed: " if member.lost else "") + (member.reason or "stayed to the end")
         identity = [str(member.rank), member.worker_id, str(member.pid or "-"), str(member.joined_step), until]
         rows.append(
             [

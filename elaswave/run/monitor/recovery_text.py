@@ -28,7 +28,7 @@ def recovery_line(recovery: MeasuredRecovery) -> str:
 def recovery_table(recoveries: Sequence[MeasuredRecovery], width: int | None = None) -> str:
     """The table of all recoveries, phases in milliseconds; one wider than `width` is transposed and split."""
     if not recoveries:
-        return "no worker was lost"
+        return "no worker failed"
     rows = [
         (
             " ".join(f"rank {rank}" for rank in recovery.lost_ranks),

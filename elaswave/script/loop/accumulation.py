@@ -51,7 +51,7 @@ class UnusedGradients:
         if is_written and all(parameter.grad is None for parameter in self._loop.kept.parameters()):
             why = (
                 "finds no gradients: they were written to the tensors that .grad had before the loop, as a captured "
-                "CUDA graph does. Each batch begins with .grad = None; behind the replay, set .grad to a clone of those"
+                "CUDA graph does. Each batch begins with .grad = None; after the replay, set .grad to a clone of those"
             )
             raise ConfigError("optimizer.step()", f"step {self._loop.member.step + 1}", why)
 

@@ -251,7 +251,7 @@ class StateSaver:
         state["next_step"] = None if going_back_to else read_reference(origin)  # going back compares steps itself
         state["per_step"] = manifest.setting("training", "train_batch_size")
         for text in changed_settings(member, manifest, self._settings(script_seed)) if self.informs_user else ():
-            log.warning(f"goes on as stored: {text}")
+            log.warning(f"resumes with the checkpoint's setting: {text}")
         self._checkpoints.saved_step = state["step"]
         member.checkpoints.origin = origin
         return state

@@ -165,7 +165,7 @@ class StateComparison:
             if loop.is_main:
                 log.warning(
                     f"the buffer {name} has changed on some workers only, between two steps. All have its "
-                    "value on the main worker now. If that worker is lost just then, the change is lost, too: use the "
+                    "value on the main worker now. If that worker fails just then, the change is lost, too: use the "
                     "model in eval() mode there, or do the same on all workers"
                 )
 

@@ -95,7 +95,7 @@ class Hints:
             if not is_sharded(parameter) and not parameter.isfinite().all():
                 text = (
                     f"{name.partition('.')[2]} is nan or infinite after step {step.number}, whose loss or gradients "
-                    "were not finite. The loop goes on, as in plain torch: to leave such steps out, call "
+                    "were not finite. The loop continues, as in plain torch: to skip such steps, call "
                     "optimizer.step() only if clip_grad_norm_(...).isfinite()"
                 )
                 self.tell("nan", text)

@@ -67,8 +67,8 @@ if TYPE_CHECKING:
 
 COMPARED_EVERY = 16  # with fast sums, workers compare their weights after so many steps; with exact sums after each
 OTHER_DIGITS = (
-    "goes on after a checkpoint of the script's own. The last digits may differ from those of a run without a stop; "
-    "for the same bits, write it with job.save, or save job.position with it and give that as job.steps(..., after=)"
+    "resumes from a checkpoint of the script's own. The last digits may differ from those of a run without a stop; "
+    "to avoid that, write it with job.save, or save job.position with it and give that as job.steps(..., after=)"
 )
 
 

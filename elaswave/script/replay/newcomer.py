@@ -132,5 +132,5 @@ def _close_writers() -> None:
 def _prepare_fork() -> str:
     """Returns why this process can't be forked; nothing if it can."""
     if torch.accelerator.current_accelerator(check_available=True) is not None:
-        return "torch has an accelerator here, whose threads a copy would lack"
-    return "" if threads.end_pools() else "it computes with several threads, which a copy would lack"
+        return "torch has an accelerator here, whose threads a fork would lack"
+    return "" if threads.end_pools() else "it computes with several threads, which a fork would lack"

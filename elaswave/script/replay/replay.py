@@ -27,7 +27,7 @@ VALUE_MAX = 16 << 20  # bytes of what the job tells the script at once; of more,
 SMALL_VALUE_MAX = 1 << 12  # the same, once the journal has grown beyond `JOURNAL_MAX`
 JOURNAL_MAX = 128 << 20  # compressed
 STORED_MAX = 256 << 20  # a checkpoint has no journal that is larger, compressed
-REMEDY = "Decide by what is the same on all workers, such as step['loss'], and never by a clock. The others go on"
+REMEDY = "Decide by what is the same on all workers, such as step['loss'], and never by a clock. The others continue"
 
 
 class ReplayKind(StrEnum):
@@ -48,8 +48,8 @@ class ReplayKind(StrEnum):
 ACTIVITIES = {
     ReplayKind.TRAINING: "ends the training",
     ReplayKind.LOOP: "begins a training loop",
-    ReplayKind.STEP: "goes on to the next step",
-    ReplayKind.SKIP: "goes on to the next step",
+    ReplayKind.STEP: "moves to the next step",
+    ReplayKind.SKIP: "moves to the next step",
     ReplayKind.PASS: "goes through the batches of the step",
     ReplayKind.COMMIT: "ends the step",
     ReplayKind.END: "ends the loop",

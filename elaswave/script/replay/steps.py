@@ -225,7 +225,7 @@ class ReplayedSteps:
         loop = self._loop
         why = (
             f"was saved in training loop {loop.workers.loop_index + 1}, which the script does not come to in the same "
-            "way: it may have been edited, or decide by results that the checkpoint lacks. Let it go on to that "
+            "way: it may have been edited, or decide by results that the checkpoint lacks. Let it continue to that "
             "loop, whatever the evaluations before say"
         )
         raise ConfigError("checkpoint.resume", str(loop.member.checkpoints.origin), why)

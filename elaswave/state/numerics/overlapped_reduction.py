@@ -215,7 +215,7 @@ class OverlappedReduction:
             torch.accelerator.current_stream().wait_stream(self._stream)
         if thread is not None:
             thread.join(POLL_S)
-            mesh.wait(lambda: not thread.is_alive(), what=lambda: "sums of gradients", poll_s=POLL_S)
+            mesh.wait(lambda: not thread.is_alive(), what=lambda: "the all-reduce of gradients", poll_s=POLL_S)
         if isinstance(self._error, PeerLost):  # its memory can't be read any more: a new view follows
             mesh.wait(lambda: False, what=lambda: "a view without a worker that has ended")
         if self._error is not None:

@@ -14,8 +14,8 @@ KILLS = [Kill(rank=2, step=8, replaced_at=12)]
 @pytest.mark.parametrize(
     ("wounded", "unharmed", "status", "told"),
     [
-        (MadeUpRun(kills=KILLS), MadeUpRun(), 0, "Both runs are bitwise equal"),
-        (MadeUpRun(kills=[Kill(rank=2, step=8)]), MadeUpRun(), 0, "Both runs are bitwise equal"),
+        (MadeUpRun(kills=KILLS), MadeUpRun(), 0, "Both runs are bitwise identical"),
+        (MadeUpRun(kills=[Kill(rank=2, step=8)]), MadeUpRun(), 0, "Both runs are bitwise identical"),
         (MadeUpRun(), MadeUpRun(), 1, "elaswave: error: fault.0 (kill) never came to rank 2"),
         (MadeUpRun(kills=KILLS), MadeUpRun(seed=1), 1, "The demo has failed: not equal to the reference"),
     ],

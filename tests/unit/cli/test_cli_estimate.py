@@ -20,9 +20,9 @@ def shown(capsys: pytest.CaptureFixture[str], words: str) -> str:
         ("--model-parameters 7B", "It fits if you shard it by fully_shard: whole, it takes 175 of 141 GB"),
         ("--model-parameters 6b", "shard it by fully_shard, or use --training.numerics=fast:"),
         ("--training.numerics fast --model-parameters 6b", "It fits: the whole model takes 123 of 141 GB"),
-        ("--model-parameters 19B", "It doesn't fit, even sharded. Use --snapshot.copies=1: after a loss,"),
-        ("--model-parameters 70B", "It doesn't fit, even sharded. Use at least 40 workers: after a loss,"),
-        ("--model-parameters 1T --device-memory 1G", "Use devices with more memory: after a loss,"),
+        ("--model-parameters 19B", "It doesn't fit, even sharded. Use --snapshot.copies=1: after a failure,"),
+        ("--model-parameters 70B", "It doesn't fit, even sharded. Use at least 40 workers: after a failure,"),
+        ("--model-parameters 1T --device-memory 1G", "Use devices with more memory: after a failure,"),
     ],
 )
 def test_whether_it_fits_and_what_helps(capsys: pytest.CaptureFixture[str], words: str, said: str):

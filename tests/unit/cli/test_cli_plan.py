@@ -38,9 +38,9 @@ def test_before_and_after(capsys: pytest.CaptureFixture[str]):
     out = shown(capsys, "--lose", "3", "7", *GRID)
     before, after = out.split("after: 7 workers")
     assert "before: 9 workers" in before
-    assert "lost" not in before
-    assert "3: lost" in after
-    assert "7: lost" in after
+    assert "failed" not in before
+    assert "3: failed" in after
+    assert "7: failed" in after
     assert "without rank 3, without rank 7: stages of 2+2+3 workers" in after
     assert "throughput: " in after
     assert "7 of 9 workers could reach 77.8 %" in after
@@ -75,7 +75,7 @@ def test_many_workers_are_summed_up(capsys: pytest.CaptureFixture[str]):
         capsys, "--lose", "3", "6", "--workers", "80", "--parallelism.stages", "2", "--training.train_batch_size=160"
     )
     assert "39 workers: 2-3 each" in out
-    assert "(1 lost)" in out
+    assert "(1 failed)" in out
 
 
 def test_a_stage_without_anyone(capsys: pytest.CaptureFixture[str]):

@@ -28,7 +28,7 @@ def test_report_writes_three_files_and_prints_the_table(runs, capsys):
     shown = capsys.readouterr().out
     assert "rank 2  kill" in shown
     assert "320 trained, 0 lost, 0 twice" in shown
-    assert "all 20 steps are equal" in shown
+    assert "all 20 steps are bitwise identical" in shown
     assert json.loads((runs / "hurt" / "report.json").read_text())["ok"] is True
     assert (runs / "hurt" / "report.html").read_text().startswith("<!doctype html>")
     assert json.loads((runs / "hurt" / "trace.json").read_text())["traceEvents"]
@@ -95,7 +95,7 @@ def test_a_run_that_is_not_there(runs, capsys):
 @pytest.mark.parametrize(
     ("other", "status", "said"),
     [
-        ("calm", 0, "equal: all 20 steps are equal"),
+        ("calm", 0, "equal: all 20 steps are bitwise identical"),
         ("other", 1, "different: step 1 differs"),
         ("seed", 2, "incomparable: the runs have different settings"),
     ],

@@ -88,7 +88,7 @@ def test_what_this_job_cannot_have(fault: Fault, match: str) -> None:
 
 
 def test_copies_need_somebody_to_hold_them() -> None:
-    with pytest.raises(ConfigError, match="nobody holds copies"):
+    with pytest.raises(ConfigError, match="nobody holds snapshots"):
         check_limits("s.toml", (Fault(holder=0),), Limits(**{**_values(SMALL), "copies": 0}))
 
 

@@ -60,6 +60,6 @@ def test_kernels(code: str, interpreted: str):
 def test_kernels_with_other_bits_are_named_and_not_used():
     assert in_torch.differs(in_torch.PLAIN, CPU) == ""  # type: ignore[arg-type]
     wrong = SimpleNamespace(**{**vars(in_torch.PLAIN), "weigh": lambda *how: in_torch.weigh(*how) + 1})
-    assert in_torch.differs(wrong, CPU) == "Triton's kernel for digests gives other bits there than torch"  # type: ignore[arg-type]
+    assert in_torch.differs(wrong, CPU) == "Triton's kernel for digests gives other results there than torch"  # type: ignore[arg-type]
     sums = torch.zeros(2, dtype=torch.int64)
     assert in_torch.add_fixed(torch.ones(2), sums).item() == 1

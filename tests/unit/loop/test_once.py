@@ -75,7 +75,7 @@ def test_a_file_that_no_worker_has_written_is_replaced(spoil, tmp_path, capfd):
     spoil(tmp_path / "once/1-1/a")
     assert get(OnceStore(tmp_path), lambda: 2) == 2
     assert get(OnceStore(tmp_path), never) == 2
-    assert "once/1-1/a is got anew" in capfd.readouterr().err
+    assert "once/1-1/a is computed again" in capfd.readouterr().err
 
 
 def test_a_result_that_cannot_be_written_stays_with_its_worker(tmp_path, capfd):

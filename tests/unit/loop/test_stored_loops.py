@@ -70,12 +70,14 @@ def test_a_training_that_is_repeated_in_a_folder_goes_on_from_its_own_state(
         train(folder, auto, rate=0.2, samples=12)
     torch.manual_seed(3)
     assert train(folder, auto, rate=0.2) == [4, 5, 6], "a script may have a new seed in each start"
-    assert "goes on as stored: torch.manual_seed = 2, this run has 3" in capfd.readouterr().err
+    assert "resumes with the checkpoint's setting: torch.manual_seed = 2, this run has 3" in capfd.readouterr().err
     torch.manual_seed(4)
     with pytest.raises(ConfigError, match=r"torch\.manual_seed = 2, this run has 4"):
         train(folder, auto, rate=0.2)
     assert train(folder, f"--checkpoint.resume={tmp_path}") == []
-    assert "goes on as stored: optimizer.groups.0.lr = 0.2, this run has 0.1" in capfd.readouterr().err
+    assert (
+        "resumes with the checkpoint's setting: optimizer.groups.0.lr = 0.2, this run has 0.1" in capfd.readouterr().err
+    )
 
 
 def test_values_of_numpy_come_back_as_they_were(tmp_path: Path):

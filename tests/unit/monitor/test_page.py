@@ -29,7 +29,13 @@ def test_the_page_is_whole_and_needs_nothing_else(wounded):
     text = page(wounded)
     assert texts_of(text)
     assert not re.search(r"(src|href)=|url\(|@import|<script|https?://", text)
-    for name in ("Wounded, and equal", "Bitwise equal", "of 20 steps", "Run it again", "prefers-color-scheme"):
+    for name in (
+        "Recovered, and bitwise identical",
+        "Bitwise identical",
+        "of 20 steps",
+        "Run it again",
+        "prefers-color-scheme",
+    ):
         assert name in text
 
 

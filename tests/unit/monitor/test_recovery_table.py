@@ -26,7 +26,7 @@ def test_many_recoveries_are_shown_below_each_other():
 
 
 def test_no_loss_is_one_sentence():
-    assert recovery_table(()) == "no worker was lost"
+    assert recovery_table(()) == "no worker failed"
 
 
 def test_the_line_leaves_out_what_took_no_time():

@@ -60,7 +60,7 @@ def test_three_steps_and_the_plan_are_drawn(report: RunReport) -> None:
     healthy, hit, after, plan = pictures(report)
     assert "step 7, the last healthy step: 103 ms, busy 49 %" in healthy
     assert drawn(healthy) == {"t-bubble": 4, "t-forward": 4, "t-backward": 3, "t-weights": 1, "t-shared": 12}
-    assert "step 8, the step that was hit" in hit
+    assert "step 8, the interrupted step" in hit
     assert (drawn(hit)["t-bubble"], drawn(hit)["t-recovery"], drawn(hit)["cross"]) == (4, 21, 1)
     assert "step 9, the first whole step after it" in after
     assert (drawn(after)["t-bubble"], "cross" in drawn(after)) == (3, False)
