@@ -129,7 +129,8 @@ def launcher_variables_restored() -> Iterator[None]:
 
 def check_launcher() -> None:
     """Refuse workers that a launcher has started without a common job, or that have a process group already."""
-    if unedited_script and has_launcher() and torch.distributed.is_initialized():
+    has_own_group = torch.distributed.is_initialized() and _held_job is None  # a job with sharded models provides one
+    if unedited_script and has_launcher() and has_own_group:
         raise ConfigError("torch.distributed", "the default process group", OWN_GROUP_REFUSAL)
     if not has_launcher() and int(os.environ.get("WORLD_SIZE", "1")) > 1:
         why = "start them with torchrun --rdzv-backend=elaswave, see docs/starting.md"
@@ -215,6 +216,10 @@ def hold_job(job: Job | None, seed: int | None) -> Job:
         job.__enter__()
         leave_at_exit(_release_held_job)
     return job
+
+
+def held_job() -> Job | None:
+    return _held_job
 
 
 def release_job(job: Job) -> None:

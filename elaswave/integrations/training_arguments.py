@@ -9,8 +9,8 @@ import torch
 from transformers import TrainingArguments
 
 from elaswave.base.patches import Patch
-from elaswave.errors import ConfigError
 from elaswave.integrations import launched
+from elaswave.integrations.trainer.request import take_sharding
 from elaswave.integrations.trl.schedule import divide_generation_batch
 
 TRAINING_ARGUMENTS = Patch(
@@ -43,18 +43,10 @@ def choose_device(args: Any) -> torch.device:
     return torch.device("cuda", launched.device_index)
 
 
-def _refuse_sharding(args: Any) -> None:
-    """Before the Trainer could: DeepSpeed starts with the arguments, or with the next model, and needs the launcher."""
-    launched.hide_launcher()  # from here on, a refusal lets an unedited script keep its own processes
-    if args.deepspeed:
-        raise ConfigError("TrainingArguments.deepspeed", str(args.deepspeed), launched.DEEPSPEED_REFUSAL)
-    launched.refuse_sharding_variables()
-
-
 def post_init(args: Any) -> None:
     """The configs of TRL call this before they derive their own sizes."""
-    if launched.has_launcher():
-        _refuse_sharding(args)
+    launched.hide_launcher()  # from here on, a refusal lets an unedited script keep its own processes
+    take_sharding(args)  # DeepSpeed would start with the arguments, or with the next model
     if isinstance(args.output_dir, str):  # a script may name it by the time at which its process starts
         args.output_dir = launched.name_of_main_worker(args.output_dir)
     _post_init(args)

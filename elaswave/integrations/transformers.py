@@ -3,12 +3,15 @@
 A step has `per_device_train_batch_size * gradient_accumulation_steps` samples for each worker that the job starts with,
 whichever workers compute them later. What follows a step (clipping, the optimizer, callbacks, evaluation) runs on every
 worker with the same numbers. The main worker logs and writes.
+
+If the arguments ask for FSDP or DeepSpeed ZeRO, the model is sharded. A failure may then undo a whole step, with its
+callbacks, evaluation and checkpoint, and the job offers it again.
 """
 
 import copy
 import math
-from collections.abc import Iterable
-from contextlib import nullcontext
+from collections.abc import Callable, Iterable
+from contextlib import nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -25,8 +28,10 @@ from elaswave.integrations.launched import role
 from elaswave.integrations.releases import check_releases
 from elaswave.integrations.trainer.arguments import check_arguments
 from elaswave.integrations.trainer.evaluation import evaluate
-from elaswave.integrations.trainer.progress import Progress
+from elaswave.integrations.trainer.progress import Progress, other_modules
+from elaswave.integrations.trainer.request import check_batch_sizes, take_sharding
 from elaswave.integrations.trainer.scales import Scales, saved_scales
+from elaswave.integrations.trainer.steps import StepAbandoned, leave_if_abandoned
 from elaswave.integrations.training_arguments import TrainingArguments
 from elaswave.integrations.trl import rollouts
 from elaswave.job import Job, loop_of
@@ -51,6 +56,10 @@ def name_tensorboard_folder(callbacks: Iterable[Any], output_dir: str) -> None:
                 callback.logging_dir = str(Path(output_dir, "runs", folder.name))
 
 
+def _is_built_in(callback: Any) -> bool:
+    return type(callback).__module__.startswith("transformers.")
+
+
 _AnyTrainer: Any = object  # tells type checkers that the attributes of `Elastic` come from another base
 
 
@@ -64,11 +73,14 @@ class Elastic(_AnyTrainer):
     def __init__(self, model: Any = None, args: Any = None, *rest: Any, job: Job | None = None, **more: Any) -> None:
         args = TrainingArguments("tmp_trainer") if args is None else args
         check_arguments(args)
+        self.__sharding = take_sharding(args)
+        self.__sharded_files: Any = None  # once the model is sharded
         self.__job: Any = job
         self.job = job  # for scripts; a subclass may have any attribute, so only mangled names are used here
         self.__has_given_job = job is not None
         self.__workers = launched.initial_workers()
-        self.__first_step: Step | None = None
+        self.__next_step: Step | None = None  # the job has offered it already
+        self.__is_best_loaded = False
         self.__steps: Any = iter(())
         self.__is_training = False
         self.__computation: Any = None
@@ -76,6 +88,13 @@ class Elastic(_AnyTrainer):
         role.pass_barrier()
         super().__init__(model, args, *rest, **more)
         self.add_callback(Scales())
+
+    def _move_model_to_device(self, model: Any, device: Any) -> None:
+        """See transformers. Models that will be sharded go there block by block, unless TRL uses them before."""
+        if self.__sharding is None or getattr(self.args, "precompute_ref_log_probs", False):
+            super()._move_model_to_device(model, device)
+        else:
+            self.accelerator.device_placement = False
 
     @property
     def __scales(self) -> Scales:
@@ -100,17 +119,18 @@ class Elastic(_AnyTrainer):
         """The main worker was lost, and this one is its successor: only that had progress bars and loggers open."""
         self.__update_role()
         set_verbosity(self.args.get_process_log_level())
-        handler = self.callback_handler
-        all_callbacks = self.callback_handler.callbacks
-        handler.callbacks = [
-            callback for callback in all_callbacks if type(callback).__module__.startswith("transformers.")
-        ]
-        for callback in handler.callbacks:
+        for callback in filter(_is_built_in, self.callback_handler.callbacks):
             if getattr(callback, "_initialized", False):  # without a run, as this was not the main worker
                 callback._initialized = False
+        if self.__is_training:
+            self.__call_on_train_begin(_is_built_in)
+
+    def __call_on_train_begin(self, is_called: Callable[[Any], bool]) -> None:
+        handler = self.callback_handler
+        all_callbacks = handler.callbacks
+        handler.callbacks = [*filter(is_called, all_callbacks)]
         try:
-            if self.__is_training:
-                handler.call_event("on_train_begin", self.args, self.state, self.control)
+            handler.call_event("on_train_begin", self.args, self.state, self.control)
         finally:
             handler.callbacks = all_callbacks
 
@@ -125,11 +145,12 @@ class Elastic(_AnyTrainer):
 
     def train(self, *args: Any, **more: Any) -> Any:
         """See transformers. Every worker calls this equally often."""
+        ends_job = not self.__has_given_job and self.__sharding is None
         if not self.__has_given_job:
-            self.__job = launched.join(self.args.seed)
-            self.job = self.__job
+            self.__job = self.job = self.__join()
         role.follow_job(self.__job, self.__take_over)
-        with nullcontext() if self.__has_given_job else self.__job:
+        with self.__job if ends_job else nullcontext():
+            self.__is_best_loaded = False
             self.__is_training = True
             try:
                 output = super().train(*args, **more)
@@ -138,6 +159,13 @@ class Elastic(_AnyTrainer):
             launched.check_joined(self.__job, "transformers", "Trainer")
             self.__steps = iter(())  # ends the loop, as the job may have further ones
             return output
+
+    def __join(self) -> Job:
+        if self.__sharding is None:
+            return launched.join(self.args.seed)
+        from elaswave.integrations.trainer.sharded_models import job_for_sharded_models
+
+        return job_for_sharded_models(self.args.seed)
 
     def hyperparameter_search(self, *_: Any, **__: Any) -> Any:
         """Not elastic: trials have different lengths."""
@@ -173,13 +201,16 @@ class Elastic(_AnyTrainer):
     def _init_training_state(self, max_steps: int, per_epoch: int, epochs: int, resume: Any, trial: Any) -> Any:
         """Enter the job together with the others. A new worker then has their state, and continues where they are."""
         super()._init_training_state(max_steps, per_epoch, epochs, resume, trial)
-        self.__prepared = super()._prepare_for_training(max_steps, self.__loader, resume)
         job = self.__job
-        self.__progress = Progress(self)
+        sharded_models = self.__shard_models(max_steps)
+        self.__prepared = super()._prepare_for_training(max_steps, self.__loader, resume)
+        if self.__sharded_files is not None:
+            self.__sharded_files.shard_optimizer_state()
+        self.__progress = Progress(self, sharded_models)
         stateful = self.model, self.optimizer.optimizer, self.lr_scheduler, self.__progress, self.accelerator.scaler
-        job.keep(*(part for part in stateful if part is not None))
+        job.keep(*(part for part in stateful if part is not None), *sharded_models or ())
         self.__scales.attach_to(job)
-        if self.args.save_strategy != "no":
+        if self.args.save_strategy != "no" and self.__sharding is None:  # no worker can save a sharded model alone
             job.on_stop(self.__save_at_stop)
             job.member.checkpoints.script_advice = f"{HOW_TO_RESUME} the newest checkpoint in {self.args.output_dir}"
         loader = getattr(self.__loader, "base_dataloader", self.__loader)
@@ -198,11 +229,22 @@ class Elastic(_AnyTrainer):
             after=self.state.global_step if position is None else 0,
             epoch=epoch,
         )
-        self.__first_step = next(self.__steps, None)
+        self.__next_step = next(self.__steps, None)
         name_tensorboard_folder(self.callback_handler.callbacks, self.args.output_dir)
         self.__set_process_zero(successor.Answer(role.is_main()))  # callbacks open their files by these next
-        epochs_trained = epochs if self.__first_step is None else self.__first_step.epoch
+        epochs_trained = epochs if self.__next_step is None else self.__next_step.epoch
         return epochs_trained, 0  # the Trainer skips no steps of the epoch: the job does
+
+    def __shard_models(self, max_steps: int) -> list[Any] | None:
+        """Returns the sharded models besides the trained one; None without sharding."""
+        if self.__sharding is None:
+            return None
+        from elaswave.integrations.trainer.sharded_files import ShardedFiles
+        from elaswave.integrations.trainer.sharded_models import shard_models
+
+        check_batch_sizes(self.__sharding, self.args, self.__workers)
+        self.__sharded_files = ShardedFiles(self, self.__job)
+        return shard_models(self, self.__job, self.__sharding, max_steps)
 
     def _prepare_for_training(self, *_: Any, **__: Any) -> Any:
         return self.__prepared
@@ -229,29 +271,73 @@ class Elastic(_AnyTrainer):
                 self._tr_loss, norm, model, trial, epoch, ignore_keys_for_eval, start_time, learning_rate=rate
             )
 
-        while (step := self.__first_step or next(self.__steps, None)) is not None:
-            self.__first_step = None
-            epoch = step.epoch  # a replay may have skipped epochs
-            self.__progress.resume()
-            self.__update_role()
-            self.control = self.callback_handler.on_step_begin(self.args, self.state, self.control)
-            self.__add_loss(self.__computation.compute(model, step))
-            self.__update_role()
-            norm, rate = self.__update_weights(model)
-            self.state.global_step += 1
-            self.state.epoch = epoch + step.batches.stop / steps_in_epoch
-            role.claim_main_task(do_all_wait=False)  # callbacks may write
-            self.__update_role()
-            self.control = self.callback_handler.on_step_end(self.args, self.state, self.control)
-            role.pass_barrier()
+        def end_epoch() -> None:
+            self.control = self.callback_handler.on_epoch_end(self.args, self.state, self.control)
             log_save_evaluate()
-            if step.ends_epoch or self.control.should_training_stop:
-                break
-            if self.control.should_epoch_stop:
-                why = "an epoch can't be left before its end; set should_training_stop, or a smaller max_steps"
-                raise ConfigError("control.should_epoch_stop", True, why)
-        self.control = self.callback_handler.on_epoch_end(self.args, self.state, self.control)
-        log_save_evaluate()
+
+        while (step := self.__next_step or next(self.__steps, None)) is not None:
+            self.__next_step = None
+            epoch = step.epoch  # a replay may have skipped epochs
+            with suppress(StepAbandoned):
+                norm, rate = self.__train_step(model, step, steps_in_epoch)
+                log_save_evaluate()
+                if step.ends_epoch or self.control.should_training_stop:
+                    end_epoch()
+                    self.__load_best_in_step()
+                elif self.control.should_epoch_stop:
+                    why = "an epoch can't be left before its end; set should_training_stop, or a smaller max_steps"
+                    raise ConfigError("control.should_epoch_stop", True, why)
+            if self.__is_offered_again(step):
+                self.__begin_again(step, trial, ignore_keys_for_eval)
+            elif step.ends_epoch or self.control.should_training_stop:
+                return
+        end_epoch()
+
+    def __train_step(self, model: Any, step: Step, steps_in_epoch: int) -> tuple[Any, float]:
+        """Returns the norm of the gradient, and the learning rate."""
+        self.__progress.resume()
+        leave_if_abandoned(self.__job)
+        self.__update_role()
+        self.control = self.callback_handler.on_step_begin(self.args, self.state, self.control)
+        self.__add_loss(self.__computation.compute(model, step))
+        self.__update_role()
+        norm, rate = self.__update_weights(model)
+        leave_if_abandoned(self.__job)
+        self.state.global_step += 1
+        self.state.epoch = step.epoch + step.batches.stop / steps_in_epoch
+        role.claim_main_task(do_all_wait=False)  # callbacks may write
+        self.__update_role()
+        self.control = self.callback_handler.on_step_end(self.args, self.state, self.control)
+        role.pass_barrier()
+        leave_if_abandoned(self.__job)
+        return norm, rate
+
+    def __is_offered_again(self, step: Step) -> bool:
+        """With a sharded model, only the job's next step tells whether this one has counted."""
+        if self.__sharding is None:
+            return False
+        self.__next_step = next(self.__steps, None)
+        return self.__next_step is not None and self.__next_step.number == step.number
+
+    def __begin_again(self, step: Step, trial: Any, ignore_keys_for_eval: Any) -> None:
+        """What the Trainer does before the first step of a training or an epoch was undone with that step."""
+        self.__is_best_loaded = False
+        self.__update_role()
+        is_at_start = self.__progress.is_at_start
+        if is_at_start:
+            self.__call_on_train_begin(lambda callback: not _is_built_in(callback))
+            if self.args.eval_on_start:
+                self._evaluate(trial, ignore_keys_for_eval, skip_scheduler=True)
+        if is_at_start or step.batches.start == 0:
+            self.control = self.callback_handler.on_epoch_begin(self.args, self.state, self.control)
+
+    def _finalize_training(self, *args: Any, **more: Any) -> Any:
+        """See transformers. If a callback has ended the training of a sharded model, the next step is open."""
+        if self.__next_step is not None:
+            self.__next_step = None
+            self.__steps = iter(())
+            loop_of(self.__job).close_left_step()
+        return super()._finalize_training(*args, **more)
 
     def __add_loss(self, loss: float) -> None:
         if self.args.logging_nan_inf_filter and not math.isfinite(loss):
@@ -278,12 +364,19 @@ class Elastic(_AnyTrainer):
         """See transformers. Skipped on a new worker, if the others evaluated before their first step."""
         if skip_scheduler and self.__progress.is_newcomer:
             return {}
-        return super()._evaluate(*args, skip_scheduler=skip_scheduler, **more)
+        with suppress(StepAbandoned) if skip_scheduler else nullcontext():
+            return super()._evaluate(*args, skip_scheduler=skip_scheduler, **more)
+        return {}  # it is repeated with the first step
 
     def evaluation_loop(self, dataloader: Any, *args: Any, **more: Any) -> Any:
         """See transformers. While the job trains, its workers share the batches; a new one only gets the result."""
         role.pass_barrier()
         plain_loop = partial(super().evaluation_loop, dataloader, *args, **more)
+        if self.__sharded_files is not None:
+            leave_if_abandoned(self.__job)
+        elif self.__sharding is not None:  # before the training, each worker has the whole model
+            for model in (self.model, *other_modules(self).values()):
+                super()._move_model_to_device(model, self.args.device)
         if self.__job is None or not loop_of(self.__job).is_between_batches:
             return plain_loop()
         return evaluate(self, self.__job, dataloader, plain_loop, rollouts.servers_of(self))
@@ -300,7 +393,42 @@ class Elastic(_AnyTrainer):
             self.__write_checkpoint(model, trial)
             return {name: getattr(self.state, name) for name in SET_BY_SAVING}
 
-        vars(self.state).update(self.__job.on_main(save_checkpoint) or {})
+        if self.__sharded_files is None:
+            saved = self.__job.on_main(save_checkpoint)
+        else:
+            saved = self.__sharded_files.write_on_main(save_checkpoint, with_optimizer=not self.args.save_only_model)
+        leave_if_abandoned(self.__job)
+        vars(self.state).update(saved or {})
+
+    def save_model(self, *args: Any, **more: Any) -> None:
+        """See transformers. With a sharded model all workers call this, as with FSDP."""
+        save = partial(super().save_model, *args, **more)
+        if self.__sharded_files is None or self.__sharded_files.weights is not None:
+            save()
+        else:
+            self.__sharded_files.write_on_main(save, with_optimizer=False)
+
+    def _save(self, output_dir: str | None = None, state_dict: Any = None) -> None:
+        if self.__sharded_files is not None and state_dict is None:
+            state_dict = dict(self.__sharded_files.weights)
+        super()._save(output_dir, state_dict)
+
+    def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
+        if self.__sharded_files is None:
+            super()._save_optimizer_and_scheduler(output_dir)
+        else:
+            self.__sharded_files.write_optimizer_and_scheduler(output_dir)
+
+    def __load_best_in_step(self) -> None:
+        """Sharded weights that change after the last step would have no snapshots."""
+        is_due = self.control.should_training_stop and self.args.load_best_model_at_end
+        if is_due and self.__sharding is not None and self.state.best_model_checkpoint is not None:
+            self._load_best_model()
+            self.__is_best_loaded = True
+
+    def _load_best_model(self) -> None:
+        if not self.__is_best_loaded:
+            super()._load_best_model()
 
     def __save_at_stop(self) -> str:
         """Save the last step when the job was told to stop, for instance by a cluster's time limit."""

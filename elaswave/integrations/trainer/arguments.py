@@ -7,9 +7,6 @@ from elaswave.errors import ConfigError
 from elaswave.integrations import launched
 
 REFUSED: dict[str, tuple[Callable[[Any], Any], str]] = {
-    "fsdp": (bool, launched.FSDP_REFUSAL),
-    "deepspeed": (bool, launched.DEEPSPEED_REFUSAL),
-    "parallelism_config": (bool, "every worker computes whole batches; leave it out"),
     "auto_find_batch_size": (bool, "a step must be the same on every worker; set per_device_train_batch_size"),
     "enable_jit_checkpoint": (bool, "leave it out: at SIGTERM a worker finishes its step, and the others go on"),
     "train_sampling_strategy": (lambda value: value == "batch_rebalance", "use random, sequential or group_by_length"),
@@ -29,7 +26,6 @@ def check_arguments(args: Any) -> None:
         value = getattr(args, name, None)
         if is_refused(value):
             raise ConfigError(f"TrainingArguments.{name}", str(value), why)
-    launched.refuse_sharding_variables()
     if args.accelerator_config.dispatch_batches:
         why = "one worker would load the batches of all; leave it out"
         raise ConfigError("TrainingArguments.accelerator_config.dispatch_batches", True, why)

@@ -10,6 +10,7 @@ from transformers.trainer_utils import EvalLoopOutput
 
 from elaswave.base.device import copy_to_device, fetch
 from elaswave.integrations.trainer.metrics import metric_lists
+from elaswave.integrations.trainer.steps import leave_if_abandoned
 from elaswave.job import Job, loop_of
 from elaswave.script.replay.replay import ReplayKind
 
@@ -66,6 +67,7 @@ def _shared_predictions(trainer: Any, job: Job, loader: Any) -> Iterator[None]:
                     logits = process_logits(logits, labels)
                 shared.collect((fetch((loss, logits, labels)), dict(metrics)))
                 metrics.clear()
+            leave_if_abandoned(job)
             predictions.extend(shared.collected)
         prediction, metrics_of_batch = predictions.popleft()
         for name, values in metrics_of_batch.items():

@@ -2,7 +2,7 @@
 
 import dataclasses
 import json
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -15,17 +15,23 @@ from elaswave.state.numerics.digests import digest_of_all, flat
 
 PER_WORKER_FIELDS = ("is_local_process_zero", "is_world_process_zero", "stateful_callbacks")
 """Fields of the state that belong to one worker, or are created again."""
+CHUNK_SIZE = 256  # entries of the log that are serialized together
 LOSS_SUMS = ("_total_loss_scalar", "_globalstep_last_logged", "_initial_global_step", "_initial_num_input_tokens_seen")
 """Attributes from which the Trainer computes mean losses."""
 
 
-class OtherModules:
-    """A Trainer's modules besides the trained one. They may change, too: TRL updates some reference models."""
+def other_modules(trainer: Any) -> dict[str, torch.nn.Module]:
+    """By attribute: a Trainer's modules that have no part in the trained one."""
+    trained = {*trainer.model.modules()}
+    modules = {name: value for name, value in vars(trainer).items() if isinstance(value, torch.nn.Module)}
+    return {name: module for name, module in modules.items() if trained.isdisjoint(module.modules())}
 
-    def __init__(self, trainer: Any) -> None:
-        trained = trainer.model, trainer.model_wrapped
-        modules = {name: value for name, value in vars(trainer).items() if isinstance(value, torch.nn.Module)}
-        self._modules = {name: module for name, module in modules.items() if module not in trained}
+
+class OtherModules:
+    """Those that the job doesn't keep itself. They may change, too: TRL updates some reference models."""
+
+    def __init__(self, trainer: Any, kept: Container[torch.nn.Module] = ()) -> None:
+        self._modules = {name: module for name, module in other_modules(trainer).items() if module not in kept}
         self._first_digests = {name: _digest(module) for name, module in self._modules.items()}
 
     def state_dict(self) -> dict[str, Any]:
@@ -42,57 +48,100 @@ def _digest(module: torch.nn.Module) -> int:
     return digest_of_all({name: flat(tensor).float() for name, tensor in module.state_dict().items()})
 
 
-class Progress:
-    """Position of a Trainer as an object with a state: counters, log, and callbacks that decide something."""
+class LogChunks:
+    """A Trainer's log as JSON texts. A sharded job takes the state in every step, so only the last one is made anew."""
 
-    def __init__(self, trainer: Any) -> None:
+    def __init__(self) -> None:
+        self._log: list[Any] = []
+        self._complete: list[str] = []
+
+    def of(self, log: list[Any]) -> list[str]:
+        if log is not self._log or len(log) < len(self._complete) * CHUNK_SIZE:
+            self._log = log
+            self._complete = []
+        while len(log) > (start := len(self._complete) * CHUNK_SIZE) + CHUNK_SIZE:
+            self._complete.append(json.dumps(log[start : start + CHUNK_SIZE]))
+        return [*self._complete, json.dumps(log[start:])]
+
+
+class Progress:
+    """Position of a Trainer as an object with a state: counters, log, and callbacks that decide something.
+
+    Args:
+        sharded_models: besides the trained one; None if that isn't sharded.
+
+    Attributes:
+        is_at_start: a state was loaded that precedes `on_train_begin`, and no step has begun since.
+    """
+
+    def __init__(self, trainer: Any, sharded_models: Container[torch.nn.Module] | None = None) -> None:
         self._trainer = trainer
-        self._other_modules = OtherModules(trainer)
+        self._is_sharded = sharded_models is not None
+        self._other_modules = OtherModules(trainer, sharded_models or ())
+        self._log_chunks = LogChunks()
         self._pending_sums = dict[str, Any]()
+        self._has_steps_begun = False
+        self.is_at_start = False
         for name in (*LOSS_SUMS, "_tr_loss"):  # from an earlier training
             vars(trainer).pop(name, None)
+        trainer.control.should_training_stop = False
 
     @property
     def is_newcomer(self) -> bool:
         """Whether this worker is joining a running training, and has not started its first epoch."""
-        return bool(self._pending_sums)
+        return "_tr_loss" in self._pending_sums
 
     def state_dict(self) -> dict[str, Any]:
         """The state as text, as in the Trainer's own checkpoints, and that of other models."""
         trainer = self._trainer
-        fields = {
-            name: value for name, value in dataclasses.asdict(trainer.state).items() if name not in PER_WORKER_FIELDS
-        }
+        names = {field.name for field in dataclasses.fields(trainer.state)} - {*PER_WORKER_FIELDS, "log_history"}
+        fields = {name: getattr(trainer.state, name) for name in sorted(names)}
         sums = {name: getattr(trainer, name) for name in (*LOSS_SUMS, TOKEN_COUNT) if hasattr(trainer, name)}
         if hasattr(trainer, "_tr_loss"):
             sums["_tr_loss"] = float(trainer._tr_loss)
         state = {"state": fields, "sums": sums, "flos": trainer.current_flos, "numbers": metric_lists(trainer)}
         state["callbacks"] = [callback.state() for callback in self._callbacks()]
         state["output"] = [str(current_run_folder()), trainer.args.output_dir]
-        return {"trainer": json.dumps(state), "others": self._other_modules.state_dict()}
+        state["stops"] = trainer.control.should_training_stop and trainer.state.global_step < trainer.state.max_steps
+        log = self._log_chunks.of(trainer.state.log_history)
+        return {"trainer": json.dumps(state), "log": log, "others": self._other_modules.state_dict()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Continue from a state; the sums follow in `resume`, as the Trainer resets them in between."""
+        """Continue from a state. Before the first step the sums wait for `resume`, as the Trainer resets them."""
+        trainer = self._trainer
         saved_state = json.loads(state["trainer"])
         self._other_modules.load_state_dict(state.get("others", {}))
-        for name, value in saved_state["state"].items():
-            setattr(self._trainer.state, name, value)
+        trainer.state.log_history = [entry for chunk in state.get("log", ()) for entry in json.loads(chunk)]
+        vars(trainer.state).update(saved_state["state"])  # older checkpoints have the log here
         for callback, saved in zip(self._callbacks(), saved_state["callbacks"], strict=True):
             for name, value in saved["attributes"].items():
                 setattr(callback, name, value)
-        self._trainer.current_flos = saved_state["flos"]
-        self._pending_sums = saved_state["sums"]
+        trainer.current_flos = saved_state["flos"]
         run, folder = saved_state.get("output", ("", ""))
         if current_run_folder() is not None and run == str(current_run_folder()) and Path(folder).is_dir():
-            self._trainer.args.output_dir = folder  # a script may name it by the time at which its process starts
-        metric_lists(self._trainer).update(saved_state.get("numbers", {}))
+            trainer.args.output_dir = folder  # a script may name it by the time at which its process starts
+        metric_lists(trainer).clear()
+        metric_lists(trainer).update(saved_state.get("numbers", {}))
+        if self._is_sharded:  # only there does a worker get a state between the last step and the loop's end
+            step = trainer.state.global_step
+            trainer.control.should_training_stop = saved_state["stops"] or step >= trainer.state.max_steps
+        self._pending_sums = saved_state["sums"]
+        if self._has_steps_begun:
+            is_at_start = not self.is_newcomer
+            start = {"_tr_loss": 0.0, "_total_loss_scalar": 0.0, "_globalstep_last_logged": trainer.state.global_step}
+            self._pending_sums = start | self._pending_sums
+            self.resume()
+            self.is_at_start = is_at_start
 
     def resume(self) -> None:
-        """Restore the sums, when the first epoch of this worker begins."""
+        """A step begins: restore the sums."""
+        trainer = self._trainer
         sums = self._pending_sums
         self._pending_sums = {}
+        self._has_steps_begun = True
+        self.is_at_start = False
         for name, value in sums.items():
-            setattr(self._trainer, name, torch.tensor(value) if name == "_tr_loss" else value)
+            setattr(trainer, name, torch.tensor(value, device=trainer.args.device) if name == "_tr_loss" else value)
 
     def _callbacks(self) -> list[Any]:
         callbacks = self._trainer.callback_handler.callbacks

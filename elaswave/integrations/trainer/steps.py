@@ -6,7 +6,18 @@ from pathlib import Path
 from typing import Any
 
 from elaswave.integrations.trainer.metrics import StepMetrics
+from elaswave.job import Job, loop_of
 from elaswave.script.loop.step import Step
+
+
+class StepAbandoned(Exception):
+    """A worker of a sharded model has failed: the rest of the step is left out, and the job offers it again."""
+
+
+def leave_if_abandoned(job: Job) -> None:
+    """Callbacks and files must not get the worthless values of such a step."""
+    if loop_of(job).step_is_abandoned:
+        raise StepAbandoned
 
 
 class TrainerSteps:
@@ -46,6 +57,8 @@ class TrainerSteps:
         trainer.accelerator.gradient_state._set_sync_gradients(True)
         tokens_seen = trainer.state.num_input_tokens_seen
         self._compute_batches(model, step)
+        if not step.whole:
+            raise StepAbandoned
         trainer.state.num_input_tokens_seen = tokens_seen + int(step.total("_tokens"))
         trainer.current_flos += step.total("_flos")
         return self._end_step(step)

@@ -288,6 +288,8 @@ class MainTasks:
                 )
                 return
             except PeerLost:
+                if loop.engine.abandon_step():  # it will be repeated, and the question with it
+                    return
                 loop.workers.recover()
 
     def _wait_after_training(self, stay: Stay, position: bytes) -> None:

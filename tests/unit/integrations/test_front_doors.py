@@ -535,7 +535,6 @@ def test_what_is_not_elastic_is_refused_with_the_remedy(start, told):
     "start",
     [
         lambda: elastic_accelerate.Accelerator(),
-        lambda: elastic_transformers.Trainer(net(), transformers.TrainingArguments(use_cpu=True)),
         lambda: elastic_lightning.refuse_fsdp(lightning.pytorch.strategies.ModelParallelStrategy()),
         lambda: elastic_lightning.refuse_fsdp("fsdp_cpu_offload"),
     ],
@@ -546,17 +545,10 @@ def test_sharded_models_are_refused_however_they_are_asked_for(start, monkeypatc
         start()
 
 
-@pytest.mark.parametrize("by_variable", [False, True])
-def test_deepspeed_is_refused_before_it_starts(by_variable, monkeypatch):
-    arguments = Lazy("elaswave.integrations.training_arguments").TrainingArguments
-    monkeypatch.setattr(launched, "has_launcher", lambda: True)
-    monkeypatch.setenv(launched.LOCAL_RANK, "0")
-    monkeypatch.setenv(launched.DEEPSPEED_VARIABLE, str(by_variable))
-    with pytest.raises(ConfigError, match="docs/deepspeed"):
-        arguments(use_cpu=True, deepspeed=None if by_variable else {"zero_optimization": {"stage": 3}})
-    if by_variable:
-        with pytest.raises(ConfigError, match=launched.DEEPSPEED_VARIABLE):
-            elastic_accelerate.Accelerator()
+def test_deepspeed_is_refused_before_it_starts(monkeypatch):
+    monkeypatch.setenv(launched.DEEPSPEED_VARIABLE, "true")
+    with pytest.raises(ConfigError, match=launched.DEEPSPEED_VARIABLE):
+        elastic_accelerate.Accelerator()
 
 
 def test_each_worker_sees_a_device_of_its_own():

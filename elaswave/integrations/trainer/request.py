@@ -1,0 +1,95 @@
+"""The sharding that a Trainer's arguments ask for. transformers must not see it: it would shard by itself."""
+
+import json
+import os
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+from elaswave.engines.deepspeed import settings
+from elaswave.errors import ConfigError
+from elaswave.integrations.sharding.fsdp import read_fsdp
+from elaswave.integrations.sharding.request import FP16_REFUSAL, Sharding
+from elaswave.integrations.sharding.variables import PARALLELISM_OPTIONS, fsdp_options, read_variables, take_variables
+from elaswave.integrations.sharding.zero import read_zero
+
+TAKEN = "elaswave"
+"""Key in `fsdp_config` with the arguments that were taken away.
+
+transformers ignores that field without `fsdp`, and a field outlives `dataclasses.replace`, pickles and JSON.
+"""
+
+
+def take_sharding(args: Any) -> Sharding | None:
+    """Hide what asks for sharding, and give the arguments what a DeepSpeed config says in their place.
+
+    May be called again. Raises ConfigError for what can't be carried out.
+    """
+    if args.fsdp or args.deepspeed or getattr(args, "parallelism_config", None):
+        args.fsdp_config = {TAKEN: _plain_arguments(args)}
+        args.fsdp = args.deepspeed = args.parallelism_config = None
+    sharding = _read(args.fsdp_config.get(TAKEN) if isinstance(args.fsdp_config, Mapping) else None)
+    if sharding is None:
+        return None
+    if sharding.clip_norm is not None:
+        args.max_grad_norm = sharding.clip_norm
+    return _with_precision(sharding, args)
+
+
+def check_batch_sizes(sharding: Sharding, args: Any, workers: int) -> None:
+    """transformers doesn't choose between a DeepSpeed config and its arguments either."""
+    micro_batch_size = args.per_device_train_batch_size
+    accumulation = args.gradient_accumulation_steps
+    for key, given, of_arguments in (
+        ("train_micro_batch_size_per_gpu", sharding.micro_batch_size, micro_batch_size),
+        ("gradient_accumulation_steps", sharding.accumulation_steps, accumulation),
+        ("train_batch_size", sharding.batch_size, micro_batch_size * accumulation * workers),
+    ):
+        if given not in (None, of_arguments):
+            raise ConfigError(f"deepspeed.{key}", given, f'the TrainingArguments have {of_arguments}; write "auto"')
+
+
+def _plain_arguments(args: Any) -> dict[str, Any]:
+    """As JSON values, with the content of files."""
+    if args.deepspeed and args.fsdp:
+        raise ConfigError("TrainingArguments.fsdp", str(args.fsdp), "excludes deepspeed; give one of them")
+    if args.deepspeed:
+        return {"deepspeed": _content(args.deepspeed, "deepspeed")}
+    options = _content(args.fsdp_config or {}, "fsdp_config") if args.fsdp else {}
+    if parallelism := getattr(args, "parallelism_config", None):
+        options |= {name: getattr(parallelism, name, None) for name in PARALLELISM_OPTIONS}
+    words = args.fsdp if isinstance(args.fsdp, list | tuple) else str(args.fsdp or "").split()
+    return {"fsdp": [getattr(word, "value", word) for word in words], "fsdp_config": options}
+
+
+def _content(config: Any, argument: str) -> dict[str, Any]:
+    """Of a dict, a JSON text or a file."""
+    try:
+        return json.loads(config) if isinstance(config, str) and config.startswith("{") else settings.read(config)
+    except ValueError as error:
+        why = getattr(error, "remedy", f"cannot be read as JSON: {error}")
+        raise ConfigError(f"TrainingArguments.{argument}", str(config), why) from error
+
+
+def _read(taken: Mapping[str, Any] | None) -> Sharding | None:
+    variables = take_variables()
+    if taken is None:
+        return read_variables(variables)
+    if "deepspeed" in taken:
+        return read_zero(taken["deepspeed"])
+    return read_fsdp(fsdp_options(variables) | taken["fsdp_config"], taken["fsdp"])
+
+
+def _with_precision(sharding: Sharding, args: Any) -> Sharding:
+    of_launcher = os.environ.get("ACCELERATE_MIXED_PRECISION", "no")
+    precision = "fp16" if args.fp16 or args.fp16_full_eval else "bf16" if args.bf16 or sharding.bf16 else of_launcher
+    if precision not in ("no", "bf16"):
+        raise ConfigError("mixed precision", precision, FP16_REFUSAL)
+    if precision == "bf16" and sharding.bf16 is False:
+        raise ConfigError("TrainingArguments.bf16", True, f'the config of {sharding.origin} turns it off; write "auto"')
+    if precision == "no" and args.bf16_full_eval:
+        raise ConfigError("TrainingArguments.bf16_full_eval", True, "would convert a sharded model; set bf16 instead")
+    if sharding.bf16:
+        args.bf16 = True
+    args.bf16_full_eval = False  # FSDP2 gathers the weights in bfloat16
+    return replace(sharding, bf16=precision == "bf16")

@@ -1,0 +1,73 @@
+"""A Trainer's models on the sharded engine."""
+
+from dataclasses import replace
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from torch import nn
+from torch.distributed.device_mesh import DeviceMesh
+from transformers import PreTrainedModel
+
+from elaswave.integrations import launched
+from elaswave.integrations.sharding.model import open_mesh, shard_model
+from elaswave.integrations.sharding.optimizers import make_optimizer, make_scheduler
+from elaswave.integrations.sharding.request import Sharding
+from elaswave.integrations.trainer.progress import other_modules
+from elaswave.job import Job
+
+_meshes = WeakKeyDictionary[Job, DeviceMesh]()
+
+
+def job_for_sharded_models(seed: int) -> Job:
+    """A sharded model needs all workers as long as the script uses it: its job is that of all later sharded ones."""
+    job = launched.held_job()
+    return job if job is not None and job in _meshes else launched.hold_job(None, seed)
+
+
+def shard_models(trainer: Any, job: Job, sharding: Sharding, max_steps: int) -> list[nn.Module]:
+    """Shard the trained model, and give it its optimizer. Returns the other models that were sharded, to be kept."""
+    args = trainer.args
+    if job not in _meshes:
+        _meshes[job] = open_mesh(job, sharding, args.device)
+    mesh = _meshes[job]
+    recomputes = getattr(args, "activation_checkpointing", None) or args.gradient_checkpointing
+    sharding = replace(sharding, activation_checkpointing=sharding.activation_checkpointing and not recomputes)
+    others = other_modules(trainer).values()
+    shard_model(trainer.model, sharding, mesh, optimizers=[trainer.optimizer] if trainer.optimizer else [])
+    _create_optimizer(trainer, sharding, max_steps)
+
+    trained = {parameter for group in trainer.optimizer.param_groups for parameter in group["params"]}
+    large = [model for model in others if any(isinstance(inner, PreTrainedModel) for inner in model.modules())]
+    for model in others:
+        if model not in large:
+            model.to(args.device)
+            continue
+        if trained.isdisjoint(model.parameters()) and not getattr(args, "sync_ref_model", False):
+            model.requires_grad_(False)  # a reference or a teacher, which needs no float32 weights
+        # It may have other blocks, and no backward pass frees them.
+        of_model = replace(sharding, block_classes=(), reshard_after_forward=True, activation_checkpointing=False)
+        shard_model(model, of_model, mesh, optimizers=[trainer.optimizer])
+    return large
+
+
+def _create_optimizer(trainer: Any, sharding: Sharding, max_steps: int) -> None:
+    """The sections of a DeepSpeed config take precedence over the arguments, which fill in what is "auto" there."""
+    args = trainer.args
+    if sharding.optimizer is not None and trainer.optimizer is None:
+        auto = {
+            "lr": args.learning_rate,
+            "betas": (args.adam_beta1, args.adam_beta2),
+            "eps": args.adam_epsilon,
+            "weight_decay": args.weight_decay,
+        }
+        trained = [parameter for parameter in trainer.model.parameters() if parameter.requires_grad]
+        trainer.optimizer = make_optimizer(sharding.optimizer, trained, auto)
+    trainer.create_optimizer()
+    if sharding.scheduler is not None:
+        auto = {
+            "warmup_min_lr": 0,
+            "warmup_max_lr": args.learning_rate,
+            "warmup_num_steps": args.get_warmup_steps(max_steps),
+            "total_num_steps": max_steps,
+        }
+        trainer.lr_scheduler = make_scheduler(sharding.scheduler, trainer.optimizer, auto)

@@ -1,0 +1,117 @@
+"""Unedited scripts of the Trainer that ask for FSDP or ZeRO survive failures, bitwise identical to one process."""
+
+import json
+import re
+import signal
+from collections.abc import Iterator
+from contextlib import closing
+from importlib.util import find_spec
+from pathlib import Path
+
+import pytest
+from support.lazy import needs
+from support.training import ROOT, MiniJob, Starter
+
+from elaswave.launch.launcher.started_script import StartedScript
+
+pytestmark = needs("dev", "trl", "peft")
+
+SCRIPT = str(ROOT / "tests/support/sharded_trainer_script.py")
+RESULT = re.compile(r"^bits .*", re.MULTILINE)
+AUTO = dict.fromkeys(["train_batch_size", "gradient_accumulation_steps", "gradient_clipping"], "auto")
+SECTIONS = {
+    "optimizer": {"type": "AdamW", "params": dict.fromkeys(["lr", "betas", "eps", "weight_decay"], "auto")},
+    "scheduler": {"type": "WarmupDecayLR", "params": dict.fromkeys(["warmup_num_steps", "total_num_steps"], "auto")},
+}
+
+
+def zero(stage: int, **more: object) -> dict[str, object]:
+    return {"zero_optimization": {"stage": stage, **more}, "bf16": {"enabled": "auto"}, **AUTO}
+
+
+@pytest.fixture(scope="module")
+def warm() -> Iterator[Starter]:
+    optional = ["deepspeed"] if find_spec("deepspeed") else []  # accelerate imports it where it is installed
+    trainers = "trl.trainer.sft_trainer", "trl.trainer.dpo_trainer"
+    process = Starter(*trainers, "transformers.models.llama.modeling_llama", *optional)
+    yield process
+    process.close()
+
+
+def train(warm: Starter, folder: Path, arguments: dict, workers: int, die: str = "", **variables: str) -> str:
+    """The output of a job with the steps of three workers, in which all that were to die have died."""
+    marks = folder / "marks"
+    marks.mkdir(parents=True)
+    script = [SCRIPT, json.dumps(arguments | {"output_dir": str(folder / "out")})]
+    variables = {"ELASWAVE_WORKERS": "3", "DIE": die, "MARKS": str(marks)} | variables
+    replaces = "COMPLETE_AT" in variables
+    with closing(StartedScript(script)) as started:  # as an agent does, so that the script becomes elastic
+        variables |= started.variables()
+        with MiniJob(
+            warm, folder / "run", workers=workers, script=script, variables=variables, replace=replaces
+        ) as job:
+            job.wait(300)
+    output = (folder / "run/workers.log").read_text()
+    assert job.statuses.count(-signal.SIGKILL) == len([*filter(None, die.split(","))]), output
+    assert "Traceback" not in output, output
+    return output
+
+
+def check_against_one_process(warm: Starter, folder: Path, arguments: dict, die: str, workers: int = 3, **variables):
+    """Returns the output of the job."""
+    output = train(warm, folder / "wounded", arguments, workers, die, **variables)
+    variables.pop("COMPLETE_AT", None)
+    (expected,) = RESULT.findall(train(warm, folder / "alone", arguments, 1, **variables))
+    assert "DTensor" in expected
+    assert set(RESULT.findall(output)) == {expected}, output
+    return output
+
+
+def test_zero_survives_failures_before_in_and_after_its_steps(warm: Starter, tmp_path: Path):
+    arguments = {"deepspeed": zero(3) | SECTIONS, "eval_on_start": True, "load_best_model_at_end": True}
+    die = "update 1 other, write 2 main, loss 3 other, end 5 other"
+    output = check_against_one_process(warm, tmp_path, arguments, die, COMPLETE_AT="1 2 3")
+    assert output.count("FSDP2 runs in place of DeepSpeed ZeRO-3") == 1
+
+
+FSDP1 = {"version": 1, "activation_checkpointing": True, "transformer_layer_cls_to_wrap": "LlamaDecoderLayer"}
+ACCELERATE_ZERO2 = {
+    "ACCELERATE_USE_DEEPSPEED": "true",
+    "ACCELERATE_DEEPSPEED_ZERO_STAGE": "2",
+    "ACCELERATE_DEEPSPEED_OFFLOAD_OPTIMIZER_DEVICE": "cpu",
+    "ACCELERATE_MIXED_PRECISION": "bf16",
+}
+CASES = {
+    "LoRA in bf16, and an early stop": (
+        {"fsdp": True, "lora": True, "bf16": True, "patience": 1, "load_best_model_at_end": True},
+        "evaluation 4 other, final 4 main",
+        {},
+    ),
+    "DPO with a reference that follows": (
+        {"kind": "dpo", "deepspeed": zero(1), "sync_ref_model": True, "ref_model_sync_steps": 2},
+        "end 2 main, loss 5 other",
+        {"COMPLETE_AT": "3"},
+    ),
+    "packed experts, offloaded by variables": (
+        {"family": "qwen3_moe", "packing": True, "gradient_accumulation_steps": 2, "max_steps": 4},
+        "begin 3 other, log 4 main",
+        ACCELERATE_ZERO2,
+    ),
+    "a stream with the options of FSDP1": (
+        {"fsdp": "shard_grad_op auto_wrap", "fsdp_config": FSDP1, "stream": True, "gradient_checkpointing": False},
+        "loss 1 main, update 4 other",
+        {},
+    ),
+    "replicas, with whole modules": (
+        {"fsdp": True, "fsdp_config": {"dp_replicate_size": 3, "ignored_modules": r".*\.norm"}},
+        "loss 2 other, evaluation 6 other",
+        {},
+    ),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("case", CASES)
+def test_a_recipe_survives_failures(case, warm: Starter, tmp_path: Path):
+    arguments, die, variables = CASES[case]
+    check_against_one_process(warm, tmp_path, arguments, die, **variables)
