@@ -184,9 +184,10 @@ def _form_of(value: Value, seen: Seen) -> Any:
     is_left_out = value.digest == UNKNOWN and not issubclass(kind, CONTAINERS)  # by the walk, as it holds a lock
     if is_left_out or _has_native_state(kind):
         return _inner_state(thing, seen)
-    if issubclass(kind, CONTAINERS) and len(thing) > objects.LONG_CONTAINER:  # the walk may not reach all entries
-        entries = thing.values() if isinstance(thing, dict) else thing
-        parts = (part for entry in entries for part in _attributes_of(entry).values())
+    entries = objects.entries_of(thing) or ()  # not by its own methods: those of a lazy mapping import all its values
+    if len(entries) > objects.LONG_CONTAINER:  # the walk may not reach all
+        values = entries.values() if isinstance(entries, dict) else entries
+        parts = (part for entry in values for part in _attributes_of(entry).values())
         return value.digest, hash(tuple(map(id, parts)))
     return value.digest
 
