@@ -71,6 +71,8 @@ class Verification:
         if not self._digest or checkpoints.is_writing:
             return
         folder = checkpoints.path_of(step)
+        if folders.is_remote(folder) and (self._member.step - step).bit_count() > 1:
+            return  # after 1, 2, 4... steps: if the store is unreachable, every request takes seconds
         with suppress(OSError):  # a full disk must not end the training
             if folders.run_of(folder) == checkpoints.run:
                 self._checkpoint_step = None

@@ -9,14 +9,15 @@ from pathlib import Path
 from typing import IO
 
 from elaswave.base.log import log
-from elaswave.state.checkpoint import folders
+from elaswave.state.checkpoint import folders, remote
 
 CHUNK_BYTES = 1 << 24
 
 
 def report_damage(folder: Path) -> str:
     """What is wrong with a checkpoint, of which the user is told; empty if nothing is. Reads all of it."""
-    damage = _damage_of(folder) if (folder / folders.MANIFEST_FILE).exists() else _damage_of_deepspeed(folder)
+    is_ours = folders.is_remote(folder) or (folder / folders.MANIFEST_FILE).exists()
+    damage = _damage_of(folder) if is_ours else _damage_of_deepspeed(folder)
     if damage:
         log.warning(f"passing over {folder}, which is damaged: {damage}")
     return damage
@@ -40,6 +41,9 @@ def _damage_of(folder: Path) -> str:
     except OSError:
         return ""  # the storage fails, not the checkpoint: loading says so, and no step is given up for it
     except Exception as error:  # a damaged file can make its reader raise anything
+        if folders.is_remote(folder):  # and so can a store that has become unreachable
+            with remote.accessing(folder):
+                (folder / file).stat()
         return f"{file} cannot be read ({error})"
     return ""
 

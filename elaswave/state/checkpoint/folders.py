@@ -8,7 +8,6 @@ the newest is the one with the largest step of the run that began last.
 """
 
 import contextlib
-import inspect
 import json
 import os
 import re
@@ -29,6 +28,7 @@ from elaswave.base import files
 from elaswave.config import LOOP_MODEL_NAME, Config, Denormals, settings_in
 from elaswave.errors import ConfigError
 from elaswave.run.run_folder import RUN_NAME
+from elaswave.state.checkpoint import remote
 
 MANIFEST_FILE = "elaswave.json"
 KEPT_FILE = "kept.pt"  # what a training loop keeps, but for sharded tensors
@@ -135,8 +135,16 @@ def read_manifest(folder: Path) -> Manifest:
 def run_of(folder: Path) -> str | None:
     """Name of the run that wrote a checkpoint; empty if it doesn't say, None if it can't be read."""
     try:
-        return str(json.loads((folder / MANIFEST_FILE).read_text()).get("run", ""))
-    except (OSError, ValueError, AttributeError, RecursionError):
+        with remote.accessing(folder):
+            return _run_in((folder / MANIFEST_FILE).read_bytes())
+    except OSError:
+        return None
+
+
+def _run_in(manifest: bytes) -> str | None:
+    try:
+        return str(json.loads(manifest).get("run", ""))
+    except (ValueError, AttributeError, RecursionError):
         return None
 
 
@@ -177,9 +185,6 @@ def check_manifest(manifest: Manifest, config: Config, folder: Path) -> tuple[st
     return (*changed, *(f"{name} is not known to this release, was {value!r}" for name, value in unknown))
 
 
-# Remote places have no rename: a file there appears complete or not at all; a folder is valid with its last file.
-
-
 def parse_path(name: str | os.PathLike[str], key: str = "checkpoint.folder") -> Path:
     """A file or folder by name; for a URL the result has the methods of a Path. `key`: of the setting, for errors."""
     text = os.fspath(name) if isinstance(name, str | os.PathLike) else str(name)
@@ -190,7 +195,7 @@ def parse_path(name: str | os.PathLike[str], key: str = "checkpoint.folder") -> 
     try:
         from upath import UPath
 
-        place: Any = UPath(text)
+        place: Any = UPath(text, use_listings_cache=False)  # other workers write there, too
         place.fs  # noqa: B018  imports the package for this kind of URL
     except ImportError as error:
         why = f"needs a package ({error}); pip install 'elaswave[remote]', and that of the store, such as s3fs or gcsfs"
@@ -202,14 +207,6 @@ def parse_path(name: str | os.PathLike[str], key: str = "checkpoint.folder") -> 
 
 def is_remote(place: Path) -> bool:
     return hasattr(place, "fs")
-
-
-def upload(file: Path, target: Path) -> None:
-    """Copy a local file to a remote place, where it appears complete or not at all, and replaces an older one."""
-    remote: Any = target
-    remote.fs.makedirs(remote.parent.path, exist_ok=True)
-    asks = "overwrite" in inspect.signature(remote.fs.put_file).parameters  # Azure's refuses otherwise
-    remote.fs.put_file(str(file), remote.path, **({"overwrite": True} if asks else {}))
 
 
 @contextmanager
@@ -246,12 +243,20 @@ def unfinished_path(parent: Path, step: int, epoch: int) -> Path:
 
 def list_checkpoints(parent: Path, run: str | None = None) -> list[Path]:
     """Complete checkpoints, oldest first; if a run is named, only those that it has written."""
-    if not parent.is_dir():
-        return []
-    steps = [(int(match[1]), path) for path in parent.iterdir() if (match := _COMPLETE.fullmatch(path.name))]
-    candidates = [(run_of(path), step, path) for step, path in steps if (path / MANIFEST_FILE).is_file()]
-    candidates.sort(key=lambda entry: (_run_order(entry[0]), entry[1]))
-    return [path for writer, _, path in candidates if run in (None, writer)]
+    return [path for path, writer in _runs_by_checkpoint(parent)[0].items() if run in (None, writer)]
+
+
+def _runs_by_checkpoint(parent: Path) -> tuple[dict[Path, str | None], list[Path]]:
+    """`run_of` each complete checkpoint, oldest first; and the remote ones that still lack their last file."""
+    incomplete = []
+    if is_remote(parent):
+        manifests = remote.read_in_each(parent, _COMPLETE, MANIFEST_FILE)
+        runs = {path: _run_in(manifest) for path, manifest in manifests.items() if manifest is not None}
+        incomplete = [path for path in manifests if path not in runs]
+    else:
+        paths = [path for path in parent.iterdir() if _COMPLETE.fullmatch(path.name)] if parent.is_dir() else []
+        runs = {path: run_of(path) for path in paths if (path / MANIFEST_FILE).is_file()}
+    return dict(sorted(runs.items(), key=lambda item: (_run_order(item[1]), step_of(item[0])))), incomplete
 
 
 def newest_of_run(parent: Path, run: str) -> Path | None:
@@ -266,7 +271,9 @@ def of_training(parent: Path, number: int) -> Path:
 def _list_of_training(parent: Path, number: int) -> list[Path]:
     """The checkpoints of a training, oldest first; none if the training before it was repeated since."""
     checkpoints = list_checkpoints(of_training(parent, number))
-    before = list_checkpoints(of_training(parent, max(0, number - 1)))
+    if not number:
+        return checkpoints
+    before = list_checkpoints(of_training(parent, number - 1))
     if not checkpoints or _run_order(run_of(before[-1]) if before else "") > _run_order(run_of(checkpoints[-1])):
         return []
     return checkpoints
@@ -466,16 +473,16 @@ def prune(written: Path, keep: int, stays: Callable[[int, int], bool] = lambda s
     `stays`: spares further ones of the same run.
     """
     parent = written.parent
-    run = run_of(written)
-    steps = sorted(list_checkpoints(parent), key=lambda path: (run_of(path) == run, path.name == written.name))
+    runs, incomplete = _runs_by_checkpoint(parent)
+    run = runs.get(written)
+    steps = sorted(runs, key=lambda path: (runs[path] == run, path.name == written.name))
     newest = step_of(written)
     for old in steps[:-keep]:
-        if run_of(old) != run or not stays(step_of(old), newest):
+        if runs[old] != run or not stays(step_of(old), newest):
             remove(old)
     if is_remote(parent):
-        for path in list(parent.iterdir()):
-            match = _COMPLETE.fullmatch(path.name)
-            if match and int(match[1]) < newest and path not in steps:
+        for path in incomplete:
+            if step_of(path) < newest:
                 remove(path)
         return
     for path in parent.iterdir():
@@ -487,10 +494,10 @@ def prune(written: Path, keep: int, stays: Callable[[int, int], bool] = lambda s
 def remove(folder: Path) -> None:
     """Delete a checkpoint; it stops being one at once, even if deleting takes long."""
     if is_remote(folder):
-        remote: Any = folder
-        with contextlib.suppress(OSError):
+        place: Any = folder
+        with contextlib.suppress(OSError), remote.accessing(folder):
             (folder / MANIFEST_FILE).unlink(missing_ok=True)
-            remote.fs.rm(remote.path, recursive=True)
+            place.fs.rm(place.path, recursive=True)
         return
     hidden = folder.with_name(f".gone-{folder.name}-{os.getpid()}")
     with contextlib.suppress(OSError):
@@ -503,7 +510,7 @@ def write_file(path: Path, content: str | Callable[[IO[bytes]], object]) -> None
     if is_remote(path):
         with temporary_folder() as local:
             write_file(local / path.name, content)
-            upload(local / path.name, path)
+            remote.upload(local / path.name, path)
         return
 
     def write(hidden: Path) -> None:

@@ -21,7 +21,8 @@ def write(state: Mapping[str, Any], manifest: Manifest, final: Path) -> Outcome:
     name.
     """
     state = states.storable(state)
-    if final.exists() and not (final / MANIFEST_FILE).is_file():
+    is_interrupted_upload = folders.is_remote(final) and (final / KEPT_FILE).is_file()
+    if final.exists() and not ((final / MANIFEST_FILE).is_file() or is_interrupted_upload):
         raise FileExistsError(f"{final} exists, and is not a checkpoint")
     if folders.is_remote(final):
         (final / MANIFEST_FILE).unlink(missing_ok=True)

@@ -33,7 +33,7 @@ from torch.distributed.checkpoint.storage import WriteResult
 from elaswave.base.files import flush_to_disk
 from elaswave.base.ranges import Range
 from elaswave.errors import ConfigError
-from elaswave.state.checkpoint import folders
+from elaswave.state.checkpoint import folders, remote
 from elaswave.state.checkpoint.folders import METADATA, RESUME_SETTING, Manifest, write_file
 from elaswave.state.zero.schema import MASTER
 
@@ -300,7 +300,7 @@ def _write_remote(part: CheckpointPart, final: Path, shard: Sequence[Piece]) -> 
             row[PATH_COLUMN] = f"{data_folder}/{row[PATH_COLUMN]}"
         listing.write_text(json.dumps(rows))
         for file in (*(path for path in sorted(local.iterdir()) if path != listing), listing):
-            folders.upload(file, final / data_folder / file.name)
+            remote.upload(file, final / data_folder / file.name)
         parts = [part_file(index) for index in range(part.manifest.num_parts)]
         if not all((final / data_folder / name).exists() for name in parts):
             return num_bytes, False
@@ -313,5 +313,5 @@ def _write_remote(part: CheckpointPart, final: Path, shard: Sequence[Piece]) -> 
         write_metadata(local, len(parts), "finish")
         (local / folders.MANIFEST_FILE).write_text(manifest_text)
         for name in (METADATA, folders.MANIFEST_FILE):
-            folders.upload(local / name, final / name)
+            remote.upload(local / name, final / name)
     return num_bytes, True

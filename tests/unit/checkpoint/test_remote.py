@@ -2,10 +2,13 @@
 
 import pytest
 import torch
-from support.checkpoint_parts import check_whole, part_of, write
+from support.checkpoint_parts import check_whole, checkpoints_in, part_of, write
 
+from elaswave.config import from_mapping
 from elaswave.errors import ConfigError
 from elaswave.state.checkpoint import folders, kept_file
+from elaswave.state.checkpoint.damage import report_damage
+from elaswave.state.checkpoint.remote import StoreError
 
 
 @pytest.fixture(params=["memory", "local"])
@@ -42,6 +45,39 @@ def test_the_state_of_a_loop_is_written_and_read(parent):
     kept_file.save(parent / "best.pt", {"w": 1})
     with (parent / "best.pt").open("rb") as file:
         assert torch.load(file) == {"w": 1}
+
+
+def test_an_upload_that_was_interrupted_is_repeated(parent):
+    final = folders.path_of_step(parent, 4)
+    kept_file.save(final / folders.KEPT_FILE, {"step": 0})
+    kept_file.write({"step": 4}, part_of(0, step=4).manifest, final)
+    assert kept_file.read(final)["step"] == 4
+
+
+@pytest.mark.parametrize("failing", [["ls", "info", "cat_file", "_open"], ["info", "cat_file", "_open"]])
+def test_an_unreachable_store_is_neither_empty_nor_damaged(failing, tmp_path, monkeypatch):
+    parent = folders.parse_path(f"memory://{tmp_path}")
+    for step in (1, 2):
+        kept_file.write({"step": step}, part_of(0, step).manifest, newest := folders.path_of_step(parent, step))
+    checkpoints = checkpoints_in(parent)
+    checkpoints.saved_step = 2
+    config = from_mapping({"checkpoint": {"folder": str(parent)}})
+
+    def unreachable(*_, **__):
+        raise RuntimeError("no connection")
+
+    with monkeypatch.context() as patch:
+        for method in failing:
+            patch.setattr(type(parent.fs), method, unreachable)
+        for action in (
+            lambda: folders.find_resumable(config, None, lambda _: ""),
+            lambda: folders.prune(newest, keep=2),
+            lambda: report_damage(newest),
+        ):
+            with pytest.raises(StoreError, match="cannot be read: RuntimeError: no connection"):
+                action()
+        assert checkpoints.advice().startswith("To resume from the newest checkpoint")
+    assert len(folders.list_checkpoints(parent)) == 2
 
 
 def test_a_store_that_asks_before_it_replaces_a_file_is_told_to(tmp_path, monkeypatch):
