@@ -8,12 +8,12 @@ import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from math import inf
+from functools import partial
 from pathlib import Path
 from types import FrameType
 
 from elaswave.base import linux
-from elaswave.base.clock import SYSTEM
+from elaswave.base.clock import Deadline
 from elaswave.config import Config
 from elaswave.control.protocol.secret import variables_on_one_machine
 from elaswave.faults.hosts import Hosts, address
@@ -22,6 +22,7 @@ from elaswave.faults.scenario import load
 from elaswave.launch import bootstrap, notices
 from elaswave.launch.command import Command, elaswave_command, short_path
 from elaswave.launch.restarts import shell_status
+from elaswave.launch.stop_deadline import StopDeadline
 from elaswave.launch.unedited import marks
 from elaswave.run import run_folder
 from elaswave.run.event_fields import Ended
@@ -88,7 +89,7 @@ def run_to_end(
     """Start the agents, and wait for their end; returns the exit status. `brief` omits table and hints."""
     observer = RunObserver(config, folder, faults)
     status = None
-    agents = Agents(job, config.elasticity.leave_timeout_s + STOP_MARGIN_S, has_steps)
+    agents = Agents(job, partial(StopDeadline, config.elasticity, folder, STOP_MARGIN_S), has_steps)
     try:
         status = agents.wait(observer.tick, TICK_S)
         if not status and observer.find_unmet_faults():
@@ -149,14 +150,16 @@ def agent_command(job: JobSpec, index: int) -> list[str]:
 
 
 class Agents:
-    """The running agents; they are killed when a planned leave takes longer than `leave_timeout_s`."""
+    """The running agents; they are killed at the deadline that `begin_stop` returns at the first signal."""
 
-    def __init__(self, job: JobSpec, leave_timeout_s: float, has_steps: Callable[[], bool] = lambda: True) -> None:
-        self._leave_timeout_s = leave_timeout_s
+    def __init__(
+        self, job: JobSpec, begin_stop: Callable[[], Deadline], has_steps: Callable[[], bool] = lambda: True
+    ) -> None:
+        self._begin_stop = begin_stop
         self._has_steps = has_steps
         self._notice = notices.Notice()
         notices.outlast_terminal()
-        self._kill_at_s = inf
+        self._kill_deadline: Deadline | None = None
         self._processes: dict[int, subprocess.Popen[bytes]] = {}  # by pidfd
         environment = {name: value for name, value in os.environ.items() if name not in _PER_PROCESS_VARIABLES}
         environment |= variables_on_one_machine()
@@ -179,7 +182,7 @@ class Agents:
             for fd in (*self._processes, wakeup_fd):
                 poller.register(fd, select.POLLIN)
             while self._processes:
-                until_kill_s = max(0.0, self._kill_at_s - SYSTEM.monotonic())
+                until_kill_s = tick_s if self._kill_deadline is None else self._kill_deadline.left_s()
                 for fd, _ in poller.poll(1000 * min(tick_s, until_kill_s + 0.01)):
                     if fd == wakeup_fd:
                         os.read(wakeup_fd, 64)
@@ -187,7 +190,7 @@ class Agents:
                     poller.unregister(fd)
                     status = self._processes.pop(fd).wait()
                     os.close(fd)
-                if SYSTEM.monotonic() >= self._kill_at_s:
+                if self._kill_deadline is not None and self._kill_deadline.passed():
                     self._send_signal(signal.SIGKILL)
                 tick()
         if self._notice.signal is not None:
@@ -221,9 +224,9 @@ class Agents:
     def _on_signal(self, number: int, _frame: FrameType | None) -> None:
         is_first = self._notice.signal is None
         if self._notice.record(number):
-            self._kill_at_s = SYSTEM.monotonic()
+            self._kill_deadline = Deadline(0.0)
         if is_first:
-            self._kill_at_s = SYSTEM.monotonic() + self._leave_timeout_s
+            self._kill_deadline = self._begin_stop()
             when = " after the current step" if self._has_steps() else ""
             say(f"{signal.Signals(number).name}: stopping{when}; repeat it to stop at once")
             self._send_signal(notices.forwarded_signal(number))

@@ -77,7 +77,11 @@ class Elasticity(Section):
     """How long workers may take from the start of their processes to their first step: for imports, downloads,
     preparing data and loading a model."""
     leave_timeout_s: Seconds = 20.0
-    """How long a planned leave may take before the worker is killed."""
+    """How long a stop or planned leave may take before the worker is killed. It [gets more](stopping.md#time-to-save)
+    if `notice_s` is longer, or if steps and checkpoints need it."""
+    notice_s: Annotated[float, Field(ge=0, le=86_400, repr=False)] = 0.0
+    """How long the scheduler waits between its signal and SIGKILL. The job warns if a step and a checkpoint take
+    longer. 0: unknown, or the notice of `spot_cloud`."""
     leave_status: Annotated[int, Field(ge=0, le=255, repr=False)] = 0
     """Exit status of an agent whose node leaves a job that continues. A Kubernetes Job treats 0 as success and starts
     no replacement pod."""

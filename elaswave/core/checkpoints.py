@@ -18,13 +18,15 @@ from elaswave.core.carrier import gather_json
 from elaswave.core.identity import versions
 from elaswave.errors import ConfigError, ElasWaveError, Fenced, PeerLost
 from elaswave.launch.command import Command, short_path
+from elaswave.launch.stop_deadline import StopEstimate
 from elaswave.links.group import Group
 from elaswave.run.event_fields import Checkpoint, Error
 from elaswave.run.events import Recorder
-from elaswave.run.run_folder import utc_stamp
+from elaswave.run.run_folder import first_run_folder, utc_stamp
 from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.damage import report_damage
 from elaswave.state.checkpoint.folders import Manifest, Outcome
+from elaswave.state.checkpoint.remote import StoreError
 
 if TYPE_CHECKING:
     from elaswave.core.member import Member
@@ -51,6 +53,7 @@ class Checkpoints:
         saved_step: of the newest one that is known to be complete.
         origin: the one that the run has resumed from.
         script_advice: how to go on, where a framework writes the checkpoints.
+        stop_estimate: how long it takes to stop and save.
     """
 
     def __init__(self, config: Config, run_folder: Path | None, recorder: Recorder) -> None:
@@ -67,6 +70,7 @@ class Checkpoints:
         self.saved_step = 0
         self.origin: Path | None = None
         self.script_advice = ""
+        self.stop_estimate = StopEstimate(config.elasticity, first_run_folder())
         self._thread: threading.Thread | None = None
         self._outcome: Outcome | None = None
 
@@ -109,9 +113,9 @@ class Checkpoints:
 
     # -- writing ---------------------------------------------------------------------------------------------------
 
-    def write(self, step: int, content: Content) -> None:
-        """Write the checkpoint of a step now."""
-        self._finish(self._write_and_prune(step, content))
+    def write(self, step: int, content: Content, spent_s: float = 0.0) -> None:
+        """Write the checkpoint of a step now; `spent_s`: how long the engine has worked on it before."""
+        self._finish(self._write_and_prune(step, content, spent_s))
 
     def start_writing(self, step: int, content: Content) -> None:
         """Let a thread write the checkpoint of a step; what `content` reads must not change meanwhile."""
@@ -146,10 +150,12 @@ class Checkpoints:
         self._outcome = None
         return outcome
 
-    def _write_and_prune(self, step: int, content: Content) -> Outcome:
+    def _write_and_prune(self, step: int, content: Content, spent_s: float = 0.0) -> Outcome:
+        started_s = SYSTEM.monotonic() - spent_s
         try:
             outcome = content(self.path_of(step))
             if outcome.path is not None:
+                self.stop_estimate.note_checkpoint(SYSTEM.monotonic() - started_s)
                 self.format.prune(outcome.path, self._config.keep)
         except (PeerLost, Fenced):
             raise
@@ -228,7 +234,10 @@ class Checkpoints:
         return f"There is no checkpoint: start the job again from step 1{more}"
 
     def _newest(self) -> Path | None:
-        return None if self.folder is None else self.format.newest(self.folder, self.run)
+        try:
+            return None if self.folder is None else self.format.newest(self.folder, self.run)
+        except StoreError:
+            return self.path_of(self.saved_step) if self.saved_step else None
 
     def resume_command(self, checkpoint: Path | str) -> str:
         """Of several trainings in a script, each finds its own checkpoint only with `auto`."""

@@ -44,7 +44,7 @@ def let_leave(member: Member, leaving: Collection[str], *, replaced: bool = Fals
     engine = member.engine
     client = member.client
     view = member.view
-    timeout_s = member.config.elasticity.leave_timeout_s
+    timeout_s = member.checkpoints.stop_estimate.timeout_s
     assert view is not None
     engine.wait_for_copies()
     group = engine.group_with_state(member.world())
@@ -71,7 +71,9 @@ def let_leave(member: Member, leaving: Collection[str], *, replaced: bool = Fals
 
 def _stop_job(member: Member, group: Group) -> None:
     """All members with the state leave after the same step."""
-    member.engine.save(member.config.elasticity.leave_timeout_s / 3)
+    stop_estimate = member.checkpoints.stop_estimate
+    stop_estimate.begin_saving()
+    member.engine.save(stop_estimate.timeout_s)
     group.barrier()
     member.has_stopped = True
     if group.rank == 0:

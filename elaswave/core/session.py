@@ -25,11 +25,9 @@ from elaswave.run.monitor.sinks import (
     SafeSink,
     TensorBoard,
 )
-from elaswave.run.run_folder import CONFIG_FILE, LATER_TRAINING, RUN_FOLDER_VARIABLE, write_config
+from elaswave.run.run_folder import CONFIG_FILE, FIRST_RUN_FOLDER, LATER_TRAINING, RUN_FOLDER_VARIABLE, write_config
 from elaswave.state.checkpoint.folders import AUTO
 
-FIRST_RUN_FOLDER = "ELASWAVE_FIRST_RUN_FOLDER"
-"""In a later training: the run folder of the first one, which has the faults and the launcher's records."""
 _resumed: set[tuple[str, str]] = set()
 
 

@@ -19,6 +19,7 @@ from elaswave.core.recovery import rearrange, recover
 from elaswave.errors import Damaged, Dismissed, PeerLost
 from elaswave.launch import seal, successor
 from elaswave.links.group import Group
+from elaswave.run.events import StepPart
 
 Attempt = TypeVar("Attempt")
 Gather = Callable[[list[Any]], Sequence[Sequence[Any]]]  # this member's row -> the rows of all
@@ -71,6 +72,7 @@ def commit_step(member: Member) -> None:
     result = member.engine.agree_on_step()
     if result is not None:
         record_commit(member, result)
+        member.liveness.note_point(member.step, StepPart.SNAPSHOT)  # a slow checkpoint is no hang
         member.engine.secure_step()
 
 
@@ -82,6 +84,7 @@ def record_commit(member: Member, result: StepResult) -> None:
     if result.is_typical:
         member.timings.note_step(result.seconds)
         member.liveness.note_step(result.seconds)
+        member.checkpoints.stop_estimate.note_step(result.seconds)
     member.engine.report_step(result)
 
 

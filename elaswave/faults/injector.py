@@ -7,14 +7,13 @@ from pathlib import Path
 
 from elaswave.base.topology import failure_domains
 from elaswave.core.member import Member, Probe
-from elaswave.core.session import FIRST_RUN_FOLDER
 from elaswave.faults.fault import Fault, Worker
 from elaswave.faults.nemesis import choose_victims
 from elaswave.faults.orders import Orders, agree_on_victims, claim, is_claimed, is_released
 from elaswave.faults.scenario import FAULTS, Scenario, load
 from elaswave.run.events import Recorder
 from elaswave.run.monitor.state import RankState
-from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
+from elaswave.run.run_folder import FIRST_RUN_FOLDER, RUN_FOLDER_VARIABLE
 
 
 class Injector:

@@ -23,6 +23,7 @@ from elaswave.base.spelling import did_you_mean
 from elaswave.errors import ConfigError, LaunchError
 
 RUN_FOLDER_VARIABLE = "ELASWAVE_RUN_FOLDER"  # the folder of this run; the launcher sets it for the workers
+FIRST_RUN_FOLDER = "ELASWAVE_FIRST_RUN_FOLDER"  # the launcher's, once a worker has begun a later training
 PARENT_VARIABLE = "ELASWAVE_RUNS"  # takes the place of `RUNS`
 RUNS = "runs"  # default parent of all run folders
 RUN_NAME = re.compile(r"(?P<began>\d{8}-\d{6})-(?P<name>.+)")  # the start in UTC, and the name that the user gave
@@ -172,6 +173,12 @@ def current_run_folder() -> Path | None:
     """The run folder of this worker's training; None without a launcher."""
     folder = os.environ.get(RUN_FOLDER_VARIABLE)
     return Path(folder) if folder else None
+
+
+def first_run_folder() -> Path | None:
+    """The run folder that the launcher knows: that of the script's first training."""
+    folder = os.environ.get(FIRST_RUN_FOLDER)
+    return Path(folder) if folder else current_run_folder()
 
 
 def find_run(name: str | Path, parent: str | Path = RUNS) -> Path:

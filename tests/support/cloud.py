@@ -1,5 +1,6 @@
 """A stand-in for the metadata services of AWS, Google Cloud and Azure, on loopback."""
 
+import contextlib
 import json
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -15,9 +16,12 @@ class Metadata(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), _Handler)
         self.url = f"http://127.0.0.1:{self.server_port}"
         self.has_notice = False
+        self.may_answer = threading.Event()  # clear it for Azure's slow start, or for AWS's token that doesn't arrive
+        self.may_answer.set()
         threading.Thread(target=self.serve_forever, args=(0.02,), daemon=True).start()
 
     def __exit__(self, *_: object) -> None:
+        self.may_answer.set()
         self.shutdown()
         self.server_close()
 
@@ -43,9 +47,11 @@ class _Handler(BaseHTTPRequestHandler):
             self._answer(401, "")
 
     def _answer(self, status: int, text: str) -> None:
-        self.send_response(status)
-        self.end_headers()
-        self.wfile.write(text.encode())
+        self.server.may_answer.wait(60)
+        with contextlib.suppress(ConnectionError):  # the client has given up
+            self.send_response(status)
+            self.end_headers()
+            self.wfile.write(text.encode())
 
     def log_message(self, *_: object) -> None:
         """Says nothing."""

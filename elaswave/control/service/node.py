@@ -275,7 +275,8 @@ class NodeService:
     def wait(self, done: Callable[[], bool], deadline: Deadline, what: str) -> None:
         """Wait until `done`; raises why this node has left the job, or that it could not do `what` in time."""
         with self._state_changed:
-            self._state_changed.wait_for(lambda: done() or self.error is not None or self._stopped, deadline.left_s())
+            while not (done() or self.error is not None or self._stopped or deadline.passed()):  # a deadline may move
+                self._state_changed.wait(deadline.left_s())
             if done():
                 return
             if self.error is not None:

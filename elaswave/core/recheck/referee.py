@@ -367,7 +367,7 @@ class Referee:
     def _wait_for_all(self, workers: Workers, ruling: Ruling) -> None:
         """Nobody leaves before all have enforced the ruling, and have written their checkpoints."""
         member = self._member
-        member.engine.wait_saved(member.config.elasticity.leave_timeout_s / 2)
+        member.engine.wait_saved(member.checkpoints.stop_estimate.timeout_s / 2)
         if member.entered_epoch == ruling.epoch:  # otherwise a loss has ended the wait of the others
             with suppress(PeerLost):  # the next wait raises it again
                 workers.group.barrier()

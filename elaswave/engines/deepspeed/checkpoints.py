@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 
+from elaswave.base.clock import SYSTEM
 from elaswave.base.device import TensorBlock
 from elaswave.config import Config
 from elaswave.core.carrier import gather_json, gather_rows
@@ -83,6 +84,7 @@ def save(member: Member, engine: Any, kept: KeptLayout) -> None:
     The format has whole parameters in its files, so the members exchange their shards first, and wait for each other.
     If one is lost, the unfinished checkpoint is ignored.
     """
+    started_s = SYSTEM.monotonic()
     group = member.world()
     step = member.step
     parameters = parameters_of(engine.optimizer)
@@ -106,7 +108,10 @@ def save(member: Member, engine: Any, kept: KeptLayout) -> None:
         member.checkpoints.report(Outcome(step=step, problem=problem))
     elif group.rank == 0:
         scalars = kept.scalars[step]
-        member.checkpoints.write(step, lambda _: _write_common_state(unfinished, parameters, engine, scalars, step))
+        spent_s = SYSTEM.monotonic() - started_s
+        member.checkpoints.write(
+            step, lambda _: _write_common_state(unfinished, parameters, engine, scalars, step), spent_s
+        )
 
 
 def _write_common_state(

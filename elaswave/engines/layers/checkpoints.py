@@ -84,7 +84,7 @@ class ShardSaver:
         """Write this worker's part of the last step before it ends with an error; if all workers do, it is complete."""
         checkpoints = self._checkpoints
         step = self._member.step
-        timeout_s = self._member.config.elasticity.leave_timeout_s / 2
+        timeout_s = checkpoints.stop_estimate.timeout_s / 2
         has_started = checkpoints.started_step == step or self._arriving is not None
         if not checkpoints.are_on or step < 1 or has_started or self._state.migration.is_pending:
             return

@@ -29,6 +29,8 @@ from elaswave.launch.launcher.failure_lines import FailureLines
 from elaswave.launch.launcher.local_workers import LocalWorkers
 from elaswave.launch.launcher.output import WaitNotice
 from elaswave.launch.launcher.worker_process import Program, WorkerProcess
+from elaswave.launch.stop_deadline import StopDeadline, stop_timeout_s
+from elaswave.run.run_folder import current_run_folder
 
 if TYPE_CHECKING:
     from elaswave.launch.rendezvous import ElasticRendezvous
@@ -196,7 +198,7 @@ class ElasticAgent(LocalElasticAgent):
         ):
             return
         if not isinstance(error, Fenced):
-            context.workers.let_end(Deadline(self._handler.settings.leave_timeout_s))
+            context.workers.let_end(Deadline(self._stop_timeout_s()))
             if not context.workers.rounds.needs_job:  # known only when the worker that has failed has told why
                 return
             raise error
@@ -211,8 +213,11 @@ class ElasticAgent(LocalElasticAgent):
         for local_rank, pid in context.pids().items():
             worker_group.workers[local_rank].id = pid
 
+    def _stop_timeout_s(self) -> float:
+        return stop_timeout_s(self._handler.settings, current_run_folder())
+
     def _leave(self, context: PerRankContext) -> None:
-        timeout_s = self._handler.settings.leave_timeout_s
+        deadline = StopDeadline(self._handler.settings, current_run_folder())
         received = self._notice.signal or signal.SIGTERM
         view = self._handler.node().view
         has_steps = not context.workers.rounds.keeps_processes
@@ -221,18 +226,18 @@ class ElasticAgent(LocalElasticAgent):
             when = " after the current step" if has_steps and not is_waiting else ""
             hint = "" if self._why_leaving else "; repeat it to end at once"
             why = self._why_leaving or received.name
-            agent_log.warning("%s: leaving%s (at most %.0f s)%s", why, when, timeout_s, hint)
+            agent_log.warning("%s: leaving%s%s", why, when, hint)
         if self._handler.settings.stop_together:
             self._handler.node().stop_job()
-        context.workers.rounds.ask_to_end(notices.forwarded_signal(received), Deadline(timeout_s))
+        context.workers.rounds.ask_to_end(notices.forwarded_signal(received), deadline)
         context.workers.kill_newcomers()
         is_interrupt = self._notice.signal == signal.SIGINT
         is_at_rest = self._handler.node().at_rest()
-        self._handler.node().leave(Deadline(timeout_s), is_interrupt=is_interrupt, at_once=is_waiting)
+        self._handler.node().leave(deadline, is_interrupt=is_interrupt, at_once=is_waiting)
         if is_interrupt and is_at_rest:  # behind its training, a script reads no messages
             for rank in context.workers.ranks:
                 rank.process.send_signal(signal.SIGINT)
-        deadline = Deadline(timeout_s if is_interrupt else EXIT_AFTER_LEAVE_S)  # scripts save at Ctrl-C
+        deadline = Deadline(self._stop_timeout_s() if is_interrupt else EXIT_AFTER_LEAVE_S)  # scripts save at Ctrl-C
         for rank in context.workers.ranks:
             rank.process.wait(deadline)
         context.close(signal.SIGTERM)
@@ -241,7 +246,7 @@ class ElasticAgent(LocalElasticAgent):
         service = self._handler.node()
         settings = self._handler.settings
         # a scheduler that stops all together may kill the others as soon as this node has ended
-        view = service.wait_empty(Deadline(settings.leave_timeout_s if settings.stop_together else WAIT_FOR_OTHERS_S))
+        view = service.wait_empty(Deadline(self._stop_timeout_s() if settings.stop_together else WAIT_FOR_OTHERS_S))
         if view is not None and view.finished:
             return 0
         if view is not None and context.workers.rounds.others_go_on(view) and not settings.stop_together:

@@ -1,0 +1,101 @@
+"""How long a stop may take, and whether the scheduler allows that much.
+
+A stop finishes the step and saves it. Its timeout is the largest of `elasticity.leave_timeout_s`, the notice that the
+scheduler gives, and what the workers have asked for: they time their steps and checkpoints, and tell the launchers
+through a file in the run folder. So no launcher cuts a save short that the scheduler would still allow.
+"""
+
+import contextlib
+from collections import deque
+from pathlib import Path
+
+from elaswave.base.clock import SYSTEM, Clock, Deadline
+from elaswave.base.files import write_file
+from elaswave.base.formatting import duration
+from elaswave.base.log import log
+from elaswave.config import Elasticity
+from elaswave.launch import spot
+
+REQUEST_FILE = "stop_timeout_s"  # in the run folder; absent while the settings allow enough
+RESERVE = 2.0  # a stop may first have to wait for a periodic checkpoint
+STEPS_COMPARED = 3  # the shortest of so many counts: one long step may have compiled, or recovered
+
+
+def notice_s(settings: Elasticity) -> float:
+    """The time between the scheduler's signal and its kill; 0 if that isn't known."""
+    return settings.notice_s or spot.NOTICE_S.get(settings.spot_cloud, 0.0)
+
+
+def stop_timeout_s(settings: Elasticity, run_folder: Path | None) -> float:
+    requested_s = 0.0
+    if run_folder is not None:
+        with contextlib.suppress(OSError, ValueError):
+            requested_s = int((run_folder / REQUEST_FILE).read_text())
+    return max(settings.leave_timeout_s, notice_s(settings), requested_s)
+
+
+class StopDeadline(Deadline):
+    """A launcher's deadline for a stop that begins now. When it is reached, it moves if workers have asked for more."""
+
+    def __init__(
+        self, settings: Elasticity, run_folder: Path | None, margin_s: float = 0.0, clock: Clock = SYSTEM
+    ) -> None:
+        super().__init__(stop_timeout_s(settings, None) + margin_s, clock)  # NFS would remember a missing file
+        self._current_timeout_s = lambda: stop_timeout_s(settings, run_folder) + margin_s
+
+    def left_s(self) -> float:
+        if not super().left_s():
+            extension_s = max(0.0, self._current_timeout_s() - self.timeout_s)
+            self.timeout_s += extension_s
+            self._end += extension_s
+        return super().left_s()
+
+    def passed(self) -> bool:
+        return not self.left_s()
+
+
+class StopEstimate:
+    """What a stop needs, by one worker's last steps and checkpoint."""
+
+    def __init__(self, settings: Elasticity, run_folder: Path | None) -> None:
+        self._settings = settings
+        self._run_folder = run_folder
+        self._steps_s = deque([0.0] * STEPS_COMPARED, maxlen=STEPS_COMPARED)
+        self._checkpoint_s = 0.0
+        self._granted_s = stop_timeout_s(settings, None)
+        self._has_warned = False
+
+    @property
+    def timeout_s(self) -> float:
+        return stop_timeout_s(self._settings, self._run_folder)
+
+    def note_step(self, seconds: float) -> None:
+        self._steps_s.append(seconds)
+        self._request(RESERVE * (min(self._steps_s) + self._checkpoint_s))
+
+    def note_checkpoint(self, seconds: float) -> None:
+        """This worker has completed a checkpoint; warns once if the scheduler would not wait for another."""
+        self._checkpoint_s = seconds
+        step_s = min(self._steps_s)
+        self._request(RESERVE * (step_s + seconds))
+        allowed_s = notice_s(self._settings)
+        if 0 < allowed_s < step_s + seconds and not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                f"warning: a stop may not be saved in time: a step takes {duration(step_s)} and the last checkpoint "
+                f"took {duration(seconds)}, but the scheduler gives {allowed_s:g} s of notice (elasticity.notice_s). "
+                "Ask it for more, or use faster storage; otherwise the job resumes from a periodic checkpoint"
+            )
+
+    def begin_saving(self) -> None:
+        """The save of a stop may take as long as that at the end of a training, also if none was timed before."""
+        self._request(self._settings.leave_timeout_s + self._settings.collective_timeout_s / 2)
+
+    def _request(self, seconds: float) -> None:
+        if seconds <= self._granted_s or self._run_folder is None:
+            return
+        self._granted_s = self.timeout_s
+        if seconds > self._granted_s:
+            self._granted_s = int(seconds) + 1
+            with contextlib.suppress(OSError):  # a full disk must not stop a step
+                write_file(self._run_folder / REQUEST_FILE, str(self._granted_s))

@@ -1,0 +1,57 @@
+"""A stop gets the time that the scheduler allows and that saving needs, and the job says early if those don't fit."""
+
+import pytest
+
+from elaswave.config import Elasticity
+from elaswave.launch.stop_deadline import StopDeadline, StopEstimate, stop_timeout_s
+
+WARNING = "a stop may not be saved in time"
+
+
+class SetClock:
+    now = 0.0
+
+    def monotonic(self) -> float:
+        return self.now
+
+
+def measured(settings: Elasticity, folder, steps_s: list[float], checkpoint_s: float) -> StopEstimate:
+    estimate = StopEstimate(settings, folder)
+    for seconds in steps_s:
+        estimate.note_step(seconds)
+    estimate.note_checkpoint(checkpoint_s)
+    return estimate
+
+
+@pytest.mark.parametrize(
+    ("settings", "steps_s", "checkpoint_s", "timeout_s", "warns"),
+    [
+        ({}, [1, 1, 1], 2, 20, False),
+        ({}, [1, 1, 900], 2, 20, False),  # one step has compiled
+        ({}, [5, 5, 5], 100, 211, False),
+        ({"notice_s": 60}, [1, 1, 1], 2, 60, False),
+        ({"notice_s": 60}, [15, 15, 15], 50, 131, True),
+        ({"notice_s": 5}, [1, 1, 1], 5, 20, True),
+        ({"spot_cloud": "aws"}, [1, 1, 1], 40, 120, False),
+        ({"spot_cloud": "gcp"}, [1, 1, 1], 40, 83, True),
+    ],
+)
+def test_timeout_and_warning(settings, steps_s, checkpoint_s, timeout_s, warns, tmp_path, capsys):
+    settings = Elasticity(**settings)
+    measured(settings, tmp_path, steps_s, checkpoint_s).note_checkpoint(checkpoint_s)
+    measured(settings, tmp_path, steps_s, 0)  # a worker that needs less
+    assert stop_timeout_s(settings, tmp_path) == timeout_s
+    assert capsys.readouterr().err.count(WARNING) == warns
+
+
+def test_the_first_save_of_a_job_moves_a_deadline_that_runs_already(tmp_path):
+    settings = Elasticity()
+    clock = SetClock()
+    saving, hanging = (StopDeadline(settings, folder, clock=clock) for folder in (tmp_path, tmp_path / "other"))
+    clock.now = 19.0
+    StopEstimate(settings, tmp_path).begin_saving()
+    assert (saving.passed(), hanging.passed()) == (False, False)
+    clock.now = 21.0
+    assert (saving.left_s(), hanging.passed()) == (300, True)
+    clock.now = 321.0
+    assert saving.passed()
