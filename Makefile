@@ -6,12 +6,13 @@ SEED ?= 1
 COUNT ?= 300
 ONLY ?= *
 MATRIX ?= build/matrix
+CLUSTERS ?= build/clusters
 BIN := .venv/bin
 PIP := $(BIN)/python -m pip install -qq --disable-pip-version-check
 COMPILE = $(BIN)/python -m compileall -q elaswave  # where PYTHONDONTWRITEBYTECODE is set, each worker would do it
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test lint docs mutants matrix bench gpu clean
+.PHONY: help demo test lint docs mutants matrix clusters bench gpu clean
 
 help:  ## list the targets
 	@sed -n 's/^\([a-z]*\):.*## /  make \1	/p' $(MAKEFILE_LIST)
@@ -37,6 +38,9 @@ mutants: .venv/.stamp-mutation  ## see whether tests notice wrong decisions; SEE
 
 matrix: .venv/.stamp-run  ## kill a worker with every engine and framework, on old and new releases; ONLY picks some
 	@PYTHONPATH=tests $(BIN)/python -m support.matrix --folder '$(MATRIX)' '$(ONLY)'
+
+clusters: .venv/.stamp-dev  ## run the recipes under a real Slurm, S3 server and kube-apiserver, as root; ONLY picks some
+	@PYTHONPATH=tests $(BIN)/python -m support.clusters --folder '$(CLUSTERS)' '$(ONLY)'
 
 bench: .venv/.stamp-bench  ## measure what the README claims
 	@for name in mttr communicator snapshot migration consistency overhead planner throughput continual; do $(BIN)/elaswave bench $$name || exit; done

@@ -8,7 +8,11 @@
 #
 #   SCRIPTS=$PWD TRAIN="/scripts/train.py --epochs 3" docker compose -f docker/compose.yaml up
 #
-# NODES=2:64 lets an unedited script with DDP or FSDP go on with two hosts. The live page is at http://localhost:9400.
+# NODES=2:64 lets an unedited script with DDP or FSDP continue with two hosts. The live page is at http://localhost:9400.
+#
+# It trains on CPUs. With eight GPUs and NVIDIA's container toolkit, give each host two of its own:
+#
+#   deploy: {resources: {reservations: {devices: [{driver: nvidia, capabilities: [gpu], device_ids: ["0", "1"]}]}}}
 name: elaswave
 
 x-host: &host
@@ -18,12 +22,12 @@ x-host: &host
     dockerfile: docker/Dockerfile
   environment:
     ELASWAVE_SECRET: ${ELASWAVE_SECRET:?set it to a random text of 16 characters or more}
-    # after `docker compose stop` and `up` the job goes on; these hold where the script has not chosen itself
+    # after `docker compose stop` and `up` the job resumes; these hold where the script has not chosen itself
     ELASWAVE_CHECKPOINT_EVERY_STEPS: "100"
     ELASWAVE_CHECKPOINT_RESUME: auto
   command: >-
     --rdzv-backend=elaswave --rdzv-endpoint=host1:29400,host2:29400,host3:29400 --rdzv-id=compose
-    --nnodes=${NODES:-4:64} --nproc-per-node=2 --max-restarts=1000
+    --rdzv-conf=notice_s=60 --nnodes=${NODES:-4:64} --nproc-per-node=2 --max-restarts=1000
     ${TRAIN:--m elaswave.train --config=configs/train/gpt_tiny.toml --training.steps=1000 --elasticity.min_workers=2}
   working_dir: /runs # what the script saves is seen by all hosts
   volumes:
@@ -31,7 +35,7 @@ x-host: &host
     - ${SCRIPTS:-.}:/scripts:ro
   shm_size: 1gb
   stop_signal: SIGTERM
-  stop_grace_period: 30s
+  stop_grace_period: 60s # keep notice_s above equal to it
   restart: on-failure # a host that dies by itself comes back; one that docker stops or kills waits for `up`
 
 services:

@@ -1,5 +1,5 @@
 # A managed job of SkyPilot on spot machines. At the cloud's notice to any machine, all save the step; SkyPilot finds new
-# machines, and the job goes on from there. Launch it from the folder of your script:
+# machines, and the job resumes from there. Launch it from the folder of your script:
 #
 #   export ELASWAVE_SECRET=$(head -c 32 /dev/urandom | base64)
 #   sky jobs launch launch/skypilot.yaml --secret ELASWAVE_SECRET \

@@ -1,19 +1,23 @@
 #!/usr/bin/env bash
-# One torchrun agent per node; a node that dies does not end the job, and more nodes may join it while it runs.
+# One torchrun agent per node. Any node may fail, also the first one, and more nodes may join while the job runs.
 #
 #   sbatch --nodes=4 launch/slurm.sbatch train.py --epochs 3                    # or: -m MODULE ARGUMENTS
 #   sbatch --nodes=4 launch/slurm.sbatch configs/train/gpt_tiny.toml --checkpoint.every_steps=100
 #   JOIN=<job id> sbatch --nodes=1 launch/slurm.sbatch train.py --epochs 3      # one more node for that job
 #
-# Submit it from storage that all nodes see: run folder and secret are made there. A job whose time is up, or whose
-# nodes others need, saves its last step, is queued again, and goes on. docs/clusters.md has the details.
+# It takes whole nodes, with one worker per GPU. Add --gpus-per-node=8 if the partition has nodes without, or demands it.
+# Submit it with your Python environment activated, from storage that all nodes see: log, run folder and secret are
+# there. At its time limit or a preemption, the job saves its step, is requeued, and resumes. See docs/clusters.md.
 #
 #   WORKERS_PER_NODE  when it is not the number of GPUs per node
-#   MIN_NODES         for an unedited script with DDP or FSDP that can go on with fewer nodes than it began with
+#   MIN_NODES         for an unedited script with DDP or FSDP that can continue with fewer nodes than it started with
 #   MAX_REQUEUES      for an unedited script, of which nobody knows whether it saves anything (20)
+#   NOTICE_S          seconds that a stop has to save, if you change --signal or a QOS sets the GraceTime
 
 #SBATCH --job-name=elaswave
 #SBATCH --ntasks-per-node=1
+#SBATCH --exclusive
+#SBATCH --mem=0
 #SBATCH --no-kill
 #SBATCH --requeue
 #SBATCH --signal=TERM@60
@@ -24,11 +28,19 @@ set -euo pipefail
 
 job=${JOIN:-$SLURM_JOB_ID}
 port=$((29400 + job % 1000))
-workers=${WORKERS_PER_NODE:-${SLURM_GPUS_ON_NODE:-1}}
+gpus=${SLURM_GPUS_PER_NODE:-${SLURM_GPUS_ON_NODE:-}} # those asked for, as [TYPE:]NUMBER, or else all of the node
+workers=${WORKERS_PER_NODE:-${gpus:-1}}
+workers=${workers##*:}
 state=${SLURM_SUBMIT_DIR:-$PWD}/.elaswave-$job
-ended=$state.$SLURM_JOB_ID
+records=$state.$SLURM_JOB_ID
 export ELASWAVE_SECRET_FILE=$state/secret
 export ELASWAVE_RUNS=${ELASWAVE_RUNS:-${SLURM_SUBMIT_DIR:-$PWD}/runs}
+
+if [[ -e $records/status ]]; then # the job has ended without its first node, and was requeued only to report how
+    status=$(< "$records/status")
+    rm -rf "$records"
+    exit "$status"
+fi
 
 case ${1:?usage: sbatch launch/slurm.sbatch SCRIPT.py [ARGUMENTS], or CONFIG [--section.key=value ...]} in
     *.py | -m)
@@ -56,42 +68,22 @@ fi
 # a Trainer, Accelerate and Lightning compute the steps of as many workers as the job began with, also in nodes that join
 read -r min_nodes ELASWAVE_WORKERS < "$state/size"
 export ELASWAVE_WORKERS
-trap 'rm -rf "$ended"' EXIT
-rm -rf "$ended" && mkdir "$ended"
+rm -rf "$records" && mkdir "$records"
 
-# Slurm ends a job with a signal to this script, too, which has to stay until the agents have saved their step. srun
-# would kill them at that signal; since Slurm 26.05 it can be told not to.
-told=
-trap 'told=yes' TERM
-options=(--no-kill --kill-on-bad-exit=0 --wait=0)
+# --signal comes 60 s before the time limit, and the last 10 are needed to requeue the job
+grace=$(scontrol show partition "$SLURM_JOB_PARTITION" | sed -nE 's/.*GraceTime=([0-9]+).*/\1/p') || true
+notice=${NOTICE_S:-$((grace > 0 && grace < 50 ? grace : 50))}
+
+# without its own --no-kill the failure of a node would end all agents, and without --kill-on-bad-exit=0 that of one
+options=(--no-kill --kill-on-bad-exit=0 --wait=0 --cpu-bind=none)
+# --exclusive gives the job all GPUs, but srun passes on only those that were asked for
+if [[ -n $gpus && -z ${SLURM_GPUS:-}${SLURM_GPUS_PER_TASK:-} ]]; then options+=(--gpus-per-node="$gpus"); fi
+# Slurm ends a job with SIGTERM to srun, too, which then tries to kill the agents before they have saved
 if [[ $(srun --help) == *--ignore-signals* ]]; then options+=(--ignore-signals=TERM); fi
 
-# without its own --no-kill the death of a node would end all agents, and without --kill-on-bad-exit=0 that of one agent
-# shellcheck disable=SC2016
-srun "${options[@]}" bash -c 'trap : TERM USR1; "${@:2}"; echo $? > "$1/$SLURM_PROCID"' agent "$ended" \
+# on every node, this writes the log, and requeues or ends the job if the nodes before it have failed
+supervisor=(python3 -P -m elaswave.launch.slurm)
+exec "${supervisor[@]}" batch "$state" srun "${options[@]}" "${supervisor[@]}" node "$state" \
     torchrun --rdzv-backend=elaswave --rdzv-endpoint="$(< "$state/seeds")" --rdzv-id="slurm-$job" \
-    --rdzv-conf=leave_status=75 --nnodes="$min_nodes:4096" --nproc-per-node="$workers" --max-restarts=100000 \
-    --monitor-interval=0.05 "${program[@]}" || true
-
-# what srun ends with is the worst that became of any agent, also of a job that went on without it
-has_ended_with() { grep -qsxE "$1" "$ended"/*; }
-
-# a job that has saved nothing would only begin anew, again and again
-can_go_on() {
-    grep -qs '"kind":"checkpoint"' "$ELASWAVE_RUNS"/*-"slurm-$job"/events/*.jsonl && return
-    grep -qs 'process group' "$ELASWAVE_RUNS"/*-"slurm-$job"/processes/* && ((${SLURM_RESTART_COUNT:-0} < ${MAX_REQUEUES:-20}))
-}
-
-if has_ended_with 75 && ! has_ended_with 69; then
-    exit 0 # these nodes have left, and the job goes on with those that joined it
-fi
-[[ -n ${JOIN:-} ]] || rm -rf "$state"
-if has_ended_with 0; then
-    exit 0
-elif ! has_ended_with '143|138|69'; then # SIGTERM, SIGUSR1, or too few nodes are left for an unedited script
-    exit 1
-elif [[ -z $told && -z ${JOIN:-} ]] && can_go_on; then
-    # only the agents got notice: the time is nearly up, or others need the nodes
-    scontrol requeue "$SLURM_JOB_ID"
-fi
-exit 143
+    --rdzv-conf="leave_status=75,notice_s=$notice" --nnodes="$min_nodes:4096" --nproc-per-node="$workers" \
+    --max-restarts=100000 --monitor-interval=0.05 "${program[@]}"

@@ -1,4 +1,5 @@
-# ElasWave as a runtime of Kubeflow Trainer v2: a TrainJob that runs `torchrun train.py` survives the loss of pods.
+# ElasWave as a runtime of Kubeflow Trainer v2: a TrainJob that runs `torchrun train.py` survives failed pods. Build
+# docker/Dockerfile, push it to your registry, and set `image` below; any image with elaswave will do.
 #
 #   kubectl apply -f launch/kubeflow/runtime.yaml
 #
@@ -30,19 +31,26 @@ spec:
               labels:
                 trainer.kubeflow.org/trainjob-ancestor-step: trainer
             spec:
-              backoffLimit: 1000 # a pod that dies is started again, the others stay
+              completionMode: Indexed
+              backoffLimitPerIndex: 3 # a pod that fails is replaced alone; its fourth failure, as from a typo,
+              maxFailedIndexes: 0 # fails the job and frees all GPUs
+              podFailurePolicy: # these don't count: evictions, failed machines, and too few pods for an unedited script
+                rules:
+                  - {action: Ignore, onPodConditions: [{type: DisruptionTarget, status: "True"}]}
+                  - {action: Ignore, onExitCodes: {operator: In, values: [69, 143]}}
               template:
                 spec:
-                  restartPolicy: OnFailure
-                  terminationGracePeriodSeconds: 60 # SIGTERM is a planned leave: the step is finished first
-                  tolerations: # of a dead machine, whose pods are started elsewhere after this time
+                  restartPolicy: Never
+                  terminationGracePeriodSeconds: 60 # to finish the step and save it; keep notice_s below equal to it
+                  tolerations: # the pods of a failed machine are evicted after this time
                     - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 30}
                     - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute, tolerationSeconds: 30}
                   securityContext:
                     fsGroup: 1000 # the image's user, who has to write to the volume of the runs
                   containers:
                     - name: node
-                      image: elaswave:latest # made by docker/Dockerfile; any image with elaswave will do
+                      image: registry.example/elaswave:0.1.0
+                      imagePullPolicy: IfNotPresent
                       workingDir: /runs # what the script saves is seen by all pods
                       env:
                         - name: JOB # the name of the TrainJob
@@ -53,11 +61,12 @@ spec:
                         - name: PET_RDZV_ENDPOINT # any of these can lead the job; those that don't exist do no harm
                           value: $(JOB)-node-0-0.$(JOB):29400,$(JOB)-node-0-1.$(JOB):29400,$(JOB)-node-0-2.$(JOB):29400
                         - {name: PET_RDZV_ID, value: $(JOB)}
-                        # a pod that is evicted must not end with 0: it would count as complete, and not be replaced
-                        - {name: PET_RDZV_CONF, value: leave_status=143}
+                        # leave_status: an evicted pod that exits with 0 would count as complete, and not be replaced
+                        # wait_for_workers_s: a new pod may wait for a machine and its image
+                        - {name: PET_RDZV_CONF, value: "leave_status=143,notice_s=60,wait_for_workers_s=900"}
                         - {name: PET_MAX_RESTARTS, value: "1000"}
                         - {name: ELASWAVE_RUNS, value: /runs}
-                        # a job that was suspended goes on; these hold where the script has not chosen itself
+                        # a job that was suspended resumes; these hold where the script has not chosen itself
                         - {name: ELASWAVE_CHECKPOINT_EVERY_STEPS, value: "1000"}
                         - {name: ELASWAVE_CHECKPOINT_RESUME, value: auto}
                         - name: ELASWAVE_SECRET

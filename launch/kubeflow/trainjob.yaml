@@ -2,7 +2,7 @@
 #
 #   kubectl apply -f launch/kubeflow/trainjob.yaml
 #
-# Options of torchrun may stand before the script: --nnodes=2:3 lets an unedited one with DDP or FSDP go on with two pods.
+# Options of torchrun may stand before the script: --nnodes=2:3 lets an unedited one with DDP or FSDP continue with two pods.
 apiVersion: trainer.kubeflow.org/v1alpha1
 kind: TrainJob
 metadata:
@@ -13,4 +13,7 @@ spec:
   trainer:
     numNodes: 3
     numProcPerNode: 1
+    resourcesPerNode:
+      requests: {cpu: "4"}
+      limits: {nvidia.com/gpu: "1", memory: 32Gi} # a GPU for each process; remove it to train on CPUs
     command: [torchrun, train.py]

@@ -1,4 +1,5 @@
-# A training job on Kubernetes: one pod per worker, of which each is restarted alone. Needs JobSet (jobset.sigs.k8s.io).
+# A training job on Kubernetes: one pod per worker, of which each is replaced alone. Needs Kubernetes 1.29 and JobSet
+# (jobset.sigs.k8s.io). Build docker/Dockerfile, push it to your registry, and set `image` here and in monitor.yaml.
 #
 #   kubectl create secret generic elaswave --from-literal=secret="$(head -c 32 /dev/urandom | base64)"
 #   kubectl create configmap elaswave --from-file=train.py
@@ -7,8 +8,8 @@
 # Put your script's arguments behind /job/train.py below. For a config, make the map with
 # --from-file=train.toml=configs/train/gpt_tiny.toml, and write -m, elaswave.train, --config=/job/train.toml there.
 #
-# More workers while it runs: raise `replicas` below where JobSet allows it, or apply a second JobSet that names the
-# same seeds and --rdzv-id.
+# More workers while it runs: apply a second JobSet with the same seeds and --rdzv-id, or, with JobSet's feature gate
+# ElasticJobSet, raise `parallelism` and `completions` together.
 apiVersion: jobset.x-k8s.io/v1alpha2
 kind: JobSet
 metadata:
@@ -22,24 +23,30 @@ spec:
     operator: All
   replicatedJobs:
     - name: worker
-      replicas: 8
+      replicas: 1
       template:
         spec:
-          parallelism: 1
-          completions: 1
-          backoffLimit: 1000 # a pod that dies is started again, the others stay
+          completionMode: Indexed
+          parallelism: 8
+          completions: 8
+          backoffLimitPerIndex: 3 # a pod that fails is replaced alone; its fourth failure, as from an error of the script,
+          maxFailedIndexes: 0 # fails the job and frees all GPUs
+          podFailurePolicy: # these don't count: evictions, failed machines, and too few pods for an unedited script
+            rules:
+              - {action: Ignore, onPodConditions: [{type: DisruptionTarget, status: "True"}]}
+              - {action: Ignore, onExitCodes: {operator: In, values: [69, 143]}}
           template:
             metadata:
               labels:
                 app: elaswave
             spec:
-              restartPolicy: OnFailure
-              terminationGracePeriodSeconds: 60 # SIGTERM is a planned leave: the step is finished first
-              tolerations: # of a dead machine, whose pods are started elsewhere after this time and not after 5 minutes
+              restartPolicy: Never
+              terminationGracePeriodSeconds: 60 # to finish the step and save it; keep notice_s below equal to it
+              tolerations: # the pods of a failed machine are evicted after this time, not after 5 minutes
                 - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 30}
                 - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute, tolerationSeconds: 30}
               affinity:
-                podAntiAffinity: # copies of a worker's state are kept on other nodes
+                podAntiAffinity: # in-memory snapshots of a worker's state are kept on other nodes
                   preferredDuringSchedulingIgnoredDuringExecution:
                     - weight: 100
                       podAffinityTerm:
@@ -51,14 +58,16 @@ spec:
                 fsGroup: 1000 # the image's user, who has to write to the volume of the runs
               containers:
                 - name: worker
-                  image: elaswave:latest # made by docker/Dockerfile
+                  image: registry.example/elaswave:0.1.0
+                  imagePullPolicy: IfNotPresent
                   args:
                     - --rdzv-backend=elaswave
                     # any of these can lead the job; the others take over
-                    - --rdzv-endpoint=elaswave-worker-0-0.elaswave:29400,elaswave-worker-1-0.elaswave:29400,elaswave-worker-2-0.elaswave:29400
+                    - --rdzv-endpoint=elaswave-worker-0-0.elaswave:29400,elaswave-worker-0-1.elaswave:29400,elaswave-worker-0-2.elaswave:29400
                     - --rdzv-id=elaswave
-                    # a pod that is evicted from its machine must not end with 0: its Job would be complete, and start no other
-                    - --rdzv-conf=leave_status=143,min_workers=2
+                    # leave_status: an evicted pod that exits with 0 would count as complete, and not be replaced
+                    # wait_for_workers_s: a new pod may wait for a machine and its image
+                    - --rdzv-conf=leave_status=143,notice_s=60,wait_for_workers_s=900,min_workers=2
                     # the job begins with this many pods; an unedited script with DDP or FSDP never runs with fewer
                     - --nnodes=8:4096
                     - --nproc-per-node=1
@@ -73,7 +82,7 @@ spec:
                           key: secret
                     - name: ELASWAVE_RUNS
                       value: /runs
-                    # a job whose pods were all lost goes on; these hold where the script has not chosen itself
+                    # a job whose pods were all lost resumes; these hold where the script has not chosen itself
                     - {name: ELASWAVE_CHECKPOINT_EVERY_STEPS, value: "1000"}
                     - {name: ELASWAVE_CHECKPOINT_RESUME, value: auto}
                   ports:
@@ -81,10 +90,10 @@ spec:
                       containerPort: 29400
                   resources:
                     requests:
-                      cpu: "2"
-                      memory: 4Gi
+                      cpu: "4"
                     limits:
-                      memory: 4Gi
+                      nvidia.com/gpu: 1 # remove this line to train on CPUs
+                      memory: 32Gi # for the worker, its hot standby, in-memory snapshots and /dev/shm
                   volumeMounts:
                     - name: job
                       mountPath: /job
@@ -103,4 +112,3 @@ spec:
                 - name: shared-memory
                   emptyDir:
                     medium: Memory
-                    sizeLimit: 2Gi

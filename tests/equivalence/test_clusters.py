@@ -12,13 +12,11 @@ import pytest
 from support import recipes
 from support.cloud import Metadata
 from support.pods import Names
-from support.slurm import Slurm
 from support.torchrun_job import ROOT, TIMEOUT_S, TrainJob
 from support.warm import Process
 
 from elaswave.base.clock import Deadline
 from elaswave.faults.hosts import Hosts
-from elaswave.launch.launch_settings import free_port
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -179,11 +177,6 @@ TRAIN
 weights = b"".join(p.detach().numpy().tobytes() for p in model.parameters())
 sys.stdout.write(f"\\nbits {hashlib.sha256(weights).hexdigest()[:16]}\\n")
 """
-TRAINER = """
-from transformers import Trainer, TrainingArguments
-options = dict(per_device_train_batch_size=2, num_train_epochs=4, use_cpu=True, report_to=[], disable_tqdm=True)
-Trainer(model, TrainingArguments("out", **options), train_dataset=data).train()
-"""
 ACCELERATE = """
 from accelerate import Accelerator
 accelerator = Accelerator(cpu=True)
@@ -200,36 +193,30 @@ LIGHTNING = (
     "lightning.Trainer(max_epochs=4, accelerator='cpu', logger=False, enable_progress_bar=False).fit(model, loader)"
 )
 FRONT_DOORS = {
-    "trainer": FRONT_DOOR.replace("BASE", "torch.nn.Module").replace("TRAIN", TRAINER),
     "accelerate": FRONT_DOOR.replace("BASE", "torch.nn.Module").replace("TRAIN", ACCELERATE),
     "lightning": "import lightning"
     + FRONT_DOOR.replace("BASE", "lightning.LightningModule").replace("TRAIN", LIGHTNING),
 }
 
 
-@pytest.mark.parametrize("kind", ["own loop", "unedited", *FRONT_DOORS])
-def test_slurm_gives_notice_and_the_script_goes_on_in_the_queued_job(kind, job: TrainJob):
-    script = {"own loop": [OWN_LOOP, "--steps", "30"], "unedited": [UNEDITED, "ddp", "30"]}.get(kind)
-    if script is None:
-        script = [str(job.folder / "train.py")]
-        Path(script[0]).write_text(FRONT_DOORS[kind])
-    while not 29400 <= job.port < 30400:
-        job.port = free_port()
-    slurm = Slurm(job.folder / "slurm", job.port - 29400)
-    nodes = ["127.0.0.1", "127.0.0.2"]
-    try:
-        batch = job.start(["bash", str(ROOT / "launch/slurm.sbatch"), *script], slurm.environment(nodes))
-        if kind == "unedited":
-            job.wait_output(batch, "step 12 with 2 processes")
-        else:
-            job.wait("step_committed", step=12)  # in the second epoch
-        slurm.give_notice()
-        assert (job.ended(batch), slurm.requeued) == (143, 1), job.story()
+@pytest.mark.parametrize("kind", FRONT_DOORS)
+def test_an_unedited_script_saves_at_a_notice_and_resumes(kind, job: TrainJob):
+    """With the variables of the recipes. `make clusters` does the same for the other kinds of scripts."""
+    script = job.folder / "train.py"
+    script.write_text(FRONT_DOORS[kind])
+    variables = {"ELASWAVE_CHECKPOINT_EVERY_STEPS": "1000", "ELASWAVE_CHECKPOINT_RESUME": "auto"}
 
-        job.hurry()
-        batch = job.start(["bash", str(ROOT / "launch/slurm.sbatch"), *script], slurm.environment(nodes, restarts=1))
-        assert job.ended(batch) == 0, job.story()
-    finally:
-        slurm.close()
-    assert "step 10 with" not in job.output(batch) if kind == "unedited" else "goes on from" in job.output(batch)
-    assert results(job) == undisturbed(job, *script, workers=2)
+    def start() -> list[Process]:
+        return [job.torchrun(1, "2:2", command=[str(script)], environment=variables) for _ in range(2)]
+
+    agents = start()
+    job.wait("step_committed", step=12)  # in the second epoch
+    for agent in agents:
+        agent.terminate()
+    assert 143 in [job.ended(agent) for agent in agents], job.story()
+
+    job.hurry()
+    agents = start()
+    assert [job.ended(agent) for agent in agents] == [0, 0], job.story()
+    assert min(commit.step for commit in job.history().commits) > 12
+    assert results(job) == undisturbed(job, str(script), workers=2)

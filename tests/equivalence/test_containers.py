@@ -13,15 +13,17 @@ from elaswave.faults.hosts import Hosts
 LONG_LEASE = "--elasticity.suspicion_s=3"  # a pod that starts must not make the other pods of a busy machine seem lost
 
 
-def becomes_of(status: int, *, deleted: bool) -> str:
-    """What Kubernetes makes of a container that has ended, in a pod with `restartPolicy: OnFailure` of a Job.
+def becomes_of(status: int) -> str:
+    """What the JobSet's Job makes of a pod whose container has ended.
 
     A pod that was deleted, as by `kubectl drain`, counts as complete, too, if its container ends with 0
     (getNewFinishedPods in pkg/controller/job/job_controller.go).
     """
     if status == 0:
         return "complete"
-    return "another pod" if deleted else "another container"
+    rules = recipes.batch_job("jobset")["spec"]["podFailurePolicy"]["rules"]
+    is_ignored = any(status in rule["onExitCodes"]["values"] for rule in rules if "onExitCodes" in rule)
+    return "another pod" if is_ignored else "a failure, and another pod"
 
 
 def test_pods_come_back_under_their_names(job: TrainJob, hosts: Hosts, unharmed: dict[int, str]):
@@ -35,7 +37,7 @@ def test_pods_come_back_under_their_names(job: TrainJob, hosts: Hosts, unharmed:
     variables = recipes.pod_variables(container, {})
 
     def start(pod: int, host: int):
-        name = f"{jobset['metadata']['name']}-{workers['name']}-{pod}-0"
+        name = f"{jobset['metadata']['name']}-{workers['name']}-0-{pod}"
         return job.start(names.torchrun(name, host, command), variables)
 
     pods = [start(pod, host) for pod, host in enumerate(range(3))]
@@ -44,7 +46,7 @@ def test_pods_come_back_under_their_names(job: TrainJob, hosts: Hosts, unharmed:
 
     since = job.poll()
     pods[0].send_signal(signal.SIGTERM)  # the first seed
-    assert becomes_of(job.ended(pods[0]), deleted=True) == "another pod", job.story()
+    assert becomes_of(job.ended(pods[0])) == "another pod", job.story()
     job.wait_size(2, since)
     since = job.poll()
     start(0, 3)
@@ -53,7 +55,7 @@ def test_pods_come_back_under_their_names(job: TrainJob, hosts: Hosts, unharmed:
     job.wait_running(view["epoch"], 3, since)  # the newcomer holds state once it has committed a step
 
     os.kill(pods[1].pid, signal.SIGKILL)
-    assert becomes_of(job.ended(pods[1]), deleted=False) == "another container"
+    assert becomes_of(job.ended(pods[1])) == "a failure, and another pod"
     since = job.poll()
     start(1, 1)
     job.wait_size(3, since)

@@ -58,3 +58,16 @@ def trainjob(index: int) -> tuple[str, Container]:
     program, *arguments = trainer["command"]
     assert program == "torchrun"
     return f"{name}-{nodes['name']}-0-{index}", Container(arguments, variables)
+
+
+def batch_job(recipe: str) -> dict[str, Any]:
+    """The Job that the controllers make of the recipe `jobset` or `kubeflow`."""
+    if recipe == "jobset":
+        (part,) = read("launch/kubernetes/jobset.yaml")["spec"]["replicatedJobs"]
+        spec = part["template"]["spec"]
+    else:
+        (part,) = read("launch/kubeflow/runtime.yaml")["spec"]["template"]["spec"]["replicatedJobs"]
+        trainer = read("launch/kubeflow/trainjob.yaml")["spec"]["trainer"]
+        spec = part["template"]["spec"] | {"parallelism": trainer["numNodes"], "completions": trainer["numNodes"]}
+        spec["template"]["spec"]["containers"][0]["resources"] = trainer["resourcesPerNode"]
+    return {"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": recipe}, "spec": spec}

@@ -1,0 +1,347 @@
+"""The part of `launch/slurm.sbatch` that must outlive any node: the job's log, and how its allocation ends.
+
+Slurm runs the batch script and its `srun` on the first node, and forwards all output through them. With `--no-kill` it
+keeps the allocation when that node fails, but nothing would write the log, requeue the job or end it. So each node
+appends to the log itself, and the batch script and every node keep a record with a heartbeat on the shared storage.
+When all agents have exited or their nodes have failed, the first of these that is alive ends the allocation.
+
+    python -m elaswave.launch.slurm batch STATE srun ... python -m elaswave.launch.slurm node STATE torchrun ...
+"""
+
+import contextlib
+import fcntl
+import mmap
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Collection, Sequence
+from enum import Enum, auto
+from itertools import islice
+from pathlib import Path
+from typing import IO
+
+from elaswave.base.clock import Deadline
+from elaswave.base.files import write_file
+from elaswave.base.log import log
+from elaswave.launch.restarts import shell_status
+from elaswave.launch.unedited import marks
+from elaswave.run.run_folder import EVENTS_FOLDER, parent_of_runs
+
+HEARTBEAT_S = 2.0
+SILENT_POLLS = 15  # polls without a new heartbeat; unlike seconds, they don't add up while the storage stalls for all
+DEPUTIES = 3  # so many at the front watch all records, and the others only these
+END_MARGIN_S = 10.0  # an agent that is still saving so shortly before the time limit is killed, to requeue the job
+COMMAND_TIMEOUT_S = 60.0
+EXIT_S = 5.0  # for srun and for the last lines of output
+LOCK_S = 1.0
+LINE_BYTES_MAX = 1 << 16
+
+BATCH = "batch"  # name of the batch script's record; those of the nodes are numbered
+RUNNING = "running"
+STATUS_FILE = "status"  # the exit status for the batch script, which runs once more only to report it
+LOG_VARIABLES = ("ELASWAVE_SLURM_STDOUT", "ELASWAVE_SLURM_STDERR")
+
+EXIT_LEFT = 75  # `leave_status` of the recipe
+EXIT_STOPPED = 128 + signal.SIGTERM
+RESUMABLE = frozenset({EXIT_STOPPED, 128 + signal.SIGUSR1, os.EX_UNAVAILABLE})
+
+
+class Outcome(Enum):
+    FINISHED = auto()
+    LEFT = auto()  # the training continues in allocations that have joined it
+    INTERRUPTED = auto()  # by a notice or by failed nodes: the same command can resume it
+    FAILED = auto()
+
+
+def outcome_of(statuses: Collection[int | None], *, has_other_allocations: bool) -> Outcome:
+    """How an allocation has ended, from the exit status of each agent; None for a node that has failed."""
+    if 0 in statuses:
+        return Outcome.FINISHED
+    if RESUMABLE.intersection(statuses):  # a node that gets the notice a step before the others ends with `EXIT_LEFT`
+        return Outcome.INTERRUPTED
+    if EXIT_LEFT in statuses and has_other_allocations:
+        return Outcome.LEFT
+    if None in statuses or set(statuses) == {EXIT_LEFT}:
+        return Outcome.INTERRUPTED
+    return Outcome.FAILED
+
+
+class Records:
+    """The records of one allocation, as one participant sees them. Each has a heartbeat and a state: `17 143`."""
+
+    def __init__(self, folder: Path, name: str, num_nodes: int) -> None:
+        self._folder = folder
+        self._name = name
+        self._nodes = [str(index) for index in range(num_nodes)]
+        self._heartbeat = 0
+        self._texts: dict[str, str] = {}
+        self._unchanged_polls: dict[str, int] = {}
+        self._leader = BATCH
+
+    def poll(self, state: str) -> None:
+        """Write this participant's record, and read those of the others as far as it may come to lead."""
+        self._heartbeat += 1
+        with contextlib.suppress(OSError):
+            write_file(self._folder / self._name, f"{self._heartbeat} {state}")
+        names = iter([BATCH, *self._nodes])
+        deputies = list(islice(filter(self._read, names), DEPUTIES))
+        self._leader = deputies[0]
+        for name in names if self._name in deputies else ():
+            self._read(name)
+
+    def _read(self, name: str) -> bool:
+        """Whether that participant is alive."""
+        text = self._texts.get(name, "")
+        with contextlib.suppress(OSError):
+            text = (self._folder / name).read_text()
+        has_changed = text != self._texts.get(name) or name == self._name
+        self._unchanged_polls[name] = 0 if has_changed else self._unchanged_polls[name] + 1
+        self._texts[name] = text
+        return self._unchanged_polls[name] < SILENT_POLLS
+
+    def _status_of(self, node: str) -> int | None:
+        state = self._texts[node].partition(" ")[2]
+        return int(state) if state.isdigit() else None
+
+    @property
+    def must_end_allocation(self) -> bool:
+        """Whether this participant leads, and no agent runs any more. Before one has exited, they may still start."""
+        if self._leader != self._name:
+            return False
+        running = [node for node in self._nodes if self._status_of(node) is None]
+        return running != self._nodes and all(self._unchanged_polls[node] >= SILENT_POLLS for node in running)
+
+    @property
+    def final_statuses(self) -> list[int | None]:
+        """The exit status of each agent: None if its node has failed, and 1 if srun could not start it."""
+        return [self._status_of(node) if self._texts[node] else 1 for node in self._nodes]
+
+
+class Allocation:
+    """This Slurm job. `state`: the folder with the secret and the seeds of the training, which it may have joined."""
+
+    def __init__(self, state: Path, name: str) -> None:
+        self._id = os.environ["SLURM_JOB_ID"]
+        self._state = state
+        self._training_id = os.environ.get("JOIN") or self._id
+        self._folder = state.with_name(f"{state.name}.{self._id}")
+        self.records = Records(self._folder, name, int(os.environ["SLURM_JOB_NUM_NODES"]))
+
+    def end(self) -> int:
+        """For the batch script: returns its exit status."""
+        status = self._conclude()
+        _remove(self._folder)
+        return status
+
+    def end_without_batch_script(self) -> None:
+        """Only a batch script can give a job its exit status: let Slurm run it once more, briefly and on one node."""
+        status = self._conclude()
+        if not (self._is_running() and self._requeue_to_exit(status)):
+            _remove(self._folder)
+
+    @property
+    def has_ended(self) -> bool:
+        return not self._folder.exists() or (self._folder / STATUS_FILE).exists()
+
+    def _conclude(self) -> int:
+        """Requeue the job if it can resume; returns its exit status."""
+        statuses = self.records.final_statuses
+        others = [folder for folder in self._state.parent.glob(f"{self._state.name}.*") if folder != self._folder]
+        outcome = outcome_of(statuses, has_other_allocations=bool(others))
+        if len(set(statuses)) > 1:
+            listed = ", ".join("node failure" if status is None else str(status) for status in statuses)
+            log.warning(f"exit status of the agents, in the order of the nodes: {listed}")
+        has_joined = self._training_id != self._id
+        if outcome is Outcome.FINISHED or not (has_joined or outcome is Outcome.LEFT):
+            _remove(self._state)
+        if outcome is not Outcome.INTERRUPTED:
+            return int(outcome is Outcome.FAILED)
+        if not has_joined and self._can_resume() and self._is_running():
+            log.warning(f"requeueing job {self._id}")
+            _ask_slurm("scontrol", "requeue", self._id)
+        return EXIT_STOPPED
+
+    def _requeue_to_exit(self, status: int) -> bool:
+        """False if the job had to be cancelled instead."""
+        log.warning(
+            f"job {self._id} releases its nodes; as its first one has failed, it is requeued to exit with {status}"
+        )
+        with contextlib.suppress(OSError):
+            write_file(self._folder / STATUS_FILE, str(status), is_durable=True)
+            if _ask_slurm("scontrol", "requeue", self._id) is not None:
+                _ask_slurm("scontrol", "update", f"JobId={self._id}", "TimeLimit=2")
+                _ask_slurm("scontrol", "update", f"JobId={self._id}", "NumNodes=1-1", "NumTasks=1", "NumCPUs=1")
+                return True
+        _ask_slurm("scancel", self._id)
+        return False
+
+    def _is_running(self) -> bool:
+        """False once Slurm ends the job itself; `scontrol requeue` would revive a cancelled one."""
+        return self._squeue("%T") == "RUNNING"
+
+    def time_limit(self) -> Deadline | None:
+        """None if there is none, or if Slurm ends the job already."""
+        state, _, time_left = self._squeue("%T %L").partition(" ")
+        fields = time_left.replace("-", ":").split(":")
+        if state != "RUNNING" or not all(field.isdigit() for field in fields):
+            return None
+        units_s = (1, 60, 3600, 86400)
+        return Deadline(sum(int(field) * unit_s for field, unit_s in zip(reversed(fields), units_s, strict=False)))
+
+    def _squeue(self, columns: str) -> str:
+        return _ask_slurm("squeue", "--noheader", "--states=all", f"--jobs={self._id}", f"--format={columns}") or ""
+
+    def _can_resume(self) -> bool:
+        """A job that has saved nothing would only start over, again and again."""
+        runs = list(parent_of_runs(os.environ).glob(f"*-slurm-{self._training_id}"))
+        event_files = (file for run in runs for file in run.glob(f"{EVENTS_FOLDER}/*.jsonl"))
+        if any(_contains(file, '"kind":"checkpoint"') for file in event_files):
+            return True
+        is_unedited = any(_contains(file, marks.GROUP) for run in runs for file in run.glob(f"{marks.FOLDER}/*"))
+        return is_unedited and int(os.environ.get("SLURM_RESTART_COUNT", 0)) < int(os.environ.get("MAX_REQUEUES", 20))
+
+
+def _remove(folder: Path) -> None:
+    """Under another name, as other nodes may still write to it."""
+    with contextlib.suppress(OSError):
+        shutil.rmtree(folder.rename(folder.with_name(f".gone{folder.name}")), ignore_errors=True)
+
+
+def _contains(path: Path, text: str) -> bool:
+    with contextlib.suppress(OSError, ValueError), path.open("rb") as file:  # an empty file can't be mapped
+        return mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ).find(text.encode()) >= 0
+    return False
+
+
+def _ask_slurm(*command: str) -> str | None:
+    """The output of a command; None if it has failed. Slurm's SIGTERM to the whole job doesn't interrupt it."""
+    blocked = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+    try:
+        return subprocess.run(
+            command, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S, check=True
+        ).stdout.strip()
+    except (OSError, subprocess.SubprocessError) as error:
+        log.error(f"error: {error} {getattr(error, 'stderr', None) or ''}".strip())
+        return None
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
+
+
+# -- the log ---------------------------------------------------------------------------------------------------
+
+
+def _write_to_log_directly() -> None:
+    """Point stdout and stderr to the files of the batch script; where this node doesn't see them, srun forwards."""
+    for descriptor, variable in enumerate(LOG_VARIABLES, start=1):
+        with contextlib.suppress(KeyError, OSError):
+            os.dup2(os.open(os.environ[variable], os.O_WRONLY | os.O_APPEND), descriptor)
+
+
+def _copy_lines(pipe: IO[bytes], descriptor: int) -> None:
+    """Whole lines, so that those of several nodes don't mix; a progress bar ends its lines with a carriage return."""
+    pending = b""
+    while chunk := os.read(pipe.fileno(), LINE_BYTES_MAX):
+        pending += chunk
+        end = max(pending.rfind(b"\n"), pending.rfind(b"\r")) + 1
+        if len(pending) - end >= LINE_BYTES_MAX:
+            end = len(pending)
+        _append(descriptor, pending[:end])
+        pending = pending[end:]
+    _append(descriptor, pending)
+
+
+def _append(descriptor: int, lines: bytes) -> None:
+    """On NFS, only a lock keeps hosts from overwriting each other. A failed node may still hold it: don't insist."""
+    deadline = Deadline(LOCK_S)
+    with contextlib.suppress(OSError):  # this file system has no locks
+        while lines and not deadline.passed():
+            try:
+                fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                break
+            except (BlockingIOError, PermissionError):
+                time.sleep(LOCK_S / 100)
+    with contextlib.suppress(OSError):  # a full disk must not stop the training
+        while lines:
+            lines = lines[os.write(descriptor, lines) :]
+    with contextlib.suppress(OSError):
+        fcntl.lockf(descriptor, fcntl.LOCK_UN)
+
+
+# -- the two programs ------------------------------------------------------------------------------------------
+
+
+def run_batch(allocation: Allocation, srun_command: Sequence[str]) -> int:
+    """Doesn't wait for srun, which waits for a failed node until Slurm gives that up: by default for five minutes."""
+    logs = {variable: os.readlink(f"/proc/self/fd/{fd}") for fd, variable in enumerate(LOG_VARIABLES, start=1)}
+    srun = subprocess.Popen(srun_command, env=os.environ | logs)
+    while True:
+        has_srun_exited = _wait(srun, HEARTBEAT_S)
+        allocation.records.poll(RUNNING)
+        if has_srun_exited or allocation.records.must_end_allocation:
+            break
+    status = allocation.end()
+    _wait(srun, EXIT_S)
+    return status
+
+
+def run_node(allocation: Allocation, agent_command: Sequence[str], notice: threading.Event) -> int:
+    _write_to_log_directly()
+    status = EXIT_STOPPED if notice.is_set() else _run_agent(allocation, agent_command, notice)
+    records = allocation.records
+    while not allocation.has_ended:
+        records.poll(str(status))
+        if records.must_end_allocation:
+            allocation.end_without_batch_script()
+            break
+        time.sleep(HEARTBEAT_S)
+    return 0  # the record has the status; srun would report any other as an error
+
+
+def _run_agent(allocation: Allocation, command: Sequence[str], notice: threading.Event) -> int:
+    try:
+        agent = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+    except OSError as error:
+        log.error(f"error: cannot start the agent: {error}")
+        return 1
+    pipes = (agent.stdout, 1), (agent.stderr, 2)
+    copiers = [threading.Thread(target=_copy_lines, args=pipe, daemon=True) for pipe in pipes]
+    for copier in copiers:
+        copier.start()
+    time_limit = None
+    is_late = False
+    while not _wait(agent, HEARTBEAT_S):
+        allocation.records.poll(RUNNING)
+        if notice.is_set():
+            notice.clear()
+            time_limit = allocation.time_limit()
+        if time_limit is not None and time_limit.left_s() < END_MARGIN_S:
+            log.error("error: the time limit leaves no more time to save; ask for more notice: --signal=TERM@SECONDS")
+            is_late = True
+            agent.kill()
+    for copier in copiers:
+        copier.join(EXIT_S)
+    return EXIT_STOPPED if is_late else shell_status(agent.returncode)
+
+
+def _wait(process: "subprocess.Popen[bytes]", timeout_s: float) -> bool:
+    """Whether the process has exited."""
+    with contextlib.suppress(subprocess.TimeoutExpired):
+        process.wait(timeout_s)
+    return process.returncode is not None
+
+
+def main(role: str, state: str, *command: str) -> int:
+    notice = threading.Event()
+    for number in (signal.SIGTERM, signal.SIGUSR1):  # Slurm signals every process of a step, so the agent has its own
+        signal.signal(number, lambda *_: notice.set())
+    if role == BATCH:
+        return run_batch(Allocation(Path(state), BATCH), command)
+    return run_node(Allocation(Path(state), os.environ["SLURM_PROCID"]), command, notice)
+
+
+if __name__ == "__main__":
+    sys.exit(main(*sys.argv[1:]))
