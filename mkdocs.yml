@@ -37,7 +37,9 @@ markdown_extensions:
 nav:
   - Home: index.md
   - Tutorial:
+      - tutorial.md
       - from_ddp.md
+      - repository/examples/README.md
   - How-to:
       - Frameworks:
           - transformers.md
@@ -48,6 +50,7 @@ nav:
           - unedited.md
       - Your own loop:
           - loop.md
+          - loop_forms.md
           - data.md
           - optimizers.md
           - sharded.md
@@ -82,7 +85,7 @@ nav:
       - architecture.md
   - Reference:
       - api.md
-      - loop_forms.md
+      - loop_rules.md
       - commands.md
       - settings.md
       - environment.md

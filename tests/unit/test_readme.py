@@ -1,4 +1,4 @@
-"""The README's script runs as it stands."""
+"""The tutorial's script runs as it stands, and the README shows its loop."""
 
 import re
 import subprocess
@@ -8,11 +8,17 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 
 
+def first_script(page: str) -> str:
+    return re.search(r"```python\n(.*?)```", (ROOT / page).read_text(), re.DOTALL)[1]
+
+
 def test_bring_your_own_model(tmp_path: Path) -> None:
-    code = re.search(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
-    assert code is not None
     script = tmp_path / "own.py"
-    script.write_text(code.group(1).replace("epochs=100", "epochs=5"))  # a person needs time to kill a worker
+    script.write_text(first_script("docs/tutorial.md").replace("epochs=100", "epochs=5"))  # 100 give time for a kill
     done = subprocess.run([sys.executable, str(script)], capture_output=True, text=True, timeout=100, cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     assert "step 40/40" in done.stdout
+
+
+def test_the_loop_of_the_readme_is_that_of_the_tutorial() -> None:
+    assert first_script("docs/tutorial.md").endswith(first_script("README.md"))

@@ -1,0 +1,52 @@
+"""Writes the README's picture: the report's chart of the step that a run's first failure has interrupted.
+
+elaswave demo; cd tests; ../.venv/bin/python -m support.picture ../runs/RUN-demo
+"""
+
+import re
+import sys
+from pathlib import Path
+
+from elaswave.run.monitor import charts
+from elaswave.run.monitor.markup import LEFT, STYLE, WIDTH, Markup, el
+from elaswave.run.monitor.runs import write_report
+from elaswave.run.monitor.timeline import Window, windows
+
+PICTURE = Path(__file__).parents[2] / "docs" / "recovery.svg"
+LEGEND_HEIGHT = 34.0
+LETTER_WIDTH = 6.5
+
+
+def picture(run_folder: Path) -> str:
+    """The chart as a file of its own, with the style and the legend that the report's page has around it."""
+    report = write_report(run_folder)
+    (window,) = (window for window in windows(report.history, report.recoveries[0]) if window.name == "hit")
+    chart = re.fullmatch(r'<svg viewBox="0 0 \S+ (\S+?)"[^>]*>(.*)</svg>', charts.window_chart(window), re.DOTALL)
+    height = LEGEND_HEIGHT + float(chart[1])
+    return el(
+        "svg",
+        el("style", Markup(f"<![CDATA[{STYLE.read_text()} svg {{ font-family: system-ui, sans-serif }}]]>")),
+        el("rect", width=WIDTH, height=height, rx=10, style="fill: var(--card)"),
+        el("g", Markup(chart[2]), transform="translate(0 6)"),
+        _legend(window, height - 12),
+        xmlns="http://www.w3.org/2000/svg",
+        viewBox=f"0 0 {WIDTH:g} {height:g}",
+    )
+
+
+def _legend(window: Window, y: float) -> Markup:
+    drawn = {block.kind for lane in window.lanes for block in lane.blocks}
+    keys = []
+    x = LEFT
+    for kind, name in charts.BLOCK_NAMES.items():
+        if kind in drawn:
+            keys += [
+                el("rect", x=x, y=y - 10, width=11, height=11, class_=f"t-{kind}"),
+                el("text", name, x=x + 17, y=y),
+            ]
+            x += 45 + LETTER_WIDTH * len(name)
+    return el("g", *keys)
+
+
+if __name__ == "__main__":
+    PICTURE.write_text(picture(Path(sys.argv[1])) + "\n")
