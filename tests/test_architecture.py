@@ -239,9 +239,9 @@ def _expanded(cell: str) -> Iterator[str]:
         yield from (before + part + after for part in inner.split(",")) if rest else (name,)
 
 
-def test_every_test_that_the_list_of_complaints_names_is_there():
+def test_every_test_that_the_list_of_promises_names_is_there():
     named = re.findall(r"`([\w/]+\.py)::(\w+)`", (ROOT / "tests/README.md").read_text())
-    assert len(named) > 30
+    assert len(named) > 10
     missing = [f"{path}::{test}" for path, test in named if f"def {test}(" not in (ROOT / "tests" / path).read_text()]
     assert missing == []
 

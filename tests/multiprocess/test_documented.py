@@ -53,7 +53,7 @@ def test_a_documented_command_is_understood(document, words):
     for place, word in enumerate(rest):
         if re.match(r"--\w+\.\w+", word):
             overrides += [word] if "=" in word else list(rest[place : place + 2])
-        elif word.startswith("--"):
+        elif word.startswith("--") and not any(earlier.endswith(".py") for earlier in rest[:place]):  # not the script's
             assert word.partition("=")[0] in told, f"{document}: {word}"
         elif word.startswith("configs/"):
             assert (ROOT / word).is_file(), f"{document}: {word}"
