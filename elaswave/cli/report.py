@@ -29,7 +29,7 @@ NAME_WIDTH = 14  # width of the names in the list of facts
 
 
 def run(argv: Sequence[str]) -> int:
-    about = "Show what happened in a run: how it ended, lost workers, and recovery times."
+    about = "Show what happened in a run: how it ended, failures, and recovery times."
     parser = Parser("report", about, EPILOG)
     parser.add_argument("run", nargs="?", default="latest", help="run folder, or its name in --runs (default: latest)")
     parser.add_argument("--reference", metavar="RUN", help="run of the same config without faults, to compare with")
@@ -104,7 +104,7 @@ def facts(report: RunReport) -> list[tuple[str, str]]:
     if report.devices:
         rows.append(("devices", devices_text(report.devices)))
     if carriers := carriers_text(report.history):
-        rows.append(("sums by", carriers))
+        rows.append(("collectives", carriers))
     if report.energy is not None:
         rows.append(("energy", f"{energy_text(report.energy)} ({report.energy.label.partition(', ')[2]})"))
     if last is not None and last.digest is not None:

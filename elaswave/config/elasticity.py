@@ -44,38 +44,35 @@ class ScriptState(StrEnum):
 
 
 class Elasticity(Section):
-    """Failure detection, replacement of workers, and connections. Timeouts are ordered: heartbeat < suspicion <
+    """Failure detection, replacement of workers, and the network. Timeouts must be ordered: heartbeat < suspicion <
     collective."""
 
     min_workers: PositiveInt = 1
     """The job pauses while it has fewer live workers."""
     wait_for_workers_s: Seconds = 120.0
-    """How long a paused or starting job waits for missing workers before it gives up. Time in which all of them run,
-    and download or load something before the first step, doesn't count: see `start_timeout_s`."""
+    """How long a paused or starting job waits for missing workers. Time in which all of them run, but have not reached
+    the first step, counts towards `start_timeout_s` instead."""
     rejoin_timeout_s: Annotated[Seconds, Field(repr=False)] = 1800.0
-    """How long a node that was cut off from the others keeps trying to join its job again."""
+    """How long a partitioned node keeps trying to rejoin its job."""
     heartbeat_s: Seconds = 0.2
     """Interval between heartbeats."""
     suspicion_s: Seconds = 2.0
     """A worker or node that is silent for this long counts as dead (the lease)."""
     hang_factor: Annotated[float, Field(ge=0)] = 10.0
-    """Replace a worker that blocks others without progress for this many step times; 0 disables. The limit is three
-    quarters of `collective_timeout_s` for a first step, a recovery, a checkpoint, an evaluation, and all of the
-    script's code between two steps. In a loop of your own it is so, too, for a wait for a batch of the loader, the
-    first batch of each of the first eight shapes, and the only worker that has the state."""
+    """Replace a worker that blocks others without progress for this many step times; 0 disables. Work of unknown
+    duration, such as a first step, gets three quarters of `collective_timeout_s`: see docs/recovery.md."""
     hang_s: Seconds = 10.0
     """Lower bound of that limit; capped at three quarters of `collective_timeout_s`."""
     on_hang: Annotated[Literal["auto", "replace", "warn"], Field(repr=False)] = "auto"
     """What follows when a worker [hangs](stuck.md), after its stacks were saved: `replace` it, or only `warn`. `auto`
     replaces a worker of a job, and warns of an unedited script that keeps its own processes."""
     tries: Count = 20
-    """End the job when workers are lost in the same step this many times in a row: the step itself kills or hangs them.
-    0: no limit. An exception that repeats ends the job sooner."""
+    """End the job after this many consecutive failures in the same step; 0: no limit. A repeating exception ends it
+    sooner."""
     collective_timeout_s: Seconds = 600.0
-    """Longest wait inside one communication; must exceed the slowest first step."""
+    """Timeout of one collective; must exceed the slowest first step."""
     start_timeout_s: Seconds = 1800.0
-    """How long workers may take from the start of their processes to their first step: for imports, downloads,
-    preparing data and loading a model."""
+    """Timeout from the start of a worker's process to its first step: for imports, downloads, data and the model."""
     leave_timeout_s: Seconds = 20.0
     """How long a stop or planned leave may take before the worker is killed. It [gets more](stopping.md#time-to-save)
     if `notice_s` is longer, or if steps and checkpoints need it."""
@@ -94,26 +91,25 @@ class Elasticity(Section):
     metadata_url: Annotated[str, Field(pattern=r"^http://[\w.-]+(:\d{1,5})?$", repr=False)] = "http://169.254.169.254"
     """Where that cloud's metadata service answers."""
     young_s: Annotated[float, Field(ge=0)] = 30.0
-    """Crash-loop protection: after four workers in a row are lost within this time of joining, the next replacement is
-    delayed by 2 s, then twice as long each time, up to a minute. 0 disables. No delay applies while the job is paused
-    for lack of workers."""
+    """Crash-loop backoff: after four workers in a row fail within this time of joining, the next replacement is delayed
+    by 2 s, doubling up to a minute; not while the job is paused. 0 disables."""
     background_migration: bool = True
-    """Move optimizer state to its new layout while training continues; false: finish the move first."""
+    """Migrate optimizer state to its new layout asynchronously, while training continues."""
     spares: Count = 1
-    """Spare processes per node, which join within a fraction of a second. Each has its own model and data set."""
+    """Hot standby processes per node. Each has its own model and data set."""
     transport: Transport = Transport.AUTO
-    """`auto`, `shm` or `tcp`."""
+    """The built-in transport: `auto`, `shm` (shared memory) or `tcp`."""
     collectives: Annotated[Collectives, Field(repr=False)] = Collectives.AUTO  # see `Data.encoding`
-    """What carries gradients and weights: `links`, `nccl` (between CUDA devices) or `gloo`; `auto`: `nccl` where each
-    worker has a GPU of its own, or else `links`. The bits are the same."""
+    """Collective backend: `links` (the built-in transport), `nccl` or `gloo`; `auto`: `nccl` if each worker has its own
+    GPU, or else `links`. Results are bitwise identical."""
     script_state: Annotated[ScriptState, Field(repr=False)] = ScriptState.SHARE
-    """New workers and resumed runs [replay](new_workers.md) past steps of your script, and its variables are compared.
-    `share` skips the steps that have changed only values, and sends what differs. `replay` runs all steps. `name` runs
-    all, and only names what differs. `off` leaves out the steps and the comparison. `explicit` is `off`, and
-    [never looks into the script](patches.md#one-switch)."""
+    """How new workers and resumed runs get the script's variables. `share` [replays](new_workers.md) the steps that
+    changed more than values, and sends what differs. `replay` runs all steps. `name` runs all, and only reports
+    differences. `off` neither replays nor compares. `explicit` also [never inspects the script](patches.md#one-switch).
+    """
     recheck: Annotated[float, Field(ge=0, le=1, repr=False)] = 0.01
-    """Share of the batches that a second worker computes, too, to find [wrong results](wrong_results.md); 0: none.
-    Unless you set it, it holds only on CPUs, with several workers and exact sums."""
+    """Share of batches that a second worker recomputes, to detect [silent data corruption](wrong_results.md). Unless
+    you set it, it applies only on CPUs, with several workers and exact numerics."""
     bind: str = "127.0.0.1"
     """Address on which this node listens."""
     monitor: Annotated[str, Field(pattern=r"^(\S+:\d{1,5})?$")] = ""

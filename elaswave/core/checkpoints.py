@@ -1,7 +1,7 @@
-"""The checkpoints of a job, with any engine: when and where they are written, and what users are told about them.
+"""Checkpointing for every engine: when and where to write, and what to tell the user.
 
-An engine only says what is in a checkpoint, as a `Content`. All else is done here: the name, the thread, errors and
-events, and deleting older ones. A failure costs one checkpoint, never the training.
+An engine supplies only the `Content`. Naming, the background thread, errors, events and retention are handled here. A
+failed write costs one checkpoint, never the training.
 """
 
 import contextlib
@@ -32,10 +32,10 @@ if TYPE_CHECKING:
     from elaswave.core.member import Member
 
 MACHINE_OPTIONS = ("capturable", "differentiable", "foreach", "fused")
-"""Options of optimizers that only say how to compute, and may depend on the machine."""
+"""Optimizer options that select an implementation, and may differ between machines."""
 
 Content = Callable[[Path], Outcome]
-"""Writes this worker's files of the checkpoint with this path; the worker that completes it gives it that name."""
+"""Writes this worker's files of the checkpoint at this path; the last worker to finish publishes it under that name."""
 
 
 class Format(NamedTuple):
@@ -46,13 +46,13 @@ class Format(NamedTuple):
 
 
 class Checkpoints:
-    """One worker's part in the checkpoints of a job; it writes one at a time.
+    """One worker's share of checkpointing; it writes one checkpoint at a time.
 
     Attributes:
-        started_step: of the last one that this worker has begun to write while the training goes on.
+        started_step: of the last asynchronous checkpoint that this worker has started.
         saved_step: of the newest one that is known to be complete.
         origin: the one that the run has resumed from.
-        script_advice: how to go on, where a framework writes the checkpoints.
+        script_advice: how to resume, if a framework writes the checkpoints.
         stop_estimate: how long it takes to stop and save.
     """
 
@@ -84,7 +84,7 @@ class Checkpoints:
         return self.are_on and step % self._config.every_steps == 0
 
     def set_training(self, number: int) -> None:
-        """The script has done so many trainings before this one; each has its own checkpoints."""
+        """Select the checkpoints of the script's training with this index; each training has its own."""
         self._training = number
 
     @property
@@ -114,11 +114,11 @@ class Checkpoints:
     # -- writing ---------------------------------------------------------------------------------------------------
 
     def write(self, step: int, content: Content, spent_s: float = 0.0) -> None:
-        """Write the checkpoint of a step now; `spent_s`: how long the engine has worked on it before."""
+        """Write the checkpoint of a step synchronously; `spent_s`: how long the engine has worked on it before."""
         self._finish(self._write_and_prune(step, content, spent_s))
 
     def start_writing(self, step: int, content: Content) -> None:
-        """Let a thread write the checkpoint of a step; what `content` reads must not change meanwhile."""
+        """Write the checkpoint of a step asynchronously; what `content` reads must not change meanwhile."""
         if self.is_writing:
             raise ValueError("the previous checkpoint is still being written")
 
@@ -134,7 +134,7 @@ class Checkpoints:
         return self._thread is not None and self._thread.is_alive()
 
     def poll(self) -> None:
-        """Report what the thread has done, if it has ended."""
+        """Report the outcome of the asynchronous write, if it has ended."""
         if (outcome := self.take_outcome()) is not None:
             self._finish(outcome)
 
@@ -143,7 +143,7 @@ class Checkpoints:
             self._thread.join(timeout_s)
 
     def take_outcome(self) -> Outcome | None:
-        """What the thread has done; None while it writes, and after that was returned once."""
+        """The outcome of the asynchronous write, returned once; None while it runs."""
         if self.is_writing:
             return None
         outcome = self._outcome
@@ -178,13 +178,13 @@ class Checkpoints:
             self.format = self.format._replace(prune=partial(folders.prune, stays=stays))
 
     def drop_older(self) -> None:
-        """No further step follows; one worker calls this, when all checkpoints are complete."""
+        """The training is over. One worker calls this, when all checkpoints are complete."""
         if self._keeps_older and (newest := self._newest()) is not None:
             with contextlib.suppress(OSError):
                 folders.prune(newest, self._config.keep)
 
     def remove_after(self, step: int) -> None:
-        """Delete this run's checkpoints of later steps, as they may be wrong."""
+        """Delete this run's checkpoints of later steps, which may be corrupted."""
         for path in folders.list_checkpoints(self.folder, self.run) if self.folder is not None else ():
             if folders.step_of(path) > step:
                 folders.remove(path)
@@ -198,10 +198,10 @@ class Checkpoints:
             self._recorder.emit(Checkpoint, step=outcome.step, path=str(outcome.path), bytes=outcome.num_bytes)
 
     def report_left_out(self, step: int) -> None:
-        self._recorder.emit(Error, message=f"checkpoint of step {step} left out: the one before is still being written")
+        self._recorder.emit(Error, message=f"checkpoint of step {step} skipped: the one before is still being written")
 
     def warn_of_others(self) -> None:
-        """Tell the user, when a run begins with step 1, that it will delete checkpoints of an earlier one."""
+        """Warn if a run that starts from step 1 will delete the checkpoints of an earlier run."""
         if not self.are_on or not self._config.folder or self.folder is None:
             return
         if others := folders.list_checkpoints(self.folder):
@@ -262,7 +262,7 @@ def describe_failure(error: Exception) -> str:
 
 
 def optimizer_settings(member: "Member") -> dict[str, str]:
-    """Settings of the optimizers as the script made them, which tell one training from another with the same model."""
+    """The optimizers' initial settings, which tell apart trainings of the same model."""
     return {
         name: value
         for name, value in member.identity.items()
@@ -272,7 +272,7 @@ def optimizer_settings(member: "Member") -> dict[str, str]:
 
 
 def changed_settings(member: "Member", manifest: Manifest, settings: Mapping[str, str]) -> tuple[str, ...]:
-    """Settings that were others when the training of a checkpoint began; older checkpoints don't have all."""
+    """Settings that differ from those that a checkpoint's training began with; older checkpoints lack some."""
     present = {**settings, "training.seed": str(member.config.training.seed)}
     stored = {**manifest.made, "training.seed": str(manifest.setting("training", "seed"))}
     return tuple(
@@ -283,7 +283,7 @@ def changed_settings(member: "Member", manifest: Manifest, settings: Mapping[str
 
 
 def why_other_training(member: "Member", manifest: Manifest, settings: Mapping[str, str], *, same_model: bool) -> str:
-    """What shows that a checkpoint is of another training, see `changed_settings`; empty if nothing does."""
+    """Why a checkpoint belongs to another training, see `changed_settings`; empty if it doesn't."""
     if not same_model:
         return "of another model"
     if manifest.corpus and manifest.corpus != member.data_identity:
@@ -292,7 +292,7 @@ def why_other_training(member: "Member", manifest: Manifest, settings: Mapping[s
 
 
 def find_undamaged(group: Group, find: Callable[[folders.DamageCheck], Path | None]) -> Path | None:
-    """What `find` returns when it is told which checkpoints are damaged; all members call this, and one reads them."""
+    """Call `find` with a test for damaged checkpoints. Collective: one member reads the files for all."""
     damages: dict[str, str] = {}
     if group.rank == 0:
         with contextlib.suppress(ConfigError):  # all raise it below
@@ -313,4 +313,4 @@ def agree_on_origin(member: "Member", origin: Path | None) -> Path | None:
 
 
 def print_origin(origin: Path | None) -> None:
-    log.info(f"goes on from {origin}" if origin else "begins with step 1: this job has no checkpoint yet")
+    log.info(f"resumes from {origin}" if origin else "begins with step 1: this job has no checkpoint yet")

@@ -1,4 +1,4 @@
-"""How members leave a job, and how all end it together, with any engine."""
+"""Graceful exits for every engine: single members leave, or all end the job together."""
 
 import dis
 import sys
@@ -37,9 +37,9 @@ _DROPS_ITERATOR = frozenset({"POP_TOP", "POP_ITER"})
 
 
 def let_leave(member: Member, leaving: Collection[str], *, replaced: bool = False) -> None:
-    """Members that leave hand over their state as copies; the others continue when they are gone.
+    """Leaving members hand over their state as snapshots; the others continue once they are gone.
 
-    If they are `replaced`, spares take their ranks, and the others continue when the spares are members.
+    If they are `replaced`, spares take their ranks, and the others also wait for these to join.
     """
     engine = member.engine
     client = member.client
@@ -70,7 +70,7 @@ def let_leave(member: Member, leaving: Collection[str], *, replaced: bool = Fals
 
 
 def _stop_job(member: Member, group: Group) -> None:
-    """All members with the state leave after the same step."""
+    """Stop the job: all members that have the state leave after the same step."""
     stop_estimate = member.checkpoints.stop_estimate
     stop_estimate.begin_saving()
     member.engine.save(stop_estimate.timeout_s)
@@ -98,7 +98,7 @@ def note_dismissal(member: Member, dismissed: Dismissed) -> None:
 
 
 def exit_status(member: Member) -> int:
-    """Of a worker that the job goes on without, or has ended without."""
+    """Exit a worker that the job continues without, or has finished without."""
     if isinstance(member.client, SoloClient):
         return member.client.status
     return EXIT_FENCED if member.client.was_signalled else 0
@@ -108,7 +108,7 @@ def exit_status(member: Member) -> int:
 
 
 def finish_together(member: Member) -> bool:
-    """Wait until all members have committed and saved the last step; false if a loss may have rolled it back."""
+    """Wait until all members have committed and saved the last step; false if a failure may have rolled it back."""
     try:
         member.finish_line.wait_for_all()
         member.engine.finish()
@@ -138,7 +138,7 @@ def leave_loop(member: Member) -> None:
         member.last_step = member.step
         member.timings.is_loop_left = True
         while not finish_together(member):
-            member.last_step = member.step  # a loss may have rolled back the last step; it is not repeated
+            member.last_step = member.step  # a failure may have rolled back the last step; it is not repeated
 
 
 def leave_with_block(member: Member, error: BaseException | None) -> None:
@@ -153,15 +153,15 @@ def leave_with_block(member: Member, error: BaseException | None) -> None:
 
 
 def is_generator_left_by_choice() -> bool:
-    """As `is_left_by_choice`, for a generator that is being closed and asks."""
+    """`is_left_by_choice`, called from a generator that is being closed."""
     return is_left_by_choice(sys._getframe(1).f_back)
 
 
 def is_left_by_choice(frame: FrameType | None) -> bool:
-    """Whether a loop, in this frame, whose iterator is being closed was left by `break` or `return`, not by an error.
+    """Whether the loop in this frame, whose iterator is being closed, was left by `break` or `return`, not by an error.
 
-    Python closes the iterator before it looks for an exception handler, so only the current instruction tells. The end
-    of the process would be too late: the code behind the loop reads the trained weights.
+    Python closes the iterator before it looks for an exception handler, so only the current instruction tells. Process
+    exit would be too late: the code after the loop reads the trained weights.
     """
     if frame is None or frame.f_lasti < 0:
         return False
@@ -171,7 +171,7 @@ def is_left_by_choice(frame: FrameType | None) -> bool:
 
 @contextmanager
 def errors_end_worker(member: Member) -> Iterator[None]:
-    """Within this, errors end the worker right here, as Python drops those that are raised while it closes a loop.
+    """Exit the worker on any error in this block, since Python swallows errors raised while it closes a loop.
 
     A process without a launcher finds the error in `error_at_loop_exit`.
     """

@@ -96,7 +96,7 @@ class Liveness:
         self._step = step
         if 0 < self._settings.tries <= self._losses:
             raise LaunchError(
-                f"the job gives up: members were lost in step {step + 1}, {self._losses} times in a row, so something "
+                f"the job gives up: workers failed in step {step + 1}, {self._losses} times in a row, so something "
                 "in that step probably kills or hangs them; see their messages in the logs (elasticity.tries = "
                 f"{self._settings.tries})"
             )

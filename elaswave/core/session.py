@@ -49,7 +49,7 @@ def connect_to_launcher() -> None:
 
 
 def check_resume(config: Config, training: int) -> None:
-    """Refuse to resume a training of a script, with this number from 0, from a checkpoint of another one."""
+    """Refuse to resume the script's training with this index from the checkpoint of another training."""
     wanted = config.checkpoint.resume
     folder = config.checkpoint.folder
     if exit_report.NODE_SOCKET not in os.environ or wanted in ("", AUTO):

@@ -1,8 +1,8 @@
-"""A step, with any engine: compute, reduce, update, commit; then members may leave and join.
+"""A training step, for every engine: compute, reduce, update, commit; then members may leave and join.
 
-The script computes, so the parts of a step are called from where its code comes back to us. A script with attempts
-gets its steps from `offer_steps`, and its optimizer calls `finish_step`. A loop of the script's own reduces at the end
-of `for batch in step`, steps its own optimizer, and comes to `commit_step` when it asks for the next step.
+The script drives the loop, so each part runs where the script calls back into ElasWave. A script with attempts gets its
+steps from `offer_steps`, and its optimizer calls `finish_step`. A script's own loop reduces at the end of `for batch in
+step`, steps its own optimizer, and reaches `commit_step` when it asks for the next step.
 """
 
 import sys
@@ -22,14 +22,14 @@ from elaswave.links.group import Group
 from elaswave.run.events import StepPart
 
 Attempt = TypeVar("Attempt")
-Gather = Callable[[list[Any]], Sequence[Sequence[Any]]]  # this member's row -> the rows of all
+Gather = Callable[[list[Any]], Sequence[Sequence[Any]]]  # an all-gather: this member's report -> the reports of all
 
 
 def offer_steps(member: Member, make_attempt: Callable[[], Attempt]) -> Iterator[Attempt]:
-    """Offer every step until it is committed; each attempt lies between `begin_attempt` and `end_attempt`.
+    """Yield every step until it is committed; each attempt lies between `begin_attempt` and `end_attempt`.
 
-    A warm spare waits in here until it is needed. In a worker that leaves early, or was never needed, the process
-    exits in here: code after the loop runs only on workers that have trained to the end.
+    A spare waits in here until it is needed. A worker that leaves early, or was never needed, exits in here: code after
+    the loop runs only on workers that have trained to the end.
     """
     try:
         member.engine.prepare()
@@ -68,7 +68,7 @@ def finish_step(member: Member) -> None:
 
 
 def commit_step(member: Member) -> None:
-    """The optimizer has stepped: make the step count, and make it outlive the loss of any worker."""
+    """After the optimizer's step: commit it, and snapshot it so that it survives the failure of any worker."""
     result = member.engine.agree_on_step()
     if result is not None:
         record_commit(member, result)
@@ -77,7 +77,7 @@ def commit_step(member: Member) -> None:
 
 
 def record_commit(member: Member, result: StepResult) -> None:
-    """A step counts. A recovery calls this, too, if a loss has come between the agreement and here."""
+    """Record a committed step. A recovery calls this, too, if a failure came between the vote and here."""
     member.set_step(result.number)
     member.loss = result.loss
     member.mark_begun()
@@ -91,9 +91,9 @@ def record_commit(member: Member, result: StepResult) -> None:
 def exchange_reports(
     member: Member, group: Group, report: Sequence[Any], gather: Gather | None = None
 ) -> list[Sequence[Any]]:
-    """Every member's report, once in a step; by default these are equally many integers.
+    """All-gather the members' reports, once per step; by default these are equally many integers.
 
-    What `change_members` decides by travels along: the newest view that all know, and who wants to leave.
+    The inputs of `change_members` travel along: the newest view that all know, and who wants to leave.
     """
     gather = gather or partial(gather_rows, group)
     rows = gather([member.newest_epoch(), member.client.is_leaving, *report])
@@ -103,9 +103,9 @@ def exchange_reports(
 
 
 def end_attempt(member: Member, error: BaseException | None) -> bool:
-    """The script has ended an attempt, perhaps with an error: recover, or continue with the next step.
+    """End an attempt, perhaps with an error: recover, or continue with the next step.
 
-    Returns whether the step is offered again. False with an error means that the error is the script's own.
+    Returns whether the step is retried. False with an error means that the error is the script's own.
     """
     member.finish_line.attempted_step = 0
     if isinstance(error, PeerLost):
@@ -118,7 +118,7 @@ def end_attempt(member: Member, error: BaseException | None) -> bool:
 
 
 def change_members(member: Member) -> bool:
-    """Between two steps: let members leave or join, or give a slow one less to do; false if nothing has changed."""
+    """Between two steps: let members leave or join, or relieve a straggler; false if nothing has changed."""
     engine = member.engine
     try:
         if member.leavers:

@@ -110,7 +110,7 @@ def test_a_trainjob_of_kubeflow_loses_a_pod_and_is_suspended(job: TrainJob, host
     job.hurry()
     pods = [start(index, index) for index in range(3)]
     assert [job.ended(pod) for pod in pods] == [0] * 3, job.story()
-    assert "goes on from" in "".join(map(job.output, pods))
+    assert "resumes from" in "".join(map(job.output, pods))
     assert results(job) == undisturbed(job, OWN_LOOP)
 
 

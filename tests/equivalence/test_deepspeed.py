@@ -163,7 +163,7 @@ def test_a_replacement_is_waited_for_when_it_is_known_how_soon_it_comes(
 
 def test_a_step_that_kills_whoever_computes_it_ends_the_job(warm: Starter, folder: Path) -> None:
     faults = fault([1], "backward", 3) + fault([2], "restore", 3)
-    with pytest.raises(BenchError, match="the job gives up: members were lost in step 3, 2 times in a row"):
+    with pytest.raises(BenchError, match="the job gives up: workers failed in step 3, 2 times in a row"):
         run(warm, folder, "stage-1", "--elasticity.tries", "2", faults=faults)
 
 

@@ -49,7 +49,7 @@ def test_each_training_has_the_bits_of_one_process_whichever_loses_workers(job: 
     again = job.torchrun(1, command=command)
     assert job.ended(again) == 0, job.story()
     assert told(job.output(again)) == alone("sweep"), job.story()
-    assert re.findall(r"goes on from \S+/saved/(\S+)", job.output(again)) == [
+    assert re.findall(r"resumes from \S+/saved/(\S+)", job.output(again)) == [
         "step-00000004",
         "training-2/step-00000009",
     ]

@@ -39,7 +39,7 @@ def test_a_script_leaves_its_loop_and_another_start_goes_on(job: TrainJob):
     alone = job.torchrun(2, command=command("one", *kept))
     assert job.ended(alone) == 1, job.story()
     shown = job.output(alone)
-    assert f"goes on from {saved}" in shown
+    assert f"resumes from {saved}" in shown
     last = shown.strip().splitlines()[-1]
     assert re.search(r"elaswave: error: rank 1 has left the training loop after step 4, and rank 0 goes on", last), (
         shown
@@ -106,8 +106,8 @@ def test_a_job_left_alone_for_weeks_saves_at_slurms_notice_and_goes_on_from_a_wh
     job.hurry()
     again = job.torchrun(2, command=command("never"))
     assert job.ended(again) == 0, job.story()
-    assert job.output(again).count(f"passing over {newest}, which is damaged") == 1
-    assert f"goes on from {older}" in job.output(again)
+    assert job.output(again).count(f"skipping {newest}, which is damaged") == 1
+    assert f"resumes from {older}" in job.output(again)
 
 
 @pytest.mark.slow

@@ -77,7 +77,7 @@ def test_wrong_steps_before_the_fault_was_found_are_named_and_repeated(more, job
     assert findings(job) == [("processor", "gradients", 0)]
     assert history.wrong[0].step == 17
     assert re.search(r"first in aten\.(add)?mm\.default at wrong_script\.py:\d+", shown)
-    assert "step 15 was the first wrong one; all steps are right now" in shown
+    assert "step 15 was the first corrupted one; all steps are right now" in shown
     assert re.match(r"\d+ batches compared, 1 wrong: rank 0, \S+ cpu; step 15 was", rechecks_text(history))
     assert [folders.step_of(path) for path in folders.list_checkpoints(job.run_folder / "checkpoints")] == [22, 24]
 
@@ -86,7 +86,7 @@ def test_wrong_steps_before_the_fault_was_found_are_named_and_repeated(more, job
     assert b'elaswave_wrong_results_total{run="run"} 1.0' in metrics_text(live, "run")
     console = Console(file=io.StringIO(), width=200)
     console.print(screen(live, "run", history.commits[-1].t, 60, 200))
-    assert "cpu left out: wrong results" in console.file.getvalue()
+    assert "cpu excluded: data corruption" in console.file.getvalue()
 
 
 def test_checked_steps_need_no_more_memory_than_others(job: TrainJob):
@@ -115,7 +115,7 @@ def test_holders_of_copies_outvote_a_wrong_optimizer_and_the_job_goes_back(job: 
     check_healed(job, shown)
     assert findings(job) == [("processor", "weights", 1)]
     assert job.history().wrong[0].step == 17
-    assert "step 15 was the first wrong one; all steps are right now" in shown
+    assert "step 15 was the first corrupted one; all steps are right now" in shown
 
 
 @slow
@@ -141,7 +141,7 @@ def test_of_tensor_parallel_partners_the_faulty_one_is_named(job: TrainJob, tmp_
         job, [wrong(3, 15)], "--elasticity.recheck=0.15", "--checkpoint.every_steps=2", workers=6, SHARDED="partners"
     )
     assert findings(job) == [("processor", "gradients", 3)]
-    assert "step 15 was the first wrong one; all steps are right now" in shown
+    assert "step 15 was the first corrupted one; all steps are right now" in shown
     assert bits(shown) == expected != []
 
 
@@ -187,14 +187,14 @@ def test_a_fault_from_the_first_step_on_is_healed_by_a_new_start(settings, job: 
     shown = train(job, [wrong(0, 1)], *settings)
     check_healed(job, shown)
     assert [event.to for event in job.history().went_back] == [0]
-    assert "step 1 was the first wrong one; all steps are right now" in shown
+    assert "step 1 was the first corrupted one; all steps are right now" in shown
 
 
 @slow
 def test_a_script_that_begins_otherwise_the_second_time_proves_nothing(job: TrainJob):
     shown = train(job, [wrong(0, 1)], HABIT="unseeded")
     assert "has begun with other weights" in shown
-    assert build_report(job.history()).failures == ("doubtful from step 1",)
+    assert build_report(job.history()).failures == ("possibly corrupted from step 1",)
 
 
 @slow
@@ -225,7 +225,7 @@ def test_all_nodes_go_back(rank, workers, statuses, job: TrainJob):
 def test_without_a_checkpoint_the_steps_before_are_doubtful(job: TrainJob):
     shown = train(job, [wrong(2, 10)], EACH_STEP)
     assert bits(shown) == expected_bits()  # but nobody can know that
-    assert build_report(job.history()).failures == ("doubtful from step 1",)
+    assert build_report(job.history()).failures == ("possibly corrupted from step 1",)
 
 
 @slow
@@ -252,7 +252,7 @@ def test_a_worker_is_killed_while_the_job_goes_back(job: TrainJob):
     kill = {"ranks": [1], "phase": "migrate", "step": 9}  # it has just read the checkpoint, and passes the state on
     shown = train(job, [wrong(0, 15), kill], "--elasticity.recheck=0.15", "--checkpoint.every_steps=2", workers=4)
     assert len(job.history().faults) == 2
-    assert "step 15 was the first wrong one" in shown
+    assert "step 15 was the first corrupted one" in shown
     assert bits(shown) == expected_bits()
     assert violations(check(job.run_folder)) == []
 
@@ -363,7 +363,7 @@ def test_layers_that_cannot_go_back_go_on_with_the_state_of_the_holders(job: Tra
     settings = HOLDERS_STEP, "--snapshot.scrub_steps=1", "--elasticity.recheck=0.001"
     train_layers(job, 3, *settings, fault='step = 20\noperations = "optimizer"')
     assert findings(job) == [("processor", "weights", 1)]
-    assert build_report(job.history()).failures == ("doubtful from step 1",)
+    assert build_report(job.history()).failures == ("possibly corrupted from step 1",)
     assert len([commit for commit in job.history().commits if commit.step == 24]) == 2
 
 

@@ -137,14 +137,14 @@ class GoingBack:
             message = (
                 "the script has begun with other weights, seeds or steps than the first time, so no step can be "
                 "compared. If it draws them at random, this new run is right; if it reads them from files that the "
-                "old steps have written, all steps are doubtful"
+                "old steps have written, all steps may be corrupted"
             )
         elif is_proved:
             message = f"{_outcome_of(search, first_wrong)}; all steps are right now"
         else:
             message = (
-                f"{_outcome_of(search, first_wrong)}; steps {doubtful_from} to {search.origin} are doubtful, as there "
-                "is no older checkpoint to go back to. To be sure of them, repeat the run, and compare both with "
+                f"{_outcome_of(search, first_wrong)}; steps {doubtful_from} to {search.origin} may be corrupted, as "
+                "there is no older checkpoint to roll back to. To be sure, repeat the run, and compare both with "
                 "`elaswave verify`"
             )
         self._member.recorder.emit(Reviewed, message=message, first_wrong=first_wrong, doubtful_from=doubtful_from)
@@ -168,9 +168,7 @@ class GoingBack:
         )
         write_file(self._path, json.dumps(asdict(request)))
         if speaks:
-            message = (
-                f"starts all workers again, and repeats steps {origin + 1} to {search.last} to find the wrong ones"
-            )
+            message = f"rolls back: all workers restart, and repeat steps {origin + 1} to {search.last} to verify them"
             member.recorder.emit(WentBack, message=message, step=member.step, to=origin, epoch=member.entered_epoch)
             tell_user(message)
 
@@ -228,7 +226,7 @@ def _outcome_of(search: Search, first_wrong: int | None) -> str:
         return "the steps before can't be computed again"
     if first_wrong is None:
         return f"steps {search.origin + 1} to {search.last} were right"
-    return f"step {first_wrong} was the first wrong one"
+    return f"step {first_wrong} was the first corrupted one"
 
 
 def _step_of(checkpoint: Path) -> int:

@@ -1,7 +1,7 @@
-"""One worker's part in the checks, with any engine: what is checked, the inquiry, and what is done about a verdict.
+"""One worker's part in the checks for silent data corruption: scheduling, the inquiry, and enforcing its verdict.
 
-An engine computes the batches and compares their digests. A ruling is prepared by all workers together, and enforced
-once they have agreed that none was lost meanwhile.
+An engine computes the batches and compares their digests. A mismatch starts an *inquiry*, which repeats the batch on
+all workers. They prepare a *ruling* together, and enforce it once they have agreed that none has failed meanwhile.
 """
 
 import socket
@@ -57,11 +57,11 @@ class Workers(Protocol):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Docket:
-    """What all members know alike of the checks so far.
+    """The state of the checks, the same on all members.
 
     Attributes:
         forced_steps: are checked whatever is drawn.
-        inquiry: the number of the batch of the present pass about which workers differ.
+        inquiry: the number of the batch of the current pass on which workers disagree.
         expelled_in: the step in which the last faulty worker was found; 0 if none was.
     """
 
@@ -74,7 +74,7 @@ class Docket:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Evidence:
-    """What this worker has computed of the batch of an inquiry; see `Testimony`. `logged`: the digest in its `log`."""
+    """This worker's results for the batch of an inquiry; see `Testimony`. `logged`: the digest in its `log`."""
 
     earlier: Sequence[int]
     repeated: Sequence[int]
@@ -85,15 +85,15 @@ class Evidence:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Ruling:
-    """What is to be done, the same on all workers.
+    """The consequences of a verdict, the same on all workers.
 
     Attributes:
-        epoch: of the view in which it was prepared.
-        docket: from then on.
+        epoch: the number of the view in which it was prepared.
+        docket: the state of the checks from then on.
         speaker: the id of the worker that tells the user.
         message: about the finding; `ends_job`: as an error.
-        search: for wrong steps, if there may be any; `first_wrong`: the one that it has found.
-        checkpoint: to go back to; empty if the search ends here.
+        search: for corrupted steps, if there may be any; `first_wrong`: the one that it has found.
+        checkpoint: to roll back to; empty if the search ends here.
     """
 
     epoch: int
@@ -125,13 +125,13 @@ class Referee:
 
     @property
     def share(self) -> float:
-        """Of the batches that are computed twice."""
+        """The share of batches that are computed twice."""
         member = self._member
         is_on = are_checks_on(member, is_on_cpu=member.device == device.CPU)
         return member.config.elasticity.recheck if is_on and not self.docket.is_stopped else 0.0
 
     def checks_of(self, seed: int, step: int, num_batches: int, num_workers: int) -> schedule.Checks:
-        """A worker that computes alone checks itself only if asked: its script may carry anything between batches."""
+        """A single worker checks itself only on request: its script may carry state from batch to batch."""
         share = self.share
         if not share or not num_batches or (min(num_batches, num_workers) == 1 and not self.is_asked_for):
             return schedule.NO_CHECKS
@@ -151,7 +151,7 @@ class Referee:
         self.docket = replace(self.docket, forced_steps=[*range(first_step, first_step + NEW_STEPS), *forced_steps])
 
     def rulings_so_far(self) -> list[Any]:
-        """What rulings have changed, for workers that a loss has interrupted before they could enforce one."""
+        """What rulings have changed, for workers that a failure has interrupted before they could enforce one."""
         search = self.going_back.search
         return [asdict(self.docket), search and asdict(search)]
 
@@ -161,7 +161,7 @@ class Referee:
         self.going_back.search = search and Search(**search)
 
     def state(self) -> list[Any]:
-        """For a new worker."""
+        """The state of the checks, for a new worker."""
         return [self.rulings_so_far(), self.going_back.digests.as_json()]
 
     def join(self, state: Sequence[Any], *, is_late: bool) -> None:
@@ -180,7 +180,7 @@ class Referee:
         )  # the devices were there before
 
     def compare_sums(self, workers: Workers, own_digests: SumDigests) -> Finding | None:
-        """All workers have audited a reduction; None if its digests add up."""
+        """Audit a reduction; None if its digests add up. Collective."""
         parts, totals = zip(*workers.gather("compares its sums", own_digests), strict=True)
         suspects = [workers.ids[index] for index in wrong_shares(parts, totals)]
         if not suspects:
@@ -261,7 +261,7 @@ class Referee:
         )
 
     def rule_on(self, workers: Workers, finding: Finding, chance_of_check: float, *, steps_repeat: bool) -> Ruling:
-        """`steps_repeat`: they would have the same bits a second time, as far as this worker knows."""
+        """`steps_repeat`: repeated steps would be bitwise identical, as far as this worker knows."""
         ruling = self._describe(workers, finding)
         assert ruling.suspect is not None
         cause = finding.verdict.cause
@@ -300,7 +300,7 @@ class Referee:
         )
 
     def rule_on_weights(self, workers: Workers, digest: int) -> Ruling | None:
-        """All workers have this digest after the last step; returns a ruling if a try of the search ends there."""
+        """Record the digest that all workers have after the last step; returns a ruling if a rollback ends there."""
         step = self._member.step
         search = self.going_back.search
         if search is None:
@@ -334,9 +334,9 @@ class Referee:
     # -- and enforce it ----------------------------------------------------------------------------------------
 
     def enforce(self, workers: Workers, ruling: Ruling) -> None:
-        """Returns where the training goes on here, with the present pass computed anew.
+        """Enforce a ruling. If this returns, the training continues here, and the current pass is recomputed.
 
-        Raises Differs or Faulty in workers that leave, CorruptState if the job can't go on, SystemExit to go back.
+        Raises Differs or Faulty in workers that leave, CorruptState if the job can't continue, SystemExit to roll back.
         """
         member = self._member
         speaks = ruling.speaker == member.client.worker_id
@@ -360,15 +360,15 @@ class Referee:
                 raise Faulty(f"the worker's processor has computed wrong {finding.subject} in step {finding.step}")
             raise Differs(f"has other {finding.subject} than the others in step {finding.step}")
         if finding is not None and finding.subject is Subject.WEIGHTS and speaks and workers.ids[0] in leaving:
-            member.checkpoints.remove_after(finding.step - 1)  # the first worker has written its wrong weights
+            member.checkpoints.remove_after(finding.step - 1)  # the first worker has written its corrupted weights
         if ruling.checkpoint:
             self.going_back.leave(removes_newer=speaks)
 
     def _wait_for_all(self, workers: Workers, ruling: Ruling) -> None:
-        """Nobody leaves before all have enforced the ruling, and have written their checkpoints."""
+        """A barrier: nobody leaves before all have enforced the ruling, and have written their checkpoints."""
         member = self._member
         member.engine.wait_saved(member.checkpoints.stop_estimate.timeout_s / 2)
-        if member.entered_epoch == ruling.epoch:  # otherwise a loss has ended the wait of the others
+        if member.entered_epoch == ruling.epoch:  # otherwise a failure has ended the wait of the others
             with suppress(PeerLost):  # the next wait raises it again
                 workers.group.barrier()
 

@@ -262,7 +262,7 @@ class RoundRunner:
             change = rounds.describe_change(self._round_nodes, nodes)
             agent_log.warning("%s: %s; waiting %g s for another", change, lack, wait_s)
         elif self._shortage_deadline.passed():
-            remedy = "if the script can go on with fewer processes, say so with --nnodes=MIN:MAX"
+            remedy = "if the script can continue with fewer processes, say so with --nnodes=MIN:MAX"
             _exit(f"{lack}, and no other has come within elasticity.wait_for_workers_s; {remedy}", EXIT_TOO_FEW_NODES)
         return False
 

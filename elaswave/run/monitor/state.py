@@ -182,7 +182,7 @@ class RunState:
         """Injected faults that have proved nothing, a sentence each: they never came, or were never found."""
         remedy = "raise elasticity.recheck, or let the fault begin earlier"
         unfound = (
-            f"the wrong results injected into rank {rank} from step {step} on were never found: {remedy}"
+            f"the data corruption injected into rank {rank} from step {step} on was never found: {remedy}"
             for rank, step in self._unfound_faults.items()
         )
         return (*self._missed_faults, *unfound)
@@ -228,7 +228,7 @@ class RunState:
     def _describe_servers(self) -> str:
         if not self.lost_servers:
             return ""
-        what = "waits for a generation server" if self.awaits_server else "lost generation servers"
+        what = "waits for a generation server" if self.awaits_server else "failed generation servers"
         return f"; {what}: {', '.join(sorted(self.lost_servers))}"
 
     def describe_start(self) -> str:
@@ -494,7 +494,7 @@ class RunState:
         if event["cause"] == "processor":
             slot = self._rank_state(event["target_rank"])
             slot.is_faulty = True
-            slot.remark = f"{event['host']} {event['device']} left out: wrong results"
+            slot.remark = f"{event['host']} {event['device']} excluded: data corruption"
             self.faulty_workers.append(f"rank {slot.rank}, {event['host']} {event['device']}")
         return str(event["message"]), Tone.BAD
 

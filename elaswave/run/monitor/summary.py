@@ -114,13 +114,13 @@ def devices_text(devices: tuple[Device, ...]) -> str:
 
 
 def carriers_text(history: History) -> str:
-    """What carried the gradient sums, such as `nccl in 95 of 120 steps, else links`; empty: links only."""
+    """What carried the gradient sums, such as `nccl in 95 of 120 steps, else built-in`; empty: links only."""
     carried = {commit.step: commit.collectives for commit in history.commits if commit.collectives}
     folded = history.folded
     steps_by_kind = Counter(carried.values()) + (folded.collectives if folded else Counter[str]())
     counts = [f"{kind} in {count}" for kind, count in steps_by_kind.most_common()]
     number = len({commit.step for commit in history.commits}) + (folded.count if folded else 0)
-    return f"{', '.join(counts)} of {number} steps, else links" if counts else ""
+    return f"{', '.join(counts)} of {number} steps, else built-in" if counts else ""
 
 
 def rechecks_text(history: History) -> str:
@@ -132,7 +132,7 @@ def rechecks_text(history: History) -> str:
     causes = dict.fromkeys(f"cause: {event.cause}" for event in history.wrong if event.cause != "processor")
     if findings := [*run.faulty_workers, *causes]:
         text += f": {'; '.join(findings)}"
-    return text + (f"; step {run.first_wrong_step} was the first wrong one" if run.first_wrong_step else "")
+    return text + (f"; step {run.first_wrong_step} was the first corrupted one" if run.first_wrong_step else "")
 
 
 def figures(history: History) -> Mapping[str, Mapping[str, float]]:
@@ -228,7 +228,7 @@ class RunReport:
         if step_ledger.disagreements:
             failures.append(f"ranks disagree about step {step_ledger.disagreements[0]}")
         if (doubtful_from := self.history.run.doubtful_from) is not None:
-            failures.append(f"doubtful from step {doubtful_from}")
+            failures.append(f"possibly corrupted from step {doubtful_from}")
         if self.comparison is not None and self.comparison.verdict is not Verdict.EQUAL:
             failures.append(f"not equal to the reference: {self.comparison.reason}")
         for recovery in self.recoveries:

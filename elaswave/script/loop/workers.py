@@ -30,7 +30,7 @@ Result = TypeVar("Result")
 
 ACTIVE = "crew"
 """Group of the members that have the state. New members are only in the group of all until they have received it."""
-DIFFERS = "Its script has come to something else than theirs in the steps before. The others go on"
+DIFFERS = "This worker diverged during its replay. It exits; training continues"
 NOTHING_MOVED: RecoveryFields = {"recomputed": 0, "recomputed_share": 0.0, "bytes_moved": 0}
 
 

@@ -19,7 +19,7 @@ def report_damage(folder: Path) -> str:
     is_ours = folders.is_remote(folder) or (folder / folders.MANIFEST_FILE).exists()
     damage = _damage_of(folder) if is_ours else _damage_of_deepspeed(folder)
     if damage:
-        log.warning(f"passing over {folder}, which is damaged: {damage}")
+        log.warning(f"skipping {folder}, which is damaged: {damage}")
     return damage
 
 

@@ -383,7 +383,7 @@ def find_resumable(
         manifest = read_manifest(newest)
         check_manifest(manifest, config, newest)
         if why := differs(manifest):
-            remedy = f"name another folder for this one, or go on from that one with --checkpoint.resume={newest}"
+            remedy = f"name another folder for this one, or resume from that one with --checkpoint.resume={newest}"
             raise ConfigError("checkpoint.folder", config.checkpoint.folder, f"has another training: {why}; {remedy}")
         return newest
     if run_folder is None:

@@ -76,7 +76,7 @@ def test_the_older_whole_one_is_taken_and_nothing_starts_over(write, file, harm,
     for find in ways:
         assert find() == older
         (told,) = capsys.readouterr().err.splitlines()
-        assert f"passing over {newest}, which is damaged: {file}" in told
+        assert f"skipping {newest}, which is damaged: {file}" in told
 
     folders.remove(older)
     for find in ways:

@@ -30,7 +30,7 @@ def test_the_report_names_them():
     assert devices_text(report.devices) == expected
     assert [(one["rank"], one["name"]) for one in as_json(report)["devices"]] == [(0, "cuda:0"), (1, "cuda:1")]
     assert "2 ranks on cuda" in page(report)
-    assert carriers_text(report.history) == "nccl in 2 of 3 steps, else links"
+    assert carriers_text(report.history) == "nccl in 2 of 3 steps, else built-in"
     assert build_report(build_history(MadeUpRun().events, CONFIG)).devices == ()
 
 

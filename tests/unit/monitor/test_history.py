@@ -126,6 +126,6 @@ def test_what_all_workers_report_of_a_generation_server_is_shown_once():
     assert [note.text for note in build_history(events).notes] == [f"step 3: {line}" for line in lines]
     assert headlines[2:5] == [
         "running; waits for a generation server: a, b",
-        "running; lost generation servers: b",
+        "running; failed generation servers: b",
         "running",
     ]
