@@ -9,6 +9,7 @@ validation:
   unrecognized_links: warn
   anchors: warn
 hooks: [docs/site_hooks.py]
+extra_css: [site.css]
 exclude_docs: |
   site_hooks.py
   __pycache__/

@@ -1,4 +1,4 @@
-"""ElasWave: distributed training that survives kill -9, bit for bit.
+"""ElasWave: fault-tolerant, elastic training for PyTorch, with bitwise identical results.
 
 The public names are re-exported lazily, so that planning and reporting start without torch.
 """

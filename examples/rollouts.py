@@ -26,7 +26,7 @@ args = parser.parse_args()
 
 
 def post(path, request):
-    """A server that is lost has a minute to come back."""
+    """A failed server has a minute to come back."""
     deadline = time.monotonic() + 60
     while True:
         try:

@@ -39,7 +39,7 @@ run: |
   cloud=$(sed -nE 's/.*"cloud": "(AWS|GCP|Azure)".*/\L\1/p' <<< "$SKYPILOT_CLUSTER_INFO")
   read -ra program <<< "$TRAIN"
   export PATH=~/training/bin:$PATH
-  # stop_together: SkyPilot replaces all machines when one is lost
+  # stop_together: SkyPilot replaces all machines when one fails
   exec torchrun --rdzv-backend=elaswave --rdzv-endpoint="$seeds" --rdzv-id="$SKYPILOT_TASK_ID" \
     --rdzv-conf="stop_together=true,${cloud:+spot_cloud=$cloud,}metadata_url=$METADATA_URL" \
     --nnodes="$SKYPILOT_NUM_NODES" --nproc-per-node="$((SKYPILOT_NUM_GPUS_PER_NODE > 0 ? SKYPILOT_NUM_GPUS_PER_NODE : 1))" \

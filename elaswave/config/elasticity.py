@@ -22,7 +22,7 @@ class Transport(StrEnum):
 
 
 class Collectives(StrEnum):
-    """`links`: the permanent connections between workers, which take over from a process group when one is lost."""
+    """`links`: the permanent connections between workers, which take over from a process group after a failure."""
 
     AUTO = "auto"
     LINKS = "links"
@@ -84,7 +84,7 @@ class Elasticity(Section):
     no replacement pod."""
     stop_together: Annotated[bool, Field(repr=False)] = False
     """A signal or notice to one node stops the whole job, which saves its step: for schedulers that start all nodes
-    again when one is lost. Otherwise only that node leaves."""
+    again when one fails. Otherwise only that node leaves."""
     spot_cloud: Annotated[Literal["", "aws", "gcp", "azure"], Field(repr=False)] = ""
     """`aws`, `gcp` or `azure`: every second, ask this cloud whether it is about to take the machine back, and treat
     that like SIGTERM. Empty: ask nobody."""

@@ -1,4 +1,4 @@
-"""Settings of how a model of layers is distributed: stages, plans, copies of shards, and device clocks."""
+"""Settings of pipeline parallelism: stages, plans, snapshots, and device clocks."""
 
 from enum import StrEnum
 from itertools import pairwise

@@ -1,4 +1,4 @@
-"""Settings that determine the bits of a run: the model, its data, the steps and the optimizer."""
+"""Settings that determine the results of a run: the model, its data, the steps and the optimizer."""
 
 from enum import StrEnum
 from typing import Annotated, Self

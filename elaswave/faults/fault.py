@@ -100,7 +100,7 @@ class Fault(Section):
     node: int | None = Field(default=None, ge=0)
     """Workers on this node; nodes count in order of their lowest rank."""
     holder: int | None = Field(default=None, ge=0)
-    """Workers that hold a copy of this rank's optimizer state."""
+    """Workers that hold a snapshot of this rank's optimizer state."""
     random: int | None = Field(default=None, ge=1)
     """Pick this many at random of those above, or of all."""
     victim: Victim = Victim.WORKER

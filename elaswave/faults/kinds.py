@@ -177,7 +177,7 @@ class Operations(StrEnum):
 
 
 class Wrong(Fault):
-    """The processor of the worker computes wrong results, from `step` to `until`."""
+    """Silent data corruption: the worker's processor computes wrong results, from `step` to `until`."""
 
     what: Literal["wrong"] = "wrong"
     operations: Operations = Operations.PRODUCTS

@@ -5,7 +5,7 @@
 #   kubectl create configmap elaswave --from-file=train.py
 #   kubectl apply -f launch/kubernetes/
 #
-# Put your script's arguments behind /job/train.py below. For a config, make the map with
+# Put your script's arguments after /job/train.py below. For a config, make the map with
 # --from-file=train.toml=configs/train/gpt_tiny.toml, and write -m, elaswave.train, --config=/job/train.toml there.
 #
 # More workers while it runs: apply a second JobSet with the same seeds and --rdzv-id, or, with JobSet's feature gate
@@ -82,7 +82,7 @@ spec:
                           key: secret
                     - name: ELASWAVE_RUNS
                       value: /runs
-                    # a job whose pods were all lost resumes; these hold where the script has not chosen itself
+                    # a job whose pods have all failed resumes; these hold where the script has not chosen itself
                     - {name: ELASWAVE_CHECKPOINT_EVERY_STEPS, value: "1000"}
                     - {name: ELASWAVE_CHECKPOINT_RESUME, value: auto}
                   ports:

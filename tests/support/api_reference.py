@@ -11,6 +11,8 @@ import elaswave
 from elaswave import errors
 from elaswave.engines.layers.handles import ModelHandle, OptimizerHandle
 from elaswave.handles import Handle, PipelineCalls
+from elaswave.lab.continual.classp import CLASSP
+from elaswave.lab.continual.ewc import ElasticSGD
 from elaswave.script.loop.evaluation import Evaluation
 from elaswave.script.loop.step import Step
 
@@ -37,7 +39,7 @@ def train(step):
 """
 HEAD = f"""# Python API
 
-Generated from the docstrings. The tests run every example, after these lines and inside `with ew.join() as job:`.
+Generated from the docstrings. The tests run every example after these lines; `job` comes from `ew.join()`.
 
 ```python
 {SETUP}```
@@ -79,6 +81,8 @@ ENTRIES = [
     Entry("OptimizerHandle", OptimizerHandle, "sharded", ("step", "lr")),
     Entry("ew.LayerSpec", elaswave.LayerSpec),
     Entry("ew.balance_experts", elaswave.balance_experts),
+    Entry("CLASSP", CLASSP),
+    Entry("ElasticSGD", ElasticSGD),
     Entry("ew.ElasWaveError", errors.ElasWaveError),
 ]
 

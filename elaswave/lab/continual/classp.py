@@ -20,6 +20,11 @@ class CLASSP(ByParameter):
     """Continual learning through adaptive selection of sparse parameters; use one optimizer for all tasks.
 
     The state of a parameter is "step", a number, and "grad_sum", the sum A.
+
+    Example:
+        from elaswave.lab.continual.classp import CLASSP
+
+        job.keep(model, CLASSP(model.parameters(), lr=0.1, threshold=1e-6))
     """
 
     state_names = ("grad_sum",)

@@ -159,6 +159,11 @@ class ElasticSGD(ByParameter):
 
     `per_sample`: use the last `fisher_steps` of a task only to measure: their gradients are means of squared gradients
     per sample (see `measures`), and weights don't change.
+
+    Example:
+        from elaswave.lab.continual.ewc import ElasticSGD
+
+        job.keep(model, ElasticSGD(model.parameters(), lr=0.1, strength=10, task_ends=[500]))
     """
 
     state_names = ("squares", "importance", "anchor")
