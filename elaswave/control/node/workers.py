@@ -68,6 +68,7 @@ class NodeWorkers:
     timeouts: Timeouts
     is_stopped: Callable[[int], bool]  # whether the process with this pid is in state T
     stacks_of: Callable[[int, bool], str] = lambda pid, is_silent: ""  # see `stacks.read`
+    is_launching: bool = False  # the launcher has no process yet: its fork server imports for all
     leaving: bool = False
     finished: bool = False
     report_is_due: bool = False  # the primary needs a new report
@@ -127,7 +128,8 @@ class NodeWorkers:
             for worker in self._workers.values()
             if worker.join is None and not worker.stands_by and not worker.has_ended
         ]
-        return len(unready) + sum(not start.killed for start in self._starting.values())
+        num_starting = len(unready) + sum(not start.killed for start in self._starting.values())
+        return self.expected_workers if self.is_launching else num_starting
 
     @property
     def has_left(self) -> bool:
@@ -341,6 +343,7 @@ class NodeWorkers:
         self.actions += [ToWorker(member.worker_id, msg.Spares(ready=ready)) for member in members]
 
     def expect(self, now: float, worker_id: str, pid: int) -> None:
+        self.is_launching = False
         if worker_id not in self._workers:
             self._starting[worker_id] = _StartingProcess(pid, since=now, running_at=now)
 

@@ -316,6 +316,10 @@ class NodeService:
             self._state_changed.wait_for(lambda: bool(answer) or self._stopped, STOP_TIMEOUT_S)
         return answer[0] if answer else None
 
+    def note_launching(self) -> None:
+        """Until the first `expect`, this node's workers count as starting, not as missing."""
+        self._post_to_thread(lambda core, now: setattr(core.workers, "is_launching", True))
+
     def expect(self, worker_id: str, pid: int) -> None:
         """Expect a started process to connect; it is killed when it takes too long, or is stopped."""
         self._post_to_thread(lambda core, now: core.workers.expect(now, worker_id, pid))

@@ -93,6 +93,8 @@ class ElasticAgent(LocalElasticAgent):
     def _start_workers(self, worker_group: WorkerGroup) -> dict[int, Any]:
         # torch's context starts each worker with this function
         processes.get_subprocess_handler = partial(WorkerProcess, self._program)  # type: ignore[assignment]
+        if isinstance(worker_group.spec.entrypoint, str):  # for a function, nobody reports the processes
+            self._handler.node().note_launching()
         with _keeping_sighup_ignored():
             pids = super()._start_workers(worker_group)
         if type(self._pcontext) is SubprocessContext:  # a function entry point keeps torch's own behaviour
@@ -234,6 +236,8 @@ class ElasticAgent(LocalElasticAgent):
         is_interrupt = self._notice.signal == signal.SIGINT
         is_at_rest = self._handler.node().at_rest()
         self._handler.node().leave(deadline, is_interrupt=is_interrupt, at_once=is_waiting)
+        if deadline.passed():
+            agent_log.error("not stopped after %.0f s, so killed; see elasticity.leave_timeout_s", deadline.timeout_s)
         if is_interrupt and is_at_rest:  # behind its training, a script reads no messages
             for rank in context.workers.ranks:
                 rank.process.send_signal(signal.SIGINT)

@@ -41,6 +41,15 @@ def test_who_is_stopped_is_killed_after_a_lease() -> None:
     assert given_up(workers, 104.9, 105.0) == {104.9: [], 105.0: [str(Evidence.STOPPED)]}
 
 
+def test_workers_count_as_starting_while_the_fork_server_imports() -> None:
+    """So the job waits for `start_timeout_s`, not only for `wait_for_workers_s`."""
+    workers = NodeWorkers(expected_workers=2, timeouts=TIMEOUTS, is_stopped=lambda _: False, is_launching=True)
+    assert workers.report().coming == 2
+    workers.expect(100.0, "a", 7)
+    workers.death_sign(101.0, "a", Evidence.LAUNCHER)
+    assert workers.report().coming == 0
+
+
 def test_who_has_introduced_itself_is_no_matter_of_this() -> None:
     workers = expecting({7})
     assert workers.connected(100.0, WorkerHello(version=1, worker_id="a", local_rank=0, spare=False), 7) is None
