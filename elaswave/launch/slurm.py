@@ -44,6 +44,7 @@ BATCH = "batch"  # name of the batch script's record; those of the nodes are num
 RUNNING = "running"
 STATUS_FILE = "status"  # the exit status for the batch script, which runs once more only to report it
 LOG_VARIABLES = ("ELASWAVE_SLURM_STDOUT", "ELASWAVE_SLURM_STDERR")
+RUNNING_STATES = ("RUNNING", "SIGNALING", "RESIZING")  # a signal to a failed node stays pending for a while
 
 EXIT_LEFT = 75  # `leave_status` of the recipe
 EXIT_STOPPED = 128 + signal.SIGTERM
@@ -173,21 +174,21 @@ class Allocation:
         with contextlib.suppress(OSError):
             write_file(self._folder / STATUS_FILE, str(status), is_durable=True)
             if _ask_slurm("scontrol", "requeue", self._id) is not None:
-                _ask_slurm("scontrol", "update", f"JobId={self._id}", "TimeLimit=2")
-                _ask_slurm("scontrol", "update", f"JobId={self._id}", "NumNodes=1-1", "NumTasks=1", "NumCPUs=1")
+                smallest = "TimeLimit=2", "NumNodes=1-1", "NumTasks=1", "NumCPUs=1"
+                _ask_slurm("scontrol", "update", f"JobId={self._id}", *smallest)  # if refused, it only waits longer
                 return True
         _ask_slurm("scancel", self._id)
         return False
 
     def _is_running(self) -> bool:
         """False once Slurm ends the job itself; `scontrol requeue` would revive a cancelled one."""
-        return self._squeue("%T") == "RUNNING"
+        return self._squeue("%T") in RUNNING_STATES
 
     def time_limit(self) -> Deadline | None:
         """None if there is none, or if Slurm ends the job already."""
         state, _, time_left = self._squeue("%T %L").partition(" ")
         fields = time_left.replace("-", ":").split(":")
-        if state != "RUNNING" or not all(field.isdigit() for field in fields):
+        if state not in RUNNING_STATES or not all(field.isdigit() for field in fields):
             return None
         units_s = (1, 60, 3600, 86400)
         return Deadline(sum(int(field) * unit_s for field, unit_s in zip(reversed(fields), units_s, strict=False)))
@@ -225,7 +226,7 @@ def _ask_slurm(*command: str) -> str | None:
             command, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S, check=True
         ).stdout.strip()
     except (OSError, subprocess.SubprocessError) as error:
-        log.error(f"error: {error} {getattr(error, 'stderr', None) or ''}".strip())
+        log.warning(f"{' '.join(command)} has failed: {getattr(error, 'stderr', None) or error}".strip())
         return None
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, blocked)

@@ -120,7 +120,7 @@ def main() -> int:
     known = list(dict.fromkeys(scenario[column] for column in range(3) for scenario in SCENARIOS))
     parser = argparse.ArgumentParser(prog="make clusters", description=__doc__)
     parser.add_argument("--folder", type=Path, required=True, help="for installed programs, and the files of the jobs")
-    parser.add_argument("--jobs", type=int, default=3, help="scenarios at once; they mostly wait")
+    parser.add_argument("--jobs", type=int, default=5, help="scenarios at once; they mostly wait")
     parser.add_argument("only", nargs="*", help=f"by default all: {' '.join(known)}")
     arguments = parser.parse_args()
     words = set(" ".join(arguments.only).replace(",", " ").split()) - {"*"}

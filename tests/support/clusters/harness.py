@@ -17,7 +17,7 @@ from elaswave.run.event_files import Follower
 
 ROOT = Path(__file__).parents[3]
 TIMEOUT_S = 400.0
-POLL_S = 0.5
+POLL_S = 1.0
 RESULT = re.compile(r"^(?:bits|loss) \S+$", re.MULTILINE)
 
 SCRIPTS = {

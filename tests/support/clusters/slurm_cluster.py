@@ -19,6 +19,7 @@ NAMES = "".join(f"{address(index)} {name}\n" for index, name in enumerate(HOSTS)
 GPUS = 2  # per node; Slurm only needs device files for them
 CPUS = 2
 GRACE_S = 45
+ACTIVE_STATES = ("PENDING", "RUNNING", "SIGNALING", "RESIZING", "COMPLETING")
 
 CONFIG = f"""
 ClusterName=test
@@ -37,7 +38,6 @@ DefMemPerCPU=100
 GresTypes=gpu
 MpiDefault=none
 SlurmdParameters=config_overrides
-SlurmdTimeout=30
 SchedulerParameters=batch_sched_delay=0,sched_interval=3
 PreemptType=preempt/partition_prio
 PreemptMode=REQUEUE
@@ -90,6 +90,10 @@ class Cluster:
         self._hosts.router.cut([[index], [other for other in range(len(HOSTS)) if other != index]])
         kill_session(self._nodes[node])
 
+    def mark_down(self, node: str) -> None:
+        """As Slurm does when a node hasn't answered for five minutes."""
+        self.ask("scontrol", "update", f"NodeName={node}", "State=DOWN", "Reason=failed")
+
     def submit(self, options: list[str], program: list[str], **variables: str) -> "Job":
         recipe = str(ROOT / "launch/slurm.sbatch")
         return Job(self, self.ask("sbatch", "--parsable", *options, recipe, *program, **variables))
@@ -125,7 +129,7 @@ class Job:
         def is_met():
             fields = self.fields()
             value = condition()
-            assert value or fields["JobState"] in ("PENDING", "RUNNING", "COMPLETING"), (
+            assert value or fields["JobState"] in ACTIVE_STATES, (
                 f"the job is {fields['JobState']} ({fields['ExitCode']}) before {what}"
             )
             return value
@@ -137,19 +141,20 @@ class Job:
         before = len(self.steps())
         self.wait(lambda: len(self.steps()) >= before + count, f"{count} more steps in the log")
 
-    def wait_requeued(self, restarts: int = 1) -> None:
-        def is_pending() -> bool:
+    def wait_requeued(self) -> None:
+        def is_requeued() -> bool:
             fields = self.fields()
-            return (fields["JobState"], fields["Restarts"]) == ("PENDING", str(restarts))
+            return fields["Restarts"] == "1" and fields["JobState"] != "COMPLETING"
 
-        self.wait(is_pending, "it is requeued")
+        self.wait(is_requeued, "it is requeued")
 
     def release(self) -> None:
-        """Slurm holds a requeued job back for two minutes."""
-        self.update("StartTime=now")
+        """Slurm holds most requeued jobs back for two minutes."""
+        with contextlib.suppress(AssertionError):  # this one has started
+            self.update("StartTime=now")
 
     def wait_ended(self, state: str, restarts: int) -> dict[str, str]:
-        until(lambda: self.fields()["JobState"] not in ("PENDING", "RUNNING", "COMPLETING"), "the end of the job")
+        until(lambda: self.fields()["JobState"] not in ACTIVE_STATES, "the end of the job")
         fields = self.fields()
         seen = fields["JobState"], int(fields["Restarts"])
         assert seen == (state, restarts), f"the job is {seen[0]} after {seen[1]} restarts, not {state} after {restarts}"

@@ -9,6 +9,7 @@ from pathlib import Path
 from support.clusters.harness import ROOT, SCRIPTS, Scenario, committed_steps, events_of, references, text_of
 from support.clusters.slurm_cluster import CPUS, GPUS, Cluster, Job, cluster_in
 
+OWN_LOOP = "own-loop"
 DDP = "unedited-ddp"
 SAVE_S = 5  # long enough to show whether Slurm lets the job save
 
@@ -53,6 +54,7 @@ def dead_node(cluster: Cluster, kind: str) -> str:
     needs_all = {"MIN_NODES": "", "ELASWAVE_SETTINGS": "--elasticity.wait_for_workers_s=30"} if kind == DDP else {}
     job = start(cluster, kind, **needs_all)
     cluster.power_off("n2")
+    cluster.mark_down("n2")
     if needs_all:
         return resume_to_end(job, kind)
     job.wait_steps(4)
@@ -61,22 +63,39 @@ def dead_node(cluster: Cluster, kind: str) -> str:
     return check_result(job, kind)
 
 
-def start_and_lose_first_node(cluster: Cluster, kind: str, *options: str) -> Job:
-    job = start(cluster, kind, *options)
-    cluster.power_off(job.fields()["BatchHost"])
+def start_without_first_node(cluster: Cluster, kind: str) -> Job:
+    """Slurm notices that at once; but for the own loop only when the job has ended."""
+    job = start(cluster, kind)
+    assert job.fields()["BatchHost"] == "n1"
+    cluster.power_off("n1")
+    if kind != OWN_LOOP:
+        cluster.mark_down("n1")
     job.wait_steps(4)
     return job
 
 
+def wait_released(job: Job) -> None:
+    job.wait(lambda: job.cluster.ask("sinfo", "-h", "-p", "low", "-n", "n2", "-o", "%T") == "idle", "its node is free")
+    job.cluster.mark_down("n1")
+
+
 def dead_first_node(cluster: Cluster, kind: str) -> str:
-    job = start_and_lose_first_node(cluster, kind)
+    job = start_without_first_node(cluster, kind)
     hurry(cluster)
+    wait_released(job)
     job.wait_requeued()
-    log_at_end = text_of(job.log)
     job.release()
-    assert job.wait_ended("COMPLETED", restarts=1)["NumNodes"] == "1"
-    assert text_of(job.log) == log_at_end, "the batch script has done more than to report the exit status"
-    return f"log continues, nodes released, COMPLETED, {check_result(job, kind)}"
+    fields = job.wait_ended("COMPLETED", restarts=1)
+    assert fields["NumNodes"] == "1" or kind != OWN_LOOP  # without accounting, Slurm can't change a job twice
+    assert len(committed_steps(cluster.folder)) == 1, "the batch script has done more than to report the exit status"
+    return f"log continues, nodes released, {check_result(job, kind)}"
+
+
+def first_node_then_notice(cluster: Cluster, kind: str) -> str:
+    job = start_without_first_node(cluster, kind)
+    cluster.ask("scancel", "--signal=TERM", job.number)
+    wait_released(job)
+    return resume_to_end(job, kind)
 
 
 def run_out_of_time(job: Job) -> None:
@@ -90,12 +109,6 @@ def run_out_of_time(job: Job) -> None:
 def time_limit(cluster: Cluster, kind: str) -> str:
     """The own loop takes longer to save than `leave_timeout_s`."""
     job = start(cluster, kind, "--time=30", SAVE_S="25")
-    run_out_of_time(job)
-    return resume_to_end(job, kind)
-
-
-def first_node_then_time_limit(cluster: Cluster, kind: str) -> str:
-    job = start_and_lose_first_node(cluster, kind, "--time=30")
     run_out_of_time(job)
     return resume_to_end(job, kind)
 
@@ -149,7 +162,7 @@ def joined(cluster: Cluster, kind: str) -> str:
 def save_too_slow(cluster: Cluster, kind: str) -> str:
     """The job says so at its first checkpoint, and is requeued in time although the save of its stop doesn't end."""
     settings = {"SAVE_S": "12", "NOTICE_S": "10", "ELASWAVE_CHECKPOINT_EVERY_STEPS": "5"}
-    job = start(cluster, kind, "--time=30", **settings)
+    job = start(cluster, kind, "--time=30", ELASWAVE_SETTINGS="--elasticity.leave_timeout_s=600", **settings)
     assert text_of(job.log).count("a stop may not be saved in time") == 1
     (cluster.folder / "stall").touch()
     run_out_of_time(job)
@@ -204,13 +217,13 @@ def _on_own_cluster(scenario, variant: str, folder: Path) -> str:
 _VARIANTS = {
     dead_node: SCRIPTS,
     dead_first_node: SCRIPTS,
-    first_node_then_time_limit: SCRIPTS,
+    first_node_then_notice: SCRIPTS,
     preempted_with_grace: SCRIPTS,
     preempted: SCRIPTS,
     time_limit: SCRIPTS,
     cancelled: SCRIPTS,
     joined: SCRIPTS,
-    save_too_slow: ["own-loop"],
+    save_too_slow: [OWN_LOOP],
     config_job: ["config"],
     whole_nodes: ["script"],
 }

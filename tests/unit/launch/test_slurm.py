@@ -92,6 +92,7 @@ def ended(tmp_path, monkeypatch):
         (["never started", 1], {"saved": "checkpoint"}, 1, False),  # it would be so again and again
         ([FAILED, FAILED, 1], {"saved": "checkpoint"}, 143, True),
         ([143, 143], {"saved": "checkpoint"}, 143, True),
+        ([FAILED, 143], {"saved": "checkpoint", "state": "SIGNALING"}, 143, True),
         ([138, 137], {"saved": "checkpoint"}, 143, True),
         ([75, 143], {"saved": "checkpoint"}, 143, True),  # the notice has reached them in different steps
         ([75, 75], {"saved": "checkpoint"}, 143, True),
