@@ -379,7 +379,8 @@ class Elastic(_AnyTrainer):
                 super()._move_model_to_device(model, self.args.device)
         if self.__job is None or not loop_of(self.__job).is_between_batches:
             return plain_loop()
-        return evaluate(self, self.__job, dataloader, plain_loop, rollouts.servers_of(self))
+        servers = rollouts.servers_of(self)
+        return evaluate(self, self.__job, dataloader, plain_loop, servers, generates=rollouts.generates(self))
 
     # -- files -------------------------------------------------------------------------------------------------
 

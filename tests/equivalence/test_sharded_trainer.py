@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from support.lazy import needs
 from support.training import ROOT, MiniJob, Starter
+from support.trl_runs import WoundedRun
 
 from elaswave.launch.launcher.started_script import StartedScript
 
@@ -32,8 +33,8 @@ def zero(stage: int, **more: object) -> dict[str, object]:
 @pytest.fixture(scope="module")
 def warm() -> Iterator[Starter]:
     optional = ["deepspeed"] if find_spec("deepspeed") else []  # accelerate imports it where it is installed
-    trainers = "trl.trainer.sft_trainer", "trl.trainer.dpo_trainer"
-    process = Starter(*trainers, "transformers.models.llama.modeling_llama", *optional)
+    trainers = "trl.trainer.sft_trainer", "trl.trainer.dpo_trainer", "trl.trainer.grpo_trainer"
+    process = Starter("support.fake_vllm", *trainers, "transformers.models.llama.modeling_llama", *optional)
     yield process
     process.close()
 
@@ -115,3 +116,20 @@ CASES = {
 def test_a_recipe_survives_failures(case, warm: Starter, tmp_path: Path):
     arguments, die, variables = CASES[case]
     check_against_one_process(warm, tmp_path, arguments, die, **variables)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("servers", "arguments", "die"),
+    [
+        (2, {"num_iterations": 2, "deepspeed": zero(3)}, "send 3, loss 4"),
+        (0, {"lora": True, "beta": 0.1, "fsdp": True, "eval_strategy": "steps", "eval_steps": 2}, "reward 2, loss 3"),
+        (0, {"kind": "dpo", "fsdp": True}, "loss 2"),
+    ],
+    ids=["GRPO with servers", "GRPO that generates itself", "online DPO"],
+)
+def test_a_sharded_model_learns_from_what_it_generates(servers, arguments, die, warm: Starter, tmp_path: Path):
+    with WoundedRun(warm, tmp_path, workers=3, servers=servers, per_device_eval_batch_size=4, **arguments) as run:
+        run.train(die=die)
+        assert run.kills == len(die.split(","))
+        run.check_against_one_process()

@@ -110,7 +110,8 @@ def make_trainer(kind="grpo", servers="", lora=False, dropout=0.1, prompts=32, b
 
 
 def bits_of(model):
-    return hashlib.sha256(b"".join(part.numpy().tobytes() for part in model.state_dict().values())).hexdigest()[:16]
+    parts = (part.full_tensor() if hasattr(part, "full_tensor") else part for part in model.state_dict().values())
+    return hashlib.sha256(b"".join(part.numpy().tobytes() for part in parts)).hexdigest()[:16]
 
 
 def log_of(trainer):

@@ -2,25 +2,31 @@
 
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from functools import partial
 from typing import Any
 
 from torch.utils.data import IterableDataset
 from transformers.trainer_utils import EvalLoopOutput
 
 from elaswave.base.device import copy_to_device, fetch
+from elaswave.integrations.trainer.generation import whole_weights
 from elaswave.integrations.trainer.metrics import metric_lists
-from elaswave.integrations.trainer.steps import leave_if_abandoned
+from elaswave.integrations.trainer.steps import StepAbandoned, leave_if_abandoned
 from elaswave.job import Job, loop_of
 from elaswave.script.replay.replay import ReplayKind
 
 PREDICTIONS_MAX = 1 << 20  # bytes of an evaluation's predictions that the journal has; metrics are always there
 
 
-def evaluate(trainer: Any, job: Job, dataloader: Any, plain_loop: Callable[[], Any], servers: Any) -> Any:
+def evaluate(
+    trainer: Any, job: Job, dataloader: Any, plain_loop: Callable[[], Any], servers: Any, *, generates: bool
+) -> Any:
     """The output of `plain_loop`, the Trainer's own evaluation; a replay takes it from the journal.
 
-    `servers`: the pool that the trainer generates with, or None.
+    Args:
+        servers: the pool that the trainer generates with, or None.
+        generates: the forward passes of its batches differ in number.
     """
     replay = loop_of(job).replay
     if replay.is_following:
@@ -33,12 +39,13 @@ def evaluate(trainer: Any, job: Job, dataloader: Any, plain_loop: Callable[[], A
         return EvalLoopOutput(*output)
     loader = getattr(dataloader, "base_dataloader", dataloader)
     is_stream = isinstance(loader.dataset, IterableDataset)
+    weights = partial(whole_weights, trainer, job) if generates else nullcontext
     with replay.unrecorded(), ExitStack() as stack:
         if servers is not None:
             stack.enter_context(servers.serving(job))
-            servers.update_weights_for_all(job)
-        if not is_stream:
-            stack.enter_context(_shared_predictions(trainer, job, loader))
+            with weights():
+                servers.update_weights_for_all(job)
+        stack.enter_context(weights() if is_stream else _shared_predictions(trainer, job, loader, weights))
         output = plain_loop()
     replay.record(
         ReplayKind.EVALUATION, lambda: replay.encode([*output, dict(metric_lists(trainer, "eval"))], PREDICTIONS_MAX)
@@ -47,8 +54,11 @@ def evaluate(trainer: Any, job: Job, dataloader: Any, plain_loop: Callable[[], A
 
 
 @contextmanager
-def _shared_predictions(trainer: Any, job: Job, loader: Any) -> Iterator[None]:
-    """In this context the Trainer's loop gets predictions that all workers have computed together."""
+def _shared_predictions(trainer: Any, job: Job, loader: Any, weights: Callable[[], Any]) -> Iterator[None]:
+    """In this context the Trainer's loop gets predictions that all workers have computed together.
+
+    `weights` returns the context of each batch.
+    """
     predict = trainer.prediction_step
     process_logits = trainer.preprocess_logits_for_metrics
     predictions = deque[Any]()
@@ -62,10 +72,11 @@ def _shared_predictions(trainer: Any, job: Job, loader: Any) -> Iterator[None]:
         if not predictions:
             shared = job.share(loader)
             for batch in shared:
-                loss, logits, labels = predict(model, batch, loss_only, ignore_keys=ignore_keys)
-                if process_logits is not None and logits is not None:
-                    logits = process_logits(logits, labels)
-                shared.collect((fetch((loss, logits, labels)), dict(metrics)))
+                with suppress(StepAbandoned), weights():  # the job notices the failure after the batch
+                    loss, logits, labels = predict(model, batch, loss_only, ignore_keys=ignore_keys)
+                    if process_logits is not None and logits is not None:
+                        logits = process_logits(logits, labels)
+                    shared.collect((fetch((loss, logits, labels)), dict(metrics)))
                 metrics.clear()
             leave_if_abandoned(job)
             predictions.extend(shared.collected)

@@ -18,6 +18,11 @@ TAKEN = "elaswave"
 
 transformers ignores that field without `fsdp`, and a field outlives `dataclasses.replace`, pickles and JSON.
 """
+REFUSED_OF_TRL = {
+    "ds3_gather_for_generation": (False, "each worker generates with the whole weights here; leave it out"),
+    "cast_lm_head_to_fp32": (True, "would convert a sharded layer; leave it out"),
+}
+"""By argument: the value that is refused for a sharded model, and why."""
 
 
 def take_sharding(args: Any) -> Sharding | None:
@@ -31,6 +36,9 @@ def take_sharding(args: Any) -> Sharding | None:
     sharding = _read(args.fsdp_config.get(TAKEN) if isinstance(args.fsdp_config, Mapping) else None)
     if sharding is None:
         return None
+    for name, (refused, why) in REFUSED_OF_TRL.items():
+        if getattr(args, name, None) is refused:
+            raise ConfigError(f"TrainingArguments.{name}", refused, why)
     if sharding.clip_norm is not None:
         args.max_grad_norm = sharding.clip_norm
     return _with_precision(sharding, args)

@@ -12,6 +12,7 @@ from elaswave.integrations import launched
 from elaswave.integrations.sharding.model import open_mesh, shard_model
 from elaswave.integrations.sharding.optimizers import make_optimizer, make_scheduler
 from elaswave.integrations.sharding.request import Sharding
+from elaswave.integrations.trainer.generation import prepare_generation
 from elaswave.integrations.trainer.progress import other_modules
 from elaswave.job import Job
 
@@ -34,6 +35,7 @@ def shard_models(trainer: Any, job: Job, sharding: Sharding, max_steps: int) -> 
     sharding = replace(sharding, activation_checkpointing=sharding.activation_checkpointing and not recomputes)
     others = other_modules(trainer).values()
     shard_model(trainer.model, sharding, mesh, optimizers=[trainer.optimizer] if trainer.optimizer else [])
+    prepare_generation(trainer.model, job, reshards=sharding.reshard_after_forward)
     _create_optimizer(trainer, sharding, max_steps)
 
     trained = {parameter for group in trainer.optimizer.param_groups for parameter in group["params"]}
@@ -47,6 +49,7 @@ def shard_models(trainer: Any, job: Job, sharding: Sharding, max_steps: int) -> 
         # It may have other blocks, and no backward pass frees them.
         of_model = replace(sharding, block_classes=(), reshard_after_forward=True, activation_checkpointing=False)
         shard_model(model, of_model, mesh, optimizers=[trainer.optimizer])
+        prepare_generation(model, job, reshards=True)
     return large
 
 

@@ -7,7 +7,7 @@ then, and most of a step's time goes into them.
 
 import copy
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -18,8 +18,9 @@ from torch.utils.data import IterableDataset
 from elaswave.base.log import worker_log
 from elaswave.errors import ConfigError
 from elaswave.integrations.launched import role
+from elaswave.integrations.trainer.generation import whole_weights
 from elaswave.integrations.trainer.metrics import is_trl_trainer, metric_lists
-from elaswave.integrations.trainer.steps import TrainerSteps
+from elaswave.integrations.trainer.steps import StepAbandoned, TrainerSteps
 from elaswave.integrations.trl.metrics import (
     BatchMetrics,
     add_metrics,
@@ -79,6 +80,12 @@ def servers_of(trainer: Any) -> Any:
     return pool_of(trainer)
 
 
+def generates(trainer: Any) -> bool:
+    """Whether this is one of TRL's trainers that learn from what they generate."""
+    methods = "_generate_and_score_completions", "_calculate_rewards_from_functions"
+    return is_trl_trainer(trainer) and (uses_servers(trainer.args) or any(hasattr(trainer, name) for name in methods))
+
+
 def steps_of(trainer: Any, job: Job, workers: int, checkpoint: str | None) -> TrainerSteps:
     """What computes the steps of a training, which goes on from `checkpoint` if there is one."""
     args = trainer.args
@@ -127,6 +134,7 @@ class Rollouts(TrainerSteps):
         self._job = job
         self._servers = servers_of(trainer)
         self._table = dict[str, Any]()
+        self._whole_weights = ExitStack()  # of a sharded model, while a batch generates
 
     @contextmanager
     def training(self) -> Iterator[None]:
@@ -159,7 +167,8 @@ class Rollouts(TrainerSteps):
         trainer = self._trainer
         loop = loop_of(self._job)
         if self._servers is not None and self._generates_in(step):
-            self._servers.update_weights_for_all(self._job)
+            with whole_weights(trainer, self._job):
+                self._servers.update_weights_for_all(self._job)
         if hasattr(trainer, "_last_loaded_step"):
             trainer._last_loaded_step = -1  # a replay may have given a colocated vLLM its untrained weights
         lists = metric_lists(trainer)
@@ -170,9 +179,11 @@ class Rollouts(TrainerSteps):
                 give_zero_gradients(loop.kept.parameters())
                 continue
             self._table = {}
-            completions, tokens = self._compute_rollout(model, step, inputs)
-            metrics = take_metrics(metric_lists(trainer))
-            step.collect(BatchMetrics(metrics=metrics, completions=completions, tokens=tokens, table=self._table))
+            with suppress(StepAbandoned), self._whole_weights:  # the job notices the failure after the batch
+                self._whole_weights.enter_context(whole_weights(trainer, self._job))
+                completions, tokens = self._compute_rollout(model, step, inputs)
+                metrics = take_metrics(metric_lists(trainer))
+                step.collect(BatchMetrics(metrics=metrics, completions=completions, tokens=tokens, table=self._table))
 
     def _compute_rollout(self, model: Any, step: Step, inputs: Any) -> tuple[int, int]:
         """Compute a batch; returns the size of its generation and its tokens, by which numbers are weighted."""
@@ -269,8 +280,6 @@ class ScoredRollouts(Rollouts):
             loop_of(self._job).once.reseed(step.number, step.batch_number)  # dropout differs from step to step
         self._compute_batch(model, step, inputs)
         parts: Any = trainer._buffered_inputs
-        if "num_items_in_batch" in parts[0] and getattr(trainer, "loss_type", None) in PER_TOKEN_LOSSES:
-            step.weigh(parts[0]["num_items_in_batch"].clamp(min=1))
         used = [parts[(use.micro_step + number) % len(parts)] for number in range(self.micro_steps)]
         tokens = torch.stack([part["completion_mask"].sum() for part in used]).sum()
         self._current = None
@@ -288,8 +297,11 @@ class ScoredRollouts(Rollouts):
         span = Span(step.number - use.steps_before, step.number + use.steps_after)
         name = f"rollout-{step.epoch}-{use.generation}"
         rollout = once.get_shared(name, span, partial(self._new_rollout, inputs), self._saved_rollouts)
+        self._whole_weights.close()  # the passes that follow are the same on all workers
         once.reseed(span.first, use.generation, 0)  # all its steps shuffle it alike before they take their parts
         trainer._step = use.micro_step
+        if "num_items_in_batch" in rollout["inputs"] and getattr(trainer, "loss_type", None) in PER_TOKEN_LOSSES:
+            step.weigh(rollout["inputs"]["num_items_in_batch"].clamp(min=1))
         if use.is_first:
             add_metrics(metric_lists(trainer), rollout["metrics"])
             trainer.state.num_input_tokens_seen += rollout["tokens"]

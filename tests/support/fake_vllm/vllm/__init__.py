@@ -23,7 +23,8 @@ def _connect(info):
 
 def _broadcast(iterator, group, src, post_iter_func):
     for item in iterator:
-        group.link.sendall(post_iter_func(item).detach().contiguous().view(torch.uint8).numpy().tobytes())
+        copy = post_iter_func(item).detach().contiguous().clone()  # FSDP2 can't free what numpy has seen
+        group.link.sendall(copy.view(torch.uint8).numpy().tobytes())
         after_tensor()
 
 

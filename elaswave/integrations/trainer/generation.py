@@ -1,0 +1,91 @@
+"""Generation with a sharded model.
+
+A sharded forward pass needs all workers, but each generates another number of tokens, or none if its result is kept.
+So all gather the whole weights first, as TRL does with ZeRO-3, and then each generates by itself.
+"""
+
+import functools
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from torch import nn
+
+from elaswave.errors import ConfigError
+from elaswave.integrations.trainer.progress import other_modules
+from elaswave.integrations.trainer.steps import StepAbandoned
+from elaswave.job import Job, loop_of
+
+
+@dataclass(slots=True)
+class Gathering:
+    """Of a sharded model; `reshards`: otherwise its blocks free their weights after each forward pass."""
+
+    reshards: bool
+    is_whole: bool = False
+
+
+_sharded = WeakKeyDictionary[nn.Module, Gathering]()
+
+
+def prepare_generation(model: Any, job: Job, *, reshards: bool) -> None:
+    """A model has been sharded: from now on, all workers call its `generate` together."""
+    if model in _sharded:
+        return
+    gathering = _sharded[model] = Gathering(reshards)
+    if not hasattr(model, "generate"):
+        return
+    plain_generate = model.generate
+
+    @functools.wraps(plain_generate)
+    def generate(*args: Any, **options: Any) -> Any:
+        if loop_of(job).is_computing and not gathering.is_whole and not loop_of(job).replay.is_on:
+            why = "generates in training_step, which with a sharded model is elastic only in GRPO, RLOO and online DPO"
+            raise ConfigError("trainer", type(model).__name__, why)
+        with _gathered(job, [model]):
+            return plain_generate(*args, **options | {"synced_gpus": False})
+
+    model.generate = generate
+
+
+@contextmanager
+def whole_weights(trainer: Any, job: Job) -> Iterator[None]:
+    """All workers enter this together; in it, the forward passes of a trainer's models need no other worker.
+
+    Raises StepAbandoned if a worker has failed: nothing must be generated, sent or kept with what was gathered.
+    """
+    with _gathered(job, [trainer.model, *other_modules(trainer).values()] if trainer.model in _sharded else ()):
+        yield
+
+
+@contextmanager
+def _gathered(job: Job, models: Iterable[nn.Module]) -> Iterator[None]:
+    models = [model for model in models if model in _sharded and not _sharded[model].is_whole]
+    with ExitStack() as stack:
+        for model in models:
+            stack.callback(_set_whole, model, is_whole=False)
+            _set_whole(model, is_whole=True)
+        if models:
+            engine: Any = loop_of(job).engine
+            engine.communicate(engine.confirm_results)  # a device has only queued the gathers
+            if engine.has_lost_member or engine.loop.step_is_abandoned:
+                raise StepAbandoned
+        yield
+
+
+def _set_whole(model: nn.Module, *, is_whole: bool) -> None:
+    from torch.distributed.fsdp import FSDPModule
+
+    gathering = _sharded[model]
+    gathering.is_whole = is_whole
+    for module in model.modules():
+        if not isinstance(module, FSDPModule):
+            continue
+        if module is not model:  # the root keeps its weights after a forward pass in any case
+            module.set_reshard_after_forward(gathering.reshards and not is_whole, recurse=False)
+        if is_whole:
+            module.unshard()
+        else:
+            module.reshard()
