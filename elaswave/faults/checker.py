@@ -98,9 +98,15 @@ def _missing_steps(record: RunRecord, steps: Sequence[int]) -> Iterator[str]:
     finished = any(event.get("reason") == "finished" for event in record.all(Kind.LEFT))
     last = record.settings.training.steps if finished else max(steps, default=0)
     first = min(steps, default=last + 1) if record.settings.checkpoint.resume else 1
+    loaded = _steps_after_loading(record)
     for before, after in pairwise([first - 1, *steps, last + 1]):
-        if after - before > 1:
+        if after - before > 1 and after not in loaded:
             yield f"nobody has committed steps {before + 1} to {after - 1}"
+
+
+def _steps_after_loading(record: RunRecord) -> set[int]:
+    """Those that follow a checkpoint which the script has loaded itself."""
+    return {event["step"] for event in record.commits if event.get("loaded")}
 
 
 def _miscounted(ballots: Sequence[Event], num_micro_batches: int, num_layers: int) -> Iterator[str]:
@@ -123,6 +129,7 @@ def _miscounted(ballots: Sequence[Event], num_micro_batches: int, num_layers: in
 
 def _lost_commits(record: RunRecord) -> Iterator[str]:
     """A worker commits every step in order, and a recovery takes back at most one step."""
+    loaded = _steps_after_loading(record)
     newest: dict[int, int] = {}
     for event in record.commits:
         newest[event["epoch"]] = max(event["step"], newest.get(event["epoch"], 0))
@@ -131,7 +138,7 @@ def _lost_commits(record: RunRecord) -> Iterator[str]:
         adopted_step = None  # that others had committed when this worker recovered; it may record that afterwards
         for event in events:
             if event["kind"] == Kind.STEP_COMMITTED:
-                if last_step is not None and event["step"] not in (last_step + 1, adopted_step):
+                if last_step is not None and event["step"] not in (last_step + 1, adopted_step, *loaded):
                     yield f"worker {worker_id} commits step {event['step']} after step {last_step}"
                 last_step = event["step"]
                 adopted_step = None

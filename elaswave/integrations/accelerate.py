@@ -2,15 +2,16 @@
 
 A step has `gradient_accumulation_steps` batches of the loader for each worker that the job starts with, whichever
 workers compute them later. `backward` finds out whether the step is complete; only then do optimizers and schedulers
-step.
+step. With a plugin for FSDP or DeepSpeed, `prepare` shards the models: see `accelerate_sharded`.
 """
 
 import os
-from collections.abc import Callable
-from contextlib import nullcontext
+import shutil
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from functools import wraps
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import accelerate
 import torch
@@ -24,14 +25,18 @@ from elaswave.integrations.batchwise import (
     POSITION_FILE,
     BatchwiseTraining,
     Loader,
+    check_script_state,
     read_position,
-    refuse_explicit_state,
     write_position,
 )
 from elaswave.integrations.launched import role
 from elaswave.integrations.releases import check_releases
+from elaswave.integrations.sharding.variables import asks_for_sharding, take_variables
 from elaswave.job import Job
 from elaswave.launch import successor
+
+if TYPE_CHECKING:
+    from elaswave.integrations.accelerate_sharded import ShardedModels
 
 __all__ = ["Accelerator"]
 
@@ -39,13 +44,11 @@ if not launched.is_hiding_deferred:
     launched.hide_launcher()  # before a script asks for a device
 
 REFUSED_ARGUMENTS = {  # arguments that are not elastic, and what to do instead
-    "deepspeed_plugin": launched.DEEPSPEED_REFUSAL,
-    "deepspeed_plugins": launched.DEEPSPEED_REFUSAL,
-    "fsdp_plugin": launched.FSDP_REFUSAL,
     "megatron_lm_plugin": "leave it out, or see docs/model.md for models that don't fit",
     "torch_tp_plugin": "every worker computes whole batches; leave it out",
-    "parallelism_config": "every worker computes whole batches; leave it out",
 }
+STAGING_FOLDER = ".elaswave-shards"  # beside the checkpoints
+PLUGINS = ("fsdp_plugin", "deepspeed_plugin", "deepspeed_plugins", "parallelism_config")
 
 
 class Accelerator(accelerate.Accelerator):
@@ -60,18 +63,22 @@ class Accelerator(accelerate.Accelerator):
         if launched.is_hiding_deferred:
             launched.hide_launcher()
         launched.check_launcher()
-        refuse_explicit_state(job)
+        self.__sharded = _take_sharded_models(more)
+        check_script_state(job, is_sharded=self.__sharded is not None)
         for name, why in REFUSED_ARGUMENTS.items():
             if more.get(name) is not None:
                 raise ConfigError(f"Accelerator.{name}", type(more[name]).__name__, why)
-        launched.refuse_sharding_variables()
         super().__init__(*args, **more)
         config = self.dataloader_config
         for name in ("split_batches", "dispatch_batches"):
             if getattr(config, name):
                 text = "a step has whole batches of the loader; leave it out"
                 raise ConfigError(f"DataLoaderConfiguration.{name}", True, text)
+        if self.__sharded is not None:
+            self.__sharded.configure(self)
         self.__job = launched.hold_job(job, seed)
+        if self.__sharded is not None:
+            self.__sharded.join(self.__job, self.device)
         self.job = self.__job  # for scripts
         fallback_seed = 0 if job is None and seed is None else self.__job.member.config.training.seed
         self.__training = BatchwiseTraining(
@@ -130,9 +137,10 @@ class Accelerator(accelerate.Accelerator):
 
     def prepare(self, *args: Any, **more: Any) -> Any:
         """See accelerate. The job also keeps these objects, so that new workers get their state."""
-        prepared = super().prepare(*args, **more)
+        objects = args if self.__sharded is None else self.__sharded.shard(args)
+        prepared = super().prepare(*objects, **more)
         kinds = torch.nn.Module | torch.optim.Optimizer | LRScheduler
-        self.__training.keep(*(argument for argument in args if isinstance(argument, kinds)))
+        self.__training.keep(*(given for given in objects if isinstance(given, kinds)))
         if self.scaler is not None:
             self.__job.keep(self.scaler)
         return prepared
@@ -150,8 +158,9 @@ class Accelerator(accelerate.Accelerator):
             raise ConfigError("DataLoader.dataset", "split_dataset_by_node", why)
         return Loader(self.__training, data_loader, lambda batch: send_to_device(batch, self.device))
 
-    def prepare_scheduler(self, scheduler: LRScheduler) -> "Scheduler":
-        prepared = Scheduler(scheduler, self._optimizers, self.step_scheduler_with_optimizer)
+    def prepare_scheduler(self, scheduler: LRScheduler) -> Any:
+        prepared = self.__sharded and self.__sharded.prepare_schedule(scheduler, self._optimizers)
+        prepared = prepared or Scheduler(scheduler, self._optimizers, self.step_scheduler_with_optimizer)
         self._schedulers.append(prepared)
         return prepared
 
@@ -168,6 +177,22 @@ class Accelerator(accelerate.Accelerator):
         scaled_loss.backward(**more)
         self.__training.after_backward(loss)
         self.gradient_state._set_sync_gradients(self.__training.is_step_complete)
+        if self.__sharded is not None and self.__training.is_step_complete:
+            self.__sharded.clip(self._models)
+
+    def clip_grad_norm_(self, *args: Any, **more: Any) -> Any:
+        """See accelerate. With DeepSpeed's plugin only its config clips, and this returns the norm."""
+        if self.__sharded is not None and not self.__training.is_step_complete:
+            return torch.zeros((), device=self.device)
+        if self.__sharded is not None and self.__sharded.deepspeed is not None:
+            return self.__sharded.gradient_norm
+        return super().clip_grad_norm_(*args, **more)
+
+    def get_state_dict(self, model: Any, unwrap: bool = True) -> Any:
+        """See accelerate. With a sharded model all workers call this, and only the main process gets the weights."""
+        if self.__sharded is None:
+            return super().get_state_dict(model, unwrap)
+        return self.__sharded.whole_weights(self.unwrap_model(model))
 
     def unscale_gradients(self, *args: Any, **more: Any) -> None:
         """See accelerate. A GradScaler accepts this once in a step, so nothing happens until the step is complete."""
@@ -195,16 +220,38 @@ class Accelerator(accelerate.Accelerator):
 
     def save_state(self, output_dir: str | None = None, *args: Any, **more: Any) -> Any:
         """See accelerate. The main process writes. A new folder appears complete or not at all."""
+        staging = self.__stage_sharded_states(output_dir)
         if not self.is_main_process:
             if not role.is_in_extra_batch:
                 self.project_configuration.iteration += 1  # the number of the next automatically named folder
             return output_dir
         is_new = output_dir is not None and not os.path.exists(output_dir)
         writing = launched.atomic_folder(Path(output_dir)) if is_new else nullcontext(output_dir)
-        with role.working_alone(), writing as target:
+        with role.working_alone(), writing as target, self.__without_sharded_states():
             folder = Path(super().save_state(target and str(target), *args, **more))
+            if staging is not None:
+                _move_entries(staging, folder)
             write_position(folder, self.__training.state())
         return Path(output_dir) if is_new else folder
+
+    def __stage_sharded_states(self, output_dir: str | None) -> Path | None:
+        """All workers write these, before the main process has chosen or made the checkpoint's folder."""
+        if self.__sharded is None or role.is_in_extra_batch:
+            return None
+        is_named = output_dir is not None and not self.project_configuration.automatic_checkpoint_naming
+        staging = (Path(output_dir).parent if is_named else Path(self.project_dir)) / STAGING_FOLDER
+        self.__sharded.save(staging, self._models, self._optimizers)
+        return staging
+
+    @contextmanager
+    def __without_sharded_states(self) -> Iterator[None]:
+        models, optimizers = self._models, self._optimizers
+        if self.__sharded is not None:
+            self._models, self._optimizers = [], []
+        try:
+            yield
+        finally:
+            self._models, self._optimizers = models, optimizers
 
     def load_state(self, input_dir: str | None = None, *args: Any, **more: Any) -> None:
         """See accelerate. Call it before the training loop."""
@@ -212,18 +259,43 @@ class Accelerator(accelerate.Accelerator):
             why = "must be loaded before the training loop; later the workers would have different states"
             raise ConfigError("a checkpoint", str(input_dir or "the newest"), why)
 
+        models, optimizers = self._models, self._optimizers
+
         def resume(_models: list[torch.nn.Module], folder: str) -> None:
+            if self.__sharded is not None:
+                self.__sharded.load(Path(folder), models, optimizers)
             if Path(folder, POSITION_FILE).is_file():
                 self.__training.resume(read_position(Path(folder)))
 
-        with self.register_load_state_pre_hook(resume):  # which gets the folder that accelerate has chosen
+        # The hook gets the folder that accelerate has chosen.
+        with self.register_load_state_pre_hook(resume), self.__without_sharded_states():
             super().load_state(input_dir, *args, **more)
 
     def end_training(self) -> None:
         """See accelerate. Also ends the training, so that one worker may take its time with what follows."""
         role.claim_main_task()  # a successor has to open the trackers that it closes
-        super().end_training()
-        launched.release_job(self.__job)
+        if self.__sharded is None:
+            super().end_training()
+            launched.release_job(self.__job)
+            return
+        for tracker in self.trackers:  # a sharded model needs the job and its process group until the script ends
+            tracker.finish()
+
+
+def _move_entries(source: Path, target: Path) -> None:
+    for entry in source.iterdir():
+        shutil.rmtree(target / entry.name, ignore_errors=True)
+        shutil.move(entry, target / entry.name)
+    source.rmdir()
+
+
+def _take_sharded_models(arguments: dict[str, Any]) -> "ShardedModels | None":
+    """FSDP2 is imported only for a script that asks for it."""
+    if not (any(arguments.get(name) for name in PLUGINS) or asks_for_sharding(take_variables())):
+        return None
+    from elaswave.integrations.accelerate_sharded import take_plugins
+
+    return take_plugins(arguments)
 
 
 class Scheduler(AcceleratedScheduler):

@@ -33,12 +33,15 @@ LEFT_TOO_SOON = (
 )
 
 
-def refuse_explicit_state(job: Job | None) -> None:
+def check_script_state(job: Job | None, *, is_sharded: bool) -> None:
     """Call this before a job is joined: an unedited script then keeps its processes."""
     config = with_launcher_settings(Config(), os.environ) if job is None else job.member.config
     if config.elasticity.script_state is ScriptState.EXPLICIT:
         why = "can't let a loop of Accelerate or Fabric take a failed worker's batches; use off, or job.steps"
         raise ConfigError("elasticity.script_state", "explicit", why)
+    if is_sharded and config.elasticity.script_state is ScriptState.OFF:
+        why = "can't undo what the loop's body has counted when a step of a sharded model is repeated; use share"
+        raise ConfigError("elasticity.script_state", "off", why)
 
 
 class BatchwiseTraining:
@@ -163,7 +166,7 @@ class BatchwiseTraining:
         self._next_batch = next(self._batches, NO_BATCH)
         while self._next_batch is not NO_BATCH:
             yield from self._offer_batch(self._next_batch)
-        if not loop.optimizer_hooks.has_stepped and not self.was_step_skipped():
+        if not (loop.optimizer_hooks.has_stepped or self.was_step_skipped() or loop.step_is_abandoned):
             why = (
                 f"no optimizer has used the gradients of the whole step: call step() after every {self._backward_name}"
             )
@@ -292,6 +295,10 @@ class Loader:
         if torch.is_grad_enabled() and any(module.training for module in training.modules):
             yield from training.batches(self.loader, self._skipped, self._to_device)
             return
+        loop = loop_of(training.job)
+        if loop.index < 0 and not loop.engine.computes_alone:
+            why = "needs all workers if the model is sharded; evaluate before the model is prepared, or after a step"
+            raise ConfigError("an evaluation", "before the training loop", why)
         outer_outputs = training.shared_outputs
         outputs = SharedOutputs(training.job, training.modules, self._to_device, all_take_part=False)
         training.shared_outputs = outputs
@@ -301,8 +308,7 @@ class Loader:
                 batch = self._to_device(host_batch)
                 with outputs.for_batch(batch):
                     yield batch
-                replay = loop_of(training.job).replay
-                if replay.has_replayed and not replay.is_following:
+                if loop.replay.has_replayed and not loop.replay.is_following:
                     return  # a script that skips the loops before a checkpoint needs no more than a batch
         finally:
             training.shared_outputs = outer_outputs

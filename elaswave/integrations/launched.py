@@ -67,12 +67,6 @@ NODE_SOCKET = "ELASWAVE_NODE_SOCKET"
 LOCAL_RANK = "ELASWAVE_LOCAL_RANK"  # for a script that calls `elaswave.join` itself
 WORKERS = "ELASWAVE_WORKERS"  # that the job starts with, as its nodes have agreed
 VISIBLE_DEVICES = "CUDA_VISIBLE_DEVICES"
-FSDP_VARIABLE = "ACCELERATE_USE_FSDP"
-DEEPSPEED_VARIABLE = "ACCELERATE_USE_DEEPSPEED"
-DEEPSPEED_REFUSAL = "is not elastic here; leave it out, or see docs/deepspeed.md"
-FSDP_REFUSAL = (
-    "is not elastic; for a model that doesn't fit, write a loop of your own with fully_shard, see docs/sharded.md"
-)
 OWN_GROUP_REFUSAL = (
     "is used beside the framework, and has a fixed size; leave it to the framework, or see docs/from_ddp.md"
 )
@@ -135,16 +129,6 @@ def check_launcher() -> None:
     if not has_launcher() and int(os.environ.get("WORLD_SIZE", "1")) > 1:
         why = "start them with torchrun --rdzv-backend=elaswave, see docs/starting.md"
         raise ConfigError("WORLD_SIZE", os.environ["WORLD_SIZE"], f"the workers have no job in common; {why}")
-
-
-def refuse_sharding_variables() -> None:
-    """Refuse what `accelerate launch` sets for FSDP and DeepSpeed.
-
-    Each worker looks alone to Accelerate, which would ignore the first; the second would look for MPI.
-    """
-    for name, why in ((FSDP_VARIABLE, FSDP_REFUSAL), (DEEPSPEED_VARIABLE, DEEPSPEED_REFUSAL)):
-        if os.environ.get(name, "").lower() in ("1", "true", "yes", "on"):
-            raise ConfigError(name, os.environ[name], why)
 
 
 def join(seed: int | None) -> Job:

@@ -5,24 +5,18 @@ from contextlib import contextmanager
 from functools import wraps
 from typing import Any
 
-import torch
 from lightning.fabric import Fabric
 from lightning.fabric import connector as fabric_connector
-from lightning.fabric.strategies import STRATEGY_REGISTRY, DDPStrategy, SingleDeviceStrategy
-from lightning.pytorch.strategies import DDPStrategy as TrainerDDPStrategy
-from lightning.pytorch.strategies import StrategyRegistry
+from lightning.fabric import strategies as of_fabric
+from lightning.pytorch import strategies as of_trainer
 from lightning.pytorch.trainer.connectors import accelerator_connector
-from lightning_utilities.core.rank_zero import rank_zero_only
-from torch.utils.data import DataLoader
 
 from elaswave.base.patches import Patch
 from elaswave.errors import ConfigError
 from elaswave.integrations import launched
-from elaswave.integrations.batchwise import BatchwiseTraining, Loader, refuse_explicit_state
-from elaswave.integrations.launched import role
-from elaswave.integrations.lightning_trainer import TrainerStrategy, device_of, seed_of_lightning
+from elaswave.integrations.lightning_fabric import FabricStrategy
+from elaswave.integrations.lightning_trainer import TrainerStrategy
 from elaswave.integrations.releases import check_releases
-from elaswave.job import Job
 
 LIGHTNING_CONNECTORS = Patch(
     name="lightning-connectors",
@@ -31,10 +25,7 @@ LIGHTNING_CONNECTORS = Patch(
         "lightning.fabric.connector:_Connector.__init__",
         "lightning.fabric:Fabric.rank_zero_first",
     ),
-    reason=(
-        "Lightning would choose DDP, and refuse more devices than one worker sees. Fabric's scheduler gets a "
-        "subclass that steps once in a step."
-    ),
+    reason=("Lightning would choose DDP or FSDP, and refuse more devices than one worker sees."),
     tested="lightning",
     switch=(
         "Don't import `elaswave.integrations` or `elaswave.auto`; for an unedited script, `ELASWAVE_OWN_PROCESSES=1`."
@@ -46,113 +37,14 @@ __all__ = ["FabricStrategy", "TrainerStrategy"]
 launched.hide_launcher()  # before a script makes a Trainer
 
 NAME = "elaswave"
-POSITION_KEY = "elaswave"  # position of the training in a checkpoint
+SHARDING_STRATEGIES = (
+    *(of_trainer.FSDPStrategy, of_trainer.ModelParallelStrategy),
+    *(of_fabric.FSDPStrategy, of_fabric.ModelParallelStrategy),
+)
+OWN_METHODS = ("open_step", "compute_batches", "evaluate", "free_device", "write_state", "read_state")
 
-
-class FabricStrategy(SingleDeviceStrategy):
-    """A strategy that makes Fabric elastic: clipping, optimizers and schedulers wait until a step is complete.
-
-    Args:
-        accumulate: batches per step for each worker that the job starts with.
-        job: the job to train in; by default a new one, which ends with the script.
-    """
-
-    def __init__(self, accumulate: int = 1, job: Job | None = None, **more: Any) -> None:
-        launched.check_launcher()
-        refuse_explicit_state(job)
-        super().__init__(**more)
-        self.job = launched.hold_job(job, seed_of_lightning())
-        self.__training = BatchwiseTraining(self.job, accumulate, "fabric.backward")
-        self.__was_optimizer_called = False
-        self.__training.was_step_skipped = lambda: self.__was_optimizer_called
-        role.follow_job(self.job, self.__update_role)
-        self.__update_role()
-
-    def __update_role(self) -> None:
-        self.local_rank = 0 if role.is_main() else 1
-        rank_zero_only.rank = self.local_rank
-
-    @property
-    def is_global_zero(self) -> bool:
-        """Whether this worker logs and writes; if it is lost, another one does."""
-        return role.claim_main_task()
-
-    def barrier(self, *args: Any, **more: Any) -> None:
-        role.pass_barrier()
-
-    @property
-    def is_whole(self) -> bool:
-        """Whether the last `backward` has completed a step; otherwise clipping and optimizers do nothing."""
-        return self.__training.is_step_complete
-
-    @property
-    def root_device(self) -> torch.device:
-        return device_of(self.accelerator)
-
-    def setup_module(self, module: Any) -> Any:
-        self.__training.keep(module)
-        return module
-
-    setup_optimizer = setup_module
-
-    def setup_module_and_optimizers(self, module: Any, optimizers: Any, scheduler: Any = None) -> Any:
-        module, optimizers, _ = super().setup_module_and_optimizers(module, optimizers)
-        if scheduler is not None:
-            self.__training.keep(scheduler)
-            kind = type(scheduler)
-            training = self.__training
-
-            def step(instance: Any, *args: Any, **more: Any) -> None:
-                """Step once per step, however many batches this worker computes."""
-                if training.is_step_complete:
-                    kind.step(instance, *args, **more)
-
-            scheduler.__class__ = type(kind.__name__, (kind,), {"__module__": kind.__module__, "step": step})
-        return module, optimizers, scheduler
-
-    def process_dataloader(self, dataloader: DataLoader) -> Any:
-        return Loader(self.__training, dataloader, self.__on_batch)
-
-    def __on_batch(self, batch: Any) -> Any:
-        self.__update_role()
-        return batch
-
-    def backward(self, tensor: torch.Tensor, module: Any, *args: Any, **more: Any) -> None:
-        super().backward(tensor, module, *args, **more)
-        self.__training.after_backward(tensor)
-        self.__was_optimizer_called = False
-        self.__update_role()
-
-    def all_gather(self, tensor: torch.Tensor, *args: Any, **more: Any) -> torch.Tensor:
-        self.__training.note_gather()
-        return super().all_gather(tensor, *args, **more)
-
-    def all_reduce(self, tensor: Any, *args: Any, **more: Any) -> Any:
-        self.__training.note_gather()
-        return super().all_reduce(tensor, *args, **more)
-
-    def clip_gradients_norm(self, *args: Any, **more: Any) -> Any:
-        return super().clip_gradients_norm(*args, **more) if self.__training.is_step_complete else None
-
-    def clip_gradients_value(self, *args: Any, **more: Any) -> Any:
-        return super().clip_gradients_value(*args, **more) if self.__training.is_step_complete else None
-
-    def optimizer_step(self, optimizer: Any, **more: Any) -> Any:
-        self.__was_optimizer_called = self.__training.is_step_complete
-        return super().optimizer_step(optimizer, **more) if self.__training.is_step_complete else None
-
-    def save_checkpoint(self, path: Any, state: dict[str, Any], *args: Any, **more: Any) -> None:
-        super().save_checkpoint(path, {**state, POSITION_KEY: self.__training.state()}, *args, **more)
-
-    def load_checkpoint(self, *args: Any, **more: Any) -> dict[str, Any]:
-        checkpoint = super().load_checkpoint(*args, **more)
-        if (position := checkpoint.pop(POSITION_KEY, None)) is not None and not self.job.member.is_in_job:
-            self.__training.resume(position)
-        return checkpoint
-
-
-StrategyRegistry.register(NAME, TrainerStrategy, "goes on when workers are lost", override=True)
-STRATEGY_REGISTRY.register(NAME, FabricStrategy, "goes on when workers are lost", override=True)
+of_trainer.StrategyRegistry.register(NAME, TrainerStrategy, "continues when workers fail", override=True)
+of_fabric.STRATEGY_REGISTRY.register(NAME, FabricStrategy, "continues when workers fail", override=True)
 
 
 def elastic_strategy(strategy: Any) -> Any:
@@ -160,17 +52,24 @@ def elastic_strategy(strategy: Any) -> Any:
     if strategy == NAME or isinstance(strategy, TrainerStrategy | FabricStrategy):
         return strategy
     is_plain = isinstance(strategy, str) and (strategy == "auto" or strategy.startswith("ddp"))
-    if is_plain or isinstance(strategy, DDPStrategy | TrainerDDPStrategy):
+    if is_plain or isinstance(strategy, of_fabric.DDPStrategy | of_trainer.DDPStrategy):
         return NAME
-    why = "is not elastic; leave it out, as every worker holds the whole model, or see docs/model.md for larger ones"
+    why = "is not elastic; leave it out, or use FSDPStrategy for a model that doesn't fit one worker"
     raise ConfigError("strategy", strategy if isinstance(strategy, str) else type(strategy).__name__, why)
 
 
-def refuse_fsdp(strategy: Any) -> None:
-    """Refuse Lightning's own strategies for sharded models, which would wait for processes of their own."""
-    names = [strategy] if isinstance(strategy, str) else [base.__name__ for base in type(strategy).__mro__]
-    if any(word in name.lower() for name in names for word in ("fsdp", "modelparallel", "model_parallel")):
-        raise ConfigError("strategy", names[0], launched.FSDP_REFUSAL)
+def sharded_strategy(strategy: Any, kind: type, precision: Any) -> Any:
+    """The elastic strategy of this kind in place of one for sharded models, which would start processes of its own."""
+    from elaswave.integrations.lightning_sharded import ShardedFabricStrategy, ShardedTrainerStrategy
+    from elaswave.integrations.sharding.strategies import read_strategy
+
+    sharded = ShardedTrainerStrategy if kind is TrainerStrategy else ShardedFabricStrategy
+    check_releases("lightning", [sharded], own_methods=OWN_METHODS)
+    return sharded(read_strategy(strategy, precision))
+
+
+def asks_for_sharding(strategy: Any) -> bool:
+    return strategy.startswith("fsdp") if isinstance(strategy, str) else isinstance(strategy, SHARDING_STRATEGIES)
 
 
 def devices_of_worker(devices: Any, nodes: int) -> Any:
@@ -195,7 +94,8 @@ def _adapt_connector(connector: Any, kind: type) -> None:
     @wraps(plain_init)
     def init(self: Any, *, strategy: Any = "auto", devices: Any = "auto", num_nodes: int = 1, **more: Any) -> None:
         if launched.has_launcher() or launched.unedited_script:
-            refuse_fsdp(strategy)
+            if asks_for_sharding(strategy):
+                strategy = sharded_strategy(strategy, kind, more.get("precision"))
             strategy = elastic_strategy(strategy) if launched.unedited_script else strategy
             if strategy == NAME or isinstance(strategy, kind):
                 devices = devices_of_worker(devices, num_nodes)
@@ -216,6 +116,6 @@ def rank_zero_first(fabric: Fabric, local: bool = False) -> Iterator[None]:
 LIGHTNING_CONNECTORS.check()
 _rank_zero_first = Fabric.rank_zero_first
 Fabric.rank_zero_first = rank_zero_first  # type: ignore[method-assign]
-check_releases("lightning", [TrainerStrategy, FabricStrategy], own_methods=("open_step", "evaluate"))
+check_releases("lightning", [TrainerStrategy, FabricStrategy], own_methods=OWN_METHODS)
 _adapt_connector(accelerator_connector._AcceleratorConnector, TrainerStrategy)
 _adapt_connector(fabric_connector._Connector, FabricStrategy)

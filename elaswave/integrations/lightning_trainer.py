@@ -23,15 +23,14 @@ from lightning.pytorch.loggers import CSVLogger, MLFlowLogger, TensorBoardLogger
 from lightning.pytorch.strategies import SingleDeviceStrategy
 from lightning.pytorch.trainer.states import TrainerFn, TrainerStatus
 from lightning_utilities.core.rank_zero import rank_zero_only
-from torch.utils._pytree import keystr, tree_flatten_with_path, tree_map
 from torch.utils.data import DataLoader, IterableDataset
 
-from elaswave.base.log import log
 from elaswave.base.patches import Patch
 from elaswave.config import ENDLESS
-from elaswave.errors import ConfigError, WorkersDiffer
+from elaswave.errors import ConfigError
 from elaswave.integrations import launched
 from elaswave.integrations.launched import role
+from elaswave.integrations.lightning_progress import Progress
 from elaswave.integrations.shared_outputs import PLAIN, SharedOutputs, callable_modules
 from elaswave.job import Job, loop_of
 from elaswave.launch import successor
@@ -41,8 +40,6 @@ from elaswave.script.loop import trackers
 from elaswave.script.loop.idle import batches_of
 from elaswave.script.loop.position import go_on
 from elaswave.script.loop.step import Step
-from elaswave.state.numerics.digests import digest_of_all, flat
-from elaswave.state.states import storable
 
 LIGHTNING_LOOPS = Patch(
     name="lightning-loops",
@@ -64,8 +61,6 @@ REFUSED_CALLBACKS: dict[type, str] = {  # not elastic, and what to do
     callbacks.BatchSizeFinder: "run it with another strategy before",
     callbacks.LearningRateFinder: "run it with another strategy before",
 }
-KEPT_BY_JOB = frozenset({"loops", "optimizer_states", "lr_schedulers"})  # parts of a checkpoint
-WEIGHT_REFERENCE = "elaswave.kept"  # key of a dict that stands for a weight of the module, which is kept, too
 LOGGER_PLACES = ("_save_dir", "_root_dir", "_version")  # attributes of Lightning's loggers
 SEED_VARIABLE = "PL_GLOBAL_SEED"  # where `seed_everything` stores its seed
 
@@ -130,133 +125,10 @@ def take_over_logs(loggers: Sequence[Any], runs: Mapping[str, str]) -> None:
             logger.experiment.save()  # it has removed the file, and may never log again
 
 
-class Progress:
-    """Position of a Trainer as an object with a state: its counters, and what its checkpoints have of other objects.
-
-    `is_running`: the Trainer asks for the next step; before it runs, there is no state to share.
-    """
-
-    def __init__(self, trainer: Any) -> None:
-        self._trainer = trainer
-        self.is_running = False
-        self._pending_loop_state = dict[str, Any]()
-        self._unsendable_parts = set[str]()
-        self._loaded_state: dict[str, Any] = {"inside": False}
-
-    def state_dict(self) -> dict[str, Any]:
-        if not self.is_running:
-            return self._loaded_state  # a worker that has resumed passes it on, before its Trainer runs
-        loops = self._trainer.fit_loop.state_dict()
-        loops.pop("state_dict", None)  # the loader's state; the job knows its position
-        return {"inside": True, "loops": loops, "checkpoint": self._reduced_checkpoint()}
-
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Take the state of a running Trainer; counters within its epoch follow in `resume`."""
-        if not state["inside"]:
-            return
-        self._loaded_state = dict(state)
-        self._pending_loop_state = dict(state["loops"])
-        _clear_restart_flags(self._trainer.fit_loop)  # it may have loaded an older checkpoint
-        epochs = self._trainer.fit_loop.epoch_progress
-        done = self._pending_loop_state["epoch_progress"]["current"]["processed"]
-        for counters in (epochs.total, epochs.current):
-            for stage in ("ready", "started", "processed", "completed"):
-                setattr(counters, stage, done)
-        if "checkpoint" in state:
-            self._restore_checkpoint(state["checkpoint"])
-        for callback, saved in zip(self._trainer.callbacks, state.get("callbacks", ()), strict=False):  # an older state
-            if saved:
-                callback.load_state_dict(saved)
-
-    def _reduced_checkpoint(self) -> dict[str, Any]:
-        """A checkpoint of the Trainer, with the hooks of callbacks, module and data module, without what is kept."""
-        checkpoint = self._trainer._checkpoint_connector.dump_checkpoint(weights_only=False)
-        kept = {_memory_identity(weight): name for name, weight in self._trainer.lightning_module.state_dict().items()}
-
-        def with_weight_reference(value: Any) -> Any:
-            is_kept = isinstance(value, torch.Tensor) and value.numel() and _memory_identity(value) in kept
-            return {WEIGHT_REFERENCE: kept[_memory_identity(value)]} if is_kept else value
-
-        parts = {
-            name: tree_map(with_weight_reference, value)
-            for name, value in checkpoint.items()
-            if name not in KEPT_BY_JOB
-        }
-        return {name: value for name, value in parts.items() if self._can_send(name, value)}
-
-    def _can_send(self, name: str, value: Any) -> bool:
-        """Whether new workers can get a part of a checkpoint; otherwise they keep what their own script has set."""
-        if "hyper_parameters" in name or "hparams" in name or name in self._unsendable_parts:
-            return False
-        try:
-            storable(value, f"checkpoint[{name!r}]")
-        except ConfigError as error:
-            self._unsendable_parts.add(name)
-            if self._trainer.is_global_zero:
-                log.warning(f"new workers keep their own value, as {error}")
-        return name not in self._unsendable_parts
-
-    def _restore_checkpoint(self, checkpoint: Mapping[str, Any]) -> None:
-        """Restore module, data module and callbacks from `_reduced_checkpoint` of another Trainer, as from a file."""
-        connector = self._trainer._checkpoint_connector
-        weights = self._trainer.lightning_module.state_dict()
-        with_weights = tree_map(
-            lambda value: weights[value[WEIGHT_REFERENCE]].clone() if isinstance(value, dict) else value,
-            dict(checkpoint),
-            is_leaf=lambda value: isinstance(value, dict) and WEIGHT_REFERENCE in value,
-        )
-        connector._loaded_checkpoint = connector.dump_checkpoint(weights_only=False) | with_weights
-        connector.restore_model()
-        connector.restore_datamodule()
-        connector.restore_callbacks()
-        connector._loaded_checkpoint = {}
-
-    def compare_weights(self, job: Job) -> None:
-        """Check that all workers have the same weights in callbacks and hooks, such as averaged ones."""
-        leaves, _ = tree_flatten_with_path(self._reduced_checkpoint())
-        weights = {keystr(path): leaf for path, leaf in leaves if isinstance(leaf, torch.Tensor) and leaf.numel() > 1}
-        if not weights:
-            return
-        if loop_of(job).is_catching_up:
-            job.on_main(dict)  # its weights are untrained
-            return
-        digests = {name: f"{digest_of_all({name: flat(weight.float())}):016x}" for name, weight in weights.items()}
-        for name, digest in job.on_main(lambda: digests).items():
-            if digests.get(name) != digest:
-                why = "change it only by values that are the same on all, not by single batches"
-                raise WorkersDiffer("checkpoint", name, f"differs between workers: {why}")
-
-    def resume(self) -> None:
-        """Restore the counters within the epoch, once this Trainer asks for a step as the others did."""
-        fit = self._trainer.fit_loop
-        loops = self._pending_loop_state
-        self._pending_loop_state = {}
-        self._loaded_state = {"inside": False}
-        if loops:
-            fit.load_state_dict(loops)
-            _clear_restart_flags(fit)
-        if loops and fit._data_fetcher is not None:  # the main worker's successor may take over after the training
-            fit._data_fetcher.fetched = fit.epoch_loop.batch_progress.current.ready
-
-
 def _logged_names(trainer: Any) -> dict[str, Any]:
     """A metric is made when it is logged for the first time, and is in no checkpoint of the Trainer."""
     loops = trainer.fit_loop.epoch_loop, trainer.fit_loop.epoch_loop.val_loop
     return {"the metrics of self.log": [[*loop._results] for loop in loops]}
-
-
-def _memory_identity(tensor: torch.Tensor) -> tuple[Any, ...]:
-    return tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
-
-
-def _clear_restart_flags(loop: Any) -> None:
-    """Clear restart flags: the counters are exact, and a restart from a checkpoint would skip or repeat something."""
-    loop._restarting = False
-    loop._loaded_from_state_dict = False
-    loop._resuming_from_checkpoint = False
-    for part in vars(loop).values():
-        if hasattr(part, "_resuming_from_checkpoint"):
-            _clear_restart_flags(part)
 
 
 class TrainerStrategy(SingleDeviceStrategy):
@@ -267,7 +139,7 @@ class TrainerStrategy(SingleDeviceStrategy):
         launched.check_launcher()
         super().__init__(**more)
         self.job: Any = job
-        self.__owns_job = job is None
+        self.__owns_job = False
         self.accumulate = 1
         self.workers = 1
         self.__error: BaseException | None = None
@@ -319,6 +191,7 @@ class TrainerStrategy(SingleDeviceStrategy):
         if not self.__is_fitting:
             return
         refuse_inelastic_options(self.trainer, self.lightning_module)
+        self.__owns_job |= self.job is None
         if self.__owns_job:
             self.job = launched.join(seed_of_lightning())
             self.job.__enter__()
@@ -386,7 +259,7 @@ class TrainerStrategy(SingleDeviceStrategy):
         if len(loaders) != 1:
             why = "pair the data sets in one loader, by torch.utils.data.StackDataset"
             raise ConfigError("train_dataloader", f"{len(loaders)} loaders", why)
-        progress = Progress(trainer)
+        progress = Progress(trainer, is_sharded=not loop_of(job).engine.computes_alone)
         schedulers = [config.scheduler for config in self.lr_scheduler_configs]
         scaler = getattr(self.precision_plugin, "scaler", None)
         job.keep(self.lightning_module, *self.optimizers, *schedulers, progress, *([scaler] if scaler else []))
@@ -436,8 +309,11 @@ class TrainerStrategy(SingleDeviceStrategy):
     def on_exception(self, exception: BaseException) -> None:
         self.__error = exception
 
-    def teardown(self) -> None:
+    def free_device(self) -> None:
         super().teardown()
+
+    def teardown(self) -> None:
+        self.free_device()
         if not self.__is_fitting or self.job is None:
             return
         self.trainer.accumulate_grad_batches = self.accumulate
@@ -491,24 +367,23 @@ class TrainerStrategy(SingleDeviceStrategy):
         return super().training_step(*args, **more)
 
     def optimizer_step(self, optimizer: Any, closure: Any, model: Any = None, **more: Any) -> Any:
+        return super().optimizer_step(optimizer, partial(self.compute_batches, closure), model, **more)
+
+    def compute_batches(self, closure: Any) -> torch.Tensor:
         """Call the closure, which computes one batch, for each batch that this worker has in the step."""
         step = self.__step
-
-        def compute_all_batches() -> torch.Tensor:
-            self.__further_batch = NO_BATCH if self.__is_first_pass else self.__prepare_batch(self.__begin_pass(step))
-            self.__is_first_pass = False
-            while True:
-                if (loss := closure()) is not None:
-                    step.log(loss=loss)
-                if (batch := next(self.__batches, NO_BATCH)) is NO_BATCH:
-                    break
-                self.__further_batch = self.__prepare_batch(batch)
-            self.__further_batch = NO_BATCH
-            self.__update_role()
-            self.__log_means(step)
-            return torch.tensor(step.means.get("loss", math.nan), device=self.root_device)
-
-        return super().optimizer_step(optimizer, compute_all_batches, model, **more)
+        self.__further_batch = NO_BATCH if self.__is_first_pass else self.__prepare_batch(self.__begin_pass(step))
+        self.__is_first_pass = False
+        while True:
+            if (loss := closure()) is not None:
+                step.log(loss=loss)
+            if (batch := next(self.__batches, NO_BATCH)) is NO_BATCH:
+                break
+            self.__further_batch = self.__prepare_batch(batch)
+        self.__further_batch = NO_BATCH
+        self.__update_role()
+        self.__log_means(step)
+        return torch.tensor(step.means.get("loss", math.nan), device=self.root_device)
 
     def __log(self, name: str, value: Any, *args: Any, **more: Any) -> None:
         """Replaces the module's `log`: numbers of a training step become means over the step."""
@@ -524,7 +399,7 @@ class TrainerStrategy(SingleDeviceStrategy):
         before = module._current_fx_name
         module._current_fx_name = "training_step"
         for name, (args, more) in sorted(self.__log_arguments.items()):
-            if name in step.means:
+            if name in step.means or loop_of(self.job).step_is_abandoned:  # then it is NaN, and callbacks find it
                 type(module).log(module, name, step[name], *args, **more)
         module._current_fx_name = before
 
@@ -604,15 +479,20 @@ class StepLoader:
             self._compare_weights()
         while True:
             self._progress.is_running = True
-            step = self._first_step or next(self._steps, None)
-            self._first_step = None
-            if step is None:
+            if (step := self._take_step()) is None:
                 return
-            self._progress.resume()
             step_in_epoch = self._strategy.trainer.fit_loop.epoch_loop.batch_progress.current.ready + 1
             yield self._strategy.open_step(step)
             if step.ends_epoch or step_in_epoch == self._steps_per_epoch:
                 return
+
+    def _take_step(self) -> Step | None:
+        assert self._progress is not None
+        step = self._first_step or next(self._steps, None)
+        self._first_step = None
+        if step is not None:
+            self._progress.resume()
+        return step
 
     def _compare_weights(self) -> None:
         if self._progress is not None and loop_of(self._strategy.job).is_between_batches:

@@ -109,17 +109,19 @@ class SharedOutputs:
         """In this context the loop processes the last batch that it got; `batch` is that one on the device."""
         self._batch = batch
         self._received = {key: outputs for key, outputs in self._received.items() if key[0] >= self._batch_number}
-        own_forwards = [(module, vars(module).get("forward", NO_BATCH)) for module in self._modules]
+        # Hooks of a sharded module gather its weights, so they must run with the forward pass that is shared.
+        method = "forward" if loop_of(self._job).engine.computes_alone else "_call_impl"
+        own_forwards = [(module, vars(module).get(method, NO_BATCH)) for module in self._modules]
         for index, module in enumerate(self._modules):
-            module.forward = partial(self._forward, index, module.forward)
+            setattr(module, method, partial(self._forward, index, getattr(module, method)))
         try:
             yield
         finally:
             for module, forward in own_forwards:
                 if forward is NO_BATCH:
-                    vars(module).pop("forward", None)
+                    vars(module).pop(method, None)
                 else:
-                    module.forward = forward
+                    setattr(module, method, forward)
 
     def _forward(self, index: int, compute: Callable[..., Any], *args: Any, **more: Any) -> Any:
         """Replaces `forward` of the module with this index; `compute` is its own."""
@@ -133,10 +135,11 @@ class SharedOutputs:
             return compute(*args, **more)
         self._is_in_forward = True
         call_key = f"{index} {call}"
+        compute_here = partial(loop.engine.compute_together, partial(compute, *args, **more))
         try:
             with loop.replay.unrecorded():  # a new worker computes all outputs itself
                 if call_key not in self._forms:
-                    return self._compute_first_output(call_key, partial(compute, *args, **more))
+                    return self._compute_first_output(call_key, compute_here)
                 form = self._forms[call_key]
                 leaves = (
                     self._shared_output(call_key, form, compute, call)
@@ -144,7 +147,7 @@ class SharedOutputs:
                     else None
                 )
             if form is None or leaves is None:
-                return compute(*args, **more)
+                return compute_here()
             pairs = zip(leaves, form.devices, strict=True)
             return tree_unflatten([leaf if device is None else leaf.to(device) for leaf, device in pairs], form.spec)
         finally:
@@ -182,7 +185,7 @@ class SharedOutputs:
                 return None
             with rng.restoring(rng.GLOBAL_GENERATORS):
                 self._exchange_outputs(call_key, form, compute, call)
-        return self._received[key].popleft()
+        return self._received[key].popleft() if self._received.get(key) else None  # none in a step that is repeated
 
     def _exchange_outputs(self, call_key: str, form: OutputForm, compute: Callable[..., Any], call: Any) -> None:
         """Let each worker compute the call for one of the next batches, and receive the outputs of all."""

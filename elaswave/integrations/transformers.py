@@ -163,7 +163,7 @@ class Elastic(_AnyTrainer):
     def __join(self) -> Job:
         if self.__sharding is None:
             return launched.join(self.args.seed)
-        from elaswave.integrations.trainer.sharded_models import job_for_sharded_models
+        from elaswave.integrations.sharding.model import job_for_sharded_models
 
         return job_for_sharded_models(self.args.seed)
 

@@ -244,6 +244,8 @@ class Commit(ByWorker):
     """Number of the last step, if it differs from that in `run`."""
     loop: int | None = None
     """Number of the script's loop, from the second on; `last` is the last step of that loop."""
+    loaded: bool = False
+    """The script has loaded the state before this step from a checkpoint of its own."""
     lr: float | None = None
     mhz: int | None = None
     """Clock of the worker's device, after it was set."""
@@ -280,6 +282,7 @@ class CommitFields(TypedDict, total=False):
 
     last: int
     loop: int
+    loaded: bool
     mhz: int
     energy_j: float
     energy_nominal_j: float

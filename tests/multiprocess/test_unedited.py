@@ -43,8 +43,8 @@ except KeyboardInterrupt:
 """
 REFUSED = """
 import os
-from accelerate import Accelerator, FullyShardedDataParallelPlugin
-accelerator = Accelerator(cpu=True, fsdp_plugin=FullyShardedDataParallelPlugin(fsdp_version=2, cpu_offload=False))
+from accelerate import Accelerator, DataLoaderConfiguration
+accelerator = Accelerator(cpu=True, dataloader_config=DataLoaderConfiguration(split_batches=True))
 restarts = os.environ["TORCHELASTIC_RESTART_COUNT"]
 accelerator.wait_for_everyone()  # who ends earlier can't answer others that still connect
 print(f"processes: {accelerator.num_processes} restarts: {restarts}")

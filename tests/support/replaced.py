@@ -3,10 +3,12 @@
 No import names elaswave, so that scripts which use this module don't count as its users by that.
 """
 
+import contextlib
 import os
 import signal
 import time
 from importlib import import_module
+from pathlib import Path
 
 Deadline = import_module("elaswave.base.clock").Deadline
 
@@ -41,6 +43,14 @@ def await_spare(job):
     while not any('"ready"' in path.read_text() for path in events.glob("node-*")):
         assert not deadline.passed()
         time.sleep(0.05)
+
+
+def die(place, step):
+    """The first worker that comes to a place and step which `DIE` names is killed."""
+    if f"{place} {step}" in os.environ.get("DIE", "").split(", "):
+        with contextlib.suppress(FileExistsError):
+            Path(os.environ["MARKS"], f"{place} {step}").touch(exist_ok=False)
+            os.kill(os.getpid(), signal.SIGKILL)
 
 
 def stop_job(job, step):

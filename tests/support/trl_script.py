@@ -8,14 +8,13 @@ import contextlib
 import hashlib
 import json
 import os
-import signal
 import sys
 from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
 
 from datasets import Dataset
-from support.replaced import await_newcomer, await_spare
+from support.replaced import await_newcomer, await_spare, die
 from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import GPT2Config, GPT2LMHeadModel, PreTrainedTokenizerFast, TrainerCallback, set_seed
 
@@ -34,13 +33,6 @@ USUAL = {
     "bf16": False,
     "use_cpu": True,
 }
-
-
-def die(place, step):
-    if f"{place} {step}" in os.environ.get("DIE", "").split(", "):
-        with contextlib.suppress(FileExistsError):
-            Path(os.environ["MARKS"], f"{place} {step}").touch(exist_ok=False)
-            os.kill(os.getpid(), signal.SIGKILL)
 
 
 def variety(completions, trainer_state, **_):

@@ -263,6 +263,9 @@ class ShardedEngine(LoopEngine):
         if is_abandoned and self.gradients.sharded_sums is not None:
             self.gradients.sharded_sums.give_zeros()
 
+    def compute_together(self, work: Callable[[], Result]) -> Result:
+        return self.whole_tensors.gather(work)
+
     def after_evaluation(self) -> None:
         self.kept.reshard()
 

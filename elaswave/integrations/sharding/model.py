@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable
 from contextlib import nullcontext
 from functools import partial
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import torch
 from torch import nn
@@ -17,6 +18,7 @@ from elaswave.base.log import log
 from elaswave.engines.sharded.grid import Grid, fit_grid
 from elaswave.errors import ConfigError
 from elaswave.integrations import launched
+from elaswave.integrations.sharding.fsdp1 import WrapPolicy
 from elaswave.integrations.sharding.request import Sharding, Wrapping
 from elaswave.job import Job
 from elaswave.launch import successor
@@ -25,8 +27,23 @@ from elaswave.launch.arrival import hidden_variables, starts_as_main
 CONTAINERS = (nn.ModuleList, nn.ModuleDict, nn.ParameterList, nn.ParameterDict)  # are never called
 
 
-def open_mesh(job: Job, sharding: Sharding, device: torch.device) -> DeviceMesh:
-    """Make this a job of the sharded engine, before anything is kept; returns the mesh for all of its models."""
+_meshes = WeakKeyDictionary[Job, DeviceMesh]()
+
+
+def job_for_sharded_models(seed: int | None) -> Job:
+    """A sharded model needs all workers as long as the script uses it: its job is that of all later sharded ones."""
+    job = launched.held_job()
+    return job if job is not None and job in _meshes else launched.hold_job(None, seed)
+
+
+def mesh_of(job: Job, sharding: Sharding, device: torch.device) -> DeviceMesh:
+    """For all models of a job. The first call, before anything is kept, makes it a job of the sharded engine."""
+    if job not in _meshes:
+        _meshes[job] = _open_mesh(job, sharding, device)
+    return _meshes[job]
+
+
+def _open_mesh(job: Job, sharding: Sharding, device: torch.device) -> DeviceMesh:
     with launched.launcher_variables_restored():  # they tell which shard this worker begins with
         workers = job.mesh().size()
     if sharding.origin != "FSDP2" and starts_as_main() and not successor.is_successor():
@@ -45,7 +62,7 @@ def shard_model(
     mesh: DeviceMesh,
     *,
     optimizers: Iterable[torch.optim.Optimizer] = (),
-    is_block: Callable[[nn.Module], bool] | None = None,
+    wrap_policy: WrapPolicy | None = None,
 ) -> None:
     """Shard a model in place, unless it is already. Nothing is sent: each worker keeps its shard of its own model.
 
@@ -54,7 +71,7 @@ def shard_model(
 
     Args:
         optimizers: made for the whole parameters; they get the sharded ones, and must have no state yet.
-        is_block: a framework's own wrapping policy, in place of that in `sharding`.
+        wrap_policy: a framework's own wrapping policy, in place of that in `sharding`.
     """
     if isinstance(model, fsdp.FSDPModule):
         return
@@ -64,9 +81,9 @@ def shard_model(
         options["offload_policy"] = fsdp.CPUOffloadPolicy(pin_memory=mesh.device_type != "cpu")
     if sharding.bf16:
         options["mp_policy"] = fsdp.MixedPrecisionPolicy(torch.bfloat16, torch.float32)
-    for block in blocks_of(model, sharding, is_block):
+    for block in blocks_of(model, sharding, wrap_policy(model) if wrap_policy else None):
         if sharding.activation_checkpointing:
-            block.forward = partial(_recomputed, block.forward, sharding.offload_activations)
+            recompute_activations(block, is_offloaded=sharding.offload_activations)
         _shard(block, reshard_after_forward=sharding.reshard_after_forward, **options)
     _shard(model, **options)
     if hasattr(model, "generate"):
@@ -150,7 +167,11 @@ def _unsharded_parameters(model: nn.Module, sharding: Sharding, mesh: DeviceMesh
     return whole
 
 
-def _recomputed(forward: Callable[..., Any], is_offloaded: bool, /, *args: Any, **options: Any) -> Any:
+def recompute_activations(module: nn.Module, *, is_offloaded: bool = False) -> None:
     """Activation checkpointing that leaves the names of parameters as they are."""
+    module.forward = partial(_recomputed, module.forward, is_offloaded)
+
+
+def _recomputed(forward: Callable[..., Any], is_offloaded: bool, /, *args: Any, **options: Any) -> Any:
     with torch.autograd.graph.save_on_cpu(pin_memory=True) if is_offloaded else nullcontext():
         return checkpoint(partial(forward, **options), *args, use_reentrant=False)

@@ -35,13 +35,17 @@ def take_variables() -> Mapping[str, str]:
     return {**os.environ, **_hidden_switches}
 
 
+def asks_for_sharding(variables: Mapping[str, str]) -> bool:
+    return any(is_on(variables, name) for name in (USE_FSDP, USE_DEEPSPEED, USE_PARALLELISM))
+
+
 def read_variables(variables: Mapping[str, str]) -> Sharding | None:
     """None if they ask for no sharding. Raises ConfigError for what can't be carried out."""
-    if _is_on(variables, USE_DEEPSPEED):
+    if is_on(variables, USE_DEEPSPEED):
         sharding = read_zero(deepspeed_config(variables))
-        is_lazy = _is_on(variables, "ACCELERATE_DEEPSPEED_ZERO3_INIT", default="true")
+        is_lazy = is_on(variables, "ACCELERATE_DEEPSPEED_ZERO3_INIT", default="true")
         return replace(sharding, efficient_loading=sharding.efficient_loading and is_lazy)
-    if _is_on(variables, USE_FSDP) or _is_on(variables, USE_PARALLELISM):
+    if is_on(variables, USE_FSDP) or is_on(variables, USE_PARALLELISM):
         return read_fsdp({"version": 1} | fsdp_options(variables))
     return None
 
@@ -49,7 +53,7 @@ def read_variables(variables: Mapping[str, str]) -> Sharding | None:
 def fsdp_options(variables: Mapping[str, str]) -> dict[str, Any]:
     """For `read_fsdp`; a framework's own options take precedence."""
     names = {option: f"FSDP_{option.upper()}" for option in FSDP_OPTIONS}
-    if _is_on(variables, USE_PARALLELISM):
+    if is_on(variables, USE_PARALLELISM):
         names |= {option: f"PARALLELISM_CONFIG_{option.upper()}" for option in PARALLELISM_OPTIONS}
     return {option: variables[name] for option, name in names.items() if variables.get(name, "None") != "None"}
 
@@ -75,5 +79,5 @@ def _filled(config: Any, values: Any) -> Any:
     return {key: _filled(value, values[key]) if key in values else value for key, value in config.items()}
 
 
-def _is_on(variables: Mapping[str, str], name: str, default: str = "false") -> bool:
+def is_on(variables: Mapping[str, str], name: str, default: str = "false") -> bool:
     return TRUTH.get(variables.get(name, default).lower(), False)

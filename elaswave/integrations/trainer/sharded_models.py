@@ -2,35 +2,22 @@
 
 from dataclasses import replace
 from typing import Any
-from weakref import WeakKeyDictionary
 
 from torch import nn
-from torch.distributed.device_mesh import DeviceMesh
 from transformers import PreTrainedModel
 
-from elaswave.integrations import launched
-from elaswave.integrations.sharding.model import open_mesh, shard_model
+from elaswave.integrations.sharding.model import mesh_of, shard_model
 from elaswave.integrations.sharding.optimizers import make_optimizer, make_scheduler
 from elaswave.integrations.sharding.request import Sharding
 from elaswave.integrations.trainer.generation import prepare_generation
 from elaswave.integrations.trainer.progress import other_modules
 from elaswave.job import Job
 
-_meshes = WeakKeyDictionary[Job, DeviceMesh]()
-
-
-def job_for_sharded_models(seed: int) -> Job:
-    """A sharded model needs all workers as long as the script uses it: its job is that of all later sharded ones."""
-    job = launched.held_job()
-    return job if job is not None and job in _meshes else launched.hold_job(None, seed)
-
 
 def shard_models(trainer: Any, job: Job, sharding: Sharding, max_steps: int) -> list[nn.Module]:
     """Shard the trained model, and give it its optimizer. Returns the other models that were sharded, to be kept."""
     args = trainer.args
-    if job not in _meshes:
-        _meshes[job] = open_mesh(job, sharding, args.device)
-    mesh = _meshes[job]
+    mesh = mesh_of(job, sharding, args.device)
     recomputes = getattr(args, "activation_checkpointing", None) or args.gradient_checkpointing
     sharding = replace(sharding, activation_checkpointing=sharding.activation_checkpointing and not recomputes)
     others = other_modules(trainer).values()

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 
@@ -20,6 +20,8 @@ from elaswave.script.loop.loop import Loop
 from elaswave.script.loop.main_tasks import main_tasks
 from elaswave.script.loop.step import Step
 from elaswave.state.numerics.digests import Digests
+
+Result = TypeVar("Result")
 
 
 class LoopEngine(Engine):
@@ -178,6 +180,10 @@ class LoopEngine(Engine):
 
     def after_batches(self, *, is_abandoned: bool = False) -> None:
         """The code behind a loop over batches follows; `is_abandoned`: it will run again, as the step will."""
+
+    def compute_together(self, work: Callable[[], Result]) -> Result:
+        """Run a forward pass that all workers do alike, and that has no other effect; it survives a failure."""
+        return work()
 
     def after_evaluation(self) -> None:
         """All workers have the results of an evaluation."""

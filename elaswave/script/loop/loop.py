@@ -448,7 +448,8 @@ class Loop:
         member = self.member
         if self.is_founder:
             choose_denormals(member, Denormals.FLUSH)
-        self.move_to(member.step, steps_before=member.step)
+        last_trained = member.step
+        self.move_to(last_trained, steps_before=last_trained)
         if self.workers.loop_index < self.index:
             self.workers.loop_index = self.index
             self.engine.share_newly_kept()
@@ -463,6 +464,8 @@ class Loop:
         elif self.request.after and self.is_founder:
             self.hints.tell("after", OTHER_DIGITS)
         self.move_to(member.step + self.request.after)
+        if member.step != last_trained:
+            self.reports.loaded_step = member.step
 
     # -- the end -----------------------------------------------------------------------------------------------
 

@@ -28,6 +28,7 @@ class Reports:
         self._batches_per_step = 0  # as the config first had it
         self._first_last_step = -1  # the same for the last step
         self._own_batches: list[int] = []
+        self.loaded_step = -1  # of a checkpoint that the script has loaded itself
 
     def update_config(self, loop_index: int, epochs: Epochs, steps: int | None = None) -> None:
         """Update the config: it has the last step of the present loop, or the given number of steps."""
@@ -100,6 +101,8 @@ class Reports:
         epochs = self._epochs
         is_new = self._loop_index or epochs.ends_with_data or epochs.last_step != self._first_last_step
         fields: CommitFields = {"loop": self._loop_index + 1} if self._loop_index else {}
+        if self._member.step == self.loaded_step + 1:
+            fields["loaded"] = True
         if is_new and epochs.last_step - epochs.steps_before < ENDLESS:
             fields["last"] = epochs.last_step
         return fields

@@ -511,8 +511,8 @@ def test_lightning_takes_iterable_data_when_it_knows_how_much_an_epoch_is():
             r"TrainingArguments.auto_find_batch_size = 'True': .*set per_device_train_batch_size",
         ),
         (
-            lambda: elastic_accelerate.Accelerator(parallelism_config=object()),
-            r"Accelerator.parallelism_config = 'object': .*leave it out",
+            lambda: elastic_accelerate.Accelerator(megatron_lm_plugin=object()),
+            r"Accelerator.megatron_lm_plugin = 'object': .*leave it out",
         ),
         (
             lambda: trainer("elaswave", reload_dataloaders_every_n_epochs=1).fit(
@@ -529,26 +529,6 @@ def test_lightning_takes_iterable_data_when_it_knows_how_much_an_epoch_is():
 def test_what_is_not_elastic_is_refused_with_the_remedy(start, told):
     with pytest.raises(ConfigError, match=told):
         start()
-
-
-@pytest.mark.parametrize(
-    "start",
-    [
-        lambda: elastic_accelerate.Accelerator(),
-        lambda: elastic_lightning.refuse_fsdp(lightning.pytorch.strategies.ModelParallelStrategy()),
-        lambda: elastic_lightning.refuse_fsdp("fsdp_cpu_offload"),
-    ],
-)
-def test_sharded_models_are_refused_however_they_are_asked_for(start, monkeypatch):
-    monkeypatch.setenv(launched.FSDP_VARIABLE, "true")  # as `accelerate launch` does
-    with pytest.raises(ConfigError, match=r"is not elastic; .* with fully_shard, see docs/sharded.md"):
-        start()
-
-
-def test_deepspeed_is_refused_before_it_starts(monkeypatch):
-    monkeypatch.setenv(launched.DEEPSPEED_VARIABLE, "true")
-    with pytest.raises(ConfigError, match=launched.DEEPSPEED_VARIABLE):
-        elastic_accelerate.Accelerator()
 
 
 def test_each_worker_sees_a_device_of_its_own():

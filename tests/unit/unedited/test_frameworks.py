@@ -101,5 +101,5 @@ def test_lightning_takes_the_devices_of_the_whole_job_in_each_worker(monkeypatch
     with pytest.raises(ConfigError, match=r"devices = 4: the job has 8 workers with a device each.*'auto'"):
         elastic_lightning.devices_of_worker(4, 1)
     assert elastic_lightning.elastic_strategy("ddp_find_unused_parameters_true") == elastic_lightning.NAME
-    with pytest.raises(ConfigError, match=r"strategy = 'fsdp': is not elastic"):
-        elastic_lightning.elastic_strategy("fsdp")
+    with pytest.raises(ConfigError, match=r"strategy = 'deepspeed': is not elastic"):
+        elastic_lightning.elastic_strategy("deepspeed")

@@ -1,0 +1,136 @@
+"""Elastic training for Lightning Fabric, through its strategy: the script's loop sees one batch at a time."""
+
+from typing import Any
+
+import torch
+from lightning.fabric.strategies import SingleDeviceStrategy
+from lightning_utilities.core.rank_zero import rank_zero_only
+from torch.utils.data import DataLoader
+
+from elaswave.base.patches import Patch
+from elaswave.integrations import launched
+from elaswave.integrations.batchwise import BatchwiseTraining, Loader, check_script_state
+from elaswave.integrations.launched import role
+from elaswave.integrations.lightning_trainer import device_of, seed_of_lightning
+from elaswave.job import Job
+
+FABRIC_SCHEDULER = Patch(
+    name="fabric-scheduler",
+    replaces=("lightning.fabric.utilities.rank_zero:rank_zero_only.rank",),
+    reason="The worker that logs changes after a failure. The scheduler gets a subclass that steps once in a step.",
+    tested="lightning",
+    switch="As lightning-connectors.",
+)
+
+POSITION_KEY = "elaswave"  # position of the training in a checkpoint
+
+
+class FabricStrategy(SingleDeviceStrategy):
+    """A strategy that makes Fabric elastic: clipping, optimizers and schedulers wait until a step is complete.
+
+    Args:
+        accumulate: batches per step for each worker that the job starts with.
+        job: the job to train in; by default a new one, which ends with the script.
+    """
+
+    def __init__(self, accumulate: int = 1, job: Job | None = None, **more: Any) -> None:
+        FABRIC_SCHEDULER.check()
+        launched.check_launcher()
+        check_script_state(job, is_sharded=False)
+        super().__init__(**more)
+        self.job = launched.hold_job(job, seed_of_lightning())
+        self.__training = BatchwiseTraining(self.job, accumulate, "fabric.backward")
+        self.__was_optimizer_called = False
+        self.__training.was_step_skipped = lambda: self.__was_optimizer_called
+        role.follow_job(self.job, self.__update_role)
+        self.__update_role()
+
+    def __update_role(self) -> None:
+        self.local_rank = 0 if role.is_main() else 1
+        rank_zero_only.rank = self.local_rank
+
+    @property
+    def is_global_zero(self) -> bool:
+        """Whether this worker logs and writes; if it is lost, another one does."""
+        return role.claim_main_task()
+
+    def barrier(self, *args: Any, **more: Any) -> None:
+        role.pass_barrier()
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether the last `backward` has completed a step; otherwise clipping and optimizers do nothing."""
+        return self.__training.is_step_complete
+
+    @property
+    def root_device(self) -> torch.device:
+        return device_of(self.accelerator)
+
+    def setup_module(self, module: Any) -> Any:
+        self.__training.keep(module)
+        return module
+
+    def setup_optimizer(self, optimizer: Any) -> Any:
+        self.__training.keep(optimizer)
+        return optimizer
+
+    def setup_module_and_optimizers(self, module: Any, optimizers: Any, scheduler: Any = None) -> Any:
+        module, optimizers, _ = super().setup_module_and_optimizers(module, optimizers)
+        if scheduler is not None:
+            self.__training.keep(scheduler)
+            kind = type(scheduler)
+            training = self.__training
+
+            def step(instance: Any, *args: Any, **more: Any) -> None:
+                """Step once per step, however many batches this worker computes."""
+                if training.is_step_complete:
+                    kind.step(instance, *args, **more)
+
+            scheduler.__class__ = type(kind.__name__, (kind,), {"__module__": kind.__module__, "step": step})
+        return module, optimizers, scheduler
+
+    def process_dataloader(self, dataloader: DataLoader) -> Any:
+        return Loader(self.__training, dataloader, self.__on_batch)
+
+    def __on_batch(self, batch: Any) -> Any:
+        self.__update_role()
+        return batch
+
+    def backward(self, tensor: torch.Tensor, module: Any, *args: Any, **more: Any) -> None:
+        super().backward(tensor, module, *args, **more)
+        self.__training.after_backward(tensor)
+        self.__was_optimizer_called = False
+        self.__update_role()
+
+    def all_gather(self, tensor: torch.Tensor, *args: Any, **more: Any) -> torch.Tensor:
+        self.__training.note_gather()
+        return super().all_gather(tensor, *args, **more)
+
+    def all_reduce(self, tensor: Any, *args: Any, **more: Any) -> Any:
+        self.__training.note_gather()
+        return super().all_reduce(tensor, *args, **more)
+
+    def clip_gradients_norm(self, *args: Any, **more: Any) -> Any:
+        return super().clip_gradients_norm(*args, **more) if self.__training.is_step_complete else None
+
+    def clip_gradients_value(self, *args: Any, **more: Any) -> Any:
+        return super().clip_gradients_value(*args, **more) if self.__training.is_step_complete else None
+
+    def optimizer_step(self, optimizer: Any, **more: Any) -> Any:
+        self.__was_optimizer_called = self.__training.is_step_complete
+        return super().optimizer_step(optimizer, **more) if self.__training.is_step_complete else None
+
+    def save_checkpoint(self, path: Any, state: dict[str, Any], *args: Any, **more: Any) -> None:
+        self.write_state(path, {**state, POSITION_KEY: self.__training.state()}, *args, **more)
+
+    def write_state(self, *args: Any, **more: Any) -> None:
+        super().save_checkpoint(*args, **more)
+
+    def read_state(self, *args: Any, **more: Any) -> dict[str, Any]:
+        return super().load_checkpoint(*args, **more)
+
+    def load_checkpoint(self, *args: Any, **more: Any) -> dict[str, Any]:
+        checkpoint = self.read_state(*args, **more)
+        if (position := checkpoint.pop(POSITION_KEY, None)) is not None and not self.job.member.is_in_job:
+            self.__training.resume(position)
+        return checkpoint

@@ -1,0 +1,56 @@
+"""Read the objects that configure torch's FSDP1, which Accelerate's plugin and Lightning's strategies hold."""
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import nn
+from torch.distributed.fsdp import CPUOffloadPolicy
+
+from elaswave.errors import ConfigError
+
+WrapPolicy = Callable[[nn.Module], Callable[[nn.Module], bool]]  # of a model: whether a module is a block
+
+
+def precision_of(policy: Any) -> str | None:
+    """Of a `MixedPrecision` or `MixedPrecisionPolicy`, as `read_fsdp` takes it. Gradients are always summed exactly."""
+    dtype = getattr(policy, "param_dtype", None)
+    return {None: None, torch.float32: "fp32", torch.bfloat16: "bf16"}.get(dtype, str(dtype))
+
+
+def is_offloaded(option: Any) -> bool:
+    """Of a `CPUOffload`, an `OffloadPolicy` or a flag."""
+    return isinstance(option, CPUOffloadPolicy) or getattr(option, "offload_params", option) is True
+
+
+def wrap_policy_of(policy: Any) -> WrapPolicy:
+    """Of an `auto_wrap_policy`: a `ModuleWrapPolicy`, a `CustomPolicy`, or a function with FSDP1's three arguments."""
+    if hasattr(policy, "_run_policy"):
+        return lambda model: _without_options(policy._run_policy(model, set(), {})).__contains__
+    return lambda model: _chosen_by_function(model, policy).__contains__
+
+
+def _without_options(options_by_module: dict[nn.Module, dict[str, Any]]) -> set[nn.Module]:
+    for module, options in options_by_module.items():
+        if options:
+            why = f"gives {type(module).__name__} options of its own; set them for the whole model"
+            raise ConfigError("auto_wrap_policy", ", ".join(options), why)
+    return {*options_by_module}
+
+
+def _chosen_by_function(model: nn.Module, policy: Callable[..., bool]) -> set[nn.Module]:
+    """From the leaves up; `nonwrapped_numel` counts the parameters that are in no chosen module yet."""
+    chosen = set[nn.Module]()
+
+    def parameters_taken(module: nn.Module) -> int:
+        total = sum(parameter.numel() for parameter in module.parameters())
+        if not policy(module=module, recurse=True, nonwrapped_numel=total):
+            return 0
+        taken = sum(map(parameters_taken, module.children()))
+        if not policy(module=module, recurse=False, nonwrapped_numel=total - taken):
+            return taken
+        chosen.add(module)
+        return total
+
+    parameters_taken(model)
+    return chosen

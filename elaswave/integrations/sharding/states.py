@@ -1,0 +1,106 @@
+"""Save and load the states of sharded models and their optimizers in a framework's own files: whole, or by shard."""
+
+from collections.abc import Callable, Mapping
+from itertools import chain
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed.checkpoint as dcp
+from torch import nn
+from torch.distributed.checkpoint.state_dict import (
+    get_model_state_dict,
+    get_optimizer_state_dict,
+    set_model_state_dict,
+    set_optimizer_state_dict,
+)
+from torch.distributed.tensor import DTensor, distribute_tensor
+from torch.optim import Optimizer
+from torch.utils._pytree import tree_map_only
+
+from elaswave.integrations.launched import role
+from elaswave.job import Job, loop_of
+
+Owners = Mapping[str, nn.Module | Optimizer]  # of states, by the key that these have in a checkpoint
+
+
+# -- whole tensors -------------------------------------------------------------------------------------------------
+
+
+def write_on_main(job: Job, state: Any, write: Callable[[Any], object]) -> None:
+    """All workers gather the sharded tensors of a state one by one; the main worker calls `write` with whole ones."""
+    loop = loop_of(job)
+    loop.close_left_step()
+    while not loop.step_is_abandoned:  # otherwise the step is repeated, and this call with it
+        is_receiver = loop.is_main
+        whole_state = tree_map_only(DTensor, lambda tensor, keeps=is_receiver: _gather(tensor, keeps=keeps), state)
+
+        def write_gathered(whole_state: Any = whole_state, is_receiver: bool = is_receiver) -> bool:
+            if is_receiver:  # otherwise the worker that had the tensors has failed
+                with role.working_alone(as_main=True):
+                    write(whole_state)
+            return is_receiver
+
+        if job.on_main(write_gathered) is not False:
+            return
+
+
+def _gather(tensor: Any, *, keeps: bool) -> torch.Tensor | None:
+    whole = tensor.detach().full_tensor()
+    return whole.to("cpu", copy=True) if keeps else None
+
+
+def accept_whole_state(owner: nn.Module | Optimizer) -> None:
+    """Let `load_state_dict` take whole tensors, of which it keeps this worker's shards."""
+    hook: Any = _shard_weights if isinstance(owner, nn.Module) else _shard_optimizer_state
+    owner.register_load_state_dict_pre_hook(hook)
+
+
+def _shard_weights(model: nn.Module, state: dict[str, Any], prefix: str, *_: Any) -> None:
+    for name, parameter in model.named_parameters(prefix.removesuffix("."), remove_duplicate=False):
+        if name in state:
+            state[name] = _shard_like(state[name], parameter)
+
+
+def _shard_optimizer_state(optimizer: Optimizer, state: dict[str, Any]) -> None:
+    keys, parameters = (
+        chain.from_iterable(group["params"] for group in groups)
+        for groups in (state["param_groups"], optimizer.param_groups)
+    )
+    parameter_of = dict(zip(keys, parameters, strict=False))  # torch says how they differ
+    state["state"] = {
+        key: {name: _shard_like(value, parameter_of.get(key)) for name, value in values.items()}
+        for key, values in state["state"].items()
+    }
+
+
+def _shard_like(value: Any, parameter: Any) -> Any:
+    if type(value) is not torch.Tensor or not isinstance(parameter, DTensor) or value.shape != parameter.shape:
+        return value
+    return distribute_tensor(value, parameter.device_mesh, parameter.placements, src_data_rank=None)
+
+
+# -- by shard ------------------------------------------------------------------------------------------------------
+
+
+def save_by_shard(folder: Path, model: nn.Module, owners: Owners) -> None:
+    """All workers write a distributed checkpoint of torch; `model` names the parameters of optimizers."""
+    dcp.save(_states_of(model, owners), checkpoint_id=folder)
+
+
+def load_by_shard(folder: Path, model: nn.Module, owners: Owners) -> None:
+    """Each worker reads its shards of a distributed checkpoint, which any number of workers may have written."""
+    states = _states_of(model, owners)
+    dcp.load(states, checkpoint_id=folder, no_dist=True)
+    for key, owner in owners.items():
+        if isinstance(owner, nn.Module):
+            set_model_state_dict(owner, states[key])
+        else:
+            set_optimizer_state_dict(model, owner, states[key])
+
+
+def _states_of(model: nn.Module, owners: Owners) -> dict[str, Any]:
+    return {
+        key: get_model_state_dict(owner) if isinstance(owner, nn.Module) else get_optimizer_state_dict(model, owner)
+        for key, owner in owners.items()
+    }

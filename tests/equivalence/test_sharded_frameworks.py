@@ -1,0 +1,84 @@
+"""Unedited scripts of Accelerate, Fabric and Lightning that shard their models survive failures, and resume."""
+
+import re
+import signal
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from support.lazy import needs
+from support.training import ROOT, MiniJob, Starter
+
+from elaswave.launch.launcher.started_script import StartedScript
+
+pytestmark = needs("dev", "accelerate", "lightning")
+
+SCRIPT = str(ROOT / "tests/support/sharded_frameworks_script.py")
+BITS = re.compile(r"^bits .*", re.MULTILINE)
+VALUES = re.compile(r"^values .*", re.MULTILINE)
+LAUNCHED = {
+    "ACCELERATE_USE_FSDP": "true",
+    "ACCELERATE_MIXED_PRECISION": "bf16",
+    "FSDP_VERSION": "2",
+    "FSDP_AUTO_WRAP_POLICY": "SIZE_BASED_WRAP",
+    "FSDP_MIN_NUM_PARAMS": "50",
+    "FSDP_STATE_DICT_TYPE": "SHARDED_STATE_DICT",
+}
+slow = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def warm() -> Iterator[Starter]:
+    with closing(Starter("lightning", "accelerate", "torch.distributed.fsdp")) as starter:
+        yield starter
+
+
+def train(warm: Starter, folder: Path, words: list[str], workers: int, die: str = "", *resume: str, **variables) -> str:
+    """The output of a job with the steps of three workers, in which all that were to die have died."""
+    (folder / "marks").mkdir(parents=True)
+    script = [SCRIPT, *words, str(folder / "out"), *resume]
+    variables |= {"ELASWAVE_WORKERS": "3", "DIE": die, "MARKS": str(folder / "marks")}
+    with closing(StartedScript(script)) as started:  # as an agent does, so that the script becomes elastic
+        variables |= started.variables()
+        with MiniJob(warm, folder / "run", workers=workers, script=script, variables=variables) as job:
+            job.wait(300)
+    output = (folder / "run/workers.log").read_text()
+    assert job.statuses.count(-signal.SIGKILL) == len([*filter(None, die.split(","))]), output
+    assert "Traceback" not in output, output
+    return output
+
+
+@pytest.mark.parametrize(
+    ("words", "die", "complete_at"),
+    [
+        ("accelerate zero", "update 1 other, loss 4 main, evaluation 6 other, end 8 other", "2 5 7"),
+        ("lightning full", "update 1 other, evaluation 3 main, loss 5 other, evaluation 9 other", "2 4 7"),
+        pytest.param("accelerate fsdp1", "end 3 main, update 5 other, evaluation 9 main", "4 7", marks=slow),
+        pytest.param("accelerate variables", "loss 1 other, end 6 other, loss 9 main", "2 7", marks=slow),
+        pytest.param("lightning sharded", "end 3 other, update 4 main, end 9 main", "3 7", marks=slow),
+        pytest.param("lightning by_hand", "loss 2 main, evaluation 6 other", "4", marks=slow),
+        pytest.param("fabric full", "loss 2 other, end 3 main, end 7 other", "2 5", marks=slow),
+        pytest.param("fabric sharded", "end 2 other, loss 7 main", "4", marks=slow),
+        pytest.param("fabric by_hand", "end 6 other", "", marks=slow),
+    ],
+)
+def test_a_script_survives_failures_and_resumes_with_the_bits_of_one_process(words, die, complete_at, warm, tmp_path):
+    words = words.split()
+    variables = LAUNCHED if words[1] == "variables" else {}
+    alone = train(warm, tmp_path / "alone", words, 1, **variables)
+    assert "DTensor" in BITS.findall(alone)[0]
+
+    wounded = train(warm, tmp_path / "wounded", words, 3, die, COMPLETE_AT=complete_at, **variables)
+    assert {*BITS.findall(wounded)} == {*BITS.findall(alone)}, wounded
+    assert {*VALUES.findall(wounded)} == {*VALUES.findall(alone)}, wounded
+    names = [sorted(path.name for path in (tmp_path / name / "out").iterdir()) for name in ("alone", "wounded")]
+    assert names[0] == names[1]
+    if words[0] == "accelerate":
+        finals = [load_file(tmp_path / name / "out/final/model.safetensors") for name in ("alone", "wounded")]
+        torch.testing.assert_close(*finals, rtol=0, atol=0)
+
+    resumed = train(warm, tmp_path / "resumed", words, 2, "", str(tmp_path / "wounded/out/step-3"), **variables)
+    assert {*BITS.findall(resumed)} == {*BITS.findall(alone)}, resumed
