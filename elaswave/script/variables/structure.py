@@ -21,7 +21,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import Dataset
+from torch.utils.data import DataLoader, Dataset, Sampler
 
 from elaswave.script.variables import objects
 from elaswave.script.variables.objects import ARRAYS, CONTAINERS, SIMPLE_TYPES, is_of_product, is_of_script
@@ -64,6 +64,7 @@ FRAMEWORKS = ("transformers.trainer", "accelerate.", "lightning.", "elaswave.int
 """Beginnings of the modules whose objects a framework's integration restores from the state that it keeps."""
 READABLE_IN_MEMORY = ("builtins", "itertools", "_collections", "collections", "_io", "pandas._libs")
 """Beginnings of the modules whose types in C have all their state in their fields, or in what they refer to."""
+LOADING = (DataLoader, Sampler)
 METHODS = "methods of classes"
 MODULES = "the modules of the model, or their hooks"
 DATA_DEPTH = 16
@@ -97,11 +98,9 @@ def structure_of(present: Values, models: Iterable[torch.nn.Module], *, has_fram
         if is_inside_library or (has_framework and _module_name_of(thing).startswith(FRAMEWORKS)):
             of_library.add(path)
             continue
-        if holder is not None and holder.path in of_library and first_paths.get(id(thing), path) != path:
-            # A library makes holders as it goes, such as a loader for each evaluation: only what they refer to counts.
-            references = structure.setdefault(_place_in_library(holder.thing, value.name), set())
-            references.add(first_paths[id(thing)])
-            continue
+        is_in_loader = holder is not None and holder.path in of_library and issubclass(type(holder.thing), LOADING)
+        if is_in_loader and first_paths.get(id(thing), path) != path:
+            continue  # a framework makes a loader for each evaluation, of a data set that counts elsewhere
         if _is_named_in(OF_PROCESS, type(thing)) and not _is_of_training(thing):
             of_library.add(path)
         kinds.add(type(thing))
@@ -129,10 +128,6 @@ def structure_of(present: Values, models: Iterable[torch.nn.Module], *, has_fram
 def differing_paths(before: Structure, now: Structure) -> list[str]:
     paths = [path for path in before | now if before.get(path, ...) != now.get(path, ...)]
     return [path for path in paths if path not in (METHODS, MODULES)] or paths  # the others say more
-
-
-def _place_in_library(holder: Any, name: str | objects.Key) -> str:
-    return f"what a {type(holder).__qualname__} has as {name if isinstance(name, str) else repr(name.key)}"
 
 
 def _module_name_of(thing: Any) -> str:
