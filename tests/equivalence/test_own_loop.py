@@ -92,15 +92,22 @@ def test_workers_are_killed_while_a_newcomer_is_given_the_state(job: TrainJob, t
     assert violations(check(job.run_folder)) == []
 
 
-@pytest.mark.parametrize("gpus", ["apart", pytest.param("shared", marks=pytest.mark.slow)])
-def test_sums_and_weights_travel_by_nccl_where_each_worker_has_a_gpu(gpus: str, job: TrainJob, tmp_path: Path):
+@pytest.mark.parametrize(
+    ("gpus", "what"),
+    [
+        ("apart", "distill"),
+        pytest.param("shared", "distill", marks=pytest.mark.slow),
+        pytest.param("apart", "narrow", marks=pytest.mark.slow),
+    ],
+)
+def test_sums_and_weights_travel_by_nccl_where_each_worker_has_a_gpu(gpus, what, job: TrainJob, tmp_path: Path):
     """If two workers share a GPU at first, the second one is replaced by one that has its own.
 
     A loss leaves the others in an operation that never ends, where they hear of no view.
     """
     order = tmp_path / "die"
     environment = {**pretended.environment(), "COPIES": "1", "GLOO_FOR_NCCL": gpus, "DIES_IN_NCCL": str(order)}
-    agent = job.torchrun(3, command=[SCRIPT, "distill", "--training.device=pretend"], environment=environment)
+    agent = job.torchrun(3, command=[SCRIPT, what, "--training.device=pretend"], environment=environment)
     if gpus == "shared":
         job.wait("step_committed", step=5)
         kill_one(job)
@@ -113,7 +120,7 @@ def test_sums_and_weights_travel_by_nccl_where_each_worker_has_a_gpu(gpus: str, 
     job.wait("step_committed", job.poll(), collectives="nccl")
     job.hurry()
     assert job.ended(agent) == 0, job.story()
-    assert bits(job.output(agent)) == bits(alone("distill")), job.story()
+    assert bits(job.output(agent)) == bits(alone(what)), job.story()
     assert violations(check(job.run_folder)) == []
 
 

@@ -16,7 +16,8 @@ from elaswave.core.recheck.verdict import wrong_shares
 from elaswave.errors import PeerLost
 from elaswave.links.group import Group
 from elaswave.run.events import Recorder
-from elaswave.state.numerics.sums import Sums, make_sums
+from elaswave.state.numerics.sums import Sums
+from elaswave.state.numerics.sums_by_dtype import make_sums
 
 SHAPES = ((3, 5), (70_001,), (1,), (0,), (200, 300), (7,))
 BATCHES = 6

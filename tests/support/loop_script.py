@@ -323,6 +323,24 @@ def distill(job):
     return nn.ModuleList([teacher, student, average])
 
 
+def narrow(job):
+    """Weights in bfloat16, enough for several buckets, beside some in float32; batches have different weights."""
+    body = nn.Sequential(nn.Linear(8, 521), nn.Linear(521, 521), nn.Linear(521, 521), nn.Linear(521, 4)).bfloat16()
+    net = nn.ModuleList([body, nn.Linear(4, 1)]).to(job.device)
+    optimizer = torch.optim.SGD(net.parameters(), lr=0.1, foreach=False)
+    job.keep(net, optimizer)
+    for step in job.steps(DataLoader(Readings(), 2), batches_per_step=4, steps=60):
+        for x in step:
+            step.weigh(1 + int((x > 0).sum()))
+            loss = net[1](body(x.to(job.device).bfloat16()).float()).sub(1).square().mean()
+            loss.backward()
+            step.log(loss=loss)
+        optimizer.step()
+        say(job, step)
+        pause(step.number)
+    return copy.deepcopy(net).float()
+
+
 def faint(job):
     """Weights that begin at zero, with updates that are denormals."""
     net = nn.Linear(8, 4)
@@ -348,7 +366,15 @@ def say(job, step):
         sys.stdout.write(f"step {step.number} loss {step['loss'].hex()}\n")
 
 
-OWN = {"gan": gan, "phases": phases, "mixed": mixed, "distill": distill, "faint": faint, "apart": apart}
+OWN = {
+    "gan": gan,
+    "phases": phases,
+    "mixed": mixed,
+    "distill": distill,
+    "narrow": narrow,
+    "faint": faint,
+    "apart": apart,
+}
 
 
 def main():

@@ -6,8 +6,10 @@ from typing import Any
 
 import torch
 
+from elaswave.config import Numerics
 from elaswave.core.member import Member
 from elaswave.engines.loop.holders import Holders
+from elaswave.engines.loop.memory import check_fit
 from elaswave.script.kept import Kept
 from elaswave.script.loop.assignment import BatchAssignment
 from elaswave.script.loop.checkpoints import StateSaver
@@ -31,11 +33,19 @@ class ReplicatedEngine(LoopEngine):
         loop.gradients = Gradients(loop.kept, member.config.training.numerics)
         loop.saver = StateSaver(member, loop.kept, lambda: self.state_to_send() | script_state_of(loop))
         self._holders: list[Holders] = []
+        if member.config.training.numerics is Numerics.EXACT:
+            self.saves_memory += ". Or use --training.numerics=compact, which saves 4 bytes per parameter"
 
     def keep(self, thing: Any, copies: int | None) -> None:
         is_new = self.loop.kept.add(thing)
         if copies is not None and is_new and isinstance(thing, torch.optim.Optimizer) and steps_alone(thing):
             self._holders.append(Holders(self.loop.workers, thing, copies))
+
+    def enter_loop(self, *, is_first_step: bool) -> None:
+        if is_first_step:
+            kept = self.loop.kept
+            whole_optimizers = [] if self._holders else kept.optimizers
+            check_fit(self.member.config.training.numerics, kept.summed_parameters(), whole_optimizers)
 
     def share_newly_kept(self) -> None:
         loop = self.loop

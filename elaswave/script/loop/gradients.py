@@ -11,7 +11,8 @@ from elaswave.errors import ConfigError
 from elaswave.script.kept import Kept, is_sharded
 from elaswave.script.variables.changes import format_paths
 from elaswave.state.numerics.digests import Digests, flat
-from elaswave.state.numerics.sums import Sums, make_sums
+from elaswave.state.numerics.sums import Sums
+from elaswave.state.numerics.sums_by_dtype import make_sums
 
 
 class Gradients:

@@ -68,9 +68,10 @@ class OverlappedReduction:
 
     Args:
         workers: a group; its mesh tells whether members are still the same.
+        buckets: see `buckets_of`.
         divisor: of all means.
         weigh: returns a gradient, times a weight, as it is reduced.
-        reduce_bucket: computes the means of a bucket, given the weighted gradients of this worker's last batch.
+        reduce_bucket: reduces a bucket, given the weighted gradients of this worker's last batch.
         stream: of the device, for the reduction; None for a thread.
 
     Attributes:
@@ -81,7 +82,7 @@ class OverlappedReduction:
     def __init__(
         self,
         workers: Any,
-        bounds: Sequence[Range],
+        buckets: Sequence[range],
         divisor: float,
         weigh: Callable[[torch.Tensor, float], torch.Tensor],
         reduce_bucket: Callable[[range, Mapping[int, torch.Tensor]], list[torch.Tensor]],
@@ -91,7 +92,7 @@ class OverlappedReduction:
         self.divisor = divisor
         self.is_valid = True
         self.has_unseen_change = torch.tensor(False)
-        self._buckets = buckets_of(bounds)
+        self._buckets = buckets
         self._weigh = weigh
         self._reduce_bucket = reduce_bucket
         self._mesh_edits = workers.mesh.edit_count
@@ -100,7 +101,7 @@ class OverlappedReduction:
         self._missing_gradients = list[set[int]]()  # by bucket
         self._snapshots = dict[int, GradientSnapshot]()
         self._norms_at_start = list[tuple[list[torch.Tensor], torch.Tensor]]()  # gradients, and their `_norm_bits`
-        self._means = dict[int, torch.Tensor]()
+        self._results = dict[range, list[torch.Tensor]]()
         self._num_started = 0
         self._weight = 1.0
         self._error: Exception | None = None
@@ -119,15 +120,19 @@ class OverlappedReduction:
     # -- while the script computes -------------------------------------------------------------------------------
 
     def hook_into_backward(
-        self, parameters: Sequence[nn.Parameter], expected: Collection[int], weight: Callable[[], float]
+        self,
+        parameters: Sequence[nn.Parameter],
+        expected: Collection[int],
+        weight: Callable[[], float],
+        num_buckets: int,
     ) -> None:
-        """Start each bucket as soon as backward has left all `expected` gradients of it; `weight`: of the batch."""
+        """Start `num_buckets` buckets, once backward has left their `expected` gradients."""
         self._parameters = parameters
         self._missing_gradients = [{index for index in bucket if index in expected} for bucket in self._buckets]
 
         def on_gradient(bucket_number: int, index: int, _: torch.Tensor) -> None:
             self._missing_gradients[bucket_number].discard(index)
-            while self._num_started < len(self._buckets) and not self._missing_gradients[self._num_started]:
+            while self._num_started < num_buckets and not self._missing_gradients[self._num_started]:
                 self._weight = weight()
                 self._start_next_bucket(self._snapshot_gradients(self._buckets[self._num_started]))
 
@@ -156,18 +161,22 @@ class OverlappedReduction:
     def end_batch(self, weight: float) -> dict[int, torch.Tensor]:
         """The batch is computed, and has this weight: returns what is being reduced, unless it has changed since."""
         self._remove_hooks()
-        for index, snapshot in self._snapshots.items():
+        snapshots = self._snapshots
+        norms_at_start = self._norms_at_start
+        self._snapshots = {}  # they would keep the gradients in memory
+        self._norms_at_start = []
+        for index, snapshot in snapshots.items():
             gradient = self._parameters[index].grad
             self.is_valid &= gradient is snapshot.gradient and (
                 gradient is None or gradient._version == snapshot.version
             )
-        self.is_valid &= not self._snapshots or weight == self._weight
+        self.is_valid &= not snapshots or weight == self._weight
         if not self.is_valid:
             return {}
-        if self._norms_at_start:
-            differences = [norms != _norm_bits(gradients) for gradients, norms in self._norms_at_start]
+        if norms_at_start:
+            differences = [norms != _norm_bits(gradients) for gradients, norms in norms_at_start]
             self.has_unseen_change = torch.cat(differences).any()
-        return {index: weighted for index, (_, _, weighted) in self._snapshots.items() if weighted is not None}
+        return {index: weighted for index, (_, _, weighted) in snapshots.items() if weighted is not None}
 
     def pending_reads(self) -> list[PendingRead]:
         if self.has_unseen_change.is_cpu:
@@ -203,12 +212,12 @@ class OverlappedReduction:
         """Errors are raised where the results are needed: the script must not see them."""
         if self._error is None:
             try:
-                self._means |= zip(bucket, self._reduce_bucket(bucket, gradients), strict=True)
+                self._results[bucket] = self._reduce_bucket(bucket, gradients)
             except Exception as error:
                 self._error = error
 
-    def results(self) -> dict[int, torch.Tensor]:
-        """Wait for the means of all parameters, by index; on a device only its later work waits."""
+    def results(self) -> dict[range, list[torch.Tensor]]:
+        """Wait for the results of all buckets; on a device only its later work waits."""
         mesh = self.workers.mesh
         thread = self._thread
         if self._stream is not None:
@@ -220,7 +229,7 @@ class OverlappedReduction:
             mesh.wait(lambda: False, what=lambda: "a view without a worker that has ended")
         if self._error is not None:
             raise self._error
-        return self._means
+        return self._results
 
     def close(self) -> None:
         """Give up the results; the members may still be the same, and must be done with it together."""

@@ -5,7 +5,7 @@ Exact sums have the same bits, whichever worker computes which batch; see `numer
 
 import math
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cached_property, partial
 from operator import itemgetter
 from typing import NamedTuple
@@ -30,7 +30,7 @@ from elaswave.state.numerics.flat_sums import (
     to_float,
 )
 from elaswave.state.numerics.in_place_means import BLOCK, InPlaceMeans
-from elaswave.state.numerics.overlapped_reduction import NUM_BUCKETS, OverlappedReduction, on_stream
+from elaswave.state.numerics.overlapped_reduction import NUM_BUCKETS, OverlappedReduction, buckets_of, on_stream
 from elaswave.state.numerics.scales import Scaled
 
 ALIGNED = 16  # float32 elements in the widest vector that a kernel loads
@@ -72,6 +72,7 @@ class Sums(Scaled):
         self.exponents = list(exponents)
         self.device = device
         self._bounds = _bounds_of(parameters)
+        self._buckets = buckets_of(self._bounds)
         self._size = self._bounds[-1][1] if self._bounds else 0
         self._indices = range(len(parameters))
         self._is_exact = numerics is not Numerics.FAST
@@ -84,6 +85,7 @@ class Sums(Scaled):
         self._expected_gradients = {*self._indices}
         self._overlaps_backward = True  # until the script changes gradients after backward
         self._has_unit_weights = False
+        self._last_weight = 1.0  # of the batch whose gradients are not in the total yet
         self.begin()
 
     @cached_property
@@ -121,6 +123,7 @@ class Sums(Scaled):
     @torch.no_grad()
     def accumulate(self, weight: float, *, is_last: bool = False) -> None:
         """Add the parameters' gradients, times a weight, and remove them; `is_last`: no batch follows here."""
+        self._last_weight = weight
         gradients = dict[int, torch.Tensor]()
         in_reduction = self._overlapped.end_batch(weight) if self._overlapped else {}
         for index, parameter in enumerate(self.parameters):
@@ -143,10 +146,27 @@ class Sums(Scaled):
         return [*self._magnitudes.pending_reads(), *overlapped_reads]
 
     def _weighted(self, gradient: torch.Tensor, weight: float, *, in_place: bool = False) -> torch.Tensor:
-        values = flat(gradient).to(self.device, self.dtype)
+        """On a device, a gradient is widened and weighted only as it is added: copies of all would fill its memory."""
+        if self.device != CPU:
+            return flat(gradient)
+        values = flat(gradient).to(CPU, self.dtype)
         if weight == 1.0:
             return values
-        return values.mul_(weight) if in_place and self.device == CPU else values * weight
+        return values.mul_(weight) if in_place else values * weight
+
+    def _addends(self, gradients: FlatGradients) -> Iterator[FlatGradients]:
+        """Results of `_weighted`, or parts of them, as kernels add them: in groups of one dtype, with their weight."""
+        if self.device == CPU:
+            yield gradients
+        elif self._last_weight == 1.0:
+            for dtype in dict.fromkeys(gradient.dtype for gradient in gradients.values()):
+                yield {index: gradient for index, gradient in gradients.items() if gradient.dtype is dtype}
+        else:
+            for bucket in self._buckets:
+                if indices := [index for index in bucket if index in gradients]:
+                    yield {
+                        index: gradients[index].to(self.dtype, copy=True).mul_(self._last_weight) for index in indices
+                    }
 
     def _add(self, gradients: FlatGradients, *, keep: bool) -> None:
         if not keep:
@@ -164,7 +184,8 @@ class Sums(Scaled):
     def _add_to_total(self, gradients: FlatGradients) -> None:
         if not gradients:
             return
-        self._magnitudes.add(*self._write_sums(gradients, self._total, 0))
+        for addends in self._addends(gradients):
+            self._magnitudes.add(*self._write_sums(addends, self._total, 0))
         for index in gradients:
             self._is_in_total[index] = True
 
@@ -189,9 +210,18 @@ class Sums(Scaled):
 
         `workers` is None if there are no others; `weight` returns that of the batch.
         """
+
+        def note_weight() -> float:
+            self._last_weight = weight()
+            return self._last_weight
+
         self._overlapped = self._new_overlapped(workers)
-        if self._overlapped is not None and self._overlaps_backward:
-            self._overlapped.hook_into_backward(self.parameters, self._expected_gradients, weight)
+        if workers is not None and self._overlapped is not None and self._overlaps_backward:
+            num_buckets = self._num_buckets_in_backward(workers.size)
+            self._overlapped.hook_into_backward(self.parameters, self._expected_gradients, note_weight, num_buckets)
+
+    def _num_buckets_in_backward(self, num_workers: int) -> int:
+        return len(self._buckets)
 
     def overlap_remaining(self, workers: CollectiveGroup | None) -> float | None:
         """All batches are computed here: reduce what isn't yet, while the workers vote.
@@ -238,7 +268,7 @@ class Sums(Scaled):
         self._overlapped_magnitudes = list[tuple[list[int], Magnitudes]]()
         divisor = float(self._num_batches) if self._has_unit_weights else 1.0  # nobody knows the weights to come
         reduce_bucket = partial(self._reduce_bucket, background, divisor)
-        return OverlappedReduction(workers, self._bounds, divisor, self._weighted, reduce_bucket, self._stream)
+        return OverlappedReduction(workers, self._buckets, divisor, self._weighted, reduce_bucket, self._stream)
 
     # -- the means of all workers ----------------------------------------------------------------------------------
 
@@ -247,15 +277,23 @@ class Sums(Scaled):
         """Compute the mean over the batches of all workers, of this weight. After PeerLost, sums are unchanged."""
         overlapped = self._overlapped
         self._overlapped = None
-        means = overlapped.results() if overlapped is not None else {}
+        self._means = []  # frees those of an interrupted attempt
+        results = overlapped.results() if overlapped is not None else {}
         if overlapped is not None and overlapped.workers is workers and overlapped.divisor in (1.0, weight):
-            self._means = [means[index] for index in self._indices]
-            if overlapped.divisor != weight:
-                torch._foreach_div_(self._means, divisor_on(self.device, weight))
+            self._means = self._complete_overlapped(workers, weight, overlapped.divisor, results)
         else:
-            self._means = []  # frees those of an interrupted attempt
+            results.clear()
             self._means = self._reduce_all(workers, weight)
         self._has_unit_weights = weight == self._num_batches
+
+    def _complete_overlapped(
+        self, workers: CollectiveGroup, weight: float, divisor: float, results: dict[range, list[torch.Tensor]]
+    ) -> list[torch.Tensor]:
+        """The means of all parameters, from the results of `_reduce_bucket`."""
+        means = [mean for bucket in reversed(self._buckets) for mean in results[bucket]]
+        if divisor != weight:
+            torch._foreach_div_(means, divisor_on(self.device, weight))
+        return means
 
     @torch.no_grad()
     def set_gradients(self, touched: Sequence[bool], largest: Sequence[float]) -> None:
@@ -310,7 +348,9 @@ class Sums(Scaled):
         packed = torch.empty(size + -size % num_workers, dtype=self._sum_dtype, device=self.device)
         if len(packed) > size:
             packed[size:].zero_()
-        self._overlapped_magnitudes.append(self._write_sums(gradients, packed, first))
+        self._overlapped_magnitudes += [
+            self._write_sums(addends, packed, first) for addends in self._addends(gradients)
+        ]
         for index in set(bucket) - gradients.keys():
             start, stop = self._bounds[index]
             packed[start - first : stop - first] = self._total[start:stop] if self._is_in_total[index] else 0
@@ -339,13 +379,16 @@ class Sums(Scaled):
         bounds = [(low - first, high - first) for low, high in self._bounds[bucket.start : bucket.stop]]
         # kernels such as that of the norm add in an order that depends on the address, whatever the bucket
         offset = first % ALIGNED
-        means = torch.empty(offset + size, dtype=torch.float32, device=self.device)[offset:]
+        means = torch.empty(offset + size, dtype=self._dtype_of_means(bucket), device=self.device)[offset:]
         scales = [(*bound, self._kernel_exponent(index)) for bound, index in zip(bounds, bucket, strict=True)]
         padding = (bounds[-1][1] if bounds else 0, size, 0)
         self._gather_means(workers, weight, own_sums, [*scales, padding], means)
         if self.device == CPU:  # separate memory for each, as in `InPlaceMeans`
             return [scratch(high - low).copy_(means[low:high]) for low, high in bounds]
         return [means[low:high] for low, high in bounds]
+
+    def _dtype_of_means(self, bucket: range) -> torch.dtype:
+        return torch.float32
 
     def _gather_means(
         self,
@@ -359,12 +402,16 @@ class Sums(Scaled):
         shares = equal_shares(len(out), workers)
         start, stop = shares[workers.rank]
         own_means = out[start:stop]
+        in_float32 = own_means if out.dtype is torch.float32 else torch.empty_like(own_means, dtype=torch.float32)
         if self._is_exact:
-            to_float(own_sums, [(start, stop)], out, scales)
+            own_scales = [(low - start, high - start, exponent) for low, high, exponent in scales]
+            to_float(own_sums, [(0, stop - start)], in_float32, own_scales)
         else:
-            own_means.copy_(own_sums)
+            in_float32.copy_(own_sums)
         if weight != 1.0:
-            own_means.div_(divisor_on(self.device, weight))
+            in_float32.div_(divisor_on(self.device, weight))
+        if in_float32 is not own_means:
+            own_means.copy_(in_float32)
         if workers.size > 1:
             workers.all_gather(own_means, out, [(share,) for share in shares])
 
@@ -376,11 +423,8 @@ class Sums(Scaled):
         self.discard_overlapped()
         self._means = []
         block_size = BLOCK * workers.size
-        if self.device == CPU:
-            means = [scratch(high - low) for low, high in self._bounds]
-        else:
-            all_means = torch.empty(self._size, dtype=torch.float32, device=self.device)
-            means = [all_means[low:high] for low, high in self._bounds]
+        means = self._empty_means()
+        if self.device != CPU:
             block_size = max(block_size, self._size // (2 * NUM_BUCKETS) // block_size * block_size)
         # All blocks use the same memory: many allocations would fragment the heap, which then grows for good.
         addends = torch.empty(min(block_size, self._size), dtype=torch.int64, device=self.device)
@@ -400,15 +444,22 @@ class Sums(Scaled):
         self._has_unit_weights = weight == self._num_batches
         return audit.digests()
 
+    def _empty_means(self) -> list[torch.Tensor]:
+        if self.device == CPU:
+            return [scratch(high - low) for low, high in self._bounds]
+        all_means = torch.empty(self._size, dtype=torch.float32, device=self.device)
+        return [all_means[low:high] for low, high in self._bounds]
+
     def _pack_pieces(self, pieces: Sequence[Piece], out: torch.Tensor) -> None:
         """Write this worker's sums of a block."""
         for index, in_parameter, in_block in pieces:
             total = self._total_of(index)
             out[in_block] = 0 if total is None else total[in_parameter]
-        of_last_batch = [piece for piece in pieces if piece.number in self._last_gradients]
-        gradients = [self._last_gradients[piece.number][piece.in_parameter] for piece in of_last_batch]
-        targets = [out[piece.in_block] for piece in of_last_batch]
-        add_exactly(gradients, targets, targets, [self._kernel_exponent(piece.number) for piece in of_last_batch])
+        last = self._last_gradients
+        in_blocks = {index: in_block for index, _, in_block in pieces}
+        for addends in self._addends({index: last[index][span] for index, span, _ in pieces if index in last}):
+            targets = [out[in_blocks[index]] for index in addends]
+            add_exactly([*addends.values()], targets, targets, [*map(self._kernel_exponent, addends)])
 
 
 def _sum_audited(workers: CollectiveGroup, addends: torch.Tensor, room: torch.Tensor, audit: SumAudit) -> torch.Tensor:
@@ -464,61 +515,3 @@ def magnitudes_as_json(magnitudes: Sequence[float]) -> list[float | None]:
 def largest_of_workers(rows: Sequence[Sequence[float | None]]) -> list[float]:
     """Per parameter, the largest of the magnitudes that workers have sent as JSON."""
     return [math.inf if None in column else max(column) for column in zip(*rows, strict=True)]
-
-
-WIDE_BITS = 44  # fractional bits of a scaled float64 in the first of its two integers; the second has as many again
-WIDE_SMALLEST = 2.0**-900  # smaller gradients get no scale of their own, as its inverse would be infinite
-
-
-class WideSums(Sums):
-    """Sums for float64 parameters: two int64 per element, on the host, rounded once. They are always exact."""
-
-    dtype = torch.float64
-
-    def __init__(self, parameters: Sequence[nn.Parameter], exponents: Sequence[int]) -> None:
-        super().__init__(Numerics.EXACT, parameters, exponents)
-        self._pairs = torch.zeros(self._size, 2, dtype=torch.int64)
-
-    def _new_overlapped(self, workers: CollectiveGroup | None) -> None:
-        """All is reduced at the end."""
-
-    def _add(self, gradients: FlatGradients, *, keep: bool) -> None:
-        for index, values in gradients.items():
-            magnitude = float(values.abs().max()) if len(values) else 0.0
-            self._note_magnitude(index, 0.0 if magnitude <= WIDE_SMALLEST else magnitude)
-            scaled = values * 2.0 ** (self.exponents[index] + WIDE_BITS)
-            high = scaled.round()
-            low = ((scaled - high) * 2.0**WIDE_BITS).round()
-            pairs = torch.stack([high, low], 1).long()
-            total = self._pairs[slice(*self._bounds[index])]
-            total.copy_(total + pairs if self.touched[index] else pairs)
-
-    def reduce_audited(self, workers: CollectiveGroup, weight: float) -> None:
-        self.reduce(workers, weight)
-
-    def reduce(self, workers: CollectiveGroup, weight: float) -> None:
-        for (start, stop), touched in zip(self._bounds, self.touched, strict=True):
-            if not touched:
-                self._pairs[start:stop] = 0
-        shares = equal_shares(self._size, workers)
-        start, stop = shares[workers.rank]
-        own_pairs = self._pairs
-        if workers.size > 1:
-            own_pairs = torch.empty(stop - start, 2, dtype=torch.int64)
-            spans_of_pairs = [[(2 * low, 2 * high)] for low, high in shares]
-            workers.reduce_scatter(self._pairs.view(-1), own_pairs.view(-1), spans_of_pairs)
-        high, low = own_pairs.double().unbind(1)
-        means = torch.empty(self._size, dtype=self.dtype)
-        torch.div(high + low * 2.0**-WIDE_BITS, weight, out=means[start:stop])
-        if workers.size > 1:
-            workers.all_gather(means[start:stop], means, [[share] for share in shares])
-        scales = [2.0 ** (-exponent - WIDE_BITS) for exponent in self.exponents]
-        self._means = [means[slice(*bound)] * scale for bound, scale in zip(self._bounds, scales, strict=True)]
-
-
-def make_sums(numerics: Numerics, parameters: Sequence[nn.Parameter], exponents: Sequence[int]) -> Sums:
-    """The gradient sums that suit these parameters; the host sums if they are on several devices."""
-    if any(parameter.dtype in (torch.float64, torch.complex128) for parameter in parameters):
-        return WideSums(parameters, exponents)
-    devices = {parameter.device for parameter in parameters}
-    return Sums(numerics, parameters, exponents, devices.pop() if len(devices) == 1 else CPU)

@@ -1,0 +1,70 @@
+"""Tells before the first step that an accelerator has too little memory for the accumulated gradients.
+
+The figure is a lower bound, as it leaves out activations. So no job that would fit is refused.
+"""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import nn
+
+from elaswave.base import device as devices
+from elaswave.base.formatting import size
+from elaswave.config import Numerics
+from elaswave.errors import ConfigError
+from elaswave.script.optimizer_trials import step_apart
+from elaswave.state.numerics.flat_sums import dtype_of_sums
+
+STATE_BYTES_MAX = 16  # per element; with room for so much optimizer state, the optimizer isn't tried out
+TRIAL_WIDTH = 128  # 8-bit optimizers treat smaller parameters differently
+
+
+def check_fit(
+    numerics: Numerics, parameters: Sequence[nn.Parameter], optimizers: Sequence[torch.optim.Optimizer]
+) -> None:
+    """Raise ConfigError if weights, gradients, their sums and the state of these optimizers exceed the device."""
+    trained = [parameter for parameter in parameters if parameter.requires_grad]
+    used = {parameter.device for parameter in trained}
+    if len(used) != 1 or any(parameter.dtype in (torch.float64, torch.complex128) for parameter in trained):
+        return  # the host has the sums
+    (device,) = used
+    available = devices.memory(device).total_bytes
+    if not available:
+        return
+    elements = sum(parameter.numel() for parameter in trained)
+    gradients = sum(parameter.nbytes for parameter in trained if parameter.grad is None)
+    fixed = torch.accelerator.memory_allocated(device) + gradients
+
+    def needed(kind: Numerics) -> int:
+        return fixed + elements * dtype_of_sums(kind, device).itemsize
+
+    if needed(numerics) + elements * STATE_BYTES_MAX <= available:
+        return
+    fixed += sum(_state_to_come(optimizer, group) for optimizer in optimizers for group in optimizer.param_groups)
+    if needed(numerics) <= available:
+        return
+    problem = f"needs {size(needed(numerics))} on {device} before any activation, and it has {size(available)}"
+    remedy = "shard the model, see docs/sharded.md, or train fewer parameters"
+    if (with_compact := needed(Numerics.COMPACT)) <= available:
+        remedy = f"use --training.numerics=compact, which is reproducible, too, and needs {size(with_compact)}"
+    raise ConfigError("training.numerics", str(numerics), f"{problem}; {remedy}")
+
+
+def _state_to_come(optimizer: torch.optim.Optimizer, group: Mapping[str, Any]) -> int:
+    """Bytes that the first step allocates on the device for a group; 0 if the optimizer can't be tried out."""
+    trained = [parameter for parameter in group["params"] if parameter.requires_grad]
+    fresh = [parameter for parameter in trained if not optimizer.state.get(parameter)]
+    total = 0
+    for dtype in {parameter.dtype for parameter in fresh}:
+        alike = [parameter for parameter in fresh if parameter.dtype is dtype]
+        trial = nn.Parameter(alike[0].new_ones(TRIAL_WIDTH, TRIAL_WIDTH))
+        trial.grad = torch.ones_like(trial)
+        try:
+            state = step_apart(optimizer, group, trial, {})
+        except Exception:
+            continue
+        tensors = [value for value in state.values() if isinstance(value, torch.Tensor) and value.shape == trial.shape]
+        bytes_each = sum(tensor.itemsize for tensor in tensors if tensor.device == trial.device)
+        total += bytes_each * sum(parameter.numel() for parameter in alike)
+    return total
