@@ -42,9 +42,10 @@ GROUP_SETTINGS = {
     "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "0",  # otherwise, after an error, it sleeps a minute for each operation
 }
 """Read when a process group is made; groups of the script's own keep theirs."""
+RUNTIME_CONNECT = "NCCL_RUNTIME_CONNECT"
 NCCL_SETTINGS = {
     "TORCH_NCCL_NONBLOCKING_TIMEOUT": str(int(FORM_TIMEOUT_S)),
-    "NCCL_RUNTIME_CONNECT": "0",  # otherwise a step's first large sum connects, and can't hear of a lost member
+    RUNTIME_CONNECT: "0",  # otherwise a step's first large sum connects, and can't hear of a lost member
 }
 
 Launch = Callable[[], dist.Work]

@@ -53,7 +53,7 @@ class StandInServer:
         self.post("/fault", {path: fault})
 
     def lines(self) -> list[dict]:
-        lines = map(json.loads, self.log.read_text().splitlines())
+        lines = map(json.loads, self.log.read_text().split("\n")[:-1])  # the last one may be unfinished
         return [line for line in lines if line["port"] == self.port]
 
     def count(self, path: str) -> int:

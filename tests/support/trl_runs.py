@@ -32,10 +32,15 @@ class WoundedRun(ExitStack):
         self.callback(self.stop_restarting)
 
     def _supervise(self):
+        """As an operator: restart servers that have died, or that wait for the weights of a dead worker."""
+        restarts = dict.fromkeys(self.servers, 0)
         while not self._over.wait(0.05):
             for server in self.servers:
                 if server.process.poll() is not None:
                     server.start()
+                elif server.count("awaits weights") > restarts[server]:
+                    restarts[server] += 1
+                    server.restart()
 
     def stop_restarting(self):
         self._over.set()

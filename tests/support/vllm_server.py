@@ -34,6 +34,7 @@ class Engine:
         self.weights = {}
         self.link = None
         self.is_updating = False
+        self.awaits_weights = False
 
     @property
     def digest(self):
@@ -96,7 +97,9 @@ def update(request):
     for name, kind, shape in zip(info["names"], info["dtype_names"], info["shapes"], strict=True):
         size = ELEMENT_BYTES[kind] * math.prod(shape)
         if len(data := link.read(size)) < size:
-            raise Refusal("the trainer is gone")
+            engine.awaits_weights = True  # NCCL reports no dead peer, and vLLM has no timeout
+            note(path="awaits weights")
+            threading.Event().wait()
         engine.weights[name] = hashlib.sha256(data).hexdigest()
 
 
@@ -132,7 +135,7 @@ def strike(path):
         fault = fault.pop(0) if fault else None
     if fault == "die":
         os.kill(os.getpid(), signal.SIGKILL)
-    elif fault == "stick":
+    elif fault == "stick" or (engine.awaits_weights and path not in ("/health", "/fault")):
         threading.Event().wait()
     elif fault == "restart":
         engine = Engine()

@@ -25,6 +25,10 @@ class ServerLost(Exception):
     """A server is dead or hangs, and another one has to answer; the text says why."""
 
 
+class NoAnswer(ServerLost):
+    """A request has timed out."""
+
+
 class ServerStuck(ServerLost):
     """A server says that it is healthy, and doesn't finish its work."""
 
@@ -52,7 +56,7 @@ def _send(method: str, url: str, timeout_s: float, **options: Any) -> requests.R
     try:
         response = requests.request(method, url, timeout=(HANG_S, timeout_s), **options)
     except requests.Timeout:
-        raise ServerLost("it hangs") from None
+        raise NoAnswer("it hangs") from None
     except (requests.ConnectionError, requests.exceptions.ChunkedEncodingError):
         raise ServerLost("it is gone") from None
     if response.status_code >= 500 or response.status_code in OVERLOADED_STATUSES:
@@ -84,11 +88,11 @@ class Session:
         self.get = partial(self._request, "GET")
         self.post = partial(self._request, "POST")
 
-    def _request(self, method: str, url: str, **options: Any) -> requests.Response:
+    def _request(self, method: str, url: str, timeout_s: float | None = None, **options: Any) -> requests.Response:
         """TRL calls this in threads that the process waits for when it ends, so it must return when it is abandoned."""
         if not self._abandoned.done():
             self.failure = None
-            future = in_background(partial(_send, method, url, self._timeout_s, **options))
+            future = in_background(partial(_send, method, url, timeout_s or self._timeout_s, **options))
             wait([future, self._abandoned], return_when=FIRST_COMPLETED)
             if future.done():
                 if error := future.exception():

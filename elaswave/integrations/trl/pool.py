@@ -4,6 +4,7 @@ Each worker asks for its own batches. Between two optimizer steps all workers ha
 bring a server up to date. Nobody is told that a server comes or goes: each worker finds that out.
 """
 
+import os
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -14,7 +15,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from elaswave.base.clock import Deadline
-from elaswave.base.log import worker_log
+from elaswave.base.log import log, worker_log
 from elaswave.config import Elasticity
 from elaswave.core.liveness import UNKNOWN_SHARE
 from elaswave.errors import ConfigError, DeadlineExceeded
@@ -24,6 +25,7 @@ from elaswave.integrations.trl.calls import ServerLost
 from elaswave.integrations.trl.server import Client, Server, Weights, WrongWeights
 from elaswave.job import Job, loop_of
 from elaswave.launch import seal
+from elaswave.links.torch_group import RUNTIME_CONNECT
 from elaswave.run import event_fields
 from elaswave.run.events import StepPart
 
@@ -46,6 +48,12 @@ def urls_in(text: str) -> list[str]:
     return urls
 
 
+def _connect_as_servers_do() -> None:
+    """Keep NCCL's default in all workers: a process reads it once, and peers that differ in it hang as they connect."""
+    if os.environ.setdefault(RUNTIME_CONNECT, "1") != "1":
+        log.warning(f"this job has {RUNTIME_CONNECT}={os.environ[RUNTIME_CONNECT]}: start `vllm serve` with the same")
+
+
 class ServerPool:
     """The questions of TRL's client, answered by any server that has the present weights.
 
@@ -64,6 +72,7 @@ class ServerPool:
         self._servers = [
             Server(url, group_port and group_port + number) for number, url in enumerate(urls_in(base_url))
         ]
+        _connect_as_servers_do()
         self._start_timeout_s = start_timeout_s
         self._weights = weights
         self._end_token = end_token

@@ -27,7 +27,15 @@ from elaswave.base.clock import Deadline
 from elaswave.base.log import worker_log
 from elaswave.errors import ConfigError
 from elaswave.integrations.trl import calls
-from elaswave.integrations.trl.calls import Call, RequestRefused, ServerLost, ServerStuck, Session, in_background
+from elaswave.integrations.trl.calls import (
+    Call,
+    NoAnswer,
+    RequestRefused,
+    ServerLost,
+    ServerStuck,
+    Session,
+    in_background,
+)
 from elaswave.run.run_folder import current_run_folder, of_first_training
 from elaswave.state.numerics.digests import digest_of_all, flat
 
@@ -38,6 +46,8 @@ RETURN_POLL_S = 1.0  # between two looks for a lost server
 RETURN_POLLS = 30  # of one thread; the next request starts another
 FROZEN_S = 20.0  # a worker that holds a lock for so long without a sign of life is passed
 UNBLOCKED_S = 10.0  # a broadcast to a lost server that has not failed by then never will
+WEIGHT_INFO_S = 30.0  # vLLM answers between two steps of its engine, but not while it waits for weights
+AWAITS_WEIGHTS = "it waits for the weights of a worker that has failed, and vLLM never gives that up: restart it"
 TOO_OLD = (
     "has no /weight_info, by which a restarted server is told from one with the newest weights; use a newer vLLM, "
     "and start it with VLLM_SERVER_DEV_MODE=1"
@@ -82,8 +92,12 @@ class Client(VLLMClient):
     def _post(self, url: str, **options: Any) -> Any:
         return _content_of(self.session.post(url, **options), self.base_url)
 
-    def weights_name(self) -> str:
-        response = self.session.get(f"{self.base_url}/weight_info")
+    def weights_name(self) -> str | None:
+        """None while the server waits for weights."""
+        try:
+            response = self.session.get(f"{self.base_url}/weight_info", WEIGHT_INFO_S)
+        except NoAnswer:
+            return None
         if response.status_code == 404:
             raise ConfigError("generation server", self.base_url, TOO_OLD)
         return str(_content_of(response, self.base_url)["weight_version"])
@@ -106,9 +120,9 @@ def _content_of(response: Any, url: str) -> Any:
         raise ServerLost(f"its answer is no JSON: {calls.text_of(response)}") from None
 
 
-def _is_name_of(name: str, wanted: str) -> bool:
+def _is_name_of(name: str | None, wanted: str) -> bool:
     """Whether the name that a server tells is that of the wanted weights, whoever has sent them."""
-    return name.rpartition(" ")[0] == wanted
+    return name is not None and name.rpartition(" ")[0] == wanted
 
 
 class Server:
@@ -206,6 +220,8 @@ class Server:
         client = self._weights_client or Client(self.url, session)
         client.session = session
         present = client.weights_name()
+        if present is None:  # this worker has the lock, so no other one is sending
+            raise ServerStuck(AWAITS_WEIGHTS)
         if _is_name_of(present, wanted):
             return
         client.set_weights_name(INCOMPLETE_NAME)

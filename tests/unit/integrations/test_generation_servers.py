@@ -1,7 +1,9 @@
 """Generation servers die, hang, fail and come back: a worker gets its answers, and never from other weights."""
 
 import fcntl
+import os
 import signal
+import socket
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -10,6 +12,7 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
+import requests
 import support.fake_vllm  # noqa: F401
 import torch
 from support.generation_servers import COMPLETIONS, StandInServer
@@ -18,6 +21,7 @@ from support.lazy import Lazy, needs
 import elaswave as ew
 from elaswave.errors import ConfigError, DeadlineExceeded
 from elaswave.integrations.trl import calls
+from elaswave.links import torch_group
 from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
 
 pytestmark = needs("dev", "trl")
@@ -263,6 +267,33 @@ def test_an_update_that_a_lost_worker_has_begun_is_ended_and_sent_again(only):
     successor.ask()  # with the weights whose name the server has had before
     assert last_weights(only) == whole
     assert only.count("/init_weight_transfer_engine") == 2
+
+
+def test_a_server_whose_sender_dies_in_a_broadcast_is_left_out_until_its_restart(two, worker_of, monkeypatch):
+    stuck, _ = two
+    survivor = worker_of(*two)
+    survivor.ask()
+    with socket.create_server(("127.0.0.1", 0)) as sender:
+        address = {"master_address": "127.0.0.1", "master_port": sender.getsockname()[1]}
+        requests.post(f"{stuck.url}/init_weight_transfer_engine", json={"init_info": address}, timeout=60)
+        sender.accept()[0].close()
+    update = {"update_info": {"names": ["weight"], "dtype_names": ["float32"], "shapes": [[2, 2]]}}
+    with pytest.raises(requests.Timeout):
+        requests.post(f"{stuck.url}/update_weights", json=update, timeout=1)
+    monkeypatch.setattr(f"{SERVER}.WEIGHT_INFO_S", 2.0)
+    survivor.ask()
+    assert survivor.events == [f"generation server {stuck.url} is lost: {Lazy(SERVER).AWAITS_WEIGHTS}"]
+    stuck.restart()
+    ask_until(survivor, lambda: len(survivor.events) > 1)
+
+
+def test_all_workers_keep_the_setting_of_nccl_that_servers_have(only, monkeypatch, capsys):
+    monkeypatch.setattr(os, "environ", {})
+    Worker(only)
+    assert torch_group.NCCL_SETTINGS | os.environ == torch_group.NCCL_SETTINGS | {"NCCL_RUNTIME_CONNECT": "1"}
+    os.environ["NCCL_RUNTIME_CONNECT"] = "0"  # as after an earlier training of the script
+    Worker(only)
+    assert capsys.readouterr().err.count("NCCL_RUNTIME_CONNECT=0: start `vllm serve` with the same") == 1
 
 
 def test_of_workers_that_need_a_server_one_sends_and_the_first_sender_connects_anew(only, tmp_path, monkeypatch):
