@@ -93,8 +93,8 @@ def hide_launcher() -> None:
     arrival.seal_if_successor()
     successor.setup.is_explicit |= elasticity_of({}, os.environ).script_state is ScriptState.EXPLICIT
     count = torch.cuda.device_count()
-    if count > 1 and arrival.is_spare() and LOCAL_RANK not in os.environ:
-        wait_for_local_rank()
+    if count and arrival.is_spare() and LOCAL_RANK not in os.environ:
+        wait_for_local_rank()  # a framework moves the model to a GPU, and that is in use until then
     hidden_variables.update({name: os.environ.pop(name) for name in LAUNCHER_VARIABLES if name in os.environ})
     local_rank = hidden_variables.get("LOCAL_RANK", "0")
     os.environ.setdefault(LOCAL_RANK, local_rank)

@@ -82,6 +82,7 @@ class ShardedEngine(LoopEngine):
         self._first_step = 0  # of this worker in the present loop
         self._num_repeats = 0  # how often the next step has been offered in vain
 
+        _ = member.device  # a spare waits for its GPU here: `fully_shard` binds a model to the current one for good
         # until the job has begun, the rows of a spare must be the right ones
         member.client.wait_for_local_rank(until=lambda: has_begun(member.run_folder))
         rank, size = (int(torch_fsdp.launched(name)) for name in ("RANK", "WORLD_SIZE"))

@@ -537,6 +537,19 @@ def test_each_worker_sees_a_device_of_its_own():
     assert visible_device_name("2", 4, 2) == "2"  # chosen already, for another framework
 
 
+@pytest.mark.parametrize(("gpus", "waits"), [(0, False), (1, True), (8, True)])
+def test_a_spare_waits_for_its_rank_before_a_framework_puts_a_second_model_on_a_gpu(gpus, waits, monkeypatch):
+    waited = []
+    monkeypatch.setattr(os, "environ", {launched.NODE_SOCKET: "a job's", "LOCAL_RANK": "0"})
+    monkeypatch.setattr(launched, "hidden_variables", {})
+    monkeypatch.setattr(launched.arrival, "is_spare", lambda: True)
+    monkeypatch.setattr(launched, "wait_for_local_rank", lambda: waited.append(True))
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: gpus)
+    monkeypatch.setattr(torch._C, "_cuda_getDeviceCount", lambda: 1, raising=False)
+    launched.hide_launcher()
+    assert bool(waited) is waits
+
+
 @pytest.mark.parametrize(("seen", "index"), [(1, None), (4, 2)])
 def test_a_worker_takes_its_device_also_if_another_package_has_looked_for_devices_before(seen, index, monkeypatch):
     """The driver reads the variable once: a stand-in for it still counts all four GPUs."""
