@@ -2,6 +2,7 @@
 
 PYTHON ?= $(shell command -v python3.11 || command -v python3)
 TORCH ?= torch==2.13.0
+TRITON ?= triton==3.9.0
 SEED ?= 1
 COUNT ?= 300
 ONLY ?= *
@@ -20,7 +21,7 @@ help:  ## list the targets
 demo: .venv/.stamp-run  ## train, kill a worker, and see the run go on bit for bit
 	@$(BIN)/elaswave demo
 
-test: .venv/.stamp-dev  ## run the tests
+test: .venv/.stamp-dev .venv/.stamp-triton  ## run the tests
 	@env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest -n 3 --dist loadfile --no-loadscope-reorder
 
 lint: .venv/.stamp-dev  ## check style, types and layers
@@ -62,6 +63,12 @@ clean:  ## remove the environment and all caches; runs are kept
 .venv/.stamp-torch: | .venv/bin/python
 	@echo "==> installing $(TORCH) (once; this is the big download)"
 	@$(PIP) "$(TORCH)"
+	@touch $@
+
+# In a folder that only the tests of its kernels use: torch and other packages behave differently if they find it.
+.venv/.stamp-triton: | .venv/bin/python
+	@echo "==> installing $(TRITON), to interpret and compile the kernels"
+	@$(PIP) --no-deps --no-compile --upgrade --target .venv/triton "$(TRITON)"
 	@touch $@
 
 .venv/.stamp-run: pyproject.toml $(wildcard elaswave/base/kernels/*.c) .venv/.stamp-torch

@@ -304,6 +304,11 @@ def explain_error(error: BaseException, device: torch.device, remedy: str) -> No
         error.add_note(
             f"elaswave: {device} has failed, and this process can't use it any more; a new process replaces this one"
         )
+    elif "No available kernel" in str(error) and torch.are_deterministic_algorithms_enabled():
+        error.add_note(
+            "elaswave: cuDNN's attention is not deterministic, so torch leaves it out here; allow another backend in "
+            f"sdpa_kernel, or use {FAST_NUMERICS_REMEDY}"
+        )
     elif isinstance(error, RuntimeError) and "use_deterministic_algorithms" in str(error):  # a setting of ours
         instead = "import elaswave before the first product" if "CuBLAS" in str(error) else "replace it"
         error.add_note(

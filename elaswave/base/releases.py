@@ -42,6 +42,7 @@ TESTED = {
     "deepspeed": Releases((0, 19), (0, 19)),
     "trl": Releases((1, 20), (1, 20)),
     "safetensors": Releases((0, 4), (0, 8)),
+    "triton": Releases((3, 9), (3, 9)),
 }
 """What is patched or subclassed; the first word is the name of its package."""
 TRANSFORMERS_REMEDY = "install transformers 5.25 or newer, or a newer torch"

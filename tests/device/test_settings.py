@@ -79,3 +79,15 @@ def test_parameters_on_the_gpu_of_another_worker_are_refused(monkeypatch: pytest
 
     with pytest.raises(ConfigError, match=r"pretend:0.* is the GPU of another worker.*job\.device"):
         begin()
+
+
+@pytest.mark.parametrize("numerics", ["exact", "fast"])
+def test_a_script_that_insists_on_the_attention_of_cudnn_is_told_why_there_is_none(numerics: str):
+    """torch's `check_cudnn_deterministic` bars it in the strict mode."""
+    torch.use_deterministic_algorithms(False)
+    with (
+        pytest.raises(RuntimeError) as caught,
+        ew.join(ew.load_config(None, [f"--training.numerics={numerics}"])) as job,
+    ):
+        raise RuntimeError(f"No available kernel. Aborting execution on {job.device}.")
+    assert ("cuDNN's attention" in str(getattr(caught.value, "__notes__", ""))) is (numerics == "exact")

@@ -321,6 +321,11 @@ def test_a_replay_fills_the_caches_of_compilers(tmp_path, monkeypatch):
     assert Path("other").read_text() == "other"
 
 
+def test_a_child_program_moves_its_temporary_files_between_folders():
+    code = "import os, tempfile as t; os.rename(t.mkstemp(dir=t.mkdtemp())[1], t.mkdtemp() + '/moved')"
+    sealed(lambda: subprocess.run([sys.executable, "-IS", "-c", code], check=True), in_steps=True)
+
+
 def test_a_spare_creates_nothing_before_the_first_workers_have_begun():
     def work():
         seal.end()

@@ -14,6 +14,7 @@ import torch
 
 from elaswave.base.device import CPU
 from elaswave.errors import ConfigError
+from elaswave.state.numerics.autotuning import pin_autotuning
 
 
 def pin_threads(num_threads: int, *, exactly: bool = True) -> None:
@@ -29,6 +30,7 @@ def pin_threads(num_threads: int, *, exactly: bool = True) -> None:
         torch.set_deterministic_debug_mode("error")
     # memory that is always written before it is read needn't be filled, which would take as long as writing it again
     torch.utils.deterministic.fill_uninitialized_memory = False  # type: ignore[missing-attribute]  # a property
+    pin_autotuning()
 
 
 def has_idle_core(workers: int) -> bool:

@@ -1,8 +1,10 @@
 """Kernels of Triton give the bits of operations of torch, and compile for a GPU."""
 
+import importlib.util
 import os
 import subprocess
 import sys
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -43,18 +45,44 @@ for kernel, types, fixed in (
     ),
 ):
     source = ASTSource(fn=kernel, signature={**rows, **types, **dict.fromkeys(fixed, "constexpr")}, constexprs=fixed)
-    made = triton.compile(source, target=GPUTarget("cuda", 90, 32), options=in_triton.OPTIONS)
-    assert "fma" not in made.asm["ptx"]  # it would round once where the host rounds twice
-    assert made.asm["cubin"]
+    for architecture in (75, 80, 90):  # T4, A100, H100
+        made = triton.compile(source, target=GPUTarget("cuda", architecture, 32), options=in_triton.OPTIONS)
+        assert f".target sm_{architecture}" in made.asm["ptx"]
+        assert "fma" not in made.asm["ptx"]  # it would round once where the host rounds twice
+        assert made.asm["cubin"]
 """
+AUTOTUNED = """
+import itertools, torch, triton, triton.language as tl
+from elaswave.state.numerics.threads import pin_threads
+def total(x, out, BLOCK: tl.constexpr):
+    sums = tl.zeros((BLOCK,), tl.float32)
+    for start in tl.static_range(0, 256, BLOCK):
+        sums += tl.load(x + start + tl.arange(0, BLOCK))
+    tl.store(out, tl.sum(sums, 0))
+def result_where(times):
+    configs = [triton.Config({"BLOCK": size}) for size in (4, 256)]
+    kernel = triton.autotune(configs, key=[], do_bench=lambda call, quantiles: [next(times)] * 3)(triton.jit(total))
+    out = torch.zeros(1)
+    kernel[(1,)](torch.randn(256, generator=torch.Generator().manual_seed(0)) * 1e3, out)
+    return out.item()
+assert result_where(itertools.count()) != result_where(itertools.count(step=-1)), "the bits depend on the timing"
+pin_threads(1)
+assert result_where(itertools.count()) == result_where(itertools.count(step=-1))
+"""
+BESIDE = Path(sys.prefix, "triton")  # where `make test` puts it: torch and other packages would use it if they found it
 
 
-@pytest.mark.parametrize(("code", "interpreted"), [(INTERPRETED, "1"), (COMPILED, "0")], ids=["bits", "for a GPU"])
-def test_kernels(code: str, interpreted: str):
-    """The interpreter runs them here; the compiler makes machine code for a GPU without having one."""
-    pytest.importorskip("triton", reason="Triton is not installed; torch brings it where it has CUDA")
-    environment = {**os.environ, "TRITON_INTERPRET": interpreted}  # read when kernels are defined
-    subprocess.run([sys.executable, "-c", code], env=environment, check=True, timeout=120)
+@pytest.mark.parametrize(
+    ("code", "interpreted"), [(INTERPRETED + AUTOTUNED, "1"), (COMPILED, "0")], ids=["bits", "for GPUs"]
+)
+def test_kernels(code: str, interpreted: str, tmp_path: Path):
+    """The interpreter runs them here; the compiler makes machine code for GPUs without having one."""
+    if not BESIDE.is_dir() and importlib.util.find_spec("triton") is None:
+        pytest.skip("Triton is not installed; `make test` does that")
+    paths = ":".join(filter(None, (os.environ.get("PYTHONPATH"), str(BESIDE))))
+    environment = {**os.environ, "PYTHONPATH": paths, "TRITON_INTERPRET": interpreted}
+    (tmp_path / "kernels.py").write_text(code)  # Triton reads the source of a kernel
+    subprocess.run([sys.executable, tmp_path / "kernels.py"], env=environment, check=True, timeout=240)
 
 
 def test_kernels_with_other_bits_are_named_and_not_used():
