@@ -51,6 +51,7 @@ PARTS = (
     "trainer",
     "script",
     "step",
+    "attention",
     "copies",
     "learning",
 )
@@ -143,16 +144,16 @@ class Checks:
             return
         output = self._part(part)
         results = output["found"]
-        if part == "copies":
+        if part == "attention":
+            contenders["attention, forward and backward"] = _metrics(results)
+        elif part == "copies":
             contenders["copies"] = _metrics(results)
             if not output["small"]:
                 targets.append(at_least("sums leave the device behind their reduction", results[HIDDEN], HALF))
         elif part == "frozen":
             contenders["frozen weights"] = _metrics(results)
             share = results["transient_mib"] / results["frozen_mib"]
-            targets.append(
-                at_most("memory that a step needs beside frozen bfloat16 weights, by their size", share, HALF)
-            )
+            targets.append(at_most("memory that a step needs beside frozen 16-bit weights, by their size", share, HALF))
         elif part == "learning":
             exact, compact = (sum(losses[-LAST:]) for losses in results.values())
             targets.append(at_most("loss with compact sums of gradients, beside exact ones", compact / exact, 1.01))

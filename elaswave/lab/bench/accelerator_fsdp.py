@@ -14,6 +14,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import elaswave as ew
 from elaswave.base import device as devices
 from elaswave.config import Collectives
+from elaswave.lab.bench.accelerator_strain import half_dtype
 from elaswave.lab.playback.setup import PLAIN
 
 STEPS = 24
@@ -31,7 +32,7 @@ def _sharded_model(device: torch.device, *, small: bool) -> tuple[nn.Module, tor
     ]
     model = nn.Sequential(*blocks)
     for module in (*blocks, model):
-        fully_shard(module, mp_policy=MixedPrecisionPolicy(torch.bfloat16, torch.float32))
+        fully_shard(module, mp_policy=MixedPrecisionPolicy(half_dtype(device), torch.float32))
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-5, fused=device.type == "cuda")
     return model, optimizer, torch.randn(4, length, width).to(device)
 

@@ -1,6 +1,6 @@
 """What `accelerator` does on the device, each part in a process of its own that prints JSON, or in a job.
 
-python -m elaswave.lab.bench.accelerator_parts bits|copies|devices|frozen|learning|step CONTENDER
+python -m elaswave.lab.bench.accelerator_parts attention|bits|copies|devices|frozen|learning|step CONTENDER
 python -m elaswave.lab.bench.accelerator_parts job KIND WORKERS COLLECTIVES SIZE
 python -m elaswave.lab.bench.accelerator_parts fsdp CONTENDER SIZE
 """
@@ -32,7 +32,7 @@ from elaswave.engines.layers.build import optimizer_maker
 from elaswave.engines.layers.data.dataset import build_dataset
 from elaswave.engines.layers.models.build import build_model
 from elaswave.job import Job, loop_of
-from elaswave.lab.bench.accelerator_strain import SLEEP_S, STRAINS, frozen, strained_loop
+from elaswave.lab.bench.accelerator_strain import SLEEP_S, STRAINS, frozen, half_dtype, strained_loop
 from elaswave.lab.bench.workload import Workload
 from elaswave.launch.exit_report import this_worker
 from elaswave.links import device_group
@@ -117,6 +117,17 @@ def _attends_in_blocks(device: torch.device, size: int = 4096, heads: int = 8) -
     return torch.cuda.max_memory_allocated(device) - before < heads * size**2 * x.itemsize / 2
 
 
+def attention(device: torch.device, *, small: bool) -> dict[str, float]:
+    """What deterministic attention costs: without that mode torch may choose cuDNN's kernel."""
+    x = torch.randn(1, 2, 16, 8) if small else torch.randn(4, 16, 2048, 128)
+    x = x.to(device, half_dtype(device)).requires_grad_()
+    figures = dict[str, float]()
+    for name, is_deterministic in (("any kernel, ms", False), ("deterministic, ms", True)):
+        torch.use_deterministic_algorithms(is_deterministic)
+        figures[name] = 1e3 * seconds(lambda: scaled_dot_product_attention(x, x, x, is_causal=True).sum().backward())
+    return figures
+
+
 def _trained(device: torch.device, *, small: bool) -> list[bytes]:
     steps = _plain(config_for(small=small, steps=2), device)
     for _ in range(2):
@@ -139,7 +150,7 @@ def copies(device: torch.device, *, small: bool) -> dict[str, float]:
     }
     side = torch.Stream(device)
     width = 256 if small else 8192
-    matrix = torch.randn(width, width, device=device, dtype=torch.bfloat16)
+    matrix = torch.randn(width, width, device=device, dtype=half_dtype(device))
     torch.accelerator.synchronize()
 
     def compute() -> None:
@@ -426,7 +437,7 @@ def main() -> None:
             device = devices.choose(devices.AUTO, 0)
             devices.enter(device)
             small = _is_slow(device)
-            measure = {"bits": bits, "copies": copies, "frozen": frozen, "step": step}[part]
+            measure = {"attention": attention, "bits": bits, "copies": copies, "frozen": frozen, "step": step}[part]
             _print(device=devices.kind(device), small=small, found=measure(device, *arguments, small=small))
 
 

@@ -94,16 +94,23 @@ def _ballast(job: Job, *, small: bool) -> torch.Tensor:
     return torch.empty(size, dtype=torch.uint8, device=job.device)
 
 
+def half_dtype(device: torch.device) -> torch.dtype:
+    """bfloat16, or float16 on GPUs without it, such as the T4."""
+    lacks_bfloat16 = device.type == "cuda" and not torch.cuda.is_bf16_supported(including_emulation=False)
+    return torch.float16 if lacks_bfloat16 else torch.bfloat16
+
+
 def frozen(device: torch.device, *, small: bool) -> dict[str, float]:
-    """What steps need beside frozen weights in bfloat16, whose digests must not be made of copies."""
+    """What steps need beside frozen 16-bit weights, whose digests must not be made of copies."""
     width = 256 if small else 4096
-    layers = [nn.Linear(width, width, device=device, dtype=torch.bfloat16).requires_grad_(False) for _ in range(64)]
-    model = nn.Sequential(*layers, nn.Linear(width, 1, device=device, dtype=torch.bfloat16))
+    dtype = half_dtype(device)
+    layers = [nn.Linear(width, width, device=device, dtype=dtype).requires_grad_(False) for _ in range(64)]
+    model = nn.Sequential(*layers, nn.Linear(width, 1, device=device, dtype=dtype))
     frozen_bytes = sum(layer.weight.nbytes for layer in layers)
     with ew.join(ew.load_config(None, ["--run.progress=false"])) as job:
         optimizer = torch.optim.SGD(model[-1].parameters(), lr=0.1)
         job.keep(model, optimizer)
-        loader = DataLoader(TensorDataset(torch.ones(8, width, dtype=torch.bfloat16)))
+        loader = DataLoader(TensorDataset(torch.ones(8, width, dtype=dtype)))
         for step in job.steps(loader, batches_per_step=2):
             if step.number == 2:  # the first one makes tables and workspaces, which stay
                 torch.accelerator.reset_peak_memory_stats()
