@@ -15,12 +15,14 @@ from elaswave.engines.layers.planner.estimate import (
     JobSize,
     after_loss,
     ddp,
+    expert_traffic,
     fits,
     fsdp,
     sharded,
     whole,
     workers_needed,
 )
+from elaswave.errors import ConfigError
 
 UNITS = {"": 1.0, "K": 1e3, "M": 1e6, "B": 1e9, "G": 1e9, "T": 1e12}
 ASSUMPTION_OPTIONS = {f"--{field.name.replace('_', '-')}": field for field in fields(JobSize) if field.metadata}
@@ -53,6 +55,8 @@ def format_amount(value: float) -> str:
 def add_options(parser: Parser) -> None:
     about = "in place of CONFIG: estimate such a model (7B, 1e9) by the assumptions below"
     parser.add_argument("--model-parameters", type=parse_amount, metavar="P", help=about)
+    about = "of these, the parameters in routed experts: show what they cost without expert parallelism"
+    parser.add_argument("--expert-parameters", type=parse_amount, default=0.0, metavar="P", help=about)
     parser.add_argument("--json", action="store_true", help="print this as one JSON object")
     for option, field in ASSUMPTION_OPTIONS.items():
         default: Any = field.default
@@ -64,6 +68,7 @@ def show(arguments: argparse.Namespace, config: Config, workers: int, per_node: 
     assumed = {field.name: getattr(arguments, field.name) for field in ASSUMPTION_OPTIONS.values()}
     job = JobSize(
         model_parameters=arguments.model_parameters,
+        expert_parameters=arguments.expert_parameters,
         workers=workers,
         per_node=per_node,
         copies=config.snapshot.copies,
@@ -71,24 +76,41 @@ def show(arguments: argparse.Namespace, config: Config, workers: int, per_node: 
         is_compact=config.training.numerics is Numerics.COMPACT,
         **assumed,
     )
+    if job.expert_parameters > job.model_parameters:
+        raise ConfigError("--expert-parameters", format_amount(job.expert_parameters), "must be part of the model's")
+    if job.active_share > 1:
+        raise ConfigError("--active-share", job.active_share, "give at most 1, such as 0.0625 for 8 of 128 experts")
     ways = {
         "whole": {"DDP": ddp(job), "nccl": whole(job, nccl=True), "links": whole(job, nccl=False)},
         "sharded": {"FSDP2": fsdp(job), "nccl": sharded(job, nccl=True), "links": sharded(job, nccl=False)},
     }
     if arguments.json:
         costs = {model: {by: asdict(cost) for by, cost in costs_by_way.items()} for model, costs_by_way in ways.items()}
-        print(json.dumps({"advice": advice(job), "job": asdict(job), **costs}))
+        experts = {"experts": asdict(expert_traffic(job))} if job.expert_parameters else {}
+        print(json.dumps({"advice": advice(job), "job": asdict(job), **costs, **experts}))
         return 0
     rows = []
     for model, costs_by_way in ways.items():
         plain, *_ = costs_by_way.values()
         rows += [(model, CARRIER_NAMES.get(by, by), *_cells(job, cost, plain)) for by, cost in costs_by_way.items()]
     assumptions = "Assumed: " + " ".join(
-        f"{option} {format_amount(assumed[field.name])}" for option, field in ASSUMPTION_OPTIONS.items()
+        f"{option} {format_amount(assumed[field.name])}"
+        for option, field in ASSUMPTION_OPTIONS.items()
+        if job.expert_parameters or not field.metadata["of_experts"]
     )
-    first, last = (textwrap.fill(text, WIDTH, break_on_hyphens=False) for text in (advice(job), assumptions))
+    summary = f"{advice(job)} {_about_experts(job)}" if job.expert_parameters else advice(job)
+    first, last = (textwrap.fill(text, WIDTH, break_on_hyphens=False) for text in (summary, assumptions))
     print(first, f"{TEXT_ABOVE_TABLE}\n\n{text_table(HEADER, rows, left=(0, 1))}", TEXT_BELOW_TABLE, last, sep="\n\n")
     return 0
+
+
+def _about_experts(job: JobSize) -> str:
+    traffic = expert_traffic(job)
+    return (
+        f"Experts are sharded like all other weights, so a worker receives {_gb(traffic.sharded)} GB for them in a "
+        f"step, where expert parallelism would need {_gb(traffic.parallel)} GB. Both are equal with batches of "
+        f"{format_amount(traffic.equal_at_tokens)} tokens."
+    )
 
 
 def _cells(job: JobSize, cost: Cost, plain: Cost) -> tuple[str, ...]:

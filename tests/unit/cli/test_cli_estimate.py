@@ -37,6 +37,19 @@ def test_costs_and_assumptions(capsys: pytest.CaptureFixture[str]):
     assert "--network 12.5G" in out
 
 
+def test_experts_cost_traffic_by_their_weights_and_time_by_their_active_share(capsys: pytest.CaptureFixture[str]):
+    """Qwen3-30B-A3B: 48 layers, 8 of 128 experts, a width of 2048."""
+    words = "--model-parameters 30.5B --devices 64 --tokens 8192 --batches 1"
+    dense = json.loads(shown(capsys, f"{words} --json"))
+    mixture = json.loads(shown(capsys, f"{words} --expert-parameters 29B --json"))
+    assert mixture["experts"]["parallel"] == pytest.approx(8192 * 48 * 8 * 2048 * 2 * 4 * 63 / 64, rel=0.01)
+    assert mixture["experts"]["sharded"] == pytest.approx(12 * 29e9 * 63 / 64)
+    assert mixture["sharded"]["nccl"]["received_bytes"] == dense["sharded"]["nccl"]["received_bytes"]
+    assert mixture["sharded"]["nccl"]["step_s"] < dense["sharded"]["nccl"]["step_s"]
+    assert "receives 343 GB for them in a step" in shown(capsys, f"{words} --expert-parameters 29B")
+    assert "expert" not in shown(capsys, words)
+
+
 def test_json(capsys: pytest.CaptureFixture[str]):
     found = json.loads(shown(capsys, "--model-parameters 1B --json"))
     assert found["job"]["model_parameters"] == 1e9
@@ -50,6 +63,7 @@ def test_json(capsys: pytest.CaptureFixture[str]):
         ("my.toml --model-parameters 1B", "give either a CONFIG or --model-parameters"),
         ("my.toml --json", "give either a CONFIG or --model-parameters, which also takes --json"),
         ("--model-parameters seven", "--model-parameters: 'seven' is not a number above 0, such as 1e9, 7B or 350M"),
+        ("--model-parameters 1B --expert-parameters 2B", "must be part of the model's"),
         ("--model-parameters 0", "--model-parameters: '0' is not a number above 0"),
         ("--model-parameters 1B --devices 0", "--workers = 0: give at least 1"),
     ],

@@ -20,8 +20,8 @@ VOTE_S = 3 * AGREEMENT_S  # on a step of a whole model; the device works during 
 TAIL_S = 1e-3  # the last part of a reduction, behind the backward pass
 
 
-def _assumed(value: float, about: str) -> Any:
-    return field(default=value, metadata={"about": about})
+def _assumed(value: float, about: str, *, of_experts: bool = False) -> Any:
+    return field(default=value, metadata={"about": about, "of_experts": of_experts})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,6 +33,7 @@ class JobSize:
     """
 
     model_parameters: float
+    expert_parameters: float = 0.0  # those of the model's that are in routed experts
     workers: int = 8
     per_node: int = 8
     copies: int = 2
@@ -49,6 +50,12 @@ class JobSize:
     host_memory: float = _assumed(250e9, "bytes of the host's memory for each worker")
     host_reads: float = _assumed(6e9, "bytes per second that a worker gets from others through the host's memory")
     host_sums: float = _assumed(16e9, "bytes per second that a worker adds up on the host")
+    active_share: float = _assumed(0.0625, "share of the experts that compute each token", of_experts=True)
+    expert_width: float = _assumed(768, "hidden size within an expert", of_experts=True)
+
+    @property
+    def active_parameters(self) -> float:
+        return self.model_parameters - self.expert_parameters * (1 - self.active_share)
 
     @property
     def layers(self) -> float:
@@ -132,6 +139,33 @@ def sharded(job: JobSize, *, nccl: bool) -> Cost:
     )
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ExpertTraffic:
+    """Bytes that a worker receives in a step for the experts of a model.
+
+    Attributes:
+        sharded: if their weights travel, like all others.
+        parallel: if the tokens travel, with expert parallelism over all workers.
+        equal_at_tokens: tokens of a batch at which both are the same.
+    """
+
+    sharded: float
+    parallel: float
+    equal_at_tokens: float
+
+
+def expert_traffic(job: JobSize) -> ExpertTraffic:
+    """An expert has three matrices. A token and its gradient go to each of its experts and back, in bfloat16."""
+    of_batch = ((8 if job.is_exact else 4) + 4) * job.expert_parameters
+    of_token = 4 * 2 * job.expert_parameters * job.active_share / (3 * job.expert_width)
+    of_others = 1 - 1 / job.workers
+    return ExpertTraffic(
+        sharded=of_others * job.batches * of_batch,
+        parallel=of_others * job.tokens * of_token,
+        equal_at_tokens=of_batch / of_token,
+    )
+
+
 def _sharded_batches_s(job: JobSize, width: int, nccl: bool) -> float:
     """Computing, summing and exchanging the batches of a step, with sums of `width` bytes."""
     rounded_width = width if job.is_exact or job.is_compact else 0
@@ -167,7 +201,7 @@ def workers_needed(job: JobSize) -> int | None:
 
 
 def _compute_s(job: JobSize) -> float:
-    return 6 * job.model_parameters * job.tokens / job.flops
+    return 6 * job.active_parameters * job.tokens / job.flops
 
 
 def _unhidden_s(job: JobSize, exchange_s: float) -> float:
