@@ -9,6 +9,7 @@ import torch
 from torch import nn
 from torch.utils.data import Dataset as Source
 
+from elaswave.base.log import log
 from elaswave.config import Decay
 from elaswave.core.identity import option_texts, text_of
 from elaswave.core.step import begin_attempt, end_attempt, finish_step
@@ -289,7 +290,10 @@ class OptimizerHandle:
         if is_scheduler(schedule):
             why = "was made for an optimizer; give that to shard() too, or `lambda own: ...` in place of the scheduler"
             raise ConfigError("schedule", type(schedule).__name__, why)
-        state_schema = schema.discover(make, chosen_groups.options)
+        elementwise, state_schema = schema.discover_unfused(make, chosen_groups.options)
+        if elementwise is not make and engine.member.starts_as_main:
+            log.info("the optimizer runs with fused=False, as fused kernels round by an element's place in its shard")
+        make = elementwise
         options = self._options(make, chosen_groups, state_schema, schedule or schedule_for_script_optimizer(config))
         self.rule = UpdateRule(make=make, groups=chosen_groups, schema=state_schema, options=options)
         self.measures = getattr(tiny_optimizer(make, chosen_groups), "measures", None)

@@ -4,6 +4,7 @@ import copy
 import hashlib
 import inspect
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
@@ -196,6 +197,24 @@ def discover(
         why = "its steps depend on something that is neither in its state nor in its parameter groups"
         raise _refuse(whole.optimizer, why, "keep what changes from step to step in one of them")
     return schema
+
+
+def discover_unfused(make: MakeOptimizer, options: Sequence[Mapping[str, Any]]) -> tuple[MakeOptimizer, Schema]:
+    """As `discover`; in place of an optimizer that is refused only for `fused=True`, the same one without that."""
+
+    def make_unfused(groups: list[dict[str, Any]]) -> torch.optim.Optimizer:
+        optimizer = make(groups)
+        for group in optimizer.param_groups:
+            if group.get("fused"):
+                group["fused"] = False
+        return optimizer
+
+    try:
+        return make, discover(make, options)
+    except ConfigError:
+        with suppress(ConfigError):
+            return make_unfused, discover(make_unfused, options)
+        raise
 
 
 class _Trial:

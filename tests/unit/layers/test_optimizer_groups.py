@@ -262,3 +262,16 @@ def test_an_optimizer_may_have_the_parameters_of_layers_that_the_job_makes():
         found = model.state_dict()
     same = [torch.equal(one, found[name]) for one, name in zip(before, ("only.weight", "only.bias"), strict=True)]
     assert same == [False, True]
+
+
+@pytest.mark.parametrize("is_made", [True, False])
+def test_a_fused_optimizer_runs_unfused_and_says_so(is_made: bool, capsys: pytest.CaptureFixture[str]):
+    def trained(**options: Any) -> list[torch.Tensor]:
+        model = net()
+        if not is_made:
+            return in_a_job(model, lambda groups: torch.optim.AdamW(groups, **options))
+        optimizer = torch.optim.AdamW(model.parameters(), **options)
+        return in_a_job(model, optimizer, schedule=StepLR(optimizer, 2))
+
+    torch.testing.assert_close(trained(fused=True), trained(), rtol=0, atol=0)
+    assert capsys.readouterr().err.count("runs with fused=False") == 1
