@@ -111,6 +111,19 @@ class ElasticProcessGroup(dist.ProcessGroup):
         _in_place(output, lambda whole: self.group.all_gather(input.contiguous().view(-1), whole.view(-1)))
         return completed_work([output])
 
+    # pyrefly: ignore [bad-override]
+    def alltoall_base(
+        self, output: torch.Tensor, input: torch.Tensor, output_sizes: Any = (), input_sizes: Any = (), opts: Any = None
+    ) -> dist.Work:
+        """For equal parts, as DTensor needs them among tensor-parallel workers on a device."""
+        if len({*output_sizes, *input_sizes}) > 1:
+            raise NotImplementedError("all_to_all_single with parts of different sizes, as for expert parallelism")
+        group = self.group
+        parts = input.new_empty(group.size, group.size, input.numel() // group.size)
+        group.all_gather(input.contiguous().view(-1), parts.view(-1))
+        output.copy_(parts[:, group.rank].reshape(output.shape))
+        return completed_work([output])
+
     def _reduce_scatter_base(
         self, outputTensor: torch.Tensor, inputTensor: torch.Tensor, opts: Any = None
     ) -> dist.Work:
@@ -129,6 +142,7 @@ class ElasticProcessGroup(dist.ProcessGroup):
 
     all_gather_single = _allgather_base  # names in newer releases of torch
     reduce_scatter_single = _reduce_scatter_base
+    all_to_all_single = alltoall_base  # pyrefly: ignore [bad-override]
 
     # pyrefly: ignore [bad-override]
     def barrier(self, opts: Any = None) -> dist.Work:

@@ -35,7 +35,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def told(what: str, folder: Path) -> list[str]:
     if what not in ("simple", "replicas"):
-        return alone(what)
+        return alone("plain_experts" if what == "experts" else what)
     return alone("simple", f"--checkpoint.folder={folder}", "--checkpoint.every_steps=8")
 
 
@@ -64,6 +64,8 @@ def test_a_sharded_model_has_the_bits_of_a_plain_one_and_goes_on_from_a_checkpoi
         ),
         # the first one is lost when nobody has copies of its rows yet
         ("rich", 3, [([2], "restore", 1), ([1], "forward", 3), ([0], "snapshot", 5)]),
+        pytest.param("named", 4, [([1], "forward", 2), ([2], "reduce", 4)], marks=pytest.mark.slow),
+        pytest.param("experts", 3, [([1], "forward", 3)], marks=pytest.mark.slow),
         pytest.param("compiled", 3, [([1], "forward", 2), ([2], "reduce", 3)], marks=pytest.mark.slow),
     ],
 )
@@ -81,7 +83,7 @@ def test_lost_workers_change_no_bit(what, workers, faults, folder: Path, job: Tr
 @pytest.mark.parametrize(
     ("what", "workers", "device"),
     [
-        ("simple", 3, "cpu"),
+        pytest.param("simple", 3, "cpu", marks=pytest.mark.slow),
         pytest.param("simple", 3, "pretend", marks=pytest.mark.slow),
         pytest.param("replicas", 4, "cpu", marks=pytest.mark.slow),
         pytest.param("partners", 4, "cpu", marks=pytest.mark.slow),

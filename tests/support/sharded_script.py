@@ -16,8 +16,8 @@ from support.replaced import await_members
 from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
-from torch.distributed.tensor import DTensor
+from torch.distributed.fsdp import DataParallelMeshDims, MixedPrecisionPolicy, fully_shard
+from torch.distributed.tensor import DTensor, Shard, distribute_module
 from torch.distributed.tensor.parallel import loss_parallel
 from torch.nn.functional import cross_entropy, scaled_dot_product_attention
 from torch.nn.utils import clip_grad_norm_
@@ -130,11 +130,19 @@ def simple(job, loader, *, shards=True, mesh=None):
     return model, *optimizers
 
 
+def check_all_to_all(mesh, step):
+    """As on a GPU, where DTensor turns rows into columns by it."""
+    matrix, rank = torch.arange(24.0).view(4, 6), mesh.get_local_rank()
+    columns = torch.ops._dtensor.shard_dim_alltoall(matrix.chunk(2)[rank], 0, 1, mesh.get_group().group_name)
+    assert step.number > 1 or torch.equal(columns, matrix.chunk(2, 1)[rank])
+
+
 def partners(job, loader):
     """As torchtitan trains: two workers compute each layer together, also the loss."""
     from support.llama import divided
 
-    model = divided(job.mesh(tp=2))
+    mesh = job.mesh(tp=2)
+    model = divided(mesh)
     optimizers = optimizers_of(model)
     job.keep(model, *optimizers)
     for step in job.steps(loader, batches_per_step=4, steps=int(os.environ.get("STEPS", "8"))):
@@ -146,6 +154,8 @@ def partners(job, loader):
         clip_grad_norm_(model.parameters(), 0.5)
         for optimizer in optimizers:
             optimizer.step()
+        if "WHOLE" in os.environ:
+            check_all_to_all(mesh["tp"], step)
         say(job, step)
     return model, *optimizers
 
@@ -156,6 +166,70 @@ def replicas(job, loader):
         "cpu", (max(1, dist.get_world_size() // 2), min(2, dist.get_world_size())), mesh_dim_names=("many", "few")
     )
     return simple(job, loader, mesh=mesh)
+
+
+class Perceptron(nn.Sequential):
+    """Its parameters and activations lie on one mesh of all workers."""
+
+    def forward(self, ids):
+        inputs = nn.functional.one_hot(ids, WORDS).float()
+        return super().forward(DTensor.from_local(inputs, self.mesh, [Shard(0)] * self.mesh.ndim)).to_local()
+
+
+def named(job, loader):
+    """With `dp_mesh_dims`, and a hook that gathers for `state_dict()`."""
+    size = dist.get_world_size()
+    mesh = init_device_mesh("cpu", (max(1, size // 2), min(2, size)), mesh_dim_names=("many", "few"))
+    model = distribute_module(Perceptron(nn.Linear(WORDS, WIDTH), nn.Tanh(), nn.Linear(WIDTH, WORDS)), mesh)
+    model.mesh = mesh
+    model.register_state_dict_post_hook(lambda _, state, *more: state.update({"0.bias": whole(state["0.bias"]) * 2}))
+    for part in (model[0], model):
+        fully_shard(part, mesh=mesh, dp_mesh_dims=DataParallelMeshDims(shard="few", replicate="many"))
+    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
+    job.keep(model, optimizer)
+    for step in job.steps(loader, batches_per_step=4, steps=5):
+        for (ids,) in step:
+            loss = loss_of(model, ids)
+            loss.backward()
+            step.log(loss=loss)
+        optimizer.step()
+        say(job, step)
+    return model, optimizer
+
+
+def experts(job, loader, *, shards):
+    """The routers have an auxiliary loss, and biases that follow the tokens which all batches send to an expert."""
+    from transformers import Qwen3MoeConfig, Qwen3MoeForCausalLM
+
+    sizes = {"hidden_size": 16, "moe_intermediate_size": 8, "num_attention_heads": 2, "num_key_value_heads": 1}
+    routing = {"num_experts": 5, "num_experts_per_tok": 2, "output_router_logits": True, "router_aux_loss_coef": 0.5}
+    model = Qwen3MoeForCausalLM(Qwen3MoeConfig(vocab_size=WORDS, num_hidden_layers=1, **sizes, **routing))
+    router = model.model.layers[0].mlp.gate
+    router.register_buffer("counts", torch.zeros(5))
+    router.register_buffer("balance", torch.zeros(5))
+
+    def route(router, inputs, outputs):
+        logits, weights, _ = outputs
+        chosen = (logits.softmax(-1) + router.balance).topk(2).indices
+        router.counts += chosen.flatten().bincount(minlength=5)
+        return logits, weights, chosen
+
+    router.register_forward_hook(route)
+    for part in [*model.model.layers, model] if shards else ():
+        fully_shard(part)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
+    job.keep(model, optimizer, buffers={"*.counts": "sum"})
+    for step in job.steps(loader, batches_per_step=4, steps=4):
+        for (ids,) in step:
+            output = model(ids, labels=ids)
+            output.loss.backward()
+            step.log(loss=output.aux_loss)
+        optimizer.step()
+        assert not job.is_main or router.counts.sum() == 2 * 4 * 4 * (LENGTH + 1)
+        router.balance += 0.01 * (router.counts.mean() - router.counts).sign()
+        router.counts.zero_()
+        say(job, step)
+    return model, optimizer
 
 
 def rich(job, loader, *, compiles=False):
@@ -223,7 +297,9 @@ def main():
     with ew.join(ew.load_config(None, settings)) as job:
         if what in ("rich", "compiled"):
             kept = rich(job, loader, compiles=what == "compiled")
-        elif what in ("partners", "replicas"):
+        elif what in ("experts", "plain_experts"):
+            kept = experts(job, loader, shards=what == "experts")
+        elif what in ("partners", "replicas", "named"):
             kept = globals()[what](job, loader)
         else:
             kept = simple(job, loader, shards=what == "simple")

@@ -7,6 +7,7 @@ nothing. Then the others restore the state after the last step, cut for one work
 
 import gc
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from itertools import compress
 from typing import Any, TypeVar
 
@@ -21,7 +22,7 @@ from elaswave.core.member import Member
 from elaswave.engines.sharded import torch_fsdp, torch_patches
 from elaswave.engines.sharded.checkpoints import RowSaver
 from elaswave.engines.sharded.grid import ALL, ALONG, Grid, fit_grid, have_partners
-from elaswave.engines.sharded.guards import UnkeptTensors
+from elaswave.engines.sharded.guards import UnkeptTensors, refuse_global_batch
 from elaswave.engines.sharded.kept import RoundAssignment, ShardedGradients, ShardedKept
 from elaswave.engines.sharded.neighbours import Neighbours
 from elaswave.engines.sharded.process_group import JobGroup
@@ -51,6 +52,9 @@ class ShardedEngine(LoopEngine):
     Attributes:
         grid: how the members share the model now; `script_grid`: as the script has sharded it.
         has_begun: the first loop has begun, so there are others.
+        wants_only_shapes: see `for_shapes`.
+        syncs_within_batch: modules for which `set_requires_gradient_sync` counts, as each batch ends with it true.
+        save_together: in place of `Job.on_stop` and the job's own checkpoint; all workers call it at a stop.
         has_lost_member: a member was lost, and what the script computes now is worthless.
     """
 
@@ -64,6 +68,9 @@ class ShardedEngine(LoopEngine):
         self.script_grid = Grid()
         self.has_begun = False
         self.has_lost_member = False
+        self.wants_only_shapes = False
+        self.save_together: Callable[[], str] | None = None
+        self.syncs_within_batch = set[Any]()
         self.rows = CommittedRows(self)
         self.neighbours = Neighbours(self)
         self.whole_tensors = WholeTensors(self, self.kept)
@@ -174,6 +181,12 @@ class ShardedEngine(LoopEngine):
     def load_checkpoint(self, stored: Mapping[str, Any]) -> None:
         self.rows.load_checkpoint(stored)
 
+    def save(self, timeout_s: float | None = None) -> None:
+        if self.save_together is None:
+            super().save(timeout_s)
+        else:
+            self.loop.stop_advice = self.save_together()
+
     @property
     def writes_checkpoints(self) -> bool:
         return True
@@ -189,6 +202,7 @@ class ShardedEngine(LoopEngine):
         kept = self.kept
         known_units = {id(unit) for _, unit in kept.units}
         kept.units = torch_fsdp.units_of(kept.modules)
+        self.for_shapes(kept.module_states.probe)(kept.modules)
         names = kept.names_by_id()
         for optimizer in kept.optimizers:
             if not any(id(parameter) in names for group in optimizer.param_groups for parameter in group["params"]):
@@ -208,9 +222,14 @@ class ShardedEngine(LoopEngine):
     def _take_over(self, module: Any, unit: Unit) -> None:
         """Let FSDP2 communicate by this engine."""
         reduce = Reduce(unit, self._add_gradients)
-        torch_fsdp.reduce_each_batch(unit)
-        if self.member.is_exact and unit.device != CPU:
-            torch_fsdp.pack_gradients_unwidened(unit)
+        if self.syncs_within_batch.isdisjoint(unit.modules):
+            torch_fsdp.reduce_each_batch(unit)
+            if self.member.is_exact and unit.device != CPU:
+                torch_fsdp.pack_gradients_unwidened(unit)
+        else:
+            torch_fsdp.accumulate_within_batch(unit)
+        if unit.mesh_info.is_spmd_mesh and module in self.kept.modules:
+            module.register_forward_hook(partial(refuse_global_batch, unit.mesh_info.dp_mesh_dims))
         module.set_custom_all_gather(Gather(self, torch_fsdp.name_of_module(module)))
         module.set_custom_reduce_scatter(reduce)
         module.set_all_reduce_hook(reduce.alone)
@@ -378,6 +397,19 @@ class ShardedEngine(LoopEngine):
             except PeerLost:
                 self.note_loss()
         return None
+
+    def for_shapes(self, work: Callable[..., Result]) -> Callable[..., Result]:
+        """The same function, which may communicate before the first loop: it gets the right shapes, but no values."""
+
+        def run(*arguments: Any, **options: Any) -> Result:
+            wanted_before = self.wants_only_shapes
+            self.wants_only_shapes = True
+            try:
+                return work(*arguments, **options)
+            finally:
+                self.wants_only_shapes = wanted_before
+
+        return run
 
     def check_all_do(self, activity: str) -> None:
         """Outside of loops over batches, check that all workers have come to something that needs them all."""

@@ -73,6 +73,15 @@ def _refuse_gradient(parameter: nn.Parameter) -> NoReturn:
     raise ConfigError(".grad of a sharded parameter", f"of shape {tuple(parameter.shape)}", why)
 
 
+def refuse_global_batch(dims: Any, module: nn.Module, _: Any, output: Any) -> None:
+    """A forward hook with `dp_mesh_dims`: a mean over the batches of all workers depends on their number."""
+    data_parallel = {*dims.shard_names, *dims.replicate_names}
+    for tensor in tree_leaves(output):
+        if is_sharded(tensor) and not data_parallel.isdisjoint(tensor.device_mesh.mesh_dim_names or ()):
+            why = "returns a DTensor of the batches of all workers: return its to_local(), and compute the loss of that"
+            raise ConfigError("dp_mesh_dims", torch_fsdp.name_of_module(module), why)
+
+
 class UnkeptTensors:
     """Sharded tensors of the script that are no part of the state: nobody has copies of their rows.
 

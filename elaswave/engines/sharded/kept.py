@@ -9,6 +9,7 @@ from torch import nn
 
 from elaswave.base.device import PendingRead, Read, fetch_all
 from elaswave.engines.sharded.grid import Grid
+from elaswave.engines.sharded.module_states import ModuleStates
 from elaswave.engines.sharded.optimizers import RowwiseSteps
 from elaswave.engines.sharded.sums import MixedSums, ShardedSums
 from elaswave.engines.sharded.torch_fsdp import Unit, leaf_of, own_rows, rows_of
@@ -70,6 +71,7 @@ class ShardedKept(Kept):
     def __init__(self) -> None:
         super().__init__()
         self.by_row = RowwiseSteps()
+        self.module_states = ModuleStates()
 
     def reshard(self) -> None:
         for module, _ in self.units:  # without gradients, FSDP2 leaves the last unit gathered
@@ -79,7 +81,17 @@ class ShardedKept(Kept):
         self.reshard()
         return super()._module_parameters()
 
+    def states(self, start: int = 0) -> list[Any]:
+        return [*map(self.module_states.state_of, self.objects[start:])]
+
+    def check_storable(self) -> None:
+        with self.module_states.hooks_hidden(*self.modules):
+            super().check_storable()
+
     def _load_object(self, kept_object: Any, state: Any) -> None:
+        if isinstance(kept_object, nn.Module):
+            with self.module_states.loading(kept_object, state):
+                return super()._load_object(kept_object, state)
         if not isinstance(kept_object, torch.optim.Optimizer) or kept_object in self.whole_steps:
             return super()._load_object(kept_object, state)
         with self.by_row.shown_to(kept_object):

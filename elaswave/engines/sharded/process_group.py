@@ -120,6 +120,8 @@ class JobGroup(ElasticProcessGroup):
         if self._thread != threading.get_ident() and not in_backward():
             why = "is used by another thread than the one that has joined the job; call it from that one"
             raise ConfigError("torch.distributed", operation, why)
+        if not self._engine.has_begun and self._engine.wants_only_shapes:
+            return
         if not self._engine.has_begun and operation != "barrier":
             why = (
                 "communicates before job.steps, where a worker that joins later has no others; do the same on every "
@@ -173,7 +175,7 @@ def _surviving_operation(name: str) -> Callable[..., dist.Work]:
 
 for _name in (
     *("allreduce", "allreduce_coalesced", "reduce", "reduce_scatter", "_reduce_scatter_base", "reduce_scatter_single"),
-    *("allgather", "_allgather_base", "all_gather_single", "gather"),
+    *("allgather", "_allgather_base", "all_gather_single", "gather", "alltoall_base", "all_to_all_single"),
     *("broadcast", "scatter", "barrier", "send", "recv"),
 ):
     setattr(JobGroup, _name, _surviving_operation(_name))

@@ -163,7 +163,8 @@ def others_of(known: Sequence[tuple[Any, Unit]]) -> tuple[str, list[DeviceMesh]]
     """What else the script has: the name of a sharded module that is not among these, if any, and all device meshes."""
     known_ids = {id(unit) for _, unit in known}
     every = [*gc.get_objects()]
-    units = (thing for thing in every if type(thing) in (FSDPParamGroup, _AlwaysReduces) and id(thing) not in known_ids)
+    kinds = FSDPParamGroup, _AlwaysReduces, _Accumulates
+    units = (thing for thing in every if type(thing) in kinds and id(thing) not in known_ids)
     name = next((name_of_module(thing.modules[0]) for thing in units), "")
     return name, [thing for thing in every if type(thing) is DeviceMesh]
 
@@ -171,10 +172,13 @@ def others_of(known: Sequence[tuple[Any, Unit]]) -> tuple[str, list[DeviceMesh]]
 def _check(module: FSDPModule, unit: Unit) -> None:
     why = ""
     partners = dist.get_world_size() // unit.mesh_info.mesh.size()
+    spanned = dist.get_world_size() if unit.mesh_info.is_spmd_mesh else partners  # by a gathered parameter
     if dist.get_backend(unit.mesh_info.mesh.get_group(0)) != BACKEND:
         why = "is on a process group of its own: leave out init_process_group, as ew.join() takes its place"
-    elif not isinstance(unit.mesh_info, FSDPMeshInfo) or unit.mesh_info.is_spmd_mesh:
-        why = "has a mesh without shards, or dp_mesh_dims, which is not supported: shard it over some workers"
+    elif not isinstance(unit.mesh_info, FSDPMeshInfo):
+        why = "has a mesh without shards, which is not supported: shard it over some workers"
+    elif (dims := unit.mesh_info.dp_mesh_dims) and max(len(dims.shard_names), len(dims.replicate_names)) > 1:
+        why = "has several dimensions of one kind in dp_mesh_dims, as for context parallelism: give one of each"
     elif unit.post_forward_mesh_info not in (None, unit.mesh_info):
         why = "has a number as reshard_after_forward: give True or False"
     elif any(part.fsdp_placement.dim for part in unit.fsdp_params):
@@ -184,18 +188,18 @@ def _check(module: FSDPModule, unit: Unit) -> None:
     elif any(part.sharded_param.grad_dtype != part.sharded_param.dtype for part in unit.fsdp_params):
         # from 2.15 on, such parameters change their places in the buffer of gradients
         why = "has parameters with a grad_dtype of their own: leave that out, as gradients are summed exactly"
-    elif any(part.is_dtensor and part._unsharded_dtensor_spec.mesh.size() != partners for part in unit.fsdp_params):
+    elif any(part.is_dtensor and part._unsharded_dtensor_spec.mesh.size() != spanned for part in unit.fsdp_params):
         why = "has another mesh than its layers: give fully_shard all workers but the tensor-parallel partners"
     else:
-        why = next(filter(None, (_why_uneven(module, part) for part in unit.fsdp_params if part.is_dtensor)), "")
+        divided = (part for part in unit.fsdp_params if part.is_dtensor)
+        why = next(filter(None, (_why_uneven(module, part, partners) for part in divided)), "")
     if why:
         raise ConfigError("fully_shard", name_of_module(module), why)
 
 
-def _why_uneven(module: Any, part: Any) -> str:
+def _why_uneven(module: Any, part: Any, partners: int) -> str:
     """Empty if the tensor-parallel partners have equal parts of one of torch's `FSDPParam`s."""
     spec = part._unsharded_dtensor_spec
-    partners = spec.mesh.size()
     sizes = [spec.shape[placement.dim] for placement in spec.placements if isinstance(placement, Shard)]
     if not sizes or sizes[0] % partners == 0:
         return ""
@@ -213,6 +217,22 @@ class _AlwaysReduces(FSDPParamGroup):
 def reduce_each_batch(unit: Unit) -> None:
     """Ignore `set_requires_gradient_sync`: each batch goes into the sums by itself, with its own weight."""
     unit.__class__ = _AlwaysReduces
+
+
+class _Accumulates(FSDPParamGroup):
+    def post_backward(self, *unused: Any) -> None:
+        """Accumulated gradients are widened, so the zeros for a parameter without any must be as wide."""
+        parts = trained_parts(self)
+        dtypes = {sums.dtype for part in parts if (sums := part.unsharded_accumulated_grad) is not None}
+        for part in parts if self.reduce_grads and dtypes else ():
+            if part.unsharded_accumulated_grad is None:
+                part.unsharded_accumulated_grad = torch.zeros_like(part.unsharded_param, dtype=next(iter(dtypes)))
+        super().post_backward(*unused)
+
+
+def accumulate_within_batch(unit: Unit) -> None:
+    """Follow `set_requires_gradient_sync`, as for a loss that is computed in chunks."""
+    unit.__class__ = _Accumulates
 
 
 def pack_gradients_unwidened(unit: Unit) -> None:
@@ -262,6 +282,7 @@ class Meshes:
 
     def __init__(self) -> None:
         self._known: list[tuple[DeviceMesh, list[str]]] = []
+        self._groups = dict[dist.ProcessGroup, str]()  # as the script has made them, with their axes; layers keep them
 
     def learn(self, meshes: Sequence[DeviceMesh], units: Sequence[tuple[Any, Unit]], grid: Grid) -> None:
         """Find out what the dimensions stand for; `grid`: that of the present members."""
@@ -285,12 +306,18 @@ class Meshes:
                     )
                     raise ConfigError("init_device_mesh", f"dimension {name or len(axes) - 1}", why)
             self._known.append((mesh, axes))
+            for name, dimension in zip(getattr(mesh, "_dim_group_names", ()), axes, strict=False):
+                group = mesh._get_root_mesh()._pg_registry.get(name)
+                if dimension and group is not None and dist.get_backend(group) == BACKEND:
+                    self._groups[group] = dimension
 
     def renew(self, grid: Grid, rank: int) -> None:
         """Let all meshes contain the present members."""
         groups = {
             axes: cast(dist.ProcessGroup, dist.new_group([*grid.ranks_along(axes, rank)])) for axes in ("", *ALONG)
         }
+        for group, axes in self._groups.items():
+            _stand_for(group, groups[axes])
         ranks = torch.arange(grid.size, dtype=torch.int)
         for mesh, axes in self._known:
             flat = mesh._flatten_mapping
@@ -302,6 +329,14 @@ class Meshes:
             mesh._flatten_mapping = flat
             mesh._dim_group_names = [groups[dimension].group_name for dimension in axes]
             mesh._pg_registry = {group.group_name: group for group in groups.values()}
+
+
+def _stand_for(old: dist.ProcessGroup, new: dist.ProcessGroup) -> None:
+    """Let a group of earlier members be another name for one of the present members."""
+    vars(old).update(vars(new))
+    world = distributed_c10d._world
+    for table in cast(Any, (world.pg_map, world.pg_names, world.pg_group_ranks, world.pg_backend_config)):
+        table[old] = table[new]
 
 
 def recut(units: Sequence[tuple[Any, Unit]]) -> None:
@@ -316,7 +351,8 @@ def recut(units: Sequence[tuple[Any, Unit]]) -> None:
         unit._to_sharded()
         info = unit.mesh_info
         if id(info.mesh) not in infos:  # without replicas, whose gradients are summed together with the others
-            infos[id(info.mesh)] = FSDPMeshInfo(info.mesh, shard_mesh_dim=info.shard_mesh_dim)
+            named = {"dp_mesh_dims": info.dp_mesh_dims, "spmd_mesh": info.spmd_mesh}
+            infos[id(info.mesh)] = FSDPMeshInfo(info.mesh, shard_mesh_dim=info.shard_mesh_dim, **named)
         unit.mesh_info = infos[id(info.mesh)]
         if unit.post_forward_mesh_info is not None:
             unit.post_forward_mesh_info = unit.mesh_info

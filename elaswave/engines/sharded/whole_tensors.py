@@ -17,6 +17,7 @@ import torch.distributed as dist
 from elaswave.base.kernels import in_torch, loops
 from elaswave.engines.sharded.kept import ShardedKept
 from elaswave.engines.sharded.torch_fsdp import AllGather, own_rows
+from elaswave.errors import ConfigError
 from elaswave.script.kept import is_sharded
 from elaswave.state.numerics.digests import flat
 
@@ -109,6 +110,9 @@ class WholeTensors:
                 return [[1.0] for _ in groups]  # worthless, but a script may divide by it
             return [[*chain(*numbers)] for numbers in zip(*reports, strict=True)]
 
+        if engine.loop.is_computing and any(unit.mesh_info.is_spmd_mesh for _, unit in self._kept.units):
+            why = "of the batches of all workers, which depends on their number: compute it of to_local()"
+            raise ConfigError("dp_mesh_dims", "the model", f"{what} {why}")
         engine.check_not_ended("the norm or sum of a sharded tensor")
         return own_numbers() if engine.member.has_finished else self._surviving(work)
 

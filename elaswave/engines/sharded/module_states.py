@@ -1,0 +1,79 @@
+"""The states of modules whose `state_dict()` hooks compute, as to split a fused layer: their parameters themselves.
+
+A state is taken after every step, and must be this worker's own shards: a hook that gathers would need all others.
+"""
+
+from collections import OrderedDict
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+from torch import nn
+
+from elaswave.base.patches import Patch
+from elaswave.engines.sharded.torch_fsdp import memory_of
+from elaswave.script.kept import is_sharded
+
+STATE_HOOKS = Patch(
+    name="state-hooks",
+    reads=("torch.nn:Module._register_state_dict_hook", "torch.nn:Module._register_load_state_dict_pre_hook"),
+    reason="Hooks of `state_dict()` that gather or copy sharded parameters are hidden while a snapshot is taken.",
+    tested="torch for fully_shard",
+    switch="Only for a sharded model with such hooks; convert its state outside of `state_dict()` instead.",
+)
+
+HOOK_TABLES = ("_state_dict_hooks", "_load_state_dict_pre_hooks")
+MARK = "is_without_hooks"  # attribute of such a state; older checkpoints have what the hooks have made
+
+
+class ModuleStates:
+    """Hooks that only rename stay in effect, and so do torch's own."""
+
+    def __init__(self) -> None:
+        self._hooked = dict[nn.Module, list[nn.Module]]()  # by kept module, its parts whose hooks are hidden
+
+    def probe(self, modules: Sequence[nn.Module]) -> None:
+        """Find the modules whose states have other sharded tensors than their parameters."""
+        for module in modules:
+            hooked = [part for part in module.modules() if any(_foreign_hooks(part, table) for table in HOOK_TABLES)]
+            if not hooked or module in self._hooked:
+                continue
+            with_hooks = _sharded_memories(module.state_dict())
+            STATE_HOOKS.check()
+            self._hooked[module] = hooked
+            if with_hooks == _sharded_memories(self.state_of(module)):
+                self._hooked[module] = []
+
+    def state_of(self, kept_object: Any) -> Any:
+        if not (isinstance(kept_object, nn.Module) and self._hooked.get(kept_object)):
+            return kept_object.state_dict()
+        with self.hooks_hidden(kept_object):
+            state = kept_object.state_dict()
+        setattr(state, MARK, True)
+        return state
+
+    def loading(self, module: nn.Module, state: Any) -> Any:
+        """The context in which a module loads a state."""
+        return self.hooks_hidden(*([module] if getattr(state, MARK, False) else []))
+
+    @contextmanager
+    def hooks_hidden(self, *modules: nn.Module) -> Iterator[None]:
+        parts = {part for module in modules for part in self._hooked.get(module, ())}
+        tables = [(part, table, getattr(part, table)) for part in parts for table in HOOK_TABLES]
+        for part, table, hooks in tables:
+            hidden = _foreign_hooks(part, table)
+            setattr(part, table, OrderedDict((key, hook) for key, hook in hooks.items() if key not in hidden))
+        try:
+            yield
+        finally:
+            for part, table, hooks in tables:
+                setattr(part, table, hooks)
+
+
+def _foreign_hooks(module: nn.Module, table: str) -> set[int]:
+    hooks = getattr(module, table).items()
+    return {key for key, hook in hooks if not str(getattr(hook, "__module__", "")).startswith("torch.")}
+
+
+def _sharded_memories(state: dict[str, Any]) -> set[object]:
+    return {memory_of(value) for value in state.values() if is_sharded(value)}
