@@ -80,6 +80,7 @@ clean:  ## remove the environment and all caches; runs are kept
 .venv/.stamp-dev: pyproject.toml $(wildcard elaswave/base/kernels/*.c) .venv/.stamp-torch
 	@echo "==> installing elaswave and what its tests need"
 	@$(PIP) -e '.[dev]'
+	@$(PIP) --no-deps torchtitan==0.3.0
 	@$(COMPILE)
 	@touch $@ .venv/.stamp-run .venv/.stamp-gpu
 

@@ -47,6 +47,7 @@ nav:
           - accelerate.md
           - lightning.md
           - deepspeed.md
+          - torchtitan.md
           - reinforcement.md
           - unedited.md
       - Your own loop:

@@ -41,6 +41,7 @@ TESTED = {
     "lightning": Releases((2, 6), (2, 6)),
     "deepspeed": Releases((0, 19), (0, 19)),
     "trl": Releases((1, 20), (1, 20)),
+    "torchtitan": Releases((0, 3), (0, 3)),
     "safetensors": Releases((0, 4), (0, 8)),
     "triton": Releases((3, 9), (3, 9)),
 }

@@ -65,7 +65,6 @@ LAUNCHER_VARIABLES = (
 )
 NODE_SOCKET = "ELASWAVE_NODE_SOCKET"
 LOCAL_RANK = "ELASWAVE_LOCAL_RANK"  # for a script that calls `elaswave.join` itself
-WORKERS = "ELASWAVE_WORKERS"  # that the job starts with, as its nodes have agreed
 VISIBLE_DEVICES = "CUDA_VISIBLE_DEVICES"
 OWN_GROUP_REFUSAL = (
     "is used beside the framework, and has a fixed size; leave it to the framework, or see docs/from_ddp.md"
@@ -156,9 +155,7 @@ def check_joined(job: Job, package: str, entry: str) -> None:
         raise ConfigError(package, entry, why)
 
 
-def initial_workers() -> int:
-    """Workers that the job starts with; this sets the size of a step, which never changes."""
-    return int(os.environ.get(WORKERS) or hidden_variables.get("WORLD_SIZE") or os.environ.get("WORLD_SIZE", "1"))
+initial_workers = arrival.initial_workers
 
 
 def job_state(job: Job) -> dict[str, Any]:

@@ -12,6 +12,7 @@ from elaswave.launch.launch_settings import OWN_PROCESSES, elasticity_of
 from elaswave.run.run_folder import BEGAN_FILE, current_run_folder, has_begun, of_first_training
 
 SPARE = "ELASWAVE_SPARE"
+WORKERS = "ELASWAVE_WORKERS"  # that the job starts with, as its nodes have agreed
 EVERY_OPERATION = "ELASWAVE_REPLAY_EVERY_OPERATION"  # a replay runs all steps, and computes a batch in each
 POLL_S = 0.05
 
@@ -21,6 +22,11 @@ _arrived_pid = 0  # the process that has called `seal_if_late`
 
 def is_spare() -> bool:
     return os.environ.get(SPARE) == "1"
+
+
+def initial_workers() -> int:
+    """Workers that the job starts with; this sets the size of a step, which never changes."""
+    return int(os.environ.get(WORKERS) or hidden_variables.get("WORLD_SIZE") or os.environ.get("WORLD_SIZE", "1"))
 
 
 def first_folder() -> Path | None:

@@ -112,6 +112,12 @@ assert not in_use and not [*changed_attributes()], (in_use, [*changed_attributes
 def test_all_targets_are_there():
     """Every other test of a patch checks its targets, too. Only `kernels/test_in_triton.py` can import Triton."""
     missing = "{patch.missing_target() for _, patch in declared_patches() if patch.package != 'triton'}"
-    code = f"from elaswave.base.patches import *; print({missing})"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=250)
+    command = [
+        sys.executable,
+        "-c",
+        f"import support.titan_on_cpu; from elaswave.base.patches import *; print({missing})",
+    ]
+    done = subprocess.run(
+        command, cwd=Path(__file__).parents[1], capture_output=True, text=True, check=True, timeout=250
+    )
     assert done.stdout.splitlines()[-1] == "{None}"

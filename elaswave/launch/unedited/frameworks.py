@@ -14,8 +14,9 @@ from typing import Any
 
 from elaswave.base.log import log
 from elaswave.base.patches import Patch
+from elaswave.base.releases import TESTED, installed, release_of
 from elaswave.errors import ConfigError, LaunchError
-from elaswave.launch.arrival import is_spare
+from elaswave.launch.arrival import is_spare, starts_as_main
 from elaswave.launch.bootstrap import EXIT_FENCED
 from elaswave.launch.exit_report import is_worker, this_worker
 from elaswave.launch.import_hooks import AfterImport
@@ -68,6 +69,8 @@ INTEGRATION_MODULES = {
 }
 """By a framework's module: the module with the classes that replace its own. They are installed in this order."""
 
+TORCHTITAN = "torchtitan.trainer"  # needs no Accelerate, and sees its launcher
+TORCHTITAN_INTEGRATION = f"{INTEGRATIONS}.torchtitan.trainer"
 C10D = "torch.distributed.distributed_c10d"  # the module that creates process groups
 DEEPSPEED_COMM = "deepspeed.comm.comm"  # the module that does so for DeepSpeed
 
@@ -89,6 +92,7 @@ def install(*, uses_accelerate: bool, creates_group: bool) -> None:
         _exit_if_ranks_are_pending()
     else:
         make_elastic_on_import()
+        AfterImport([TORCHTITAN, TORCHTITAN_INTEGRATION], _install_torchtitan).begin()
 
 
 def make_elastic_on_import(*modules: str) -> None:
@@ -116,6 +120,17 @@ def _install_integration(name: str) -> None:
         trainer: Any = sys.modules[name]
         kinds = trainer.Accelerator.__mro__
         trainer.Accelerator = next(kind for kind in kinds if kind.__module__.startswith("accelerate."))
+
+
+def _install_torchtitan(name: str) -> None:
+    """Its trainer changes much from release to release, so any other keeps its processes."""
+    if name != TORCHTITAN:
+        return
+    module: Any = sys.modules[name]
+    if TESTED["torchtitan"].include(release_of(installed("torchtitan") or "0.0")):
+        replace_class(module.Trainer, importlib.import_module(TORCHTITAN_INTEGRATION).Trainer)
+    elif starts_as_main():
+        log.warning(f"not elastic with this torchtitan: pip install '{TESTED['torchtitan'].requirement('torchtitan')}'")
 
 
 def replace_class(plain: type, elastic: type) -> None:

@@ -96,8 +96,10 @@ class Batches:
         if self.size(0) == 0:
             raise no_batches_error(loader.dataset)
 
-    def _open_stream(self) -> ShardedStream | WholeStream:
+    def _open_stream(self) -> Any:
         loader = self._loader
+        if isinstance(loader.dataset, streams.Stream):  # of an integration, which knows how its data is split
+            return loader.dataset
         per_step = self._per_step
         num_lanes = (
             0 if self._ends_with_data else streams.count_lanes(loader.dataset, per_step * max(1, loader.num_workers))

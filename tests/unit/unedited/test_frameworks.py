@@ -8,7 +8,6 @@ import pytest
 from support.lazy import Lazy
 
 from elaswave.errors import ConfigError
-from elaswave.integrations import launched
 from elaswave.launch.launcher.started_script import StartedScript
 from elaswave.launch.unedited import frameworks
 
@@ -93,7 +92,7 @@ def test_a_script_that_imports_elaswave_itself_is_left_alone(text, elastic, tmp_
 
 
 def test_lightning_takes_the_devices_of_the_whole_job_in_each_worker(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setenv(launched.WORKERS, "8")
+    monkeypatch.setenv("ELASWAVE_WORKERS", "8")
     taken = [
         elastic_lightning.devices_of_worker(*given) for given in (("auto", 1), (1, 1), (8, 1), (4, 2), ([0, 1], 4))
     ]

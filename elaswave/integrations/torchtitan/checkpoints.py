@@ -1,0 +1,79 @@
+"""torchtitan's own checkpoints, with the position of the job in them. torchtitan without ElasWave loads them, too."""
+
+import json
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+from torchtitan.components.checkpointer.base import DATALOADER, MODEL
+
+from elaswave.integrations.torchtitan.data import SIZE_KEY, RankStream
+from elaswave.job import Job
+
+POSITION = "elaswave"  # key of `Job.position`, as JSON
+
+
+class Checkpoints:
+    """Saves and loads by torchtitan's `manager`, whose data loader is the `stream` from now on."""
+
+    def __init__(self, manager: Any, job: Job, stream: RankStream, partners: int) -> None:
+        self._manager = manager
+        self._job = job
+        self._stream = stream
+        self._partners = partners
+        self._loaders = dict[str, Any]()
+        self._position: dict[str, Any] | None = None
+        if manager.enable:
+            manager.states[DATALOADER] = self._loaders
+            manager.dcp_load = partial(self._load_all_loaders, manager.dcp_load)
+
+    def load(self, step: int) -> None:
+        self._manager.load(step=step)
+        self._forget_weights()
+
+    def start(self, step: int, batches_per_step: int) -> int | dict[str, Any]:
+        """Set the stream to what was loaded, which has ended with some step; returns `after` for `Job.steps`."""
+        position = self._position if self._position and self._position["step"] == step else None
+        self._stream.start_at(position["place"][1] if position else step * batches_per_step, self._loaders)
+        return {**position, "place": tuple(position["place"]), "stream": self._stream.bookmarks} if position else step
+
+    def _load_all_loaders(
+        self, load: Callable[..., None], state: dict[str, Any], checkpoint_id: str, **how: Any
+    ) -> None:
+        """Each worker gets the states of all loaders, however many the checkpoint has."""
+        if self._manager.states.keys() & state.keys():
+            outline: dict[str, Any] = {DATALOADER: {SIZE_KEY: 0}, POSITION: "null"}
+            dcp.load(outline, checkpoint_id=checkpoint_id, planner=dcp.DefaultLoadPlanner(allow_partial_load=True))
+            self._position = json.loads(outline[POSITION])
+            if DATALOADER in state:
+                self._stream.num_loaders = outline[DATALOADER][SIZE_KEY] or self._stream.num_loaders
+                self._loaders.update(self._stream.template())
+        load(state, checkpoint_id=checkpoint_id, **how)
+
+    def save(self, step: int, *, is_last: bool = False) -> None:
+        """If torchtitan's settings ask for it; all workers call this."""
+        manager = self._manager
+        if not manager._should_save(step, is_last):
+            return
+        position = {key: value for key, value in self._job.position.items() if key != "stream"}
+        teams = dist.get_world_size() // self._partners
+        own_loaders = range(dist.get_rank() // self._partners, self._stream.num_loaders, teams)
+        manager.states[DATALOADER] = self._stream.stored(own_loaders, position["place"][1])
+        manager.states[POSITION] = json.dumps(position)
+        manager.save(step, last_step=is_last)
+        self._forget_weights()
+
+    def save_at_stop(self, step: int) -> str:
+        """Returns how to resume."""
+        manager = self._manager
+        if manager._find_load_step() != step:
+            manager.interval = 1
+            self.save(step)
+        return f"The same command resumes from {manager._create_checkpoint_id(step)}"
+
+    def _forget_weights(self) -> None:
+        """torchtitan caches what `state_dict()` has gathered, which takes memory and is void after a failure."""
+        if self._manager.enable:
+            self._manager.states[MODEL].cached_state_dict = {}

@@ -1,0 +1,171 @@
+"""The loaders of torchtitan's data-parallel ranks, as one stream of numbered batches.
+
+Their number is fixed for a run, whatever its workers. Batch `n` comes from loader `n % loaders`, and a worker opens
+only the loaders of its batches. So the samples and the checkpoints are those of torchtitan with as many ranks.
+"""
+
+import base64
+import pickle
+import time
+import zlib
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Any
+
+from torch.utils.data import IterableDataset
+from torchdata.stateful_dataloader import StatefulDataLoader
+
+from elaswave.errors import ConfigError
+from elaswave.script.data.epochs import BatchPosition
+from elaswave.script.data.streams import REPORT_EVERY, Stream
+from elaswave.state import states
+
+STATE_BYTES_MAX = 64 << 20  # of a loader's state, which has the rest of a document
+REPORT_BYTES_MAX = 256 << 10  # of the compressed states that a worker reports in a step; further ones wait
+SIZE_KEY = "world_size"  # in a checkpoint, the number of loaders
+Bookmark = tuple[int, str | None]  # batches that a loader has read, and its state then; None for a new loader
+
+
+class Reader:
+    """The loader of one rank, opened at a bookmark."""
+
+    def __init__(self, loader: Any, bookmark: Bookmark) -> None:
+        self.loader = loader
+        self.batches_read, text = bookmark
+        self.has_ended = False
+        if text is not None:
+            StatefulDataLoader.load_state_dict(loader, _decoded(text))
+        self._batches = iter(loader)
+
+    def read(self) -> Any:
+        """The next batch; None when the data has ended."""
+        batch = None if self.has_ended else next(self._batches, None)
+        self.has_ended = batch is None
+        self.batches_read += 1
+        return batch
+
+    def bookmark(self) -> Bookmark:
+        """torchtitan's own `state_dict` pickles, which peers must not."""
+        return self.batches_read, _encoded(StatefulDataLoader.state_dict(self.loader))
+
+
+class RankStream(Stream, IterableDataset):
+    """Every few steps, workers tell each other the states of their loaders; one that takes over reads on from there.
+
+    Args:
+        build: makes the loader of a rank, given that rank and the number of all.
+
+    Attributes:
+        loading_s: time spent reading, until the trainer resets it.
+    """
+
+    def __init__(self, build: Callable[[int, int], Any], num_loaders: int) -> None:
+        super().__init__()
+        self._build = build
+        self.num_loaders = num_loaders
+        self.bookmarks = dict[str, Bookmark]()
+        self.loading_s = 0.0
+        self._readers = dict[int, Reader]()
+        self._new_bookmarks = dict[str, Bookmark]()
+        self._first_of_step = 0
+
+    def __iter__(self) -> Iterator[Any]:
+        raise NotImplementedError("its batches are read by number")
+
+    def get(self, position: BatchPosition) -> Any:
+        """None behind the end of a loader's data."""
+        if position not in self._batches:
+            began_s = time.perf_counter()
+            count, rank = divmod(position[1], self.num_loaders)
+            reader = self._reader_at(rank, count)
+            is_due = count - self._bookmark_of(rank)[0] >= REPORT_EVERY
+            # A state from within a step would be too late if that step is computed again.
+            if is_due and count == self.batches_before(rank, self._first_of_step) and not reader.has_ended:
+                self._new_bookmarks[str(rank)] = reader.bookmark()
+            self._batches[position] = reader.read()
+            self.loading_s += time.perf_counter() - began_s
+        return self._batches[position]
+
+    def any_batch(self) -> Any:
+        """For a worker that has no data left, and must compute with the others all the same."""
+        batch = Reader(self._build(0, self.num_loaders), (0, None)).read()
+        if batch is None:
+            raise ConfigError("dataloader", f"rank 0 of {self.num_loaders}", "has no batch; check the data set")
+        return batch
+
+    def batches_before(self, rank: int, number: int) -> int:
+        """How many of the batches before one are from the loader of a rank."""
+        return len(range(rank, number, self.num_loaders))
+
+    def _bookmark_of(self, rank: int) -> Bookmark:
+        return self.bookmarks.get(str(rank), (0, None))
+
+    def _reader_at(self, rank: int, count: int) -> Reader:
+        reader = self._readers.get(rank)
+        if reader is None or reader.batches_read > count:
+            reader = self._readers[rank] = Reader(self._build(rank, self.num_loaders), self._bookmark_of(rank))
+        while reader.batches_read < count:
+            reader.read()
+        assert reader.batches_read == count, "a bookmark is never ahead of its step"
+        return reader
+
+    def forget_before(self, position: BatchPosition) -> None:
+        """Also closes the loaders that other workers have taken over."""
+        super().forget_before(position)
+        self._first_of_step = position[1]
+        self._readers = {
+            rank: reader for rank, reader in self._readers.items() if reader.batches_read >= self._bookmark_of(rank)[0]
+        }
+
+    def close(self) -> None:
+        self._readers = {}
+
+    def report(self, *, is_first: bool = True) -> Any:
+        reported = dict[str, Bookmark]()
+        size = 0
+        for rank, (count, text) in self._new_bookmarks.items():
+            if size + len(text or "") <= REPORT_BYTES_MAX:
+                size += len(text or "")
+                reported[rank] = count, text
+        return reported or None
+
+    def learn(self, reports: Sequence[Any]) -> None:
+        for report in filter(None, reports):
+            self.bookmarks |= report
+        self._new_bookmarks = {}
+
+    def resume(self, bookmarks: Any) -> None:
+        self.bookmarks = bookmarks
+        self._new_bookmarks = {}
+
+    # -- in torchtitan's checkpoints -----------------------------------------------------------------------------
+
+    def stored(self, ranks: Iterable[int], number: int) -> dict[str, Any]:
+        """What these ranks of torchtitan would save before a batch."""
+        state: dict[str, Any] = {SIZE_KEY: self.num_loaders}
+        for rank in ranks:
+            state |= self._reader_at(rank, self.batches_before(rank, number)).loader.state_dict()
+        return state
+
+    def template(self) -> dict[str, Any]:
+        """The entries of all ranks, for a checkpoint to fill."""
+        return {f"dp_rank_{rank}": b"" for rank in range(self.num_loaders)}
+
+    def start_at(self, number: int, stored: Mapping[str, bytes | None]) -> None:
+        """Continue at a batch with what a checkpoint has put into the `template`, or else with new loaders."""
+        for rank, key in enumerate(self.template()):
+            data = stored.get(key)
+            text = _encoded(pickle.loads(data)) if data else None  # the user's own checkpoint, in torchtitan's format
+            self.bookmarks[str(rank)] = self.batches_before(rank, number), text
+
+
+def _encoded(state: Any) -> str:
+    states.storable(state, "dataloader.state_dict()")  # names what can't be sent
+    text = states.as_text(state, STATE_BYTES_MAX)
+    if text is None:
+        why = f"has a state of more than {STATE_BYTES_MAX >> 20} MB, which workers can't hand over: buffer less"
+        raise ConfigError("dataloader", "state_dict()", why)
+    return base64.b64encode(zlib.compress(text.encode())).decode()
+
+
+def _decoded(text: str) -> Any:
+    return states.from_text(zlib.decompressobj().decompress(base64.b64decode(text), STATE_BYTES_MAX).decode())

@@ -1,0 +1,285 @@
+"""torchtitan builds its model, optimizers and the rest as ever; the steps are those of a job."""
+
+import logging
+import math
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from itertools import count
+from operator import itemgetter
+from typing import Any
+from unittest.mock import patch
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.tensor import DTensor
+from torch.utils.data import DataLoader
+from torchtitan.components.loss import IGNORE_INDEX, ChunkedLossWrapper
+from torchtitan.distributed import ParallelDims, fsdp
+from torchtitan.distributed.utils import clip_grad_norm_
+from torchtitan.models.common.moe import MoE
+from torchtitan.observability import structured_logger
+from torchtitan.tools.logging import logger
+from torchtitan.trainer import Trainer as PlainTrainer
+
+from elaswave.base.log import log
+from elaswave.base.patches import Patch
+from elaswave.config import Config, Elasticity, ScriptState
+from elaswave.engines.sharded.engine import ShardedEngine
+from elaswave.integrations.torchtitan import recipe
+from elaswave.integrations.torchtitan.checkpoints import Checkpoints
+from elaswave.integrations.torchtitan.data import RankStream
+from elaswave.job import Job, join
+from elaswave.launch.arrival import initial_workers, starts_as_main
+from elaswave.launch.unedited import marks
+from elaswave.script.loop.step import Step
+
+TORCHTITAN_TRAINER = Patch(
+    name="torchtitan-trainer",
+    replaces=("torchtitan.trainer:Trainer.Config._owner", "torchtitan.distributed.fsdp:fully_shard"),
+    reads=(
+        "torchtitan.components.checkpointer:CheckpointManager._should_save",
+        "torchtitan.components.checkpointer:CheckpointManager._find_load_step",
+        "torchtitan.components.checkpointer:CheckpointManager._create_checkpoint_id",
+    ),
+    reason=(
+        "A config of torchtitan builds the elastic subclass of its `Trainer`. Experts are sharded along their first "
+        "dimension on any number of workers, and checkpoints get the loaders of all ranks."
+    ),
+    tested="torchtitan",
+    switch="`ELASWAVE_OWN_PROCESSES=1`: torchtitan keeps its processes, and all start again after a failure.",
+)
+
+TORCHTITAN_TRAINER.check()
+
+
+class SummedDims(ParallelDims):
+    """Has no mesh to sum losses and the routers' counts over: a job sums them over the batches of a step."""
+
+    def get_optional_mesh(self, dims: Any, **options: Any) -> Any:
+        return None if dims == "loss" else super().get_optional_mesh(dims, **options)
+
+
+class Trainer(PlainTrainer):
+    """Survives the failure of workers. With a config that can't, it says so, and is torchtitan's own trainer."""
+
+    _job: Job | None = None
+
+    def __init__(self, config: Any) -> None:
+        if refused := ", ".join(recipe.refusals(config, type(self), Trainer)):
+            if starts_as_main():
+                log.warning(f"not elastic: {refused}; see docs/torchtitan.md")
+            super().__init__(config)
+            return
+        marks.note_elastic()
+        # All that a step changes is kept, so a new worker replays nothing.
+        job = self._job = join(Config(elasticity=Elasticity(script_state=ScriptState.EXPLICIT)))
+        job.member.checkpoints.script_advice = "Start the job again: it resumes from torchtitan's newest checkpoint"
+        logger.addFilter(_is_shown)
+        workers = job.mesh().size()
+        assert isinstance(job.member.engine, ShardedEngine)
+        self._engine = job.member.engine
+        self._given_config = config
+        self._batches_per_step = recipe.batches_per_step(config, initial_workers())
+        self._has_metric_logger = False
+        adapted, changes = recipe.adapted(config, workers, job.member.config.training.seed)
+        if starts_as_main():
+            log.info("; ".join(["torchtitan trains elastically", *changes]))
+        parallelize = partial(self._parallelize, config.model_spec.parallelize_fn)
+        adapted.model_spec = replace(config.model_spec, parallelize_fn=parallelize)
+        super().__init__(adapted)
+        self.config.training.global_batch_size = self._batches_per_step * config.training.local_batch_size
+        self.optimizers.param_groups[0]["params"] = []  # it only calls its hooks, and the optimizers in it
+
+    def init_distributed(self) -> ParallelDims:
+        if self._job is None:
+            return super().init_distributed()
+        return SummedDims.from_config(self.config.parallelism, dist.get_world_size())
+
+    def _parallelize(self, parallelize: Callable[..., nn.Module], model: nn.Module, **options: Any) -> nn.Module:
+        with patch.object(fsdp, "fully_shard", partial(_shard_by_rows, fsdp.fully_shard)):
+            model = parallelize(model, **options)
+        # The hooks of fused layers gather. Before the first step, torchtitan needs only the shapes, to load into.
+        model.state_dict = self._engine.for_shapes(model.state_dict)
+        return model
+
+    # -- the loop --------------------------------------------------------------------------------------------------
+
+    def train(self) -> None:
+        if (job := self._job) is None:
+            return super().train()
+        config = self.config
+        stream = self._stream_of(config.dataloader)
+        checkpoints = Checkpoints(self.checkpointer, job, stream, self.parallel_dims.tp)
+        with job:
+            checkpoints.load(config.checkpoint.load_step)
+            self._keep(job)
+            if config.checkpoint.enable and not config.checkpoint.load_only:
+                self._engine.save_together = lambda: checkpoints.save_at_stop(self.step)
+            steps = job.steps(
+                DataLoader(stream, batch_size=None),
+                batches_per_step=self._batches_per_step,
+                steps=config.training.steps,
+                after=checkpoints.start(self.step, self._batches_per_step),
+            )
+            logger.info(f"Training starts at step {self.step + 1}")
+            with config.profiler.build(global_step=self.step, base_folder=config.dump_folder) as profiler:
+                for step in steps:
+                    if not self._take_step(step, stream):
+                        logger.warning("Ran out of data; last step was canceled.")
+                        break
+                    if not self._is_abandoned:
+                        checkpoints.save(step.number, is_last=step.number == config.training.steps)
+                    if config.validator.enable and self.validator.should_validate(step.number):
+                        self._validate(job)
+                    profiler.step()
+        logger.info("Training completed")
+        return None
+
+    def _stream_of(self, loader_config: Any) -> RankStream:
+        training = self.config.training
+        options = {"tokenizer": self.tokenizer, "seq_len": training.seq_len}
+
+        def build(rank: int, ranks: int) -> Any:
+            size = training.local_batch_size
+            return loader_config.build(dp_rank=rank, dp_world_size=ranks, local_batch_size=size, **options)
+
+        return RankStream(build, self._batches_per_step)
+
+    def _keep(self, job: Job) -> None:
+        (model,) = self.model_parts
+        _keep_buffers_plain(model)
+        has_experts = any(isinstance(module, MoE) for module in model.modules())
+        counts = {"*.tokens_per_expert_E": "sum"} if has_experts else None
+        job.keep(model, *self.optimizers, *self.lr_schedulers, self, buffers=counts)
+        if isinstance(self.loss_fn, ChunkedLossWrapper):
+            head: Any = self.loss_fn.lm_head
+            self._engine.syncs_within_batch.add(head)
+            head.set_reshard_after_forward(True)  # as the first loss leaves it: all must gather alike
+
+    @property
+    def _is_abandoned(self) -> bool:
+        """A worker has failed: this step's numbers are worthless, and it comes again."""
+        return self._engine.loop.step_is_abandoned
+
+    def _take_step(self, step: Step, stream: RankStream) -> bool:
+        """False if the data has ended."""
+        self.step = step.number
+        structured_logger.set_step(step.number)
+        self.gc_handler.run(step.number)
+        rates = self.lr_schedulers.get_metrics()
+        is_logged = self.metrics_processor.should_log(step.number)
+        tokens_before = self.ntokens_seen
+        for batch in step:
+            inputs, labels, tokens = self._prepare(batch, stream, step)
+            divisor = torch.full((), max(1, tokens), device=self.device)
+            loss = self.forward_backward_step(input_dict=inputs, labels=labels, global_valid_tokens=divisor)
+            loss = _plain(loss)
+            step.log(loss=loss)
+            if is_logged:
+                step.collect(loss)
+        if not self._is_abandoned and step.total("missing"):
+            self.optimizers.zero_grad()
+            return False
+        parameters = [parameter for model in self.model_parts for parameter in model.parameters()]
+        norm = clip_grad_norm_(parameters, self.config.training.max_norm, foreach=True)
+        self.optimizers.step()
+        self.lr_schedulers.step()
+        self.optimizers.zero_grad()
+        if not self._is_abandoned:
+            # as in torchtitan's checkpoints, those of one loader
+            self.ntokens_seen = tokens_before + round(step.total("tokens")) // stream.num_loaders
+            self._count(step, stream)
+            if is_logged:
+                self._log(step, norm, {"n_tokens_seen": self.ntokens_seen * stream.num_loaders, **rates})
+        return True
+
+    def _prepare(self, batch: Any, stream: RankStream, shared: Any) -> tuple[dict[str, Any], torch.Tensor, int]:
+        """Inputs and labels on the device, and the number of valid tokens, by which the batch is weighed."""
+        inputs, labels = batch or stream.any_batch()
+        tokens = int((labels != IGNORE_INDEX).sum()) if batch else 0
+        shared.weigh(tokens)
+        shared.log(tokens=labels.numel() if batch else 0, valid_tokens=tokens, missing=not batch)
+        moved = {name: value.to(self.device) if torch.is_tensor(value) else value for name, value in inputs.items()}
+        return moved, labels.to(self.device), tokens
+
+    # -- metrics ---------------------------------------------------------------------------------------------------
+
+    def _count(self, shared: Any, stream: RankStream) -> None:
+        """Throughput is per device, of those that there are now."""
+        metrics = self.metrics_processor
+        metrics.ntokens_since_last_log += shared.total("tokens") * self.parallel_dims.tp / dist.get_world_size()
+        metrics.data_loading_times.append(stream.loading_s)
+        stream.loading_s = 0.0
+
+    def _log(self, step: Step, norm: torch.Tensor, extra_metrics: dict[str, Any]) -> None:
+        loss = step["loss"]
+        if not math.isfinite(loss):
+            raise RuntimeError(f"Loss is not finite (global_avg_loss={loss}) at step {step.number}. Stopping training.")
+        self._open_metric_logger()
+        largest = max(map(float, step.collected))
+        self.metrics_processor.log(step.number, loss, largest, float(norm), extra_metrics=extra_metrics)
+
+    def _open_metric_logger(self) -> None:
+        """Any worker may become the main one, which is torch's rank 0."""
+        settings = self._given_config.metrics
+        if self._has_metric_logger or not (dist.get_rank() == 0 or settings.save_for_all_ranks):
+            return
+        self._has_metric_logger = True
+        options = {"dump_folder": self.config.dump_folder, "config_dict": self._given_config.to_dict()}
+        self.metrics_processor.logger = settings.build(parallel_dims=self.parallel_dims, **options).logger
+
+    @torch.no_grad()
+    def _validate(self, job: Job) -> None:
+        """As torchtitan's validator: in each of its steps, one batch of each loader."""
+        validator: Any = self.validator
+        (model,) = self.model_parts
+        stream = self._stream_of(validator.dl_config)
+        loss_sum = valid_tokens = 0.0
+        model.eval()
+        for number in count() if validator.config.steps == -1 else range(validator.config.steps):
+            numbers: Any = range(number * stream.num_loaders, (number + 1) * stream.num_loaders)
+            stream.forget_before((0, numbers[0]))
+            evaluation = job.share(DataLoader(numbers, collate_fn=itemgetter(0)))
+            for batch_number in evaluation:
+                inputs, labels, tokens = self._prepare(stream.get((0, batch_number)), stream, evaluation)
+                inputs, labels, options = validator.post_dataloading_process(inputs, labels, self.model_parts)
+                with validator.validation_context():
+                    loss, _ = validator.loss_fn(model(inputs, **options), labels)
+                evaluation.log(loss=_plain(loss) if tokens else 0.0)
+            if self._is_abandoned or evaluation.total("missing") == stream.num_loaders:
+                break
+            loss_sum += evaluation.total("loss")
+            valid_tokens += evaluation.total("valid_tokens")
+            self._count(evaluation, stream)
+        model.train()
+        if not self._is_abandoned:
+            self._open_metric_logger()
+            self.metrics_processor.log_validation(loss=loss_sum / max(1, valid_tokens), step=self.step)
+
+
+def _plain(loss: torch.Tensor) -> torch.Tensor:
+    return loss.full_tensor().detach().clone() if isinstance(loss, DTensor) else loss.detach()
+
+
+def _is_shown(record: logging.LogRecord) -> bool:
+    """torchrun's filter by local rank would go on hiding a worker that has become the main one."""
+    return record.levelno > logging.INFO or not dist.is_initialized() or dist.get_rank() == 0
+
+
+def _shard_by_rows(fully_shard: Callable[..., Any], module: Any, shard_placement_fn: Any = None, **options: Any) -> Any:
+    """With more workers than experts, torchtitan would shard these along a dimension that only some numbers divide."""
+    return fully_shard(module, **options)
+
+
+def _keep_buffers_plain(model: nn.Module) -> None:
+    """With tensor parallelism, buffers are replicated DTensors: the state gets their memory, and forward their type."""
+    for module in model.modules():
+        for name, buffer in module._buffers.items():
+            if isinstance(buffer, DTensor):
+                module._buffers[name] = buffer.to_local()
+                vars(module)[name] = buffer
+
+
+PlainTrainer.Config._owner = Trainer
