@@ -52,11 +52,23 @@ PLUGINS = ("fsdp_plugin", "deepspeed_plugin", "deepspeed_plugins", "parallelism_
 
 
 class Accelerator(accelerate.Accelerator):
-    """An `accelerate.Accelerator` whose job continues when workers are lost.
+    """An `accelerate.Accelerator` that continues when workers fail: the survivors' loops get their batches.
+
+    Create it on every worker.
 
     Args:
         job: the job to train in; by default a new one, which ends with `end_training` or the script.
         seed: for all random numbers in the training loop; by default the one that the script has given to torch.
+
+    Example:
+        from elaswave.integrations.accelerate import Accelerator
+
+        accelerator = Accelerator()
+        model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
+        for x, y in loader:
+            accelerator.backward(loss_fn(model(x), y))
+            optimizer.step()
+        accelerator.end_training()
     """
 
     def __init__(self, *args: Any, job: Job | None = None, seed: int | None = None, **more: Any) -> None:

@@ -150,7 +150,7 @@ class BatchwiseTraining:
         if skipped != saved_batches:
             why = (
                 f"the checkpoint was saved after {saved_batches} batches of this epoch for each of {workers} workers. "
-                "Go on with gradient_accumulation_steps as before; if the run began with N workers, with "
+                "Resume with gradient_accumulation_steps as before; if the run began with N workers, with "
                 "ELASWAVE_WORKERS=N"
             )
             raise ConfigError("skip_first_batches", skipped, why)

@@ -1,4 +1,18 @@
-"""Elastic Lightning: import this module, and pass `strategy="elaswave"` to `Trainer` or `Fabric`."""
+"""Import this module on every worker, and pass `strategy="elaswave"` to Lightning's `Trainer` or `Fabric`.
+
+After a failure, the survivors get the failed worker's batches.
+
+Example:
+    import lightning
+
+    import elaswave.integrations.lightning
+
+    fabric = lightning.Fabric(strategy="elaswave")
+    model, optimizer = fabric.setup(model, optimizer)
+    for x, y in fabric.setup_dataloaders(loader):
+        fabric.backward(loss_fn(model(x), y))
+        optimizer.step()
+"""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -56,7 +56,7 @@ LIGHTNING_LOOPS = Patch(
 
 REFUSED_CALLBACKS: dict[type, str] = {  # not elastic, and what to do
     callbacks.GradientAccumulationScheduler: "use Trainer(accumulate_grad_batches=...)",
-    callbacks.StochasticWeightAveraging: "keep torch.optim.swa_utils.AveragedModel in the module, and update it behind "
+    callbacks.StochasticWeightAveraging: "keep torch.optim.swa_utils.AveragedModel in the module, and update it after "
     "a step",
     callbacks.BatchSizeFinder: "run it with another strategy before",
     callbacks.LearningRateFinder: "run it with another strategy before",

@@ -44,7 +44,7 @@ __all__ = ["Elastic", "Seq2SeqTrainer", "Trainer"]
 
 launched.hide_launcher()  # before a script makes its TrainingArguments
 
-HOW_TO_RESUME = "To go on, start the same again with trainer.train(resume_from_checkpoint=True), which finds"
+HOW_TO_RESUME = "To resume, start the same again with trainer.train(resume_from_checkpoint=True), which finds"
 SET_BY_SAVING = ("best_model_checkpoint", "stateful_callbacks")  # fields of the state, on the worker that saves
 
 
@@ -447,11 +447,26 @@ class Elastic(_AnyTrainer):
 
 
 class Trainer(Elastic, transformers.Trainer):
-    """A `transformers.Trainer` whose job continues when workers are lost."""
+    """A `transformers.Trainer` that continues when workers fail; `Seq2SeqTrainer` is the same for its base.
+
+    Create it on every worker. Under ElasWave's launchers an unedited script gets this class without the import.
+
+    Args:
+        job: the job to train in, for any number of trainings; by default `train` creates one that ends with it.
+
+    Example:
+        from transformers import GPT2Config, GPT2LMHeadModel, TrainingArguments
+
+        from elaswave.integrations.transformers import Trainer
+
+        gpt = GPT2LMHeadModel(GPT2Config(n_embd=8, n_layer=1, n_head=1))
+        samples = [{"input_ids": ids, "labels": ids} for ids in torch.randint(99, (16, 8))]
+        Trainer(gpt, TrainingArguments("out"), train_dataset=samples).train()
+    """
 
 
 class Seq2SeqTrainer(Elastic, transformers.Seq2SeqTrainer):
-    """A `transformers.Seq2SeqTrainer` whose job continues when workers are lost."""
+    """A `transformers.Seq2SeqTrainer` that continues when workers fail."""
 
 
 check_releases("transformers", [Seq2SeqTrainer])

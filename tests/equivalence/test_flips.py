@@ -138,7 +138,7 @@ def test_in_all_copies_and_nothing_older_is_left(starter: Starter, folder: Path,
             with contextlib.suppress(BenchError):
                 job.wait(timeout_s=30)
         assert sorted(job.statuses) == [-9, EXIT_REFUSED, EXIT_REFUSED, EXIT_REFUSED], job.log()
-        assert "shards [1] of step 5 are gone with all their copies; and damaged: " in job.log()  # what lacks least
+        assert "shards [1] of step 5 are gone with all their snapshots; and damaged: " in job.log()  # what lacks least
         for rank in holders:
             assert f"copy of shard 1 of step 4 at rank {rank}" in job.log()
 
@@ -158,4 +158,4 @@ def test_scrubbing_finds_a_damaged_copy(starter: Starter, folder: Path, referenc
     assert digests(run(starter, folder, faults, *options)) == reference
     (flip,) = struck(folder)
     assert named(folder) == {("copy of shard", 3, flip["shard"], flip["version"])}
-    assert any("copies of shards of step 3" in cause for cause in causes(folder))
+    assert any("snapshots of step 3" in cause for cause in causes(folder))

@@ -123,7 +123,7 @@ def test_a_trainer_that_learns_from_generation_servers_loses_workers_and_servers
         assert run.kills == 2
         assert run.rewards() == [1, 1, 3, 3, 5, 5]  # no replay has called one, and no kept answer was scored again
         assert len(run.answers()) == 6
-        assert f"generation server {run.servers[1].url} is lost" in str(history.notes)
+        assert f"generation server {run.servers[1].url} has failed" in str(history.notes)
         run.check_against_one_process()
 
 

@@ -61,4 +61,4 @@ def test_state_that_is_gone_ends_the_job_with_one_error(starter: Starter, folder
         assert sorted(job.statuses) == [-9, -9, EXIT_REFUSED, EXIT_REFUSED], job.log()
         told = set(re.findall(r"elaswave: error: (.*)", job.log()))
     assert len(told) == 1
-    assert re.search(r"shards \[\d\] of step \d+ are gone with all their copies; .*snapshot.copies = 1", told.pop())
+    assert re.search(r"shards \[\d\] of step \d+ are gone with all their snapshots; .*snapshot.copies = 1", told.pop())

@@ -45,7 +45,7 @@ def test_a_loss_for_good(starter: Starter, folder: Path, reference: dict[int, st
 def test_an_end_where_no_replica_is_whole(starter: Starter, folder: Path, policy: PolicyName, lost: list[int]) -> None:
     faults, words = fault(lost, "backward", 3), [*overrides(policy), "--snapshot.copies", "3"]
     with (
-        pytest.raises(BenchError, match=rf"planner.policy = '{policy}': cannot go on with ranks"),
+        pytest.raises(BenchError, match=rf"planner.policy = '{policy}': cannot continue with ranks"),
         MiniJob(starter, folder, workers=WORKERS, faults=faults, overrides=words, replace=False) as job,
     ):
         job.wait()

@@ -282,6 +282,6 @@ def test_state_that_is_gone_ends_the_job(job: TrainJob):
         os.kill(pids[rank], signal.SIGKILL)
     assert job.ended(agent) == 1
     shown = job.output(agent)
-    assert "are gone with all their copies" in shown
+    assert "are gone with all their snapshots" in shown
     assert "Traceback" not in shown
     assert not job.left_over()

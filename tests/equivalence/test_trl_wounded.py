@@ -49,7 +49,7 @@ def test_workers_and_servers_die(arguments, warm, tmp_path: Path):
         run.servers[1].fail(COMPLETIONS, [None, "die"])
         history = run.train(die=f"loss 2, reward {generates}, loss 4")
         assert run.kills == 3
-        assert all(f"{server.url} is lost" in str(history.notes) for server in run.servers)
+        assert all(f"{server.url} has failed" in str(history.notes) for server in run.servers)
         run.check_against_one_process()
 
 
@@ -89,7 +89,7 @@ def test_a_server_is_stopped(warm, tmp_path: Path):
         with as_soon_as(lambda: len(stopped.answers()) >= 2, lambda: stopped.process.send_signal(signal.SIGSTOP)):
             history = run.train()
         assert run.kills == 0
-        assert f"{stopped.url} is lost: it hangs" in str(history.notes)
+        assert f"{stopped.url} has failed: it hangs" in str(history.notes)
         run.check_against_one_process()
 
 

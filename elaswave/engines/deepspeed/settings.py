@@ -318,7 +318,7 @@ def _bf16_overrides(block: Mapping[str, Any]) -> Overrides:
 
 def _fp16_overrides(block: Mapping[str, Any]) -> Overrides:
     if block.get("enabled"):
-        raise ConfigError("fp16.enabled", True, "has too small a range for exact sums; use bf16")
+        raise ConfigError("fp16.enabled", True, "has too small a range for exact accumulation; use bf16")
     return []
 
 

@@ -215,7 +215,7 @@ def find_newest_state(kept: Sequence[KeptLayout], group: Group, has_begun: bool)
     if isinstance(decision, ring.LostState):
         if not any(member_has_begun for member_has_begun, _ in rows):
             return None
-        raise Unrecoverable(f"shards {decision.shards} of the engine's state are lost: no remaining member has them")
+        raise Unrecoverable(f"shards {decision.shards} of the engine's state are lost: no surviving worker has them")
     own_layout = next((candidate for candidate in kept if candidate.epoch == decision.layout_epoch), None)
     reports = gather_json(group, None if own_layout is None else _describe_version(own_layout, decision.version))
     first = next(row for row in reports if row is not None)

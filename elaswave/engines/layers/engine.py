@@ -242,7 +242,7 @@ class LayersEngine(Engine):
             if name is PolicyName.ELASWAVE:
                 raise
             ranks = ", ".join(map(str, view.ranks()))
-            why = f"cannot go on with ranks {ranks} ({error}); 'elaswave' goes on as long as the state is whole"
+            why = f"cannot continue with ranks {ranks} ({error}); 'elaswave' does as long as the state is whole"
             raise ConfigError("planner.policy", str(name), why) from error
         self.open_step.interrupt(view.worker_ids())
         if self.own_layers_in(plan) != self.own_layers_in(self.plan):
@@ -321,7 +321,7 @@ class LayersEngine(Engine):
         self._at_risk = members_at_risk
         if members_at_risk and members_at_risk != before and restored.shards.index == 0:
             ranks = ", ".join(str(view.members[member].rank) for member in members_at_risk)
-            text = f"the state of ranks {ranks} is on one machine alone: the others have too few workers to hold copies"
+            text = f"the state of ranks {ranks} is on one machine alone: the others have too few workers for snapshots"
             self.member.recorder.emit(Error, message=f"{text}; spread the workers, or set checkpoint.every_steps")
 
     def _recovery_fields(self, restored: Restored) -> RecoveryFields:

@@ -72,7 +72,7 @@ def _report_rescaling(engine: "LayersEngine", new_scales: scales.Scales, tops: S
         epoch=engine.member.entered_epoch,
         parameters=names,
         changes=new_scales.changes,
-        message=f"computed again, as gradients of up to {highest:.2g} did not fit the scales of their sums: {listed}",
+        message=f"computed again, as gradients of up to {highest:.2g} overflowed their fixed-point range: {listed}",
     )
 
 

@@ -90,7 +90,7 @@ def load_checkpoint(engine: "LayersEngine", shards: LocalShards, folder: Path) -
         changed = (*changed, f"data.corpus = {engine.member.data_identity!r}, was {manifest.corpus!r}")
     if shards.index == 0:
         for text in changed:
-            message = f"resumed with another setting, the bits will differ: {text}"
+            message = f"resumed with another setting, results will differ: {text}"
             engine.member.recorder.emit(Error, message=message, is_warning=True)
     target = shards.optimizer.staging()
     spans = engine.stage.layers.table.named_spans()
@@ -191,11 +191,13 @@ def _origin_of_new_job(engine: "LayersEngine", shards: LocalShards, lost: LostSt
     if lost.layout_epoch is not None and engine.member.has_committed_step:
         with contextlib.suppress(PeerLost):  # no member exits before all have come to the same conclusion
             engine.member.world().barrier()
-        why = f"more members died at once than snapshot.copies = {engine.member.config.snapshot.copies} can make up for"
+        why = (
+            f"more workers failed at once than snapshot.copies = {engine.member.config.snapshot.copies} can make up for"
+        )
         if survey.damaged:
             why = f"and damaged: {', '.join(survey.damaged)}"
         raise Unrecoverable(
-            f"shards {list(lost.shards)} of step {lost.version} are gone with all their copies; {why}. "
+            f"shards {list(lost.shards)} of step {lost.version} are gone with all their snapshots; {why}. "
             f"{engine.member.checkpoints.advice()}"
         )
     if engine.member.has_committed_step:

@@ -183,7 +183,7 @@ def check_agreement(ranks: Sequence[int], reports: Sequence[Mapping[str, object]
         for name, value in values.items():
             first, wanted = first_values.setdefault(name, (rank, value))
             if wanted != value:
-                raise CorruptState(f"members disagree about {name}: rank {first} has {wanted}, rank {rank} has {value}")
+                raise CorruptState(f"workers disagree about {name}: rank {first} has {wanted}, rank {rank} has {value}")
 
 
 def _values_to_compare(engine: "LayersEngine", layout_number: int) -> dict[str, object]:

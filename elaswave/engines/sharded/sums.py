@@ -108,7 +108,7 @@ class ShardedSums(Scaled):
 
     def accumulate(self, weight: float) -> None:
         if any(used != weight for used in self._used_weights):
-            why = "must come before backward(), which sums the gradients of a sharded model at once"
+            why = "must come before backward(), which reduces the gradients of a sharded model at once"
             raise ConfigError("step.weigh", weight, why)
         self._used_weights = []
 

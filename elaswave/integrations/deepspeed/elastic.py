@@ -1,4 +1,4 @@
-"""A stock DeepSpeed engine whose training continues when workers die: same batch, same losses, no process restarted."""
+"""A stock DeepSpeed engine that continues when workers fail: the same global batch, and no process restarted."""
 
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict
@@ -24,18 +24,38 @@ from elaswave.state.numerics.threads import pin_threads
 
 
 def join(settings: str | Path | Mapping[str, Any], build: Build, *, steps: int, config: Config | None = None) -> "Job":
-    """Connect this process to its job; without a launcher, create a job of one process.
+    """Join a job that trains a stock DeepSpeed engine. Call it on every worker.
+
+    `job.engine` stays valid when the real engine is rebuilt after a failure. `job.attempts()` works as for pipelines.
 
     Args:
         settings: DeepSpeed's config, or the path of its JSON file: ZeRO stage 1 or 2.
-        build: called at the start and after every change of members.
+        build: settings -> engine; called at the start and after every membership change.
         steps: number of steps in the run.
-        config: how the job reacts to workers that join or leave, and what it saves: `elasticity`, `snapshot`,
-            `checkpoint`, `run`; and `member.seed`, from which every micro-batch gets its random stream.
+        config: its `elasticity`, `snapshot`, `checkpoint` and `run` apply, and `training.seed`.
 
     Raises:
         ConfigError: DeepSpeed's config uses something that is not elastic here.
-        AuthenticationError, DeadlineExceeded: see `elaswave.join`.
+
+    Example:
+        import deepspeed
+
+        from elaswave.integrations.deepspeed import elastic
+
+
+        def build(settings):
+            return deepspeed.initialize(model=model, model_parameters=model.parameters(), config=settings)[0]
+
+
+        adam = {"type": "AdamW", "params": {"torch_adam": True}}
+        settings = {"train_batch_size": 8, "zero_optimization": {"stage": 1}, "optimizer": adam}
+        with elastic.join(settings, build, steps=2) as job:
+            for attempt in job.attempts():
+                with attempt:
+                    for micro_batch in attempt.micro_batches:
+                        x, y = dataset[8 * micro_batch : 8 * micro_batch + 8]
+                        job.engine.backward(loss_fn(job.engine(x), y))
+                        job.engine.step()
     """
     deepspeed_settings = read(settings)
     check_engine(deepspeed_settings)
@@ -78,10 +98,10 @@ class Job(Handle):
         return self._training.batch
 
     def attempts(self) -> Iterator["Attempt"]:
-        """Offer every step until it is committed. A warm spare waits in here until it is needed.
+        """Iterate over the steps. A step that a failure interrupts is yielded again.
 
-        The loop ends when the job is done. In a worker that leaves before, or was never needed, the process exits in
-        here: code after the loop runs only on workers that have trained to the end.
+        Call it on every worker. A spare waits in here until it is needed. A worker that leaves early, or is never
+        needed, exits in here: code after the loop runs only on workers that have trained to the end.
         """
         return offer_steps(self.member, lambda: Attempt(self._training))
 
@@ -117,7 +137,7 @@ class Attempt:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> bool:
-        """Recover when a member was lost; let every other exception through."""
+        """Recover if a worker has failed; let every other exception through."""
         if error is None and not self._training.engine.is_step_complete:
             raise RuntimeError("engine.backward(loss) and engine.step() must follow every micro-batch")
         return end_attempt(self._training.member, error)

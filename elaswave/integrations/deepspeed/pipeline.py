@@ -19,11 +19,16 @@ LossOfMean = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
 
 
 class Pipeline:
-    """A model whose layers are computed one after another.
+    """The layers of a DeepSpeed `PipelineModule`, as a model for `job.pipeline` or `model.name`.
 
     Args:
-        layers: as for `PipelineModule`: LayerSpecs and TiedLayerSpecs of DeepSpeed, modules and functions.
-        loss_fn: as for `PipelineModule`; the mean over the targets of a micro-batch.
+        layers: DeepSpeed's LayerSpecs and TiedLayerSpecs, modules and functions.
+        loss_fn: the mean over the targets of a micro-batch.
+
+    Example:
+        from elaswave.integrations.deepspeed.pipeline import Pipeline
+
+        pipeline = job.pipeline(Pipeline([torch.nn.Linear(8, 8), torch.relu, torch.nn.Linear(8, 2)], loss_fn), dataset)
     """
 
     def __init__(self, layers: Sequence[Any], loss_fn: LossOfMean) -> None:

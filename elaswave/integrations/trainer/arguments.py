@@ -8,7 +8,7 @@ from elaswave.integrations import launched
 
 REFUSED: dict[str, tuple[Callable[[Any], Any], str]] = {
     "auto_find_batch_size": (bool, "a step must be the same on every worker; set per_device_train_batch_size"),
-    "enable_jit_checkpoint": (bool, "leave it out: at SIGTERM a worker finishes its step, and the others go on"),
+    "enable_jit_checkpoint": (bool, "leave it out: at SIGTERM a worker finishes its step, and the others continue"),
     "train_sampling_strategy": (lambda value: value == "batch_rebalance", "use random, sequential or group_by_length"),
     "optim": (
         lambda value: "lomo" in str(value).lower() or "layerwise" in str(value).lower(),

@@ -238,7 +238,7 @@ class ServerPool:
 
     def _mark_lost(self, server: Server, loss: ServerLost) -> None:
         if server.loss is None:
-            self._announce("lost", server.url, f"generation server {server.url} is lost: {loss}")
+            self._announce("lost", server.url, f"generation server {server.url} has failed: {loss}")
         server.mark_lost(loss)
 
     def _mark_back(self, server: Server) -> None:

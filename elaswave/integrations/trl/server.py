@@ -262,7 +262,7 @@ def _free_port(preferred: int) -> int:
 def _end_worker(url: str) -> None:
     """A broadcast that waits for a dead server blocks the device for good. The others finish the step at once."""
     worker_log.warning(
-        f"generation server {url} was lost while it got weights, which blocks this worker's device; it ends"
+        f"generation server {url} failed while it got weights, which blocks this worker's device; it ends"
     )
     os.kill(os.getpid(), signal.SIGKILL)
 

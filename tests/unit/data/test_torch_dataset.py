@@ -88,7 +88,7 @@ def test_a_stream_that_can_be_read_once_loses_no_sample_and_says_what_it_cannot_
         data.batch([1])
     short = as_indexed_dataset(make(3), 2)
     assert short.batch([0, 1, 2])[1].tolist() == [0, 1, 2]
-    with pytest.raises(ConfigError, match=r"ended after 3 samples.*__iter__ opens the source anew"):
+    with pytest.raises(ConfigError, match=r"ended after 3 samples.*__iter__ reopens the source"):
         short.batch([3])
 
 

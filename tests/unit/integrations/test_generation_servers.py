@@ -146,7 +146,7 @@ def test_the_next_server_answers_for_a_lost_one_which_gets_the_newest_weights_wh
     else:
         lost.fail(path, fault)
     worker.ask()
-    assert worker.events[0].startswith(f"generation server {lost.url} is lost: {why}")
+    assert worker.events[0].startswith(f"generation server {lost.url} has failed: {why}")
     assert len(other.answers()) == 2 + 3
     worker.learn()
     lost.restart()
@@ -163,7 +163,7 @@ def test_a_server_that_hangs_is_waited_for_once(two, worker_of, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(calls, "HANG_S", 0.5)
         worker.ask()
-    assert f"generation server {stopped.url} is lost: it hangs" in worker.events
+    assert f"generation server {stopped.url} has failed: it hangs" in worker.events
     monkeypatch.setattr(calls, "HANG_S", 3600)  # the test would not survive another wait
     worker.learn()
     assert stopped.url in worker.pool.update_weights()[1]
@@ -181,7 +181,9 @@ def test_a_server_that_is_healthy_and_never_answers_is_left_out_until_its_restar
     limits_s = iter([0.2])  # for the first call, which is that of this server
     monkeypatch.setattr(pools.ServerPool, "_patience_s", property(lambda _: next(limits_s, 60.0)))
     worker.ask()
-    assert worker.events == [f"generation server {stuck.url} is lost: it is healthy, but has not answered within 0.2 s"]
+    assert worker.events == [
+        f"generation server {stuck.url} has failed: it is healthy, but has not answered within 0.2 s"
+    ]
     looks = stuck.count("/weight_info")
     ask_until(worker, lambda: stuck.count("/weight_info") > looks + 3)
     assert len(worker.events) == 1
@@ -282,7 +284,7 @@ def test_a_server_whose_sender_dies_in_a_broadcast_is_left_out_until_its_restart
         requests.post(f"{stuck.url}/update_weights", json=update, timeout=1)
     monkeypatch.setattr(f"{SERVER}.WEIGHT_INFO_S", 2.0)
     survivor.ask()
-    assert survivor.events == [f"generation server {stuck.url} is lost: {Lazy(SERVER).AWAITS_WEIGHTS}"]
+    assert survivor.events == [f"generation server {stuck.url} has failed: {Lazy(SERVER).AWAITS_WEIGHTS}"]
     stuck.restart()
     ask_until(survivor, lambda: len(survivor.events) > 1)
 

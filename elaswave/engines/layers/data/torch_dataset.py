@@ -220,7 +220,7 @@ class StreamDataset(CollatedDataset):
         elif not self._identity:
             raise self.refuse("yields no samples; see that it finds its files, and that it hasn't been read before")
         why = "cannot be read again from its start, though samples are needed that are no longer kept; give an"
-        raise self.refuse(f"{why} IterableDataset whose __iter__ opens the source anew and yields the same samples")
+        raise self.refuse(f"{why} IterableDataset whose __iter__ reopens the source and yields the same samples")
 
     def _keep_next(self, sample: Any) -> None:
         self._kept[self._next_index] = sample
@@ -234,7 +234,7 @@ class StreamDataset(CollatedDataset):
                 return sample
             self._stream = iter(self._dataset)
         why = f"has ended after {self._next_index} samples and cannot be read again"
-        remedy = "give an IterableDataset whose __iter__ opens the source anew, or lower training.steps"
+        remedy = "give an IterableDataset whose __iter__ reopens the source, or lower training.steps"
         raise self.refuse(f"{why}; {remedy}")
 
 
