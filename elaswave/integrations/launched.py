@@ -140,7 +140,7 @@ def join(seed: int | None) -> Job:
         config = config.model_copy(update={"training": config.training.model_copy(update={"seed": seed})})
     global _is_announced
     if unedited_script and not _is_announced and starts_as_main() and not successor.is_successor():
-        log.info(f"{unedited_script} trains elastically as it is: if a worker is lost, the others go on")
+        log.info(f"{unedited_script} trains elastically as it is: if a worker fails, the others continue")
     _is_announced = True
     with launcher_variables_restored():
         job = join_job(config)

@@ -121,7 +121,7 @@ def start_command(job: ToyJob, text: str) -> Process:
 
 def test_a_script_that_loses_processes_leaves_the_same_snapshot(job: ToyJob):
     shown, undisturbed = train(job, "undisturbed")
-    assert shown.count("ddp_script.py keeps its 3 processes: if one is lost, all start again") == 1
+    assert shown.count("ddp_script.py keeps its 3 processes: if one fails, all restart") == 1
     assert "died" not in shown
     shown, wounded = train(job, "wounded", SEVERAL)
     assert wounded == undisturbed

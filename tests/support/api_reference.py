@@ -1,10 +1,12 @@
 """The page docs/api.md, made from the docstrings of public names, and the examples in them as whole scripts."""
 
+import ast
 import inspect
 import re
 import textwrap
 import types
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import elaswave
@@ -85,6 +87,23 @@ ENTRIES = [
     Entry("ElasticSGD", ElasticSGD),
     Entry("ew.ElasWaveError", errors.ElasWaveError),
 ]
+FRAMEWORKS = {  # in elaswave.integrations: heading -> module, and the name in it
+    "Trainer": ("transformers", "Trainer"),
+    "Accelerator": ("accelerate", "Accelerator"),
+    "Lightning": ("lightning", ""),
+    "DeepSpeed engine": ("deepspeed/elastic", "join"),
+    "DeepSpeed pipeline": ("deepspeed/pipeline", "Pipeline"),
+}
+
+
+def framework_docstrings() -> dict[str, str]:
+    """By heading. They are read from the source, as importing the frameworks takes long."""
+    docstrings = {}
+    for title, (module, name) in FRAMEWORKS.items():
+        tree = ast.parse((Path(elaswave.__file__).parent / "integrations" / f"{module}.py").read_text())
+        node = next(node for node in tree.body if getattr(node, "name", "") == name) if name else tree
+        docstrings[title] = ast.get_docstring(node)
+    return docstrings
 
 
 def api_page() -> str:
@@ -92,10 +111,11 @@ def api_page() -> str:
     for entry in ENTRIES:
         is_called = not entry.prefix and entry.thing is not errors.ElasWaveError
         signature = f"`{entry.title}{_signature(entry.thing)}`\n\n" if is_called else ""
-        parts.append(f"## {entry.title}\n\n{signature}{_markdown(entry.thing)}")
+        parts.append(f"## {entry.title}\n\n{signature}{_markdown(entry.thing.__doc__)}")
         for name, function, is_property in members(entry):
             signature = "" if is_property else f"`{name}{_signature(function)}`\n\n"
-            parts.append(f"### {entry.prefix}.{name}\n\n{signature}{_markdown(function)}")
+            parts.append(f"### {entry.prefix}.{name}\n\n{signature}{_markdown(function.__doc__)}")
+    parts += [f"## {title}\n\n{_markdown(docstring)}" for title, docstring in framework_docstrings().items()]
     return "\n".join(parts)
 
 
@@ -111,15 +131,21 @@ def members(entry: Entry) -> Iterator[tuple[str, Any, bool]]:
             yield name, function, isinstance(value, property)
 
 
-def example_of(thing: Any) -> str:
-    return textwrap.dedent(inspect.cleandoc(thing.__doc__).partition("\nExample:\n")[2])
+def example_of(docstring: str) -> str:
+    return textwrap.dedent(inspect.cleandoc(docstring).partition("\nExample:\n")[2])
 
 
-def example_scripts() -> dict[str, str]:
-    """Each example with what it takes for granted, by the heading that it stands under."""
+def docstrings() -> dict[str, str]:
+    """Of all but the frameworks, by heading."""
     things = {entry.title: entry.thing for entry in ENTRIES}
     things |= {f"{entry.prefix}.{name}": function for entry in ENTRIES for name, function, _ in members(entry)}
-    return {title: SETUP + _in_job(example) + "\n" for title, thing in things.items() if (example := example_of(thing))}
+    return {title: thing.__doc__ for title, thing in things.items()}
+
+
+def example_scripts(by_title: dict[str, str]) -> dict[str, str]:
+    """The example of each docstring that has one, with what it takes for granted."""
+    examples = {title: example_of(docstring) for title, docstring in by_title.items()}
+    return {title: SETUP + _in_job(example) + "\n" for title, example in examples.items() if example}
 
 
 def _in_job(example: str) -> str:
@@ -135,10 +161,10 @@ def _signature(function: Any) -> str:
     return str(inspect.Signature([each for each in parameters if each.name != "self"])).replace("<factory>", "{}")
 
 
-def _markdown(thing: Any) -> str:
+def _markdown(docstring: str) -> str:
     """A docstring whose sections have become lists, and whose example a block of code."""
     lines = []
-    for line in inspect.cleandoc(thing.__doc__).partition("\nExample:\n")[0].splitlines():
+    for line in inspect.cleandoc(docstring).partition("\nExample:\n")[0].splitlines():
         if line in HEADINGS:
             lines += [f"{HEADINGS[line]}:", ""] if HEADINGS[line] else []
         elif item := re.fullmatch(r"    (\*{0,2}\w+(?:, \*{0,2}\w+)*): (.*)", line):
@@ -148,5 +174,5 @@ def _markdown(thing: Any) -> str:
         else:
             lines.append(line.strip())
     text = re.sub(r"docs/(\w+\.md)", r"[\1](\1)", "\n".join(lines).strip())
-    example = example_of(thing)
+    example = example_of(docstring)
     return f"{text}\n\n```python\n{example}\n```\n" if example else f"{text}\n"

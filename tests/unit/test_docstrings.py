@@ -6,7 +6,7 @@ import subprocess
 import sys
 
 import pytest
-from support.api_reference import ENTRIES, example_of, example_scripts, members
+from support.api_reference import ENTRIES, docstrings, example_of, example_scripts, framework_docstrings, members
 
 import elaswave
 
@@ -27,8 +27,10 @@ for path in sorted(pathlib.Path().absolute().glob("*/example.py")):
 """
 
 
-def test_every_example_runs(tmp_path):
-    scripts = example_scripts()
+@pytest.mark.parametrize("source", [docstrings, pytest.param(framework_docstrings, marks=pytest.mark.slow)])
+def test_every_example_runs(source, tmp_path):
+    scripts = example_scripts(source())
+    assert len(scripts) > 4
     for title, script in scripts.items():
         (tmp_path / title).mkdir()
         (tmp_path / title / "example.py").write_text(script)
@@ -38,7 +40,7 @@ def test_every_example_runs(tmp_path):
 
 @pytest.mark.parametrize("entry", [entry for entry in ENTRIES if entry.prefix], ids=lambda entry: entry.title)
 def test_every_public_method_has_a_docstring_and_is_in_an_example(entry):
-    examples = "\n".join(example_scripts().values())
+    examples = "\n".join(example_scripts(docstrings()).values())
     for name, function, _ in members(entry):
         assert function.__doc__, name
         assert re.search(rf"\b({entry.prefix}|step)\.{name}\b", examples), name
@@ -52,6 +54,6 @@ def test_the_reference_has_all_that_a_job_offers():
 
 @pytest.mark.parametrize("function", [elaswave.join, elaswave.load_config, elaswave.LayerSpec])
 def test_functions_of_the_package_explain_every_argument(function):
-    assert example_of(function)
+    assert example_of(function.__doc__)
     for name in inspect.signature(function).parameters:
         assert re.search(rf"`{name}`|^\s+{name}: ", function.__doc__, re.MULTILINE), name

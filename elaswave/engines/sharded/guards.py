@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 Aliases = list[tuple[torch.Tensor, int | None]]
 NOT_KEPT = (
-    "is sharded and used in more than one step, but not kept, so its rows are gone when a worker is lost: put it in a "
+    "is sharded and used in more than one step, but not kept, so its shard is lost when a worker fails: put it in a "
     "dict, and give that to job.keep, as in job.keep(model, optimizer, averages)"
 )
 
@@ -67,8 +67,8 @@ class BatchGradients:
 
 def _refuse_gradient(parameter: nn.Parameter) -> NoReturn:
     why = (
-        "is read or changed behind a backward(), but no worker has the gradient of one batch of a sharded model: call "
-        "backward() only in the loop over the step's batches, and clip, log or zero gradients behind that loop"
+        "is read or changed after a backward(), but no worker has the gradient of one batch of a sharded model: call "
+        "backward() only in the loop over the step's batches, and clip, log or zero gradients after that loop"
     )
     raise ConfigError(".grad of a sharded parameter", f"of shape {tuple(parameter.shape)}", why)
 

@@ -125,7 +125,7 @@ def leaf_of(tensor: torch.Tensor, partners: int) -> ShardedLeaf:
 def _leaf(placements: tuple[Placement, ...], shape: torch.Size, dtype: torch.dtype, partners: int) -> ShardedLeaf:
     rows, *more = [*dropwhile(lambda placement: placement == Replicate(), placements)] or [None]
     if not isinstance(rows, Shard | _StridedShard) or rows.dim or len(more) > 1:
-        why = "is a DTensor that isn't cut by rows; keep its full_tensor()"
+        why = "is a DTensor that isn't sharded on dimension 0; keep its full_tensor()"
         raise ConfigError("job.keep", str(placements), why)
     along = None if not more else more[0].dim if isinstance(more[0], Shard) else WHOLE
     return ShardedLeaf(tuple(shape), dtype, partners, along)

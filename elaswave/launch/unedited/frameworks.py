@@ -33,7 +33,7 @@ FRAMEWORK_CLASSES = Patch(
         "all modules that know them, and as the bases of other classes."
     ),
     tested="python",
-    switch="`ELASWAVE_OWN_PROCESSES=1`: the script keeps its processes, and all start again after a failure.",
+    switch="`ELASWAVE_OWN_PROCESSES=1`: the script keeps its processes, and all restart after a failure.",
 )
 
 GROUP_WATCH = Patch(
@@ -55,7 +55,7 @@ DEEPSPEED_WATCH = Patch(
         "instead."
     ),
     tested="deepspeed",
-    switch="As group-watch.",
+    switch="Only in unedited scripts; start them with another `--rdzv-backend`.",
 )
 
 INTEGRATIONS = "elaswave.integrations"
@@ -211,6 +211,6 @@ def _before_process_group() -> None:
     marks.note_group()
     collectives.watch()
     if os.environ.get("RANK") == os.environ.get("TORCHELASTIC_RESTART_COUNT") == "0":
-        what = "if one is lost, all start again from its last checkpoint; to train on instead, see docs/from_ddp.md"
+        what = "if one fails, all restart from its last checkpoint; to continue in place, see docs/from_ddp.md"
         log.info(f"{script} keeps its {size} processes: {what}")
         warn_without_job()

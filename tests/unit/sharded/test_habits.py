@@ -54,11 +54,11 @@ def refused(match, run):
 @pytest.mark.parametrize(
     ("habit", "match"),
     [
-        (lambda model: nn.utils.clip_grad_norm_(model.parameters(), 0.1), "behind that loop"),
-        (lambda model: model.weight.grad.data.clamp_(-1, 1), "behind that loop"),
-        (lambda model: model.weight.grad.to_local(), "behind that loop"),
-        (lambda model: model.zero_grad(), "behind that loop"),
-        (lambda model: model.weight.square().sum().backward(), "behind that loop"),
+        (lambda model: nn.utils.clip_grad_norm_(model.parameters(), 0.1), "after that loop"),
+        (lambda model: model.weight.grad.data.clamp_(-1, 1), "after that loop"),
+        (lambda model: model.weight.grad.to_local(), "after that loop"),
+        (lambda model: model.zero_grad(), "after that loop"),
+        (lambda model: model.weight.square().sum().backward(), "after that loop"),
         (lambda model: dist.all_reduce(torch.ones(1)), r"use step\.weigh"),
     ],
 )
