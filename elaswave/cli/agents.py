@@ -5,12 +5,13 @@ import select
 import signal
 import subprocess
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from types import FrameType
+from typing import TYPE_CHECKING
 
 from elaswave.base import linux
 from elaswave.base.clock import Deadline
@@ -27,12 +28,15 @@ from elaswave.launch.unedited import marks
 from elaswave.run import run_folder
 from elaswave.run.event_fields import Ended
 from elaswave.run.event_files import Follower, JsonlSink
-from elaswave.run.event_reading import as_mapping
+from elaswave.run.event_reading import RawEvent, as_mapping
 from elaswave.run.event_skimming import skim
 from elaswave.run.events import Kind, Recorder
 from elaswave.run.monitor.console import Console
 from elaswave.run.monitor.state import RunState
 from elaswave.state.checkpoint import folders
+
+if TYPE_CHECKING:
+    from elaswave.launch.launcher.fork_server import ForkServer
 
 _PER_PROCESS_VARIABLES = (
     "ELASWAVE_NODE_SOCKET",
@@ -50,6 +54,9 @@ _PER_PROCESS_VARIABLES = (
 """Variables that belong to a single process; a job that is started inside another one must not inherit them."""
 
 
+TORCHRUN_MODULE = "torch.distributed.run"
+STDOUT = 1
+STDERR = 2
 TICK_S = 0.1
 STOP_MARGIN_S = 10.0  # time for the processes to exit after a planned leave
 SEEDS_MAX = 3
@@ -68,6 +75,7 @@ class JobSpec:
     command: tuple[str, ...]  # the workers' command, as the last arguments of torchrun
     environment: Mapping[str, str] = field(default_factory=dict)  # variables in addition to this process's own
     hosts: Hosts | None = None  # emulated; the agents are assigned to them in turn
+    min_nodes: int | None = None  # with which the job begins; None: all
 
     @property
     def endpoint(self) -> str:
@@ -91,6 +99,8 @@ def run_to_end(
     status = None
     agents = Agents(job, partial(StopDeadline, config.elasticity, folder, STOP_MARGIN_S), has_steps)
     try:
+        for index in range(len(job.workers)):
+            agents.start(index)
         status = agents.wait(observer.tick, TICK_S)
         if not status and observer.find_unmet_faults():
             status = 1
@@ -133,10 +143,10 @@ def workers_per_agent(workers: int, agents: int) -> tuple[int, ...]:
     return tuple(workers // agents + (n < workers % agents) for n in range(agents))
 
 
-def agent_command(job: JobSpec, index: int) -> list[str]:
-    command = [
-        *(sys.executable, "-m", "elaswave.launch.bootstrap", "torch.distributed.run"),
-        f"--nnodes={len(job.workers)}:{MAX_NODES}",
+def _torchrun_words(job: JobSpec, index: int) -> list[str]:
+    return [
+        TORCHRUN_MODULE,
+        f"--nnodes={job.min_nodes or len(job.workers)}:{MAX_NODES}",
         f"--nproc-per-node={job.workers[index]}",
         "--rdzv-backend=elaswave",
         f"--rdzv-endpoint={job.endpoint}",
@@ -146,48 +156,73 @@ def agent_command(job: JobSpec, index: int) -> list[str]:
         f"--log-dir={job.log_dir}",
         *job.command,
     ]
+
+
+def agent_command(job: JobSpec, index: int) -> list[str]:
+    command = [sys.executable, "-m", "elaswave.launch.bootstrap", *_torchrun_words(job, index)]
     return command if job.hosts is None else job.hosts.command(index % job.hosts.router.hosts, command)
+
+
+def agent_environment(job: JobSpec) -> dict[str, str]:
+    environment = {name: value for name, value in os.environ.items() if name not in _PER_PROCESS_VARIABLES}
+    environment |= variables_on_one_machine()
+    environment |= {**job.environment, **job.started_by.as_variable(), bootstrap.PARENT_PID: str(os.getpid())}
+    environment |= bootstrap.worker_variables(environment)  # workers may be forked from an agent that has them
+    if job.hosts is not None:
+        environment[bootstrap.EMULATED] = "1"
+    return environment
 
 
 class Agents:
     """The running agents; they are killed at the deadline that `begin_stop` returns at the first signal."""
 
     def __init__(
-        self, job: JobSpec, begin_stop: Callable[[], Deadline], has_steps: Callable[[], bool] = lambda: True
+        self,
+        job: JobSpec,
+        begin_stop: Callable[[], Deadline],
+        has_steps: Callable[[], bool] = lambda: True,
+        server: "ForkServer | None" = None,
     ) -> None:
+        """With a `server`, agents are forked from it where that is possible."""
+        self._job = job
+        self._server = server if job.hosts is None else None
+        self._environment = agent_environment(job)
         self._begin_stop = begin_stop
         self._has_steps = has_steps
         self._notice = notices.Notice()
         notices.outlast_terminal()
         self._kill_deadline: Deadline | None = None
         self._processes: dict[int, subprocess.Popen[bytes]] = {}  # by pidfd
-        environment = {name: value for name, value in os.environ.items() if name not in _PER_PROCESS_VARIABLES}
-        environment |= variables_on_one_machine()
-        environment |= {**job.environment, **job.started_by.as_variable(), bootstrap.PARENT_PID: str(os.getpid())}
-        environment |= bootstrap.worker_variables(environment)  # workers may be forked from an agent that has them
-        if job.hosts is not None:
-            environment[bootstrap.EMULATED] = "1"
-        for index in range(len(job.workers)):
-            process = subprocess.Popen(agent_command(job, index), env=environment, start_new_session=True)
-            self._processes[linux.pidfd_open(process.pid)] = process
 
-    def wait(self, tick: Callable[[], None], tick_s: float) -> int:
+    @property
+    def is_stopping(self) -> bool:
+        return self._notice.signal is not None
+
+    def start(self, index: int) -> subprocess.Popen[bytes]:
+        """Start the agent with this index in `JobSpec.workers`."""
+        words = ["-m", *_torchrun_words(self._job, index)]
+        process = None if self._server is None else self._server.fork(words, self._environment, STDOUT, STDERR)
+        if process is None:
+            process = subprocess.Popen(agent_command(self._job, index), env=self._environment, start_new_session=True)
+        self._processes[linux.pidfd_open(process.pid)] = process
+        return process
+
+    def wait(self, tick: Callable[[], object], tick_s: float) -> int:
         """Call `tick` every `tick_s` seconds until all agents have ended.
 
         Returns the exit status of the one that ended last, or 128 plus the number of the signal that stopped the job.
         """
         status = 0
         with self._handling_signals() as wakeup_fd:
-            poller = select.poll()
-            for fd in (*self._processes, wakeup_fd):
-                poller.register(fd, select.POLLIN)
             while self._processes:
+                poller = select.poll()
+                for fd in (*self._processes, wakeup_fd):  # `tick` may start further ones
+                    poller.register(fd, select.POLLIN)
                 until_kill_s = tick_s if self._kill_deadline is None else self._kill_deadline.left_s()
                 for fd, _ in poller.poll(1000 * min(tick_s, until_kill_s + 0.01)):
                     if fd == wakeup_fd:
                         os.read(wakeup_fd, 64)
                         continue
-                    poller.unregister(fd)
                     status = self._processes.pop(fd).wait()
                     os.close(fd)
                 if self._kill_deadline is not None and self._kill_deadline.passed():
@@ -248,7 +283,8 @@ class RunObserver:
         self._missed_faults: list[str] = []
         self._unmet_faults: list[str] = []
 
-    def tick(self) -> None:
+    def tick(self) -> Sequence[RawEvent]:
+        """Returns the new events."""
         try:
             events = self._console.tick() if self._console is not None else self._follower.poll()
         except OSError:  # the output is closed: continue without printing
@@ -259,6 +295,7 @@ class RunObserver:
                 self._run.observe(event)
         if self._nemesis is not None:
             self._nemesis.observe(events)
+        return events
 
     def find_unmet_faults(self) -> bool:
         """At the end of a job: whether a fault never came or was never found, so that the run has proved nothing."""
@@ -266,9 +303,9 @@ class RunObserver:
         self._unmet_faults = [*self._missed_faults, *self._run.unmet_faults]
         return bool(self._unmet_faults)
 
-    def finish(self, status: int | None, *, table: bool) -> None:
+    def finish(self, status: int | None, *, table: bool, trace: Mapping[str, float] | None = None) -> None:
         if status is not None:
-            self._recorder.emit(Ended, status=status, missed_faults=self._missed_faults or None)
+            self._recorder.emit(Ended, status=status, missed_faults=self._missed_faults or None, trace=trace)
         if self._nemesis is not None:
             self._nemesis.close()
         self._recorder.close()

@@ -15,11 +15,12 @@ from elaswave.cli import preflight
 from elaswave.cli.agents import JobSpec, run_to_end, say, workers_per_agent
 from elaswave.cli.arguments import Parser, int_at_least
 from elaswave.cli.rehearsal import rehearse
+from elaswave.cli.trace import check_replay, run_on_trace
 from elaswave.config import Config, check_file, load
 from elaswave.config.given import SETTINGS_VARIABLE, given_to_launcher, settings_among
 from elaswave.errors import ConfigError
 from elaswave.faults.hosts import Hosts
-from elaswave.faults.scenario import FAULTS
+from elaswave.faults.scenario import FAULTS, replay_in
 from elaswave.launch import launch_settings
 from elaswave.launch.command import Command, program_words, short_path
 from elaswave.run import run_folder
@@ -68,7 +69,8 @@ def launch(argv: Sequence[str], *, brief: bool = False) -> Outcome:
     settings = {given.key: given.value for given in settings_among(overrides)}
     started_by = replace(started_by, settings=settings, faults=arguments.faults or "", is_elaswave=True)
     _check_files(arguments)
-    agents = max(arguments.agents or 1, arguments.hosts)
+    replay = None if arguments.faults is None else replay_in(path_or_bundled(arguments.faults))
+    agents = max(arguments.agents or (1 if replay is None else arguments.workers), arguments.hosts)
     preflight.check_size(arguments.workers, arguments.spares, arguments.agents, arguments.hosts)
     if arguments.spares is not None:
         overrides = [*overrides, f"--elasticity.spares={arguments.spares}"]
@@ -79,7 +81,9 @@ def launch(argv: Sequence[str], *, brief: bool = False) -> Outcome:
     config = load(arguments.config, overrides)
     preflight.check_config(config)
     overrides = [*overrides, *_resume_override(config)]
-    if arguments.faults is not None:
+    if replay is not None:
+        check_replay(replay, config.checkpoint)
+    elif arguments.faults is not None:
         preflight.check_faults(arguments.faults, config, arguments.workers, agents, arguments.hosts)
     port = preflight.usable_port(arguments.port)
     rehearse(config, say)
@@ -91,7 +95,9 @@ def launch(argv: Sequence[str], *, brief: bool = False) -> Outcome:
         if hosts is not None:
             hosts.router.keep(folder)
         started = _copy_into_run(arguments.config, folder / CONFIG_COPY)
-        faults = None if arguments.faults is None else _copy_into_run(arguments.faults, folder / SCENARIO_COPY)
+        faults = (
+            None if arguments.faults is None or replay else _copy_into_run(arguments.faults, folder / SCENARIO_COPY)
+        )
         job = JobSpec(
             run_id=folder.name,
             workers=workers_per_agent(arguments.workers, agents),
@@ -105,6 +111,9 @@ def launch(argv: Sequence[str], *, brief: bool = False) -> Outcome:
         say(f"run folder {short_path(folder)}; starting {counted(arguments.workers, 'worker')}")
         if arguments.workers < config.elasticity.min_workers:
             say(_describe_shortage(config, job, arguments.workers))
+        if replay is not None:
+            status, last_folder = run_on_trace(config, job, folder, replay)
+            return Outcome(status=status, folder=last_folder)
         return Outcome(status=run_to_end(config, job, folder, faults, brief=brief), folder=folder)
 
 

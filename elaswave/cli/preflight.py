@@ -127,6 +127,8 @@ def check_faults(path: str, config: Config, workers: int, agents: int, hosts: in
 
 
 def read_scenario(path: str, option: str) -> scenario.Scenario:
+    if scenario.replay_in(Path(path), option) is not None:
+        raise ConfigError(option, path, "is a trace, which starts machines; give it to --faults of `run` or `launch`")
     values = read_toml(Path(path), option)
     if "fault" not in values and values.keys() & Config.model_fields.keys():
         raise ConfigError(option, path, "is a config, not a scenario of faults; configs/faults/ has examples")

@@ -15,7 +15,15 @@ from elaswave.cli.arguments import RUNS_HELP, Parser
 from elaswave.run.monitor.console import STATE_STYLES
 from elaswave.run.monitor.recovery_text import recovery_table
 from elaswave.run.monitor.runs import write_report
-from elaswave.run.monitor.summary import RunReport, carriers_text, devices_text, energy_text, json_parts, rechecks_text
+from elaswave.run.monitor.summary import (
+    RunReport,
+    carriers_text,
+    devices_text,
+    energy_text,
+    json_parts,
+    rechecks_text,
+    trace_text,
+)
 from elaswave.run.run_folder import describe_trainings, find_run
 
 EPILOG = """\
@@ -85,6 +93,8 @@ def facts(report: RunReport) -> list[tuple[str, str]]:
         rows.append(("rate", rate + ("" if goodput is None else f", goodput {percent(goodput)}")))
     if report.status.is_ongoing and (left := run.time_left_text()):
         rows.append(("time", left))
+    if run.trace:
+        rows.append(("spot trace", trace_text(run.trace)))
     if mttrs_s:
         of_several = f" median, {duration(max(mttrs_s))} worst of {len(mttrs_s)}" if len(mttrs_s) > 1 else ""
         text = duration(median(mttrs_s)) + of_several

@@ -16,10 +16,11 @@ from elaswave.base.formatting import counted
 from elaswave.cli import preflight
 from elaswave.cli.agents import JobSpec, run_to_end, say, say_finished
 from elaswave.cli.arguments import Parser
+from elaswave.cli.trace import check_replay, run_on_trace
 from elaswave.config import Config, check_file
 from elaswave.config.given import SETTINGS_VARIABLE, Given
 from elaswave.config.loading import check_overrides, setting_names
-from elaswave.config.schema import Run
+from elaswave.config.schema import Checkpoint, Run
 from elaswave.errors import ConfigError
 from elaswave.faults import scenario
 from elaswave.launch import launch_settings
@@ -62,15 +63,22 @@ def run(argv: Sequence[str]) -> int:
     preflight.check_size(workers, arguments.spares)
     preflight.check_torch(command)
     faults = None if arguments.faults is None else str(path_or_bundled(arguments.faults))
-    if faults is not None:
+    replay = None if faults is None else scenario.replay_in(Path(faults))
+    if replay is not None:
+        faults = None
+        config = config.model_copy(update={"checkpoint": Checkpoint.model_validate(_section(started_by, "checkpoint"))})
+        check_replay(replay, config.checkpoint)
+    elif faults is not None:
         limits = scenario.limits_of(config, arguments.runs, workers, 1, 0)
-        limits = replace(limits, steps=UNKNOWN_COUNT, micro_batches=UNKNOWN_COUNT, copies=workers, checked=False)
+        limits = replace(
+            limits, steps=UNKNOWN_COUNT, micro_batches=UNKNOWN_COUNT, stages=workers, copies=workers, checked=False
+        )
         scenario.check_limits(faults, preflight.read_scenario(faults, "--faults").fault, limits)
     port = preflight.usable_port(arguments.port)
     folder = run_folder.create(arguments.runs, arguments.name or Path(arguments.script).stem, option="--runs")
     job = JobSpec(
         run_id=folder.name,
-        workers=(workers,),
+        workers=(workers,) if replay is None else (1,) * workers,
         port=port,
         log_dir=str(folder / "logs"),
         started_by=started_by,
@@ -78,6 +86,8 @@ def run(argv: Sequence[str]) -> int:
         environment=_environment(folder, arguments.spares, faults) | settings | variables_for_workers(elasticity),
     )
     say(f"run folder {short_path(folder)}; starting {counted(workers, 'worker')}")
+    if replay is not None:
+        return run_on_trace(config, job, folder, replay)[0]
     status = run_to_end(
         config, job, folder, faults, brief=True, has_steps=lambda: not marks.any_keeps_processes(folder)
     )

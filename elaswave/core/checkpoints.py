@@ -179,7 +179,7 @@ class Checkpoints:
 
     def drop_older(self) -> None:
         """The training is over. One worker calls this, when all checkpoints are complete."""
-        if self._keeps_older and (newest := self._newest()) is not None:
+        if self._keeps_older and (newest := self.newest()) is not None:
             with contextlib.suppress(OSError):
                 folders.prune(newest, self._config.keep)
 
@@ -214,13 +214,13 @@ class Checkpoints:
             return (
                 "Nothing was saved, as checkpoint.every_steps is 0; with any other number the last step is saved, too."
             )
-        newest = self._newest() or self.origin
+        newest = self.newest() or self.origin
         if newest is None or newest.name != self.path_of(step).name:
             return f"That step could not be saved. {self.advice()}"
         return f"To resume: {self.resume_command(newest)}"
 
     def advice(self) -> str:
-        if (newest := self._newest()) is not None:
+        if (newest := self.newest()) is not None:
             return f"To resume from the newest checkpoint: {self.resume_command(newest)}"
         if self._config.resume == folders.AUTO:
             return f"It has written no checkpoint. To begin as before: {self.resume_command(folders.AUTO)}"
@@ -233,7 +233,7 @@ class Checkpoints:
         more = "" if self.are_on else ", and set checkpoint.every_steps"
         return f"There is no checkpoint: start the job again from step 1{more}"
 
-    def _newest(self) -> Path | None:
+    def newest(self) -> Path | None:
         try:
             return None if self.folder is None else self.format.newest(self.folder, self.run)
         except StoreError:

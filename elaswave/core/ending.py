@@ -21,6 +21,7 @@ from elaswave.launch.exit_report import this_worker
 from elaswave.links.group import Group
 from elaswave.run.event_fields import Left, Stopped
 from elaswave.run.events import BY_SCRIPT
+from elaswave.state.zero import ring
 
 LOOP_EXIT = Patch(
     name="loop-exit",
@@ -50,6 +51,8 @@ def let_leave(member: Member, leaving: Collection[str], *, replaced: bool = Fals
     group = engine.group_with_state(member.world())
     if not replaced and set(group.members) <= set(leaving):
         _stop_job(member, group)
+    elif not replaced:
+        leaving = _next_to_leave(member, group, leaving)
     engine.wait_saved(timeout_s / 2)
     group.barrier()
     if replaced:
@@ -69,11 +72,27 @@ def let_leave(member: Member, leaving: Collection[str], *, replaced: bool = Fals
     recover(member, client.newest_view.reason, None if awaits_successor else target)
 
 
-def _stop_job(member: Member, group: Group) -> None:
-    """Stop the job: all members that have the state leave after the same step."""
+def _next_to_leave(member: Member, group: Group, leaving: Collection[str]) -> Collection[str]:
+    """As many as the snapshots cover. The others follow after the recovery, which makes new ones, without a step."""
+    in_order = [worker_id for worker_id in group.members if worker_id in leaving]
+    covered = ring.covered(in_order, member.engine.holders_of_state())
+    would_pause = member.world().size - len(leaving) < member.config.elasticity.min_workers
+    if len(covered) < len(leaving) and (would_pause or not covered):  # the state can't be handed over
+        _save_step(member)
+        return leaving
+    member.has_deferred_leave = member.client.worker_id in leaving
+    return covered
+
+
+def _save_step(member: Member) -> None:
     stop_estimate = member.checkpoints.stop_estimate
     stop_estimate.begin_saving()
     member.engine.save(stop_estimate.timeout_s)
+
+
+def _stop_job(member: Member, group: Group) -> None:
+    """Stop the job: all members that have the state leave after the same step."""
+    _save_step(member)
     group.barrier()
     member.has_stopped = True
     if group.rank == 0:

@@ -1,6 +1,6 @@
 """The interface between the core and an engine, in the order of a worker's life cycle."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -84,6 +84,10 @@ class Engine:
 
     def wait_for_copies(self) -> None:
         """Wait until all snapshots of the state are complete."""
+
+    def holders_of_state(self) -> Iterable[Collection[str]]:
+        """For each part of the state that not all members have, the ids of those that have it or a snapshot of it."""
+        return ()
 
     # -- a recovery: see `core.recovery` -----------------------------------------------------------------------
 

@@ -209,3 +209,4 @@ def take_rank(member: Member) -> None:
     )
     if is_new_member:
         entry.check_entry(member, view)
+        member.restart.await_others()

@@ -23,6 +23,7 @@ from elaswave.core.finish_line import FinishLine
 from elaswave.core.identity import cpu_limits, digest_of, readable_settings
 from elaswave.core.liveness import Liveness
 from elaswave.core.replacements import Timings
+from elaswave.core.restart import Restart
 from elaswave.core.views import WorkerViews
 from elaswave.errors import ConfigError, Dismissed, Faulty
 from elaswave.launch import arrival, exit_report, successor
@@ -69,6 +70,7 @@ class Member:
         has_committed_step: some member has committed a step in this job.
         has_left: this worker has left on purpose, or is not needed.
         leavers: ids of the members that leave after the last committed step.
+        has_deferred_leave: this worker leaves as soon as the others have snapshots of its shard.
         has_stopped: all members have left after the same step.
         agreed_epoch: every member has received all views up to this number.
     """
@@ -116,6 +118,8 @@ class Member:
         self.error_at_loop_exit: Exception | None = None  # occurred while the script left its loop
         self.agreed_epoch = 0
         self.leavers = set[str]()
+        self.has_deferred_leave = False
+        self.restart = Restart(self)
         self.timings = Timings(recorder.clock)
         self.part_fields: PassFields = {}  # details of the current part of a step, for faults that name them
         self.flushes_denormals = False  # the process flushes denormals to zero until it leaves the job

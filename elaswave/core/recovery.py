@@ -20,7 +20,7 @@ from elaswave.core.replacements import (
     merge_timings,
     wait_for_replacements,
 )
-from elaswave.errors import PeerLost
+from elaswave.errors import PeerLost, Unrecoverable
 from elaswave.launch import bootstrap
 from elaswave.links.group import GroupSpec
 from elaswave.run.event_fields import Error, Recovered, RecoveryFields
@@ -65,6 +65,8 @@ def recover(member: Member, cause: str = LOST, target: View | None = None, *, is
         except PeerLost:
             target = None
             is_intact = False
+        except Unrecoverable as error:
+            member.restart.after_lost_state(error)
 
 
 def _enter_view(
@@ -75,6 +77,7 @@ def _enter_view(
     phases_s = recovery.phases_s
     with member.phase(Phase.DETECT, phases_s, since=interrupted_at):
         member.carrier.end()  # first: stuck collectives hold memory, and allocations may wait for them
+        member.restart.follow_others()
         engine.release()
     with member.phase(Phase.AGREE, phases_s):
         is_same_view = target is not None and target.epoch == member.entered_epoch
@@ -122,7 +125,9 @@ def _compare_measurements(member: Member, recovery: Recovery, view: View) -> Vie
     """
     engine = member.engine
     own_version = engine.costs_version()
-    rows = gather_rows(member.world(), [*own_version, *member.timings.row(member.step)])
+    rows = gather_rows(member.world(), [member.has_deferred_leave, *own_version, *member.timings.row(member.step)])
+    member.leavers = {worker_id for worker_id, row in zip(view.worker_ids(), rows, strict=True) if row[0]}
+    rows = [row[1:] for row in rows]
     timings = merge_timings([row[len(own_version) :] for row in rows], member.config.training.steps)
     is_plan_stale = engine.share_costs([row[: len(own_version)] for row in rows])
     if recovery.before is None and timings.is_loop_left:

@@ -44,6 +44,9 @@ def offer_steps(member: Member, make_attempt: Callable[[], Attempt]) -> Iterator
                 if ending.finish_together(member):
                     return
                 continue
+            if member.leavers:  # the last recovery has made it safe for further ones to leave
+                change_members(member)
+                continue
             try:
                 yield make_attempt()
             except GeneratorExit:
@@ -81,6 +84,7 @@ def record_commit(member: Member, result: StepResult) -> None:
     member.set_step(result.number)
     member.loss = result.loss
     member.mark_begun()
+    member.restart.note_commit()
     if result.is_typical:
         member.timings.note_step(result.seconds)
         member.liveness.note_step(result.seconds)
@@ -134,4 +138,6 @@ def change_members(member: Member) -> bool:
             return False
     except PeerLost:
         recover(member)
+    except Damaged as damaged:
+        recover(member, str(damaged), member.view)
     return True

@@ -15,6 +15,7 @@ from elaswave.config.section import Section
 from elaswave.errors import ConfigError
 from elaswave.faults.fault import KINDS, Fault, Limits, Refusal, Victim
 from elaswave.faults.kinds import Target
+from elaswave.faults.trace import TRACE_SUFFIX, TraceReplay
 
 __all__ = [
     "Fault",
@@ -55,6 +56,26 @@ class Scenario(Section):
 
 def load(path: str | Path) -> Scenario:
     return from_values(read_toml(Path(path), "--faults"), str(path))
+
+
+def replay_in(path: Path, option: str = "--faults") -> TraceReplay | None:
+    """How to replay the trace that this file is, or that its table `[trace]` names; None for a list of faults."""
+    if path.suffix.lower() == TRACE_SUFFIX:
+        return TraceReplay(file=str(path))
+    values = read_toml(path, option)
+    if "trace" not in values:
+        return None
+    if others := sorted(values.keys() - {"trace"}):
+        raise ConfigError(f"{path}: {others[0]}", values[others[0]], "remove it: a trace is a whole scenario")
+    try:
+        replay = TraceReplay.model_validate(values["trace"])
+    except ValidationError as error:
+        problem = error.errors()[0]
+        remedy = f"{problem['msg']}; known here: {', '.join(TraceReplay.model_fields)}"
+        raise ConfigError(
+            f"{path}: {'.'.join(map(str, ('trace', *problem['loc'])))}", problem["input"], remedy
+        ) from error
+    return replay.model_copy(update={"file": str(path.parent / replay.file)})
 
 
 def from_values(values: Mapping[str, Any], source: str) -> Scenario:

@@ -22,7 +22,7 @@ EXIT_DIFFERS = 68
 """The worker does something else than the others, which go on; another one in its place would do the same."""
 
 EXIT_GOES_BACK = 71
-"""All workers end, to be started again and to resume from an older checkpoint: see `core/recheck/going_back.py`."""
+"""All workers end, to be started again and to resume from an older checkpoint: see `core/restart.py`."""
 
 PARENT_PID = "ELASWAVE_PARENT_PID"
 WORKER_PID = "ELASWAVE_WORKER_PID"

@@ -116,6 +116,8 @@ class Ended(Event):
     """Exit status of the job; 128 plus the signal's number if a signal stopped it."""
     missed_faults: Sequence[str] | None = None
     """A sentence for each fault of the scenario that never happened; the run has failed then."""
+    trace: Mapping[str, float] | None = None
+    """In the last run on a spot trace, the results of all runs; `fixed_`: of a fixed-size job."""
 
 
 @event(Kind.JOINED)
@@ -479,7 +481,7 @@ class Wrong(Event):
 
 @event(Kind.WENT_BACK)
 class WentBack(Event):
-    """A rollback: all workers restart, and repeat steps that may be corrupted. Their earlier commits are void."""
+    """A rollback: all workers restart from a checkpoint, and repeat steps. Their earlier commits are void."""
 
     step: int
     """The last committed one."""
@@ -488,6 +490,8 @@ class WentBack(Event):
     epoch: int
     """Number of the last view of the workers that end."""
     message: str
+    has_lost_state: bool = False
+    """The cause is a failure that the snapshots did not cover, not silent data corruption."""
 
 
 @event(Kind.REVIEWED)

@@ -33,7 +33,8 @@ LATER_TRAINING = "-training-"
 CONFIG_FILE = "config.json"
 EVENTS_FOLDER = "events"
 BEGAN_FILE = "began"  # a file that marks that the job has committed a step, so that it never silently starts over
-GOING_BACK_FILE = "going_back.json"  # while the workers are started again, to repeat steps that may be wrong
+GOING_BACK_FILE = "going_back.json"  # while the workers are restarted, to resume from a checkpoint
+LOST_STATES_FOLDER = "lost_states"  # a file for each restart after a failure that the snapshots did not cover
 REPLAY_ALL_FILE = "replay_all_steps"  # a replay that has skipped steps has gone wrong
 REPLAY_NONE_FILE = "replay_no_steps"  # so has that of all steps before the checkpoint
 SUCCESSION_FOLDER = "succession"  # what the main worker and a survivor leave for its successor
@@ -239,8 +240,7 @@ def has_begun(folder: Path | None) -> bool:
 
 def goes_back(folder: Path | None) -> bool:
     """Whether workers have asked to be started again, all of them."""
-    requests = GOING_BACK_FILE, REPLAY_ALL_FILE, REPLAY_NONE_FILE
-    return folder is not None and any((folder / name).exists() for name in requests)
+    return folder is not None and (folder / GOING_BACK_FILE).exists()
 
 
 def mark_begun(folder: Path | None) -> None:

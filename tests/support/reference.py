@@ -26,6 +26,7 @@ from elaswave.cli.arguments import Parser
 from elaswave.cli.main import COMMANDS, module_of
 from elaswave.config import Config
 from elaswave.faults.fault import KINDS, Fault
+from elaswave.faults.trace import TraceReplay
 from elaswave.run.event_fields import EVENT_CLASSES
 from elaswave.run.events import Kind
 
@@ -153,6 +154,7 @@ def scenarios_page() -> str:
     for name, kind in KINDS.items():
         keys = kind.own_keys()
         parts.append(f"## {name}\n\n{inspect.cleandoc(kind.__doc__)}\n" + ("\n" + _table(kind, keys) if keys else ""))
+    parts.append(f"## [trace]\n\n{inspect.cleandoc(TraceReplay.__doc__)}\n\n{_table(TraceReplay)}")
     return "\n".join(parts)
 
 

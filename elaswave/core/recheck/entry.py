@@ -19,7 +19,7 @@ from elaswave.base import device
 from elaswave.base.files import write_file
 from elaswave.base.topology import View
 from elaswave.core.recheck.machine import fingerprint_of_host
-from elaswave.core.recheck.messages import describe_failed_burn_in, tell_user
+from elaswave.core.recheck.messages import describe_failed_burn_in
 from elaswave.core.recheck.verdict import Cause, outvoted
 from elaswave.errors import Faulty
 from elaswave.run.event_fields import Wrong
@@ -28,6 +28,7 @@ from elaswave.state.numerics.digests import digest_of_all, flat
 
 if TYPE_CHECKING:
     from elaswave.core.member import Member
+from elaswave.core.restart import tell_user
 
 BARRED = "barred"  # a folder in the run folder, with a file for each device
 BURN_IN = "burn-in"  # key in a worker's address

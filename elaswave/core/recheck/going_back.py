@@ -1,33 +1,20 @@
 """Rollback: repeat the steps that a faulty worker may have corrupted, and compare the weights with the old ones.
 
-The script's own state must roll back, too: its counters, schedulers and hooks. A resume does that, as it replays the
-journal of its checkpoint. So all workers exit, their agents restart them, and they resume. A file in the run folder
-tells them from where, until they have committed a step.
+All workers restart for that, from an older checkpoint: see `core.restart`.
 
 Early in a run no checkpoint may be needed: the script recreates the state of step 0, which its digest verifies.
 """
 
 import base64
-import json
-import sys
 from array import array
-from collections.abc import Sequence
-from contextlib import suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import NoReturn
 
-from elaswave.base.clock import Deadline
-from elaswave.base.files import write_file
-from elaswave.base.topology import View
 from elaswave.core.member import Member
-from elaswave.core.recheck.messages import tell_user
 from elaswave.core.recheck.search import Search
-from elaswave.errors import DeadlineExceeded
-from elaswave.launch.bootstrap import EXIT_GOES_BACK
-from elaswave.run.event_fields import Left, Reviewed, WentBack
-from elaswave.run.events import GOES_BACK
-from elaswave.run.run_folder import GOING_BACK_FILE
+from elaswave.core.restart import Request, tell_user
+from elaswave.run.event_fields import Reviewed, WentBack
 from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.damage import report_damage
 
@@ -59,36 +46,28 @@ class StepDigests:
             self._digests[index] = digest
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Request:
-    """What the exiting workers tell their restarted successors."""
-
-    search: Search
-    checkpoint: str  # empty for the script's start
-    old_workers: Sequence[str]  # ids of the workers that exit
-    num_workers: int  # that are restarted
-    expelled_in: int  # the step in which the faulty worker was found
-    digests: tuple[int, str]
-
-    def has_all_workers(self, view: View) -> bool:
-        return len({*view.worker_ids()} - {*self.old_workers}) >= self.num_workers
-
-
 class GoingBack:
     """One worker's part in a rollback; its methods are collective over the members that have the state.
 
     Attributes:
-        request: the one for which this process was started, until it has committed a step.
+        expelled_in: the step in which a faulty worker was found before this process started; 0 for none.
         search: while steps are repeated.
         digests: the old ones stay until the search is over, as it may roll back further.
     """
 
     def __init__(self, member: Member) -> None:
         self._member = member
-        self._path = member.run_folder / GOING_BACK_FILE if member.run_folder and not member.training_index else None
-        self.request = self._read_request()
-        self.search = self.request.search if self.request else None
-        self.digests = StepDigests(*self.request.digests) if self.request else StepDigests()
+        request = member.restart.request
+        review = request.review if request and not member.training_index else {}
+        self.expelled_in: int = review.get("expelled_in", 0)
+        self.search = Search(**review["search"]) if review else None
+        self.digests = StepDigests(*review.get("digests", ()))
+
+    @property
+    def request(self) -> Request | None:
+        """The one for which this process was started, if it names a checkpoint."""
+        restart = self._member.restart
+        return restart.request if restart.checkpoint else None
 
     # -- while the training runs -------------------------------------------------------------------------------
 
@@ -110,7 +89,7 @@ class GoingBack:
     def older_checkpoint(self, search: Search, distance: int = 0) -> str:
         """The path of an intact checkpoint for the next rollback, or `START`; empty for none. One worker calls this."""
         checkpoints = self._member.checkpoints
-        if self._path is None or checkpoints.folder is None or self._member.client.fileno() is None:
+        if not self._member.restart.is_possible or self._member.training_index or checkpoints.folder is None:
             return ""
         paths = [*folders.list_checkpoints(checkpoints.folder, checkpoints.run)]
         if checkpoints.origin is not None and (checkpoints.origin / folders.MANIFEST_FILE).is_file():
@@ -153,20 +132,17 @@ class GoingBack:
     # -- the workers that end ----------------------------------------------------------------------------------
 
     def ask(self, search: Search, checkpoint: str, num_workers: int, expelled_in: int, *, speaks: bool) -> None:
-        """Write the request for the next rollback; every worker does, as any may fail."""
+        """Ask for the restart of the next rollback."""
         member = self._member
-        assert self._path is not None
         origin = 0 if checkpoint == START else _step_of(folders.parse_path(checkpoint))
         self.search = replace(search, origin=origin)
         request = Request(
-            search=self.search,
             checkpoint="" if checkpoint == START else checkpoint,
             old_workers=[*member.world().members],
             num_workers=num_workers,
-            expelled_in=expelled_in,
-            digests=self.digests.as_json(),
+            review={"search": asdict(self.search), "expelled_in": expelled_in, "digests": self.digests.as_json()},
         )
-        write_file(self._path, json.dumps(asdict(request)))
+        member.restart.ask(request)
         if speaks:
             message = f"rolls back: all workers restart, and repeat steps {origin + 1} to {search.last} to verify them"
             member.recorder.emit(WentBack, message=message, step=member.step, to=origin, epoch=member.entered_epoch)
@@ -176,49 +152,7 @@ class GoingBack:
         """Delete newer checkpoints, so that no run resumes from them; they will be written again."""
         if removes_newer and self.search is not None:
             self._member.checkpoints.remove_after(self.search.origin)
-        self._end_process()
-
-    def follow_others(self) -> None:
-        """In a recovery: exit, if the others have rolled back while this worker was interrupted or had no state."""
-        if self._read_request() not in (None, self.request):
-            self._end_process()
-
-    def _end_process(self) -> NoReturn:
-        member = self._member
-        member.client.depart()
-        member.has_left = True
-        member.recorder.emit(Left, step=member.step, reason=GOES_BACK)
-        sys.exit(EXIT_GOES_BACK)
-
-    # -- the workers that are started for them -----------------------------------------------------------------
-
-    def _read_request(self) -> Request | None:
-        if self._path is None:
-            return None
-        try:
-            values = json.loads(self._path.read_text())
-        except FileNotFoundError:
-            return None
-        return Request(**values | {"search": Search(**values["search"]), "digests": tuple(values["digests"])})
-
-    def await_others(self) -> None:
-        """Wait for all restarted workers, as in a new job: a model may be too large for the first few."""
-        if self.request is None:
-            return
-        member = self._member
-        member.has_committed_step = False
-        deadline = Deadline(member.config.elasticity.wait_for_workers_s, member.recorder.clock)
-        with suppress(DeadlineExceeded):
-            while not any(map(self.request.has_all_workers, member.newer_views)):
-                member.client.wait_view(member.newest_epoch(), deadline)
-        member.views.agreed_next = next(
-            filter(self.request.has_all_workers, member.newer_views), member.client.newest_view
-        )
-
-    def note_commit(self) -> None:
-        if self.request is not None and self._path is not None:
-            self.request = None
-            self._path.unlink(missing_ok=True)
+        self._member.restart.end_process()
 
 
 def _outcome_of(search: Search, first_wrong: int | None) -> str:

@@ -1,13 +1,10 @@
 """Messages about silent data corruption: where it was, its cause, and the remedy."""
 
-import os
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 
-from elaswave.base.log import log
 from elaswave.core.recheck.verdict import Cause, Verdict
-from elaswave.launch.launch_settings import FOLLOWED_VARIABLE
 
 BURN_IN = "elaswave doctor --burn-in 600"
 NOT_COMPARED = "Nobody leaves, and batches aren't compared any more"
@@ -116,9 +113,3 @@ def _result_of(finding: Finding) -> str:
             return f"weights for {finding.parameter} in the optimizer's step {finding.step}"
         case Subject.SUMS:
             return f"sums of the gradients of step {finding.step}"
-
-
-def tell_user(message: str) -> None:
-    """Print the message of an event, unless the launcher prints the run's events."""
-    if os.environ.get(FOLLOWED_VARIABLE) != "1":
-        log.warning(message)

@@ -16,7 +16,7 @@ from elaswave.core.recheck import schedule
 from elaswave.core.recheck.entry import are_checks_on, bar_device
 from elaswave.core.recheck.going_back import GoingBack, StepDigests
 from elaswave.core.recheck.machine import describe_machine
-from elaswave.core.recheck.messages import Finding, Subject, WorkerProfile, describe, describe_second_fault, tell_user
+from elaswave.core.recheck.messages import Finding, Subject, WorkerProfile, describe, describe_second_fault
 from elaswave.core.recheck.operations import Difference, OperationLog
 from elaswave.core.recheck.search import Search, first_distance
 from elaswave.core.recheck.verdict import (
@@ -31,6 +31,7 @@ from elaswave.core.recheck.verdict import (
     with_teammates,
     wrong_shares,
 )
+from elaswave.core.restart import tell_user
 from elaswave.errors import CorruptState, Differs, Faulty, PeerLost
 from elaswave.links.group import Group
 from elaswave.run.event_fields import Wrong
@@ -112,8 +113,7 @@ class Referee:
     def __init__(self, member: Member) -> None:
         self._member = member
         self.going_back = GoingBack(member)
-        request = self.going_back.request
-        self.docket = Docket(expelled_in=request.expelled_in if request else 0)
+        self.docket = Docket(expelled_in=self.going_back.expelled_in)
         self._joined_after = 0  # the last step that was committed without this worker
         self._is_late = False
 

@@ -47,7 +47,7 @@ def check_folder(config: Config, run_folder: Path | None) -> None:
 
 def find_origin(member: Member, engine: Any) -> str | None:
     """The checkpoint that the job starts from, if any; all members call this together and get the same one."""
-    wanted = member.config.checkpoint.resume
+    wanted = member.restart.checkpoint or member.config.checkpoint.resume
     config = member.config
     run_folder = member.run_folder
     if wanted != folders.AUTO:

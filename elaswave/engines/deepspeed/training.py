@@ -30,6 +30,7 @@ from elaswave.errors import Unrecoverable
 from elaswave.links.group import GroupSpec
 from elaswave.run.event_fields import Ballot, Commit, RecoveryFields
 from elaswave.run.events import Phase, StepPart
+from elaswave.state.zero.ring import with_owners
 
 
 class EngineSpeeds(Speeds):
@@ -291,6 +292,11 @@ class Training(Engine):
 
     def wait_for_copies(self) -> None:
         self.state.wait_for_copies()
+
+    def holders_of_state(self) -> list[list[str]]:
+        return (
+            with_owners(self.member.world().members, self.state.layouts[0].pool.holders) if self.state.layouts else []
+        )
 
     def worker_to_relieve(self) -> str | None:
         assert self.batch is not None

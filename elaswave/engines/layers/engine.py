@@ -33,7 +33,7 @@ from elaswave.run.event_fields import Error, RecoveryFields
 from elaswave.run.events import Phase
 from elaswave.state.numerics.digests import combine
 from elaswave.state.numerics.scales import FIRST, Scales
-from elaswave.state.zero.ring import at_risk
+from elaswave.state.zero.ring import at_risk, with_owners
 
 if TYPE_CHECKING:
     from elaswave.engines.layers.handles import ModelHandle, OptimizerHandle
@@ -142,7 +142,6 @@ class LayersEngine(Engine):
             _ = self.member.device
 
     def begin(self) -> None:
-        self.rechecks.referee.going_back.await_others()
         self.stage.set_device(self.member.device)
         self.governor.open(location_of(self.member.rank, self.member.device))
 
@@ -229,7 +228,6 @@ class LayersEngine(Engine):
     # -- into a view -------------------------------------------------------------------------------------------
 
     def release(self) -> None:
-        self.rechecks.referee.going_back.follow_others()
         self.state.release()
 
     def make_plan(self, before: View | None, view: View) -> Mapping[str, GroupSpec]:
@@ -339,7 +337,13 @@ class LayersEngine(Engine):
     # -- between two steps -------------------------------------------------------------------------------------
 
     def wait_for_copies(self) -> None:
+        """Also proves a layout that was entered after the last step, which no vote has proved."""
+        if self.migration.is_pending:
+            self.state.check_arrived(self.member.step, self._await_layout(self.shards, self.migration))
         self.shards.pool.finish()
+
+    def holders_of_state(self) -> list[list[str]]:
+        return with_owners(self.plan.worker_ids, self.shards.pool.holders)
 
     def worker_to_relieve(self) -> str | None:
         return self.pacing.worker_to_relieve(self.member)
@@ -374,11 +378,8 @@ class LayersEngine(Engine):
         return self.member.checkpoints.stop_message(self.member.step)
 
     def finish(self) -> None:
-        """Also proves a layout that was entered after the last step, which no vote has proved."""
-        if self.migration.is_pending:
-            self.state.check_arrived(self.member.step, self._await_layout(self.shards, self.migration))
-        self.migration.finish()
         self.wait_for_copies()
+        self.migration.finish()
         self.save()
         if self.member.world().rank == 0:
             self.member.checkpoints.drop_older()

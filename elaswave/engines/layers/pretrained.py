@@ -30,6 +30,7 @@ from elaswave.engines.layers.models.cutting import (
 from elaswave.engines.layers.pipeline.copies import ListedLayer, copy_of, model_error
 from elaswave.engines.layers.pipeline.experts import biases_of
 from elaswave.errors import ConfigError
+from elaswave.launch.arrival import starts_as_main
 
 PADDING = {"input_ids": 0, "attention_mask": 0, "position_ids": 0, "labels": IGNORED_LABEL}
 """The keys of a batch, and what fills shorter samples."""
@@ -62,7 +63,7 @@ class LoadedLM:
             raise model_error(
                 model, "is quantized; load it without quantization, or train it whole: docs/transformers.md"
             )
-        if (dtype := self._model.dtype) is not torch.float32:
+        if (dtype := self._model.dtype) is not torch.float32 and starts_as_main():
             log.info(f"the model's weights were {dtype}; they are kept in float32, and computed in training.precision")
         was_training = self._model.training
         model.to("cpu", torch.float32).train()  # the layers keep the kernels of this mode

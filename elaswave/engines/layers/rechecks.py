@@ -76,7 +76,6 @@ class LayersRechecks:
         return self._member.is_exact and self.referee.share > 0
 
     def note_commit(self, digest: int) -> None:
-        self.referee.going_back.note_commit()
         self.num_compared = 0
         self._last_digest = digest
 

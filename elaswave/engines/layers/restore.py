@@ -52,8 +52,7 @@ if TYPE_CHECKING:
 
 def find_checkpoint(engine: "LayersEngine") -> Path | None:
     """The checkpoint that the job starts from, if any; all members call this together and get the same one."""
-    request = engine.rechecks.referee.going_back.request
-    wanted = request.checkpoint if request else engine.member.config.checkpoint.resume
+    wanted = engine.member.restart.checkpoint or engine.member.config.checkpoint.resume
     if not wanted:
         if engine.member.index == 0:
             engine.member.checkpoints.warn_of_others()

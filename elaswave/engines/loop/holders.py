@@ -161,10 +161,11 @@ class Holders:
         """As `_holder_ranks`; raises Unrecoverable if no remaining member holds the state of some parameter."""
         ranks = self._holder_ranks(ids)
         if not all(ranks):
-            raise Unrecoverable(
+            error = Unrecoverable(
                 "all workers that held the optimizer's state of some parameter were lost at once; resume from a "
                 f"checkpoint, and keep more copies than {self._num_holders - 1}"
             )
+            self._workers.restart.after_lost_state(error)
         return ranks
 
     def _distribute_weights(self, ids: Sequence[str], holder_ranks: list[list[int]]) -> None:

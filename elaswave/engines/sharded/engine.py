@@ -27,7 +27,7 @@ from elaswave.engines.sharded.kept import RoundAssignment, ShardedGradients, Sha
 from elaswave.engines.sharded.neighbours import Neighbours
 from elaswave.engines.sharded.process_group import JobGroup
 from elaswave.engines.sharded.rows import CommittedRows
-from elaswave.engines.sharded.shards import split_state
+from elaswave.engines.sharded.shards import copy_routes, split_state
 from elaswave.engines.sharded.sums import Reduce
 from elaswave.engines.sharded.torch_fsdp import Unit
 from elaswave.engines.sharded.whole_steps import WholeSteps
@@ -493,6 +493,15 @@ class ShardedEngine(LoopEngine):
         self.rounds.partners = grid.partners
         needed = () if grid.shards == grid.size else [axes for axes in ALONG if axes != ALL]
         return {axes: GroupSpec(tuple(worker_ids[peer] for peer in grid.ranks_along(axes, rank))) for axes in needed}
+
+    def holders_of_state(self) -> list[list[str]]:
+        workers = self.loop.workers
+        grid = self.grid
+        routes = copy_routes(workers.domains_of(workers.ids), self.rows.copies, grid)
+        by_part: dict[int, list[str]] = {}
+        for owner, holder in (*((rank, rank) for rank in range(grid.size)), *routes):
+            by_part.setdefault(grid.part_of(owner), []).append(workers.ids[holder])
+        return [*by_part.values()]
 
     def redistribute_state(self, *, is_new_view: bool) -> None:
         if not is_new_view:

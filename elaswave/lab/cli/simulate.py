@@ -5,6 +5,7 @@ import json
 from collections.abc import Mapping, Sequence
 from dataclasses import fields, replace
 from pathlib import Path
+from statistics import mean
 from typing import Any
 
 from rich.console import Console
@@ -18,7 +19,8 @@ from elaswave.engines.layers.dvfs.build import NOMINAL_MHZ
 from elaswave.engines.layers.planner.frequency import profile_of as clocks_of
 from elaswave.engines.layers.planner.scheduler import check_stages
 from elaswave.errors import ConfigError
-from elaswave.lab.simulator.cluster import Cluster
+from elaswave.faults.trace import read_trace
+from elaswave.lab.simulator.cluster import Cluster, SpotCapacity
 from elaswave.lab.simulator.goodput import SimulatedJob, Study, by_policy, page, report_of, summary
 from elaswave.lab.simulator.workload import SimulatedWork
 
@@ -51,7 +53,7 @@ def run(argv: Sequence[str]) -> int:
     with Console(stderr=True).status("simulating") as status:  # a large job takes minutes
 
         def reached(hours: float) -> None:
-            status.update(f"simulating {cluster.ranks} workers: day {hours / 24:.1f} of {arguments.days:g}")
+            status.update(f"simulating {cluster.ranks} workers: day {hours / 24:.1f} of {study.days:g}")
 
         study = replace(_study(arguments, config, profile, cluster), reached=reached)
         if arguments.report:
@@ -63,7 +65,11 @@ def run(argv: Sequence[str]) -> int:
             rows = summary(study, study.lives())
     seeds = f"{study.seeds} seed{'s' * (study.seeds > 1)}"
     console = Console()
-    console.print(by_policy(f"{cluster.ranks} workers, {study.days:g} days, {seeds}", rows))
+    title = f"{cluster.ranks} workers, {study.days:g} days, {seeds}"
+    if study.spot is not None:
+        counts = study.spot.trace.counts
+        title += f"; the trace offers {mean(counts) / max(counts):.1%} of its peak"
+    console.print(by_policy(title, rows))
     if arguments.report:
         console.print(f"report: {Path(arguments.report) / 'report.html'}", soft_wrap=True)
     return 0
@@ -74,6 +80,13 @@ def _study(arguments: argparse.Namespace, config: Config, profile: Profile, clus
     schedule = config.parallelism.schedule
     kept = {"copies": config.snapshot.copies, "min_workers": config.elasticity.min_workers}
 
+    spot = None
+    if arguments.trace is not None:
+        spot = SpotCapacity(trace=read_trace(Path(arguments.trace), "--trace"), has_notice=arguments.notice)
+        cluster = replace(cluster, mtbf_h=0.0, rack_mtbf_h=0.0, slow_mtbf_h=0.0)
+    elif arguments.notice:
+        raise ConfigError("--notice", True, "goes with --trace")
+
     def job(where: Cluster) -> SimulatedJob:
         micro_batches = where.ranks // stages * arguments.per_pipeline
         work = SimulatedWork(profile=profile, stages=stages, micro_batches=micro_batches, schedule=schedule)
@@ -82,7 +95,8 @@ def _study(arguments: argparse.Namespace, config: Config, profile: Profile, clus
     return Study(
         cluster=cluster,
         job=job,
-        days=arguments.days,
+        spot=spot,
+        days=arguments.days if spot is None else spot.hours / 24,
         seeds=arguments.seeds,
         timeouts=Timeouts.from_settings(config.elasticity),
         clocks=clocks_of(config.dvfs, NOMINAL_MHZ),
@@ -120,6 +134,12 @@ def _parser() -> Parser:
     add("--ranks", type=int, required=True, metavar="N", help="devices of the job")
     add("--devices-per-worker", type=int, default=1, metavar="N", help="more than 1 for tensor-parallel groups (1)")
     add("--days", type=float, default=30.0, help="simulated time in days (30)")
+    add(
+        "--trace",
+        metavar="FILE",
+        help="a trace of spot capacity with --ranks at its peak, in place of rates and --days",
+    )
+    add("--notice", action="store_true", help="the nodes of --trace get a notice before they are taken")
     about = "number of runs with different failures, seeds 0 .. K - 1 (1)"
     add("--seeds", type=int, default=1, metavar="K", help=about)
     add("--per-pipeline", type=int, default=32, metavar="N", help="micro-batches per step and pipeline (32)")

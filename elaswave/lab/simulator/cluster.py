@@ -14,6 +14,7 @@ from elaswave.control.detector import Standing, Timeouts, examine_node, examine_
 from elaswave.control.primary.membership import MembershipState, NodeState, next_view, vacancies_after
 from elaswave.control.protocol.messages import Fate, Join, NodeEntry, Report, WorkerRecord
 from elaswave.errors import ConfigError, ElasWaveError
+from elaswave.faults.trace import Trace
 from elaswave.state.zero import ring
 
 # What goes wrong in a cluster, and when: drawn once from rates, the same for every policy. Failures of devices and
@@ -192,6 +193,7 @@ class Moment:
     slow: np.ndarray
     lost: int
     state_lost: bool  # all copies of some shard of ours were
+    has_notice: bool = False  # the workers that are gone have left in time
 
 
 def moments(
@@ -231,6 +233,43 @@ def moments(
             order += 1
         slow = alive & (slow_until > at_s)
         yield Moment(at_s=at_s, noticed_s=noticed_s, alive=alive, slow=slow, lost=lost, state_lost=state_lost)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SpotCapacity:
+    """Nodes come and go as in a trace whose peak is the whole cluster; `seed` chooses which."""
+
+    trace: Trace
+    has_notice: bool
+    seed: int = 0
+
+    @property
+    def hours(self) -> float:
+        return len(self.trace.counts) * self.trace.gap_s / HOUR_S
+
+    def periods(self, cluster: Cluster) -> Iterator[tuple[float, np.ndarray]]:
+        """Seconds, and the workers that are there during them, (ranks,) bool."""
+        nodes = np.arange(cluster.ranks) // cluster.per_node
+        for period in self.trace.periods(int(nodes[-1]) + 1, self.seed):
+            yield period.ticks * self.trace.gap_s, np.isin(nodes, [*period.machines])
+
+    def moments(self, cluster: Cluster, copies: int, timeouts: Timeouts) -> Iterator[Moment]:
+        before = np.ones(cluster.ranks, bool)
+        at_s = 0.0
+        for seconds, alive in self.periods(cluster):
+            hit = np.flatnonzero(before & ~alive).tolist()
+            is_sudden = bool(hit) and at_s > 0 and not self.has_notice
+            yield Moment(
+                at_s=at_s,
+                noticed_s=detected_s(FailureKind.RACK_DOWN, timeouts) if is_sudden else 0.0,
+                alive=alive,
+                slow=np.zeros(cluster.ranks, bool),
+                lost=len(hit) if at_s else 0,
+                state_lost=_state_lost(cluster, copies, before, hit) if is_sudden else not alive.any(),
+                has_notice=self.has_notice,
+            )
+            before = alive
+            at_s += seconds
 
 
 def _state_lost(cluster: Cluster, copies: int, alive: np.ndarray, hit: Sequence[int]) -> bool:

@@ -16,10 +16,12 @@ from elaswave.control.detector import Timeouts
 from elaswave.core.choice import Choice, Outlook, decide
 from elaswave.engines.layers.planner.frequency import ClockProfile
 from elaswave.engines.layers.planner.plan import PASSES
-from elaswave.lab.simulator.cluster import HOUR_S, Cluster, Failure, Moment, failures, moments
+from elaswave.faults.trace import best_fixed_size
+from elaswave.lab.simulator.cluster import HOUR_S, Cluster, Failure, Moment, SpotCapacity, failures, moments
 from elaswave.lab.simulator.workload import Periods, SimulatedWork, busy
 
 OURS = "elaswave"
+FIXED_SIZE = "fixed size"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -100,7 +102,7 @@ class Account:
 def live(
     cluster: Cluster,
     job: SimulatedJob,
-    happenings: Sequence[Failure],
+    happenings: Sequence[Failure] | SpotCapacity,
     hours: float,
     timeouts: Timeouts,
     costs: Mapping[str, PolicyCosts] = COSTS,
@@ -117,7 +119,11 @@ def live(
     powered_s = 0.0
     num_alive = cluster.ranks
     since_s = 0.0
-    for moment in moments(cluster, job.min_workers, job.copies, happenings, hours, timeouts):
+    if isinstance(happenings, SpotCapacity):
+        changes = happenings.moments(cluster, job.copies, timeouts)
+    else:
+        changes = moments(cluster, job.min_workers, job.copies, happenings, hours, timeouts)
+    for moment in changes:
         powered_s += num_alive * (moment.at_s - since_s)
         num_alive = int(moment.alive.sum())
         since_s = moment.at_s
@@ -128,10 +134,28 @@ def live(
     whole_s = PASSES * sum(job.work.profile.costs) * job.work.micro_batches * unit_s  # of a step, all workers together
     for life in lives.values():
         life.work_until(hours * HOUR_S)
-        account = life.account
-        account.powered_s = powered_s
+        life.account.powered_s = powered_s
+    accounts = {name: life.account for name, life in lives.items()}
+    if isinstance(happenings, SpotCapacity):
+        accounts[FIXED_SIZE] = _fixed_size(cluster, job, happenings)
+    for account in accounts.values():
         account.computed_s = (account.done_s + account.again_s) / job.step_s * whole_s
-    return {name: life.account for name, life in lives.items()}
+    return accounts
+
+
+def _fixed_size(cluster: Cluster, job: SimulatedJob, spot: SpotCapacity) -> Account:
+    """A job that restarts whenever it has its workers again; each of them does as much as in the full grid."""
+    capacity = [(seconds, int(alive.sum())) for seconds, alive in spot.periods(cluster)]
+    restart_s = COSTS["restart"].change_s
+    fixed = best_fixed_size(capacity, lambda size: job.checkpoint_s, restart_s, has_notice=spot.has_notice)
+    return Account(
+        done_s=fixed.done_s / cluster.ranks,
+        again_s=fixed.lost_s / cluster.ranks,
+        stopped_s=fixed.stopped_s,
+        losses=fixed.restarts,
+        fallbacks=fixed.restarts,
+        powered_s=sum(seconds * fixed.size for seconds, count in capacity if count >= fixed.size),
+    )
 
 
 class _Life:
@@ -165,6 +189,8 @@ class _Life:
         waits = math.isinf(self._costs.join_s) and not math.isinf(self._step_s)
         alive = self._used & moment.alive if joined and waits else moment.alive
         join_s = self._costs.change_s if math.isinf(self._costs.join_s) else self._costs.join_s
+        if not self._used.any():
+            join_s = COSTS["restart"].change_s
         self._stop(join_s if joined and not waits else 0.0, alive, moment.slow & alive)
 
     def work_until(self, at_s: float) -> None:
@@ -185,11 +211,15 @@ class _Life:
         account = self.account
         job = self._job
         account.losses += 1
-        back = self._costs.to_checkpoint or (self._name == OURS and moment.state_lost)
+        stages = job.work.stages
+        has_every_stage = all(moment.alive[stage::stages].any() for stage in range(stages))  # others need a replica
+        back = self._costs.to_checkpoint or (moment.state_lost if self._name == OURS else not has_every_stage)
         if back:
             account.fallbacks += 1
-            lost_s = min(self._since_saved_s, account.done_s)
+            lost_s = 0.0 if moment.has_notice else min(self._since_saved_s, account.done_s)
             self._since_saved_s = 0.0
+        elif moment.has_notice:
+            lost_s = 0.0
         else:
             share = min(1.0, moment.lost * job.work.stages / self._cluster.ranks) if self._costs.keeps else 1.0
             lost_s = min(share * job.step_s / 2, account.done_s)  # a failure comes in the middle of a step on average
@@ -197,7 +227,7 @@ class _Life:
         account.done_s -= lost_s
         account.again_s += lost_s
         change_s = COSTS["restart"].change_s if back else self._costs.change_s
-        self._stop(moment.noticed_s + change_s, moment.alive, moment.slow)
+        self._stop(moment.noticed_s + change_s if moment.alive.any() else 0.0, moment.alive, moment.slow)
 
     def _stop(self, pause_s: float, alive: np.ndarray, slow: np.ndarray) -> None:
         self.account.stopped_s += pause_s
@@ -242,6 +272,7 @@ class Study:
     timeouts: Timeouts
     clocks: ClockProfile
     devices_per_worker: int = 1
+    spot: SpotCapacity | None = None  # in place of the cluster's failures
     reached: Callable[[float], None] = lambda hours: None
 
     def lives(self, cluster: Cluster | None = None) -> list[dict[str, Account]]:
@@ -249,7 +280,10 @@ class Study:
         where = cluster or self.cluster
         job = self.job(where)
         hours = 24 * self.days
-        drawn = (failures(where, hours, np.random.default_rng(seed)) for seed in range(self.seeds))
+        drawn = (
+            failures(where, hours, np.random.default_rng(seed)) if self.spot is None else replace(self.spot, seed=seed)
+            for seed in range(self.seeds)
+        )
         return [live(where, job, each, hours, self.timeouts, reached=self.reached) for each in drawn]
 
     def row(self, accounts: Sequence[Account]) -> dict[str, float]:

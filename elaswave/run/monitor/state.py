@@ -135,6 +135,7 @@ class RunState:
     )  # workers whose processors are faulty: rank, host and device
     first_wrong_step: int | None = None  # that going back has found
     doubtful_from: int | None = None  # the first step that may be wrong
+    trace: dict[str, float] = field(default_factory=dict)  # results on a trace of spot capacity, see `Ended`
     _missed_faults: tuple[str, ...] = ()
     _unfound_faults: dict[int, int] = field(default_factory=dict)  # by rank, the step from which it was made faulty
     _replaced_until_epoch: int = 0  # steps that were committed in views up to this one are being repeated
@@ -502,7 +503,7 @@ class RunState:
         self.step = int(event["to"])
         self.checkpoint_step = self.step
         self._replaced_until_epoch = int(event["epoch"])
-        self._is_reviewing = self._is_reviewing or self.doubtful_from is None
+        self._is_reviewing |= self.doubtful_from is None and not event.get("has_lost_state")
         if self._is_reviewing:
             self.doubtful_from = self.step + 1
         self.losses = [point for point in self.losses if point[0] <= self.step]
@@ -537,6 +538,7 @@ class RunState:
 
     def _on_ended(self, event: RawEvent) -> None:
         self._exit_status = int(event["status"])
+        self.trace = {name: float(value) for name, value in as_mapping(event.get("trace")).items()}
         self._missed_faults = tuple(map(str, event.get("missed_faults") or ()))
 
 

@@ -3,7 +3,7 @@
 import json
 import math
 import secrets
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
@@ -133,6 +133,15 @@ def rechecks_text(history: History) -> str:
     if findings := [*run.faulty_workers, *causes]:
         text += f": {'; '.join(findings)}"
     return text + (f"; step {run.first_wrong_step} was the first corrupted one" if run.first_wrong_step else "")
+
+
+def trace_text(results: Mapping[str, float]) -> str:
+    """The results on a trace of spot capacity, see `Ended`; shares are of the time that its workers were available."""
+    return (
+        "{ticks:,.0f} of {all_ticks:,.0f} ticks, runs: {runs:.0f}, fallbacks to a checkpoint: {fallbacks:.0f}; "
+        "goodput {goodput:.1%}, lost work {lost:.1%} ({lost_steps:,.0f} steps). The best fixed-size job, modelled: "
+        "size {fixed_size:.0f}, goodput {fixed_goodput:.1%}, lost work {fixed_lost:.1%}"
+    ).format_map(defaultdict(float, results))
 
 
 def figures(history: History) -> Mapping[str, Mapping[str, float]]:
@@ -320,6 +329,7 @@ def _without_lists_of_steps(report: RunReport) -> dict[str, Any]:
         "command": history.command,
         "config": history.config,
         "goodput": history.run.goodput,
+        **({"spot_trace": history.run.trace} if history.run.trace else {}),
         "steps": _steps(report),
         "samples_lost": report.ledger.samples_lost,
         "digest": _digest(report),

@@ -56,8 +56,6 @@ class Boundaries:
         is_new_member = member.view is None
         take_rank(member)
         if is_new_member:
-            self._loop.rechecks.referee.going_back.await_others()
-            self._loop.fallback.await_others()
             workers.recover("start")
         elif workers.has_state:
             self._loop.set_members(dict.fromkeys(workers.ids))

@@ -69,8 +69,9 @@ def start_training(loop: "Loop") -> int:
     """
     training = loop.member.config.training
     loop.saver.informs_user = loop.workers.is_first
-    request = loop.rechecks.referee.going_back.request
-    loop.checkpoint_state = loop.saver.resume(loop.cursor.script_seed, request.checkpoint if request else "")
+    loop.checkpoint_state = loop.saver.resume(
+        loop.cursor.script_seed, is_reviewed=loop.rechecks.referee.going_back.search is not None
+    )
     loop.is_founder = True
     if "seed" not in training.model_fields_set and loop.cursor.script_seed < SCRIPT_SEED_LIMIT:
         loop.move_to(loop.member.step, seed=key_of(training.seed, loop.cursor.script_seed))
@@ -86,7 +87,7 @@ def start_training(loop: "Loop") -> int:
 def loop_to_resume(loop: "Loop") -> int:
     """The index of the loop whose checkpoint the training will resume from; 0 for none. The data isn't known yet."""
     member = loop.member
-    wanted = member.config.checkpoint.resume
+    wanted = member.restart.checkpoint or member.config.checkpoint.resume
     if not wanted:
         return 0
     if wanted == folders.AUTO:
@@ -227,10 +228,10 @@ class StateSaver:
             {SEED_SETTING: str(script_seed)} if script_seed < SCRIPT_SEED_LIMIT else {}
         )
 
-    def resume(self, script_seed: int, going_back_to: str = "") -> Mapping[str, Any] | None:
+    def resume(self, script_seed: int, *, is_reviewed: bool = False) -> Mapping[str, Any] | None:
         """The state to go back to, or that the config tells the run to resume from; `script_seed`: of torch."""
         member = self._member
-        wanted = going_back_to or member.config.checkpoint.resume
+        wanted = member.restart.checkpoint or member.config.checkpoint.resume
         if not wanted:
             if self.informs_user:
                 member.checkpoints.warn_of_others()
@@ -248,7 +249,7 @@ class StateSaver:
             return None
         state = self._read(origin)
         manifest = folders.read_manifest(origin)
-        state["next_step"] = None if going_back_to else read_reference(origin)  # going back compares steps itself
+        state["next_step"] = None if is_reviewed else read_reference(origin)  # a review compares steps itself
         state["per_step"] = manifest.setting("training", "train_batch_size")
         for text in changed_settings(member, manifest, self._settings(script_seed)) if self.informs_user else ():
             log.warning(f"resumes with the checkpoint's setting: {text}")

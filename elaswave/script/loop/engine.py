@@ -71,9 +71,7 @@ class LoopEngine(Engine):
             self.member.mesh.interrupt(view.epoch)  # stop waiting for a state that no member will send
 
     def release(self) -> None:
-        """Nothing needs to be interrupted; but the job may have ended, or gone back."""
-        self.loop.rechecks.referee.going_back.follow_others()
-        self.loop.fallback.follow_others()
+        """Nothing needs to be interrupted; but the job may have ended."""
         if self.member.client.newest_view.finished:
             raise Dismissed("the job was done before this worker could take part")
 

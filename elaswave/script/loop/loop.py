@@ -318,7 +318,6 @@ class Loop:
         self.member.reach(StepPart.COMMIT)
         retain_freed_memory()
         self.reports.record_commit(step, self.weight_digests, result.seconds, self.rechecks.num_compared)
-        self.rechecks.referee.going_back.note_commit()
         self.replay.is_resuming = False
         self.replay.record(ReplayKind.COMMIT, is_stored=not self._is_last_by_break)  # a resumed run would break again
 

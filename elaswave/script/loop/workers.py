@@ -15,6 +15,7 @@ from elaswave.base.topology import View, failure_domains
 from elaswave.core.carrier import Carrier, gather_json
 from elaswave.core.member import WORLD, Member
 from elaswave.core.recovery import LOST, recover
+from elaswave.core.restart import Restart
 from elaswave.errors import Differs, LaunchError, PeerLost, Unrecoverable
 from elaswave.launch.exit_report import this_worker
 from elaswave.links.group import Group, GroupSpec
@@ -96,6 +97,10 @@ class ActiveWorkers:
     @property
     def carrier(self) -> Carrier:
         return self._member.carrier
+
+    @property
+    def restart(self) -> Restart:
+        return self._member.restart
 
     @property
     def is_first(self) -> bool:
@@ -226,7 +231,7 @@ class ActiveWorkers:
         """Find out which members have the state; if none has, let some begin."""
         member = self._member
         loop = self._loop
-        loop.rechecks.referee.going_back.follow_others()
+        member.restart.follow_others()
         with_state = tuple(worker_id for worker_id, report in reports.items() if report["has_state"])
         self.all_begin = not any(reports[worker_id]["outlives_loss"] for worker_id in with_state)
         has_trained = member.has_committed_step or (member.training_index and not with_state)

@@ -5,11 +5,10 @@ resumed run starts again with all steps, and then with none. Workers leave the m
 that the agent starts next; a process without a launcher executes its script anew.
 """
 
-import json
 import multiprocessing
 import os
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from enum import IntEnum
 from functools import cache, partial
@@ -17,15 +16,13 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, NoReturn
 
-from elaswave.base.clock import Deadline
 from elaswave.base.files import write_file
 from elaswave.base.log import worker_log
-from elaswave.base.topology import View
 from elaswave.config import ScriptState
-from elaswave.errors import ConfigError, DeadlineExceeded, Differs, ElasWaveError, Faulty, Fenced, WorkersDiffer
+from elaswave.core.restart import Request
+from elaswave.errors import ConfigError, Differs, ElasWaveError, Faulty, Fenced, WorkersDiffer
 from elaswave.launch import arrival, exit_report, seal
-from elaswave.launch.bootstrap import EXIT_GOES_BACK
-from elaswave.run.event_fields import Error, Left
+from elaswave.run.event_fields import Error
 from elaswave.run.run_folder import REPLAY_ALL_FILE, REPLAY_NONE_FILE, has_begun
 
 if TYPE_CHECKING:
@@ -81,12 +78,11 @@ def _is_marked(mode: Mode) -> bool:
     return folder is not None and (folder / _MARKS[mode]).exists()
 
 
-def _mark(mode: Mode, ending_workers: Sequence[str] = ()) -> bool:
-    """`ending_workers`: ids of all members, if all start again."""
+def _mark(mode: Mode) -> bool:
     folder = arrival.first_folder()
     try:
         if folder is not None:
-            write_file(folder / _MARKS[mode], json.dumps([*ending_workers]))
+            write_file(folder / _MARKS[mode], "")
             if mode is Mode.NONE:
                 (folder / _MARKS[Mode.ALL]).unlink(missing_ok=True)
     except OSError:
@@ -147,7 +143,9 @@ class Fallback:
 
     @property
     def _can_restart_job(self) -> bool:
-        return not has_begun(arrival.first_folder())
+        """Whether no step has been committed since the workers were started."""
+        request = self._member.restart.request
+        return not has_begun(arrival.first_folder()) or (request is not None and not request.review)
 
     def restart_job(self, problem: str) -> None:
         """End this process, for one with the next mode; returns if none can be started."""
@@ -155,55 +153,22 @@ class Fallback:
         how = "replays all steps" if mode is Mode.ALL else "replays no step: it gets the stored values only"
         message = f"{problem}. The run starts again, and {how}"
         if exit_report.is_worker():
-            self.follow_others()
+            restart = self._member.restart
+            restart.follow_others()
             view = self._member.view
-            if self._can_restart_job and view is not None and _mark(mode, view.worker_ids()):
+            if self._can_restart_job and view is not None and _mark(mode):
+                ids = [*view.worker_ids()]
+                checkpoint = restart.request.checkpoint if restart.request else ""
+                restart.ask(Request(checkpoint=checkpoint, old_workers=ids, num_workers=len(ids)))
                 self._tell(message)
-                self._end_worker()
+                restart.end_process()
         elif _is_plain_script():
             self._tell(message)
             self._execute_anew(mode)
 
-    def follow_others(self) -> None:
-        """End this worker, if another one has found that the job must start again."""
-        replay = self._loop.replay
-        if replay.is_resuming and exit_report.is_worker() and requested_mode() > replay.mode and self._can_restart_job:
-            self._end_worker()
-
-    def await_others(self) -> None:
-        """This worker has a rank. After a restart all begin together, as a model may be too large for the first few."""
-        member = self._member
-        folder = arrival.first_folder()
-        mode = requested_mode()
-        if folder is None or mode is Mode.FEW or not exit_report.is_worker() or not self._can_restart_job:
-            return
-        ended = set[str]()
-        with suppress(OSError):
-            ended = {*json.loads((folder / _MARKS[mode]).read_text())}
-
-        def has_all_workers(view: View) -> bool:
-            return len({*view.worker_ids()} - ended) >= len(ended)
-
-        deadline = Deadline(member.config.elasticity.wait_for_workers_s, member.recorder.clock)
-        with suppress(DeadlineExceeded):
-            while not any(map(has_all_workers, member.newer_views)):
-                member.client.wait_view(member.newest_epoch(), deadline)
-        if ended:
-            member.views.agreed_next = next(filter(has_all_workers, member.newer_views), member.client.newest_view)
-
     def _tell(self, message: str) -> None:
         self._member.recorder.emit(Error, message=message)
         worker_log.warning(message)
-
-    def _end_worker(self) -> NoReturn:
-        """Without the script's handlers, which might save a model that is wrong."""
-        member = self._member
-        member.client.depart()
-        member.recorder.emit(Left, step=0, reason=STARTS_AGAIN)
-        member.client.close()
-        member.recorder.close()
-        seal.show_output()
-        os._exit(EXIT_GOES_BACK)
 
     def _execute_anew(self, mode: Mode) -> NoReturn:
         self._member.recorder.close()

@@ -76,7 +76,7 @@ class Newcomer:
         member.liveness.note_point(0, StepPart.SNAPSHOT)
         if self._loop.replay.is_resuming:  # the others may be through with the same steps, and wait
             member.mesh.announce_progress()
-            self._loop.fallback.follow_others()
+            self._loop.member.restart.follow_others()
         step = member.step
         self._loop.move_to(0)
         self._loop.admission.follow_views()

@@ -18,6 +18,7 @@ from torch.nn.utils.spectral_norm import SpectralNorm
 from torch.overrides import TorchFunctionMode
 
 from elaswave.errors import ConfigError
+from elaswave.state.numerics.digests import digest_of_all
 
 HOOKS = (
     "_forward_pre_hooks", "_forward_pre_hooks_with_kwargs",
@@ -247,7 +248,8 @@ def digest_of_text(text: str) -> str:
 
 
 def digest_of_tensor(tensor: torch.Tensor) -> str:
-    return hashlib.blake2b(as_bytes(tensor).numpy().data, digest_size=8).hexdigest()
+    """Fast, as the frozen weights of a large model are buffers."""
+    return f"{digest_of_all({'bytes': as_bytes(tensor)}):016x}"
 
 
 def as_bytes(tensor: torch.Tensor) -> torch.Tensor:

@@ -1,0 +1,264 @@
+"""Runs a job on machines that come and go as in a trace of spot capacity; each machine is a torchrun agent.
+
+Time is compressed, but a change waits until the job has absorbed the one before, as it would within a real tick. When
+no machine is left, the job ends; with the next one it is started again, as a new run with `checkpoint.resume = "auto"`.
+"""
+
+import signal
+import subprocess
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
+from statistics import median
+from typing import TYPE_CHECKING
+
+from elaswave.base.clock import SYSTEM, Deadline
+from elaswave.base.formatting import counted
+from elaswave.cli.agents import STOP_MARGIN_S, TORCHRUN_MODULE, Agents, JobSpec, RunObserver, agent_environment, say
+from elaswave.config import Config
+from elaswave.config.schema import Checkpoint
+from elaswave.errors import ConfigError
+from elaswave.faults.trace import Period, TraceReplay, best_fixed_size, read_trace
+from elaswave.launch.command import short_path
+from elaswave.launch.stop_deadline import StopDeadline
+from elaswave.run import run_folder
+from elaswave.run.event_reading import RawEvent
+from elaswave.run.events import Kind
+from elaswave.run.monitor.state import RunState, RunStatus
+from elaswave.run.monitor.summary import trace_text
+from elaswave.state.checkpoint import folders
+
+if TYPE_CHECKING:
+    from elaswave.launch.launcher.fork_server import ForkServer
+
+POLL_S = 0.03
+AGENT_MODULES = ("elaswave.launch.launcher.local_agent", "torch._dynamo", "torch.distributed.checkpoint")
+
+
+def check_replay(replay: TraceReplay, checkpoint: Checkpoint) -> None:
+    """Raise ConfigError unless the trace can be read, and the job resumes by itself."""
+    read_trace(Path(replay.file), "--faults")
+    if checkpoint.resume != folders.AUTO or not checkpoint.every_steps:
+        why = "a trace may take all machines at once; add --checkpoint.resume=auto --checkpoint.every_steps=N"
+        raise ConfigError("--faults", replay.file, why)
+
+
+@dataclass(slots=True)
+class WorkLedger:
+    """The seconds that workers have spent on steps, from the events of all runs."""
+
+    lost_s: float = 0.0
+    lost_steps: int = 0
+    _attempt: int = 0  # grows whenever the job goes back to a checkpoint
+    _by_step: dict[int, tuple[int, float]] = field(default_factory=dict)  # its attempt, and the seconds in that
+    _last_commits: dict[str, RawEvent] = field(default_factory=dict)  # by worker id
+
+    def go_back(self) -> None:
+        self._attempt += 1
+        self._last_commits = {}
+
+    def observe(self, event: RawEvent) -> None:
+        if event["kind"] == Kind.WENT_BACK:
+            self.go_back()
+        if event["kind"] != Kind.STEP_COMMITTED:
+            return
+        before = self._last_commits.get(event["worker_id"])
+        self._last_commits[event["worker_id"]] = event
+        is_steady = before is not None and before["epoch"] == event["epoch"]  # then the script's own code counts, too
+        seconds = event["t"] - before["t"] if before and is_steady else event.get("step_s", 0.0)
+        attempt, earlier_s = self._by_step.get(event["step"], (self._attempt, 0.0))
+        if attempt != self._attempt:
+            self.lost_s += earlier_s
+            self.lost_steps += 1
+            earlier_s = 0.0
+        self._by_step[event["step"]] = self._attempt, earlier_s + seconds
+
+    def kept(self, last_step: int) -> list[float]:
+        return [seconds for step, (_, seconds) in self._by_step.items() if step <= last_step]
+
+
+class Player:
+    """Starts and ends agents as the periods of a trace say.
+
+    Attributes:
+        is_over: the trace has ended, or the job has by itself.
+    """
+
+    def __init__(self, config: Config, workers: Sequence[int], replay: TraceReplay) -> None:
+        trace = read_trace(Path(replay.file), "--faults")
+        self._config = config
+        self._workers = workers
+        self._replay = replay
+        self._periods = trace.periods(len(workers), replay.seed)
+        self._num_ticks = len(trace.counts)
+        self._played_ticks = 0
+        self._capacity: list[tuple[float, int]] = []  # seconds, and workers, of the periods that have ended
+        self._starts_s: list[float] = []  # of each run, the time to its first step
+        self._num_runs = 0
+        self._num_fallbacks = 0
+        self._ledger = WorkLedger()
+        self.is_over = False
+        self.has_played_all = False
+        self._period = Period(0, frozenset())
+        self._began_s = SYSTEM.monotonic()
+        self._began_t = 0.0
+        self._run = RunState()
+        self._running: dict[int, subprocess.Popen[bytes]] = {}  # by machine
+        self._taken: list[tuple[subprocess.Popen[bytes], Deadline]] = []
+
+    def begin_run(self, agents: Agents) -> None:
+        """Start the job on the machines of the present period."""
+        self._began_s = SYSTEM.monotonic()
+        self._run = RunState()
+        self._ledger.go_back()
+        self._num_runs += 1
+        self._change(agents)
+
+    def status_of_run(self, status_of_agents: int) -> int:
+        """No agent is left. If the trace has taken them all, the run has been stopped."""
+        if not self._period.machines:
+            return 128 + signal.SIGTERM
+        return 0 if self._run.status(over=True) is RunStatus.FINISHED else status_of_agents
+
+    def skip_to_machines(self) -> None:
+        while not (self.is_over or self._period.machines):
+            self._next_period()
+
+    def tick(self, agents: Agents, events: Iterable[RawEvent]) -> None:
+        for event in events:
+            if event["kind"] == Kind.STEP_COMMITTED and not self._run.event_counts[Kind.STEP_COMMITTED]:
+                self._starts_s.append(event["t"] - self._began_t)
+            self._num_fallbacks += event["kind"] == Kind.WENT_BACK
+            self._run.observe(event)
+            self._ledger.observe(event)
+        for process, deadline in self._taken:
+            if deadline.passed():
+                process.kill()
+        self._taken = [(process, deadline) for process, deadline in self._taken if process.returncode is None]
+        if self.is_over or not self._period.machines:
+            return
+        if agents.is_stopping or any(process.returncode is not None for process in self._running.values()):
+            self._end_period()
+            self.is_over = True
+            self._kill_agents_without_members()
+        elif self._is_change_due():
+            self._next_period()
+            self._change(agents)
+
+    def _is_change_due(self) -> bool:
+        run = self._run
+        elasticity = self._config.elasticity
+        passed_s = SYSTEM.monotonic() - self._began_s
+        if passed_s < self._period.ticks * self._replay.tick_s or run.finished:
+            return False
+        members = run.members
+        have_stepped = run.paused or all((member.committed_t or 0.0) > self._began_t for member in members)
+        return (len(members) == self._num_workers and have_stepped) or passed_s > elasticity.start_timeout_s
+
+    @property
+    def _num_workers(self) -> int:
+        return sum(self._workers[machine] for machine in self._period.machines)
+
+    def _end_period(self) -> None:
+        self._capacity.append((SYSTEM.monotonic() - self._began_s, self._num_workers))
+        self._played_ticks += self._period.ticks
+        self._began_s = SYSTEM.monotonic()
+
+    def _next_period(self) -> None:
+        self._end_period()
+        self._period = next(self._periods, Period(0, frozenset()))
+        self.has_played_all = self.is_over = not self._period.ticks
+
+    def _change(self, agents: Agents) -> None:
+        """At the end of the trace all machines get a notice, so that the job saves its step."""
+        machines = self._period.machines
+        notice_s = self._config.elasticity.collective_timeout_s if self.is_over else self._replay.notice_s
+        if not self.is_over:
+            say(f"trace: {counted(len(machines), 'machine')} from tick {self._played_ticks} of {self._num_ticks}")
+        self._began_t = SYSTEM.wall()
+        for machine in self._running.keys() - machines:
+            process = self._running.pop(machine)
+            process.send_signal(signal.SIGTERM if notice_s else signal.SIGKILL)
+            self._taken.append((process, Deadline(notice_s)))
+        for machine in sorted(machines - self._running.keys()):
+            self._running[machine] = agents.start(machine)
+
+    def _kill_agents_without_members(self) -> None:
+        """They would start the job again."""
+        run = self._run
+        with_members = {run.agents[member.node_id].pid for member in run.members if member.node_id in run.agents}
+        for process in self._running.values():
+            if process.pid not in with_members:
+                process.kill()
+
+    def results(self) -> dict[str, float] | None:
+        """The field `trace` of the event `ended`; None before the first step."""
+        kept = self._ledger.kept(self._run.step)
+        offered_s = sum(seconds * workers for seconds, workers in self._capacity)
+        if not (sum(kept) and offered_s):
+            return None
+        checkpoint_s = self._config.checkpoint.every_steps * sum(kept) / len(kept)
+        restart_s = median(self._starts_s)
+        has_notice = self._replay.notice_s > 0
+        fixed = best_fixed_size(self._capacity, lambda size: checkpoint_s / size, restart_s, has_notice=has_notice)
+        return {
+            "ticks": self._played_ticks,
+            "all_ticks": self._num_ticks,
+            "runs": self._num_runs,
+            "fallbacks": self._num_fallbacks,
+            "goodput": sum(kept) / offered_s,
+            "lost": self._ledger.lost_s / offered_s,
+            "lost_steps": self._ledger.lost_steps,
+            "fixed_size": fixed.size,
+            "fixed_goodput": fixed.done_s / offered_s,
+            "fixed_lost": fixed.lost_s / offered_s,
+        }
+
+
+def run_on_trace(config: Config, job: JobSpec, folder: Path, replay: TraceReplay) -> tuple[int, Path]:
+    """Run until the trace or the job ends; returns the exit status, and the folder of the last run."""
+    from elaswave.launch.launcher.fork_server import ForkServer  # imports torch
+    from elaswave.launch.launcher.started_script import StartedScript
+
+    player = Player(config, job.workers, replay)
+    player.skip_to_machines()
+    job = replace(job, min_nodes=1)
+    # An agent takes seconds to import torch, in which hours of the trace would pass.
+    server = ForkServer(StartedScript(["-m", TORCHRUN_MODULE]), AGENT_MODULES, agent_environment(job))
+    try:
+        server.wait_for_imports()
+        while True:
+            next_start_s = SYSTEM.wall() + 1  # runs of the same second would get different names
+            status = _run_once(config, job, folder, player, server)
+            if player.is_over:
+                return status, folder
+            folder = run_folder.create(
+                folder.parent, run_folder.name_of(folder), wall_s=max(next_start_s, SYSTEM.wall())
+            )
+            environment = {**job.environment, run_folder.RUN_FOLDER_VARIABLE: str(folder)}
+            job = replace(job, run_id=folder.name, log_dir=str(folder / "logs"), environment=environment)
+            say(f"run folder {short_path(folder)}; starting the job again")
+    finally:
+        server.stop()
+
+
+def _run_once(config: Config, job: JobSpec, folder: Path, player: Player, server: "ForkServer") -> int:
+    """Until no agent is left; returns the exit status of the command, if no further run follows."""
+    observer = RunObserver(config, folder, None)
+    agents = Agents(job, partial(StopDeadline, config.elasticity, folder, STOP_MARGIN_S), server=server)
+    status = None
+    try:
+        player.begin_run(agents)
+        status = agents.wait(lambda: player.tick(agents, observer.tick()), POLL_S)
+        player.tick(agents, observer.tick())
+        status = player.status_of_run(status)
+        player.is_over |= agents.is_stopping
+        player.skip_to_machines()
+    finally:
+        agents.kill()
+        results = player.results() if player.is_over else None
+        observer.finish(status, table=False, trace=results)
+    if results is not None:
+        say(f"trace: {trace_text(results)}")
+    return 0 if player.has_played_all else status

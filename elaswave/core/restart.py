@@ -1,0 +1,167 @@
+"""Restarts all workers of a running job, so that they resume from a checkpoint; their agents stay.
+
+That follows a failure that the in-memory snapshots don't cover, silent data corruption, and a failed replay. The
+script's own state must go back, too: its counters, schedulers and hooks. A resumed run has that right, so all workers
+end, and their agents start them again. A file in the run folder tells these where to resume, until they commit a step.
+"""
+
+import json
+import os
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field
+from typing import TYPE_CHECKING, Any, NoReturn
+
+from elaswave.base.clock import Deadline
+from elaswave.base.files import write_file
+from elaswave.base.log import worker_log
+from elaswave.base.topology import View
+from elaswave.errors import DeadlineExceeded, Unrecoverable
+from elaswave.launch import arrival, seal
+from elaswave.launch.bootstrap import EXIT_GOES_BACK
+from elaswave.launch.launch_settings import FOLLOWED_VARIABLE
+from elaswave.run.event_fields import Left, WentBack
+from elaswave.run.events import GOES_BACK
+from elaswave.run.run_folder import GOING_BACK_FILE, LOST_STATES_FOLDER
+from elaswave.state.checkpoint import folders
+
+if TYPE_CHECKING:
+    from elaswave.core.member import Member
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Request:
+    """What the workers that end tell those that are started in their place."""
+
+    checkpoint: str  # or a folder of checkpoints; empty: as `checkpoint.resume` says
+    old_workers: Sequence[str]  # the ids of those that end
+    num_workers: int  # that are started
+    review: Mapping[str, Any] = field(default_factory=dict)  # for `recheck.going_back`
+
+    def has_all_workers(self, view: View) -> bool:
+        return len({*view.worker_ids()} - {*self.old_workers}) >= self.num_workers
+
+
+def tell_user(message: str) -> None:
+    """Print the message of an event, unless the launcher prints the run's events."""
+    if os.environ.get(FOLLOWED_VARIABLE) != "1":
+        worker_log.warning(message)
+
+
+class Restart:
+    """One worker's part.
+
+    Attributes:
+        request: the one for which this process was started, until the job has committed a step.
+    """
+
+    def __init__(self, member: "Member") -> None:
+        self._member = member
+        self._folder = None if member.client.fileno() is None else arrival.first_folder()
+        self.request = self._read_request()
+
+    @property
+    def is_possible(self) -> bool:
+        """Whether an agent would start this worker again."""
+        return self._folder is not None
+
+    @property
+    def checkpoint(self) -> str:
+        """The one that the request names, which is of the script's first training; empty if there is none."""
+        return self.request.checkpoint if self.request and not self._member.training_index else ""
+
+    # -- the workers that end ----------------------------------------------------------------------------------
+
+    def ask(self, request: Request) -> None:
+        """Every worker writes the request, as any may fail."""
+        assert self._folder is not None
+        write_file(self._folder / GOING_BACK_FILE, json.dumps(asdict(request)))
+
+    def follow_others(self) -> None:
+        """End, if others have asked for a restart while this worker was interrupted, or had no state yet."""
+        if self._read_request() not in (None, self.request):
+            self.end_process()
+
+    def end_process(self) -> NoReturn:
+        """Without the script's handlers, which might save a model that is wrong."""
+        member = self._member
+        member.client.depart()
+        member.recorder.emit(Left, step=member.step, reason=GOES_BACK)
+        member.client.close()
+        member.recorder.close()
+        seal.show_output()
+        os._exit(EXIT_GOES_BACK)
+
+    def after_lost_state(self, error: Unrecoverable) -> NoReturn:
+        """Go back to the newest checkpoint if the job resumes by itself; otherwise raise the error."""
+        member = self._member
+        checkpoints = member.checkpoints
+        resumes = member.config.checkpoint.resume == folders.AUTO and checkpoints.are_on and not member.training_index
+        if not (resumes and self.is_possible and member.has_committed_step and member.view is not None):
+            raise error
+        self.follow_others()
+        checkpoints.wait(checkpoints.stop_estimate.timeout_s / 2)
+        newest = checkpoints.newest()
+        step = 0 if newest is None else folders.step_of(newest)
+        origin = checkpoints.origin if newest is None else checkpoints.folder  # in a folder, damaged ones are skipped
+        ids = member.view.worker_ids()
+        try:
+            is_first, earlier_tries = self._count_try(step)
+            if 0 < member.config.elasticity.tries <= earlier_tries:
+                error.add_note(
+                    f"elaswave: the job has gone back to step {step} {earlier_tries} times (elasticity.tries)"
+                )
+                raise error
+            self.ask(Request(checkpoint=str(origin or ""), old_workers=[*ids], num_workers=len(ids)))
+        except OSError:
+            raise error from None
+        if is_first:
+            where = f"the checkpoint of step {step}" if step else "its beginning, as it has written no checkpoint"
+            message = f"the failed workers held all snapshots of some state; the job goes back to {where}"
+            fields = {"step": member.step, "to": step, "epoch": member.entered_epoch}
+            member.recorder.emit(WentBack, message=message, has_lost_state=True, **fields)
+            tell_user(message)
+        self.end_process()
+
+    def _count_try(self, step: int) -> tuple[bool, int]:
+        """Whether this worker is the first to go back from its view, and how often the job went to `step` before."""
+        assert self._folder is not None
+        folder = self._folder / LOST_STATES_FOLDER
+        folder.mkdir(exist_ok=True)
+        mark = folder / f"step-{step}-view-{self._member.entered_epoch}"
+        earlier_tries = sum(other != mark for other in folder.glob(f"step-{step}-*"))
+        try:
+            mark.touch(exist_ok=False)
+        except FileExistsError:
+            return False, earlier_tries
+        return True, earlier_tries
+
+    # -- the workers that are started for them -----------------------------------------------------------------
+
+    def _read_request(self) -> Request | None:
+        if self._folder is None:
+            return None
+        try:
+            return Request(**json.loads((self._folder / GOING_BACK_FILE).read_text()))
+        except FileNotFoundError:
+            return None
+
+    def await_others(self) -> None:
+        """This worker has a rank. All begin together, as in a new job: a model may be too large for the first few."""
+        if self.request is None or self._read_request() is None:  # the restart has ended while this worker was a spare
+            self.request = None
+            return
+        member = self._member
+        member.has_committed_step = False
+        deadline = Deadline(member.config.elasticity.wait_for_workers_s, member.recorder.clock)
+        with suppress(DeadlineExceeded):
+            while not any(map(self.request.has_all_workers, member.newer_views)):
+                member.client.wait_view(member.newest_epoch(), deadline)
+        member.views.agreed_next = next(
+            filter(self.request.has_all_workers, member.newer_views), member.client.newest_view
+        )
+
+    def note_commit(self) -> None:
+        if self.request is not None and self._folder is not None:
+            self.request = None
+            (self._folder / GOING_BACK_FILE).unlink(missing_ok=True)
