@@ -1,6 +1,6 @@
 """Members and views of a job, as frozen values that all other parts use."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 
@@ -99,3 +99,19 @@ LOOPBACK_ONLY = "--rdzv-endpoint names a loopback address, which nodes on other 
 def is_loopback(host: str) -> bool:
     """Whether an address or name means the machine that it is used on."""
     return host in ("localhost", "::1") or host.startswith("127.")
+
+
+def covered_by_snapshots(leaving: Sequence[str], holders_by_shard: Iterable[Collection[str]]) -> list[str]:
+    """As many of the workers as can leave together, in this order, while every shard keeps one of its holders."""
+    shards_by_worker: dict[str, list[set[str]]] = {}
+    for remaining in map(set, holders_by_shard):
+        for worker in remaining:
+            shards_by_worker.setdefault(worker, []).append(remaining)
+    chosen = []
+    for worker in leaving:
+        shards = shards_by_worker.get(worker, [])
+        if all(len(remaining) > 1 for remaining in shards):
+            chosen.append(worker)
+            for remaining in shards:
+                remaining.remove(worker)
+    return chosen

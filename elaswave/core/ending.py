@@ -9,6 +9,7 @@ from types import FrameType
 from elaswave.base.clock import Deadline
 from elaswave.base.log import log
 from elaswave.base.patches import Patch
+from elaswave.base.topology import covered_by_snapshots
 from elaswave.config import ENDLESS
 from elaswave.core.joining import SoloClient
 from elaswave.core.member import Member
@@ -21,7 +22,6 @@ from elaswave.launch.exit_report import this_worker
 from elaswave.links.group import Group
 from elaswave.run.event_fields import Left, Stopped
 from elaswave.run.events import BY_SCRIPT
-from elaswave.state.zero import ring
 
 LOOP_EXIT = Patch(
     name="loop-exit",
@@ -75,7 +75,7 @@ def let_leave(member: Member, leaving: Collection[str], *, replaced: bool = Fals
 def _next_to_leave(member: Member, group: Group, leaving: Collection[str]) -> Collection[str]:
     """As many as the snapshots cover. The others follow after the recovery, which makes new ones, without a step."""
     in_order = [worker_id for worker_id in group.members if worker_id in leaving]
-    covered = ring.covered(in_order, member.engine.holders_of_state())
+    covered = covered_by_snapshots(in_order, member.engine.holders_of_state())
     would_pause = member.world().size - len(leaving) < member.config.elasticity.min_workers
     if len(covered) < len(leaving) and (would_pause or not covered):  # the state can't be handed over
         _save_step(member)

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from elaswave.base.topology import covered_by_snapshots
 from elaswave.cli.trace import WorkLedger, check_replay
 from elaswave.config.schema import Checkpoint
 from elaswave.errors import ConfigError
@@ -112,7 +113,7 @@ def test_any_workers_leave_in_a_few_rounds_while_every_shard_keeps_a_holder(size
     leaving = data.draw(st.sets(st.sampled_from(members), max_size=size - 1))
     for _ in range(size.bit_length() + 2):
         holders = ring.with_owners(members, ring.holders(members, copies))
-        gone = {*ring.covered([member for member in members if member in leaving], holders)}
+        gone = {*covered_by_snapshots([member for member in members if member in leaving], holders)}
         assert all({*of_shard} - gone for of_shard in holders)
         members = [member for member in members if member not in gone]
     assert leaving.isdisjoint(members)

@@ -6,7 +6,7 @@ every domain. If the shift leads to the owner's own pipeline stage, two owners e
 more than half of the members, the others keep more copies, so that every shard also exists outside of its domain.
 """
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 
@@ -94,22 +94,6 @@ def at_risk(domains: Sequence[str], held: Sequence[Sequence[int]]) -> tuple[int,
     return tuple(
         owner for owner, others in enumerate(held) if all(domains[other] == domains[owner] for other in others)
     )
-
-
-def covered(leaving: Sequence[str], holders_by_shard: Iterable[Collection[str]]) -> list[str]:
-    """As many of the workers as can leave together, in this order, while every shard keeps one of its holders."""
-    shards_by_worker: dict[str, list[set[str]]] = {}
-    for remaining in map(set, holders_by_shard):
-        for worker in remaining:
-            shards_by_worker.setdefault(worker, []).append(remaining)
-    chosen = []
-    for worker in leaving:
-        shards = shards_by_worker.get(worker, [])
-        if all(len(remaining) > 1 for remaining in shards):
-            chosen.append(worker)
-            for remaining in shards:
-                remaining.remove(worker)
-    return chosen
 
 
 def with_owners(worker_ids: Sequence[str], held: Sequence[Sequence[int]]) -> list[list[str]]:
