@@ -30,13 +30,16 @@ def zero(stage: int, **more: object) -> dict[str, object]:
     return {"zero_optimization": {"stage": stage, **more}, "bf16": {"enabled": "auto"}, **AUTO}
 
 
-@pytest.fixture(scope="module")
-def warm() -> Iterator[Starter]:
+def starter(**variables: str) -> Starter:
     optional = ["deepspeed"] if find_spec("deepspeed") else []  # accelerate imports it where it is installed
     trainers = "trl.trainer.sft_trainer", "trl.trainer.dpo_trainer", "trl.trainer.grpo_trainer"
-    process = Starter("support.fake_vllm", *trainers, "transformers.models.llama.modeling_llama", *optional)
-    yield process
-    process.close()
+    return Starter("support.fake_vllm", *trainers, "transformers.models.llama.modeling_llama", *optional, **variables)
+
+
+@pytest.fixture(scope="module")
+def warm() -> Iterator[Starter]:
+    with closing(starter()) as process:
+        yield process
 
 
 def train(warm: Starter, folder: Path, arguments: dict, workers: int, die: str = "", **variables: str) -> str:
@@ -108,6 +111,11 @@ CASES = {
         "loss 2 other, evaluation 6 other",
         {},
     ),
+    "two trainings of one model": (
+        {"fsdp": True, "first_training": {"max_steps": 2, "save_strategy": "no"}, "max_steps": 4},
+        "update 2 other, loss 3 other",
+        {"COMPLETE_AT": "2"},
+    ),
 }
 
 
@@ -116,6 +124,22 @@ CASES = {
 def test_a_recipe_survives_failures(case, warm: Starter, tmp_path: Path):
     arguments, die, variables = CASES[case]
     check_against_one_process(warm, tmp_path, arguments, die, **variables)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not find_spec("bitsandbytes"), reason="needs pip install bitsandbytes")
+@pytest.mark.parametrize("storage", ["uint8", "bfloat16"])
+def test_qlora_survives_a_failure(storage, warm: Starter, tmp_path: Path):
+    arguments = {"deepspeed": zero(2), "lora": True, "four_bit": storage, "bf16": True, "max_steps": 4}
+    check_against_one_process(warm, tmp_path, arguments, "loss 3 other", workers=2)
+
+
+@pytest.mark.slow
+def test_sharding_changes_no_bit_unless_it_clips(warm: Starter, tmp_path: Path):
+    arguments = {"max_grad_norm": 0, "optim": "adamw_torch", "eval_strategy": "no", "max_steps": 3}
+    sharded = train(warm, tmp_path / "sharded", arguments | {"fsdp": True}, 2)
+    whole = train(warm, tmp_path / "whole", arguments, 1)
+    assert {*re.findall(r"^bits \w+", sharded, re.MULTILINE)} == {re.findall(r"^bits \w+", whole, re.MULTILINE)[0]}
 
 
 @pytest.mark.slow

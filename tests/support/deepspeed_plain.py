@@ -44,6 +44,19 @@ def go_on_with_text(engine: Any, config: str, steps: int) -> dict[int, float]:
     return losses
 
 
+def train_by_sections(config: dict[str, Any]) -> list[list[float]]:
+    """The weights of a small model after some steps, with the optimizer and the scheduler of a config."""
+    import deepspeed
+
+    torch.manual_seed(0)
+    model = torch.nn.Linear(4, 3)
+    engine, *_ = deepspeed.initialize(model=model, model_parameters=model.parameters(), config=config)
+    for x in torch.randn(8, 2, 4):
+        engine.backward(engine(x).square().sum())
+        engine.step()
+    return model.weight.tolist()
+
+
 def save_universal(engine: Any, folder: Path) -> None:
     """Save as DeepSpeed does, and convert that by its own program."""
     from deepspeed.checkpoint import ds_to_universal
@@ -55,7 +68,7 @@ def save_universal(engine: Any, folder: Path) -> None:
 
 
 def main(argv: Sequence[str]) -> int:
-    """`WHAT CHECKPOINTS OUTPUT CONFIG`: what is `script` or `pipeline`, for which the config tells the data."""
+    """`WHAT CHECKPOINTS OUTPUT CONFIG`: what is `script`, `pipeline` with a run's config, or `sections` with JSON."""
     what, folder, output, config = argv
     os.environ |= {"RANK": "0", "WORLD_SIZE": "1", "LOCAL_RANK": "0", "DS_ACCELERATOR": "cpu"}
     import deepspeed
@@ -69,6 +82,8 @@ def main(argv: Sequence[str]) -> int:
         engine.load_checkpoint(folder)
         engine.module[0].step.fill_(0.1)  # DeepSpeed restores no buffers from universal checkpoints
         found: object = go_on(engine, steps=12)
+    elif what == "sections":
+        found = [*map(train_by_sections, json.loads(config))]
     else:
         engine = tied_pipeline.engine({**tied_pipeline.SETTINGS, **ZERO})
         engine.load_checkpoint(folder)

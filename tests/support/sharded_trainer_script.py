@@ -8,6 +8,7 @@ import hashlib
 import json
 import os
 import sys
+import tempfile
 from pathlib import Path
 
 import torch
@@ -27,6 +28,7 @@ from transformers import (
 from trl import DPOConfig, DPOTrainer, SFTConfig, SFTTrainer
 
 os.environ["CI"] = "1"  # TRL sends no telemetry then
+DEVICE = torch.device("pretend", 0) if hasattr(torch, "pretend") else None
 WORDS = 41  # no number of workers divides it
 SIZES = {"hidden_size": 32, "intermediate_size": 64, "num_attention_heads": 2, "num_key_value_heads": 1, "head_dim": 16}
 FAMILIES = {
@@ -56,8 +58,8 @@ USUAL = {
 
 def reach(place, steps_ahead=0):
     """Asks the job itself, as a script's own question for the main worker may have effects."""
-    loop = trainer.job.member.engine.loop
-    if not loop.is_catching_up:
+    loop = trainer.job and trainer.job.member.engine.loop
+    if loop and not loop.is_catching_up:
         die(place, f"{trainer.state.global_step + steps_ahead} {'main' if loop.is_main else 'other'}")
 
 
@@ -107,26 +109,37 @@ def tiny_model(family):
     set_seed(0)
     tokens = {"vocab_size": WORDS, "pad_token_id": 0, "bos_token_id": 1, "eos_token_id": 1}
     config = AutoConfig.for_model(family, num_hidden_layers=2, **SIZES, **tokens, **FAMILIES[family])
-    return AutoModelForCausalLM.from_config(config)
+    model = AutoModelForCausalLM.from_config(config)
+    if DEVICE is not None:  # FSDP2 can't move a model to the pretended accelerator
+        model.to(DEVICE).tie_weights()
+    return model
 
 
-def quantized(folder, storage):
-    """The folder has the model's weights."""
-    config = BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_storage=storage)
-    return AutoModelForCausalLM.from_pretrained(folder, quantization_config=config, device_map="cpu")
+def quantized(storage):
+    config = BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_storage=storage, bnb_4bit_compute_dtype="bfloat16")
+    with tempfile.TemporaryDirectory() as folder:
+        tiny_model("llama").save_pretrained(folder)
+        model = AutoModelForCausalLM.from_pretrained(
+            folder, quantization_config=config, dtype="bfloat16", device_map="cpu"
+        )
+    for layer in model.modules():  # on such CPUs an evaluation would repack the weights for inference
+        layer.support_avx512bf16_for_cpu = False
+    return model
 
 
 def text_of(row):
     return "".join(f" w{word}" for word in row) + " "
 
 
-def make_trainer(kind="sft", family="llama", lora=False, four_bit=None, stream=False, patience=0, **arguments):
+def make_trainer(kind="sft", family="llama", model=None, lora=False, stream=False, patience=0, **arguments):
     words = Tokenizer(models.WordLevel({f"w{number}": number for number in range(WORDS)}, unk_token="w0"))
     words.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
     rows = [[2 + (at * (1 + row % 3) + row) % (WORDS - 2) for at in range(8 + row % 7)] for row in range(22)]
     pairs = [{"prompt": text_of(r[:4]), "chosen": text_of(r[4:]), "rejected": text_of(r[:3:-1])} for r in rows]
     data = Dataset.from_list(pairs) if kind == "dpo" else Dataset.from_dict({"input_ids": rows})
     config = (DPOConfig if kind == "dpo" else SFTConfig)(**USUAL | arguments)
+    if DEVICE is not None:  # transformers doesn't know it
+        type(config).device = DEVICE
     more = {"callbacks": [Places(), *([EarlyStoppingCallback(patience, 10.0)] if patience else [])]}
     if lora:
         from peft import LoraConfig
@@ -135,7 +148,7 @@ def make_trainer(kind="sft", family="llama", lora=False, four_bit=None, stream=F
     elif kind == "dpo":
         more["ref_model"] = tiny_model(family)
     return (DPOTrainer if kind == "dpo" else SFTTrainer)(
-        quantized(*four_bit) if four_bit else tiny_model(family),
+        model or tiny_model(family),
         args=config,
         train_dataset=data.to_iterable_dataset() if stream else data,
         eval_dataset=data.select(range(8)),
@@ -152,6 +165,15 @@ if __name__ == "__main__":
     disable_progress_bars()
     given = json.loads(sys.argv[1])
     checkpoint = given.pop("resume", None)
+    if storage := given.pop("four_bit", None):
+        given["model"] = quantized(storage)
+    if first := given.pop("first_training", None):
+        trainer = make_trainer(**given | first)
+        trainer.evaluate()
+        trainer.train()
+        prompt = torch.tensor([[2, 3, 4]], device=trainer.args.device)
+        assert trainer.model.generate(prompt, min_new_tokens=3, max_new_tokens=3).shape == (1, 6)
+        given["model"] = trainer.model
     trainer = make_trainer(**given)
     backward = trainer.accelerator.backward
     trainer.accelerator.backward = lambda loss, **more: (reach("loss", 1), backward(loss))
@@ -161,7 +183,11 @@ if __name__ == "__main__":
     final = Path(trainer.args.output_dir, "final")
     trainer.save_model(final)
     bits = digest_of(*(path.read_bytes() for path in sorted(final.glob("*.safetensors"))))
-    kinds = {type(parameter).__name__ for parameter in trainer.model.parameters() if parameter.requires_grad}
+    kinds = {
+        f"{type(parameter).__name__} on {parameter.device.type}"
+        for parameter in trainer.model.parameters()
+        if parameter.requires_grad
+    }
     sys.stdout.write(
         f"bits {bits} after {trainer.state.global_step} steps, log {log}, loss {loss!r}, {sorted(kinds)}\n"
     )

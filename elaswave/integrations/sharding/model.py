@@ -75,6 +75,9 @@ def shard_model(
     """
     if isinstance(model, fsdp.FSDPModule):
         return
+    if any(isinstance(module, fsdp.FSDPModule) for module in model.modules()):
+        why = "has parts that are sharded already; save these with save_model, and load them again"
+        raise ConfigError("model", type(model).__name__, why)
     names = {parameter: name for name, parameter in model.named_parameters()}
     options: dict[str, Any] = {"mesh": mesh, "ignored_params": _unsharded_parameters(model, sharding, mesh)}
     if sharding.offload:
@@ -116,7 +119,9 @@ def blocks_of(model: Any, sharding: Sharding, is_block: Callable[[nn.Module], bo
         has_head = any(inner is head for inner in module.modules())
         return is_private and not has_head and not isinstance(module, CONTAINERS)
 
-    inner_modules = reversed([*model.modules()][1:])
+    # With ZeRO-1 and 2 one batch may use a vision or audio tower, and another not. But all must gather the same blocks.
+    has_towers = not sharding.reshard_after_forward and getattr(getattr(model, "config", None), "sub_configs", None)
+    inner_modules = reversed([*(model.get_decoder() if has_towers else model).modules()][1:])
     return [module for module in inner_modules if is_block(module) and can_be_gathered_alone(module)]
 
 
@@ -156,15 +161,21 @@ def _modules_by_size(model: nn.Module, min_parameters: int) -> set[nn.Module]:
 
 
 def _unsharded_parameters(model: nn.Module, sharding: Sharding, mesh: DeviceMesh) -> set[nn.Parameter]:
-    """Those of ignored modules, scalars, and quantized weights that are stored as integers; they go to the device."""
+    """Those of ignored modules, and those that FSDP2 can't gather; they go to the device."""
     pattern = sharding.ignored_modules
     ignored = [module for name, module in model.named_modules() if pattern and re.fullmatch(pattern, name)]
     whole = {parameter for module in ignored for parameter in module.parameters()}
-    whole |= {parameter for parameter in model.parameters() if not parameter.ndim or not parameter.is_floating_point()}
+    whole |= {parameter for parameter in model.parameters() if not _can_be_sharded(parameter, sharding)}
     for parameter in whole:
         if not parameter.is_meta:
             parameter.data = parameter.data.to(mesh.device_type)
     return whole
+
+
+def _can_be_sharded(parameter: nn.Parameter, sharding: Sharding) -> bool:
+    if hasattr(parameter, "quant_state"):  # 4 bits of bitsandbytes, packed into any type, which must not be converted
+        return not (sharding.bf16 and parameter.dtype in (torch.float32, torch.float16))
+    return parameter.ndim > 0 and parameter.is_floating_point()
 
 
 def recompute_activations(module: nn.Module, *, is_offloaded: bool = False) -> None:

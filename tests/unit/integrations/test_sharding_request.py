@@ -1,18 +1,27 @@
 """What scripts ask of FSDP and DeepSpeed ZeRO: no key of a config gets lost, and torch has DeepSpeed's results."""
 
+import dataclasses
 import json
+import pickle
 
 import pytest
 import torch
+from support import warm
+from support.lazy import Lazy
 from torch import nn
 
 from elaswave.engines.deepspeed.engine import import_deepspeed
 from elaswave.errors import ConfigError
 from elaswave.integrations.sharding.fsdp import read_fsdp
+from elaswave.integrations.sharding.model import blocks_of
 from elaswave.integrations.sharding.optimizers import make_optimizer, make_scheduler
 from elaswave.integrations.sharding.request import Sharding, Wrapping
 from elaswave.integrations.sharding.variables import read_variables
 from elaswave.integrations.sharding.zero import read_zero
+
+transformers = Lazy("transformers")
+arguments = Lazy("elaswave.integrations.training_arguments")
+request = Lazy("elaswave.integrations.trainer.request")
 
 ZERO3 = {
     "bf16": {"enabled": "auto"},
@@ -124,3 +133,81 @@ def test_a_scheduler_section_has_the_rates_of_deepspeed(kind, options, warmup):
         ours.step()
         for scheduler in schedulers:
             scheduler.step()
+
+
+@pytest.mark.slow
+def test_optimizer_sections_train_as_deepspeed_does(tmp_path):
+    """With `torch_adam`, as DeepSpeed's own kernels need a compiler. The first config clips by default."""
+    schedule = {"type": "WarmupDecayLR", "params": {"warmup_num_steps": 3, "total_num_steps": 8, "warmup_max_lr": 0.1}}
+    usual = {"train_batch_size": 2, "zero_optimization": {"stage": 2}, "zero_allow_untested_optimizer": True}
+    configs = [
+        usual | {"optimizer": {"type": kind, "params": {"lr": 0.1, **params}}, "scheduler": schedule, **more}
+        for kind, params, more in (
+            ("Adam", {"torch_adam": True}, {}),
+            ("Adam", {"torch_adam": True, "adam_w_mode": False, "weight_decay": 0.3}, {"gradient_clipping": 0}),
+            ("AdamW", {"torch_adam": True, "betas": [0.8, 0.9], "weight_decay": 0.3}, {"gradient_clipping": 2.0}),
+            ("SGD", {"momentum": 0.9}, {"gradient_clipping": 0.5}),
+        )
+    ]
+    output = tmp_path / "weights.json"
+    done = warm.run(["-m", "support.deepspeed_plain", "sections", "", str(output), json.dumps(configs)], 200)
+    assert done.returncode == 0, done.stderr
+    for config, expected in zip(configs, json.loads(output.read_text()), strict=True):
+        sharding = read_zero(config)
+        torch.manual_seed(0)
+        model = nn.Linear(4, 3)
+        optimizer = make_optimizer(sharding.optimizer, model.parameters(), {})
+        scheduler = make_scheduler(sharding.scheduler, optimizer, {})
+        for x in torch.randn(8, 2, 4):
+            model(x).square().sum().backward()
+            nn.utils.clip_grad_norm_(model.parameters(), sharding.clip_norm or torch.inf)
+            optimizer.step()
+            scheduler.step()
+            optimizer.zero_grad()
+        torch.testing.assert_close(model.weight.detach(), torch.tensor(expected))
+
+
+def test_a_block_has_no_shared_weight_no_output_layer_and_no_tower_that_only_some_batches_use():
+    sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 2, "num_attention_heads": 1}
+    text = {"vocab_size": 9, "tie_word_embeddings": True, **sizes}
+    config = transformers.LlavaConfig(text_config=text, vision_config={"patch_size": 2, "image_size": 4, **sizes})
+    model = transformers.LlavaForConditionalGeneration(config)
+    model.lm_head.weight = model.get_input_embeddings().weight
+
+    def classes(**fields):
+        return {type(block).__name__ for block in blocks_of(model, Sharding(**fields))}
+
+    assert classes() >= {"LlamaDecoderLayer", "CLIPEncoderLayer"}
+    assert classes(reshard_after_forward=False) == {"LlamaDecoderLayer"}
+    by_size = blocks_of(model, Sharding(wrapping=Wrapping.BY_SIZE, min_parameters=1))
+    assert model.get_decoder().norm in by_size
+    assert not any(parameter is model.lm_head.weight for block in by_size for parameter in block.parameters())
+    with pytest.raises(ConfigError, match="GemmaDecoderLayer"):
+        classes(block_classes=("GemmaDecoderLayer",))
+
+
+def test_training_arguments_hide_their_sharding_from_transformers_and_keep_it_in_copies(tmp_path):
+    path = tmp_path / "zero.json"
+    path.write_text(json.dumps(ZERO3 | {"gradient_clipping": 0.25, "train_batch_size": 32}))
+    args = arguments.TrainingArguments(use_cpu=True, bf16=True, deepspeed=str(path))
+    assert (args.deepspeed, args.deepspeed_plugin, args.max_grad_norm) == (None, None, 0.25)
+    for copy in (dataclasses.replace(args, seed=1), pickle.loads(pickle.dumps(args))):
+        assert request.take_sharding(copy) == dataclasses.replace(read_zero(json.loads(path.read_text())), bf16=True)
+    request.check_batch_sizes(request.take_sharding(args), args, workers=4)
+    with pytest.raises(ConfigError, match="train_batch_size = 32: the TrainingArguments have 16"):
+        request.check_batch_sizes(request.take_sharding(args), args, workers=2)
+
+
+@pytest.mark.parametrize(
+    ("given", "named"),
+    [
+        ({"fsdp": True, "fp16": True}, "fp16"),
+        ({"fsdp": True, "fsdp_config": '{"xla": true}'}, "xla"),
+        ({"fsdp": True, "deepspeed": ZERO3}, "excludes deepspeed"),
+        ({"deepspeed": "missing.json"}, "missing.json.*cannot be read"),
+        ({"deepspeed": {"bf16": {"enabled": False}}, "bf16": True}, "turns it off"),
+    ],
+)
+def test_training_arguments_name_what_is_not_carried_out(given, named):
+    with pytest.raises(ConfigError, match=named):
+        arguments.TrainingArguments(use_cpu=True, **given)

@@ -13,10 +13,13 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import elaswave as ew
+from elaswave.config import ScriptState
 from elaswave.script.replay import budget, journal, numbers
 from elaswave.script.replay.budget import Budget
 from elaswave.script.replay.journal import Journal, MissingLines, Skip
 from elaswave.script.replay.shortcuts import Shortcuts
+from elaswave.script.variables.changes import Changes
+from elaswave.script.variables.structure import structure_of
 
 
 def read_all(reader, *, skips):
@@ -118,6 +121,23 @@ def test_a_replay_decides_by_the_numbers_of_the_others():
             numbers.activate(None)
         noted = json.loads(json.dumps(process.take_noted()))
     assert found[1] == found[0] == decide(torch.tensor(5.0), torch.tensor([0, 0.1, 3]))
+
+
+def test_an_inspection_calls_no_method_of_a_container():
+    """transformers' mappings of all its models are dicts that import a model when they are asked for it."""
+
+    class LazyMapping(dict):
+        def __len__(self):
+            return 1 << 20
+
+        def values(self):
+            raise AssertionError("this would import them all")
+
+    changes = Changes(ScriptState.SHARE)
+    roots = {"script": SimpleNamespace(models=LazyMapping())}
+    changes.begin(roots, set())
+    structure = structure_of(changes.small_values(roots, set(), 1 << 16), [], has_framework=False)
+    assert any("models" in path for path in structure)
 
 
 def test_a_replay_leaves_out_sleeps(monkeypatch):
