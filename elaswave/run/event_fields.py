@@ -86,7 +86,7 @@ class Run(Event):
     """All settings."""
     name: str
     workers: int
-    """Members of the first view."""
+    """Workers in the first view."""
     command: str | None = None
     """The command line that starts the same run, without the values of arguments such as `--token`."""
 
@@ -163,7 +163,7 @@ class ViewChange(Event):
     """Rank, worker and process id of each."""
     reason: str
     paused: bool
-    """There are too few members to run."""
+    """There are too few workers to run."""
     node_id: str
     """The primary's node."""
     term: int
@@ -221,7 +221,7 @@ class Commit(ByWorker):
     step: int
     epoch: int
     voted: int
-    """Number of the view whose members voted for the step."""
+    """Number of the view whose workers voted for the step."""
     loss: float | None
     """Mean over the step."""
     norm: float | None = None
@@ -363,7 +363,7 @@ class ClocksApplied(ByWorker):
     mhz: int
     """The applied clock."""
     settled: bool
-    """All members have their planned clocks."""
+    """All workers have their planned clocks."""
     simulated: bool
     reason: str
 
@@ -407,7 +407,7 @@ class HarmFields(TypedDict, total=False):
 
 @event(Kind.COSTS)
 class Costs(Event):
-    """The compute times of the layers, as agreed by all members."""
+    """The compute times of the layers, as agreed by all workers."""
 
     step: int
     epoch: int

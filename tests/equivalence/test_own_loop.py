@@ -176,7 +176,7 @@ def test_a_loop_is_left_and_gone_on_with(job: TrainJob, tmp_path: Path):
     one = job.torchrun(2, command=[SCRIPT, "leave-one"])
     assert job.ended(one) == 1, job.story()
     assert (
-        "rank 0 goes on after step 4, but rank 1 has ended its training after step 4: every worker must"
+        "rank 0 continues after step 4, but rank 1 has ended its training after step 4: every worker must"
         in job.output(one)
     )
 

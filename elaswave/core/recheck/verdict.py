@@ -47,7 +47,7 @@ class Testimony:
         needs_proof: a wrong result may have other causes here, as on the main worker, where scripts do more.
         seniority: equal for workers that have joined together, and higher for later ones.
         is_new: it has just joined.
-        machine: all that gives other bits without any fault, such as the kind of processor.
+        machine: all that changes results without any fault, such as the kind of processor.
         earlier: digests of its gradients in the check that has led to the inquiry; none if it had no part in that.
         repeated: those in the inquiry.
     """

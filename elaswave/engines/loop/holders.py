@@ -162,7 +162,7 @@ class Holders:
         ranks = self._holder_ranks(ids)
         if not all(ranks):
             error = Unrecoverable(
-                "all workers that held the optimizer's state of some parameter were lost at once; resume from a "
+                "all workers that held the optimizer's state of some parameter failed at once; resume from a "
                 f"checkpoint, and keep more copies than {self._num_holders - 1}"
             )
             self._workers.restart.after_lost_state(error)

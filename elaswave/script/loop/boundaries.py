@@ -121,7 +121,7 @@ class Boundaries:
 
     def between_steps(self) -> None:
         """Let members leave and join, until all agree on who computes the next step."""
-        self._until_agreed("goes on", self._change_members)
+        self._until_agreed("continues", self._change_members)
 
     def after_steps(self) -> None:
         """The code after a loop needs a main worker, too: wait for its successor, if it has failed."""
@@ -131,7 +131,7 @@ class Boundaries:
 
         can_join_here = not self._loop.epochs.ends_with_data  # a new worker must know that the loop is over
         if can_join_here and self._member.view is not None and self._member.view.main:
-            self._until_agreed("goes on", decide)
+            self._until_agreed("continues", decide)
 
     def _until_agreed(self, activity: str, decide: Callable[[bool], bool]) -> None:
         """Exchange reports, and call `decide` with whether all new members are ready, until that returns true."""
