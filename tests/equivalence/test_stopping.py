@@ -41,7 +41,7 @@ def test_a_script_leaves_its_loop_and_another_start_goes_on(job: TrainJob):
     shown = job.output(alone)
     assert f"resumes from {saved}" in shown
     last = shown.strip().splitlines()[-1]
-    assert re.search(r"elaswave: error: rank 1 has left the training loop after step 4, and rank 0 goes on", last), (
+    assert re.search(r"elaswave: error: rank 1 has left the training loop after step 4, and rank 0 continues", last), (
         shown
     )
     assert "Traceback" not in shown
