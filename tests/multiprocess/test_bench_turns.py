@@ -10,7 +10,7 @@ import pytest
 
 from elaswave.errors import BenchError
 from elaswave.lab.bench import overhead
-from elaswave.lab.bench.overhead import BARE, DDP, EXACT, FAST, FSDP_MODEL, ONE_F_ONE_B, ZERO
+from elaswave.lab.bench.overhead import BARE, DDP, EXACT, FAST, ONE_F_ONE_B, ZERO
 from elaswave.lab.bench.turns import Contender, take_turns
 
 REPETITIONS = 3
@@ -72,7 +72,7 @@ def measured(tmp_path, *words):
 
 @pytest.mark.parametrize("with_fsdp", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_all_contenders_train_the_same(tmp_path, with_fsdp):
-    sharded = [f"{name}, {FSDP_MODEL}" for name in (f"{EXACT}, loop", "torch FSDP2")]
+    sharded = [f"{name}, sharded transformer" for name in (f"{EXACT}, loop", "torch FSDP2")]
     names = [EXACT, FAST + BARE, DDP, ZERO, ONE_F_ONE_B, *(sharded if with_fsdp else ())]
     result = measured(tmp_path, "--contenders", *names)  # refuses losses that differ
     assert list(result.contenders) == names

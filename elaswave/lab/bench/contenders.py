@@ -7,7 +7,7 @@ from functools import partial
 from pathlib import Path
 
 from elaswave.config import Config
-from elaswave.lab.bench import jobs, train
+from elaswave.lab.bench import fine_tuning, jobs, train
 from elaswave.lab.bench.jobs import FaultKind, InjectedFault, LoggedJob, Processes, RecoveryCost
 from elaswave.launch.launch_settings import SPARES_VARIABLE, free_port
 from elaswave.run import run_folder
@@ -257,6 +257,24 @@ class RecoveryContender:
     cannot: Mapping[FaultKind, str] = field(default_factory=dict)  # what it has no answer to, and why
 
 
+def _fine_tuning(model: str) -> dict[str, RecoveryContender]:
+    """The two that shard their model, with a pretrained one."""
+    return {
+        f"{SHARDED}, {model}": RecoveryContender(
+            does=f"as {SHARDED}, on {fine_tuning.REPOSITORY}; frozen weights are read again from their file",
+            make=lambda config, workers, _: ElasWaveJob(config, workers, "sharded").fine_tuning(model),
+            needs="peft",
+        ),
+        f"{FSDP}, {model}": RecoveryContender(
+            does=f"as {FSDP}, on {fine_tuning.REPOSITORY}; its checkpoints have only what is trained",
+            make=lambda config, workers, every: RestartJob(config, workers, every, "fsdp").fine_tuning(model),
+            needs="peft",
+            beside=f"{SHARDED}, {model}",
+            times=5,
+        ),
+    }
+
+
 CONTENDERS: Mapping[str, RecoveryContender] = {
     ELASWAVE: RecoveryContender(
         does="survivors keep their processes and finish the step that was hit; a warm spare takes the lost place",
@@ -329,4 +347,6 @@ CONTENDERS: Mapping[str, RecoveryContender] = {
         make=lambda config, workers, _: ElasWaveJob(config, workers, "engine"),
         needs="deepspeed",
     ),
+    **_fine_tuning(fine_tuning.FULL),
+    **_fine_tuning(fine_tuning.LORA),
 }

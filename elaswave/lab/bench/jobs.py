@@ -307,6 +307,7 @@ class LoggedJob:
 
     module = ""  # that runs the program, if it is another one than usual
     returns: tuple[FaultKind, ...] = RETURNS  # blows after which it is waited for those who take the places of the lost
+    warm_steps = HEALTHY_STEPS + 5  # before a fault
 
     def __init__(self, config: Config, workers: int, word: str) -> None:
         self._config = config
@@ -314,6 +315,14 @@ class LoggedJob:
         self._word = word
         self._worker_options: dict[str, Any] = {}  # what a `train.Worker` knows besides the config
         self._commits: list[LoggedCommit] = []
+
+    def fine_tuning(self, model: str) -> Self:
+        """Train one of `fine_tuning.MODELS` instead, a batch on each worker; its steps take seconds."""
+        batch = {"train_batch_size": self._workers, "micro_batch_size": 1}
+        self._config = self._config.model_copy(update={"training": self._config.training.model_copy(update=batch)})
+        self._worker_options["pretrained"] = model
+        self.warm_steps = 4
+        return self
 
     def start(self, processes: Processes, blow: FaultKind) -> None:
         raise NotImplementedError

@@ -206,7 +206,6 @@ def extrapolate(measured: Growth, workers: int) -> dict[str, float]:
 
 
 USUAL = (ELASWAVE, TORCHFT, TORCHFT_TUNED, RESTART)
-WARM_STEPS = jobs.HEALTHY_STEPS + 5
 PAGE_WIDTH = 260  # characters in a line of mttr.html
 RECOVER_TIMEOUT_S = 120.0
 STEPS = 1_000_000
@@ -322,7 +321,7 @@ def once(job: LoggedJob, workers: int, blow: FaultKind, repetition: int, raw: Pa
     def under_way() -> dict[int, int] | None:
         commits = job.commits()
         counts = [sum(commit.slot == slot for commit in commits) for slot in range(workers)]
-        ready = min(counts) >= WARM_STEPS and job.ready()
+        ready = min(counts) >= job.warm_steps and job.ready()
         return {commit.slot: commit.pid for commit in commits} if ready else None
 
     with Processes() as processes:

@@ -19,7 +19,7 @@ from elaswave.base.device import retain_freed_memory
 from elaswave.cli.arguments import int_at_least
 from elaswave.config import Config, from_mapping, load
 from elaswave.errors import BenchError, ConfigError
-from elaswave.lab.bench import trainers
+from elaswave.lab.bench import fine_tuning, trainers
 from elaswave.lab.bench.forked import store
 from elaswave.lab.bench.part_meter import METER
 from elaswave.lab.bench.process_memory import forget_peak, now_bytes, peak_bytes
@@ -36,12 +36,12 @@ ZERO = "torch DDP + ZeRO optimizer"
 DEEPSPEED = "deepspeed ZeRO-1"
 ONE_F_ONE_B = "torch 1F1B"
 DDP_LOOP = "torch DDP, loop"
-FSDP_MODEL = "sharded transformer"
-LOOPS = {"ResNet": DDP_LOOP, "transformer": DDP_LOOP, FSDP_MODEL: "torch FSDP2"}
+LOOPS = {"ResNet": DDP_LOOP, "transformer": DDP_LOOP, **dict.fromkeys(trainers.SHARDED_MODELS, "torch FSDP2")}
 """What is trained by loops of one's own, and by which rival."""
 GOALS = {EXACT: 1.1, FAST: 1.0}
 DDP_GOALS = {EXACT: 1.05, FAST: 0.97}
 """Most that a step may take, in steps of the best rival and of DDP as it comes, by how the names of ours begin."""
+LORA_MEMORY_GOAL = 1.3  # in peaks of plain FSDP2, snapshots included
 TUNED = "tuned "
 FORMERLY = "flushing "
 """Before the name of a rival with ElasWave's settings of a process; and what was there before."""
@@ -62,7 +62,9 @@ CONTENDERS = tuple(
         for name in (*ours, *(mode + BARE for mode in ours if mode in (EXACT, FAST)), *RIVALS[kind])
     )
 )
-_PLAIN = [name for name in CONTENDERS if not name.startswith(TUNED)]
+USUAL = [name for name in CONTENDERS if not name.endswith(fine_tuning.MODELS)]
+"""The others download a model, and take gigabytes: they run only if they are named."""
+_PLAIN = [name for name in USUAL if not name.startswith(TUNED)]
 IN_PARTS = [name for name in _PLAIN if name in (EXACT, FAST, DDP) or name.endswith(tuple(LOOPS))]
 """Contenders that tell what the parts of their steps take."""
 TRAINERS: Mapping[str, Callable[[Config, int, int], Iterator[trainers.StepFigures]]] = {
@@ -118,7 +120,7 @@ def run(arguments: argparse.Namespace) -> Result:
     absent = [name for name in CONTENDERS if name in PACKAGES and importlib.util.find_spec(PACKAGES[name]) is None]
     for name in {*absent} & {*(arguments.contenders or ())}:
         raise ConfigError("--contenders", name, "is not installed: pip install -e .[bench], or name the others")
-    usual = IN_PARTS if arguments.parts else [name for name in CONTENDERS if name not in absent]
+    usual = IN_PARTS if arguments.parts else [name for name in USUAL if name not in absent]
     names = arguments.contenders or usual
     size = {"workers": arguments.workers, "steps": arguments.steps}
     contenders = {name: contender(name, base, arguments.workers, in_parts=arguments.parts) for name in names}
@@ -191,6 +193,8 @@ def contender(name: str, base: Config, workers: int, *, in_parts: bool) -> Conte
             retain_freed_memory()
         if plain in PACKAGES:
             importlib.import_module(PACKAGES[plain])
+        if model in fine_tuning.MODELS:
+            fine_tuning.import_libraries()
         idle_bytes = now_bytes()
         forget_peak()
         if is_ours and not model:
@@ -241,6 +245,9 @@ def ratios_of(measured: Measured) -> dict[str, Spread]:
             if name in measured:
                 values = paired_ratios(measured[name][metric], measured[rival][metric])
                 ratios[f"{name} / {rival}, {metric}"] = spread(values)
+        if _model_of(ours) in fine_tuning.MODELS:
+            peaks = paired_ratios(measured[ours]["peak_mib"], measured[rival]["peak_mib"])
+            ratios[f"{ours} / {rival}, peak_mib"] = spread(peaks)
         more = measured[ours].get("snapshots_mib") or measured[ours]["sums_mib"]
         allowed = [peak + kept for peak, kept in zip(measured[rival]["peak_mib"], more, strict=True)]
         ratios[memory_name(ours, rival)] = spread(paired_ratios(measured[ours]["peak_mib"], allowed))
@@ -248,7 +255,8 @@ def ratios_of(measured: Measured) -> dict[str, Spread]:
 
 
 def memory_name(ours: str, rival: str) -> str:
-    return f"{ours} / ({rival} + {'snapshots' if _model_of(ours) in ('', FSDP_MODEL) else 'exact sums'}), peak_mib"
+    more = "snapshots" if _model_of(ours) in ("", *trainers.SHARDED_MODELS) else "exact sums"
+    return f"{ours} / ({rival} + {more}), peak_mib"
 
 
 def targets_of(measured: Measured, ratios: Mapping[str, Spread]) -> list[Target]:
@@ -263,8 +271,10 @@ def targets_of(measured: Measured, ratios: Mapping[str, Spread]) -> list[Target]
             for rival, most in goals.items():
                 ratio = f"{ours} / {rival}, step_ms"
                 targets.append(at_most(f"{kind}: {ratio}", ratios[ratio], most[exactness]))
-            ratio = memory_name(ours, best(measured, present, "peak_mib"))
-            targets.append(at_most(f"{kind}: {ratio}", ratios[ratio], 1.0))
+            smallest = best(measured, present, "peak_mib")
+            has_adapters = _model_of(ours) == fine_tuning.LORA
+            ratio = f"{ours} / {smallest}, peak_mib" if has_adapters else memory_name(ours, smallest)
+            targets.append(at_most(f"{kind}: {ratio}", ratios[ratio], LORA_MEMORY_GOAL if has_adapters else 1.0))
     return targets
 
 

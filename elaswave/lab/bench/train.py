@@ -48,16 +48,19 @@ class Worker:
     """One of several, each with its share of every step; logs steps as jobs of ElasWave do.
 
     `options`: the `config`, the `folder` of logs, `rank` and `world` if these are not torchrun's, `timeout_ms` of
-    the process group, `every_steps` between checkpoints, and what only one of the programs looks at.
+    the process group, `every_steps` between checkpoints, a `pretrained` model in place of the config's, and what
+    only one of the programs looks at.
     """
 
     def __init__(self, options: Mapping[str, Any]) -> None:
         from elaswave.config import from_mapping
+        from elaswave.lab.bench.fine_tuning import FineTuning
         from elaswave.lab.bench.workload import Workload
         from elaswave.run.event_files import JsonlSink
 
         self.options = options
-        self.workload = Workload(from_mapping(options["config"]))
+        config = from_mapping(options["config"])
+        self.workload = FineTuning(config, options["pretrained"]) if "pretrained" in options else Workload(config)
         self.folder = Path(options["folder"])
         self.rank = int(options.get("rank", os.environ.get("RANK", "0")))
         self.micro_batches = self.workload.share(
@@ -175,20 +178,21 @@ def fsdp(worker: Worker) -> None:
     """FSDP2 under plain torchrun: a distributed checkpoint every K steps, from which all go on after a death."""
     import torch.distributed as dist
     from torch.distributed import checkpoint
-    from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
+    from torch.distributed.checkpoint.state_dict import StateDictOptions, get_state_dict, set_state_dict
 
     dist.init_process_group("gloo", timeout=worker.timeout)
     model = worker.workload.shard()
     optimizer = worker.workload.optimizer(model, fused=True)
     folder = worker.folder / CHECKPOINTS
     done = max((int(path.parent.name) for path in folder.glob("*/.metadata")), default=0)  # written last
+    trained_only = StateDictOptions(ignore_frozen_params=True, strict=False)
     if done:
-        weights, moments = get_state_dict(model, optimizer)
+        weights, moments = get_state_dict(model, optimizer, options=trained_only)
         checkpoint.load({"model": weights, "optimizer": moments}, checkpoint_id=folder / str(done))
-        set_state_dict(model, optimizer, model_state_dict=weights, optim_state_dict=moments)
+        set_state_dict(model, optimizer, model_state_dict=weights, optim_state_dict=moments, options=trained_only)
 
     def save(step: int) -> None:
-        weights, moments = get_state_dict(model, optimizer)
+        weights, moments = get_state_dict(model, optimizer, options=trained_only)
         checkpoint.save({"model": weights, "optimizer": moments}, checkpoint_id=folder / str(step))
         if worker.rank == 0:
             shutil.rmtree(folder / str(step - worker.every_steps), ignore_errors=True)

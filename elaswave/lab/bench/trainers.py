@@ -29,6 +29,7 @@ from elaswave.engines.layers.models.build import build_model
 from elaswave.engines.selection import layers_of
 from elaswave.errors import BenchError
 from elaswave.job import join
+from elaswave.lab.bench import fine_tuning
 from elaswave.lab.bench.forked import connect
 from elaswave.lab.bench.miniature import local_node
 from elaswave.lab.bench.part_meter import BACKWARD, FORWARD, METER, OPTIMIZER, REDUCE, REST, SUMS
@@ -137,7 +138,9 @@ def _sharded() -> tuple[nn.Module, TensorDataset, int]:
 
 
 WORKLOADS = {"ResNet": _resnet, "transformer": _transformer, "sharded transformer": _sharded}
+WORKLOADS |= {name: partial(fine_tuning.sharded, name) for name in fine_tuning.MODELS}
 """What make a model, its inputs and targets, and the number of samples in a batch."""
+SHARDED_MODELS = ("sharded transformer", *fine_tuning.MODELS)
 
 
 StepFigures = dict[
@@ -189,9 +192,9 @@ def elastic_loop(name: str, config: Config, workers: int) -> Iterator[StepFigure
     job = join(config)
     exact = config.training.numerics is Numerics.EXACT
     # on a CPU, fused kernels round by an element's place in memory, and so by the number of shards
-    model, loader, optimizer = _build_loop(name, fused=not (exact and WORKLOADS[name] is _sharded))
+    model, loader, optimizer = _build_loop(name, fused=not (exact and name in SHARDED_MODELS))
     job.keep(model, optimizer)
-    trained = sum(parameter.numel() for parameter in model.parameters())
+    trained = sum(parameter.numel() for parameter in model.parameters() if parameter.requires_grad)
     if isinstance(model, FSDPModule):  # weights and moments, of which each worker has a part, and copies
         states = 2 * (1 + min(config.snapshot.copies, workers - 1)) / workers
         kept = {"snapshots_mib": states * 12 * trained / 2**20}
