@@ -26,6 +26,7 @@ from elaswave.integrations.sharding import fsdp1
 from elaswave.integrations.sharding.fsdp import read_fsdp
 from elaswave.integrations.sharding.model import mesh_of, shard_model
 from elaswave.integrations.sharding.optimizers import make_optimizer, make_scheduler
+from elaswave.integrations.sharding.pretrained import keep_weights_in_files
 from elaswave.integrations.sharding.request import FP16_REFUSAL, Sharding, Wrapping
 from elaswave.integrations.sharding.states import (
     Owners,
@@ -64,6 +65,12 @@ WRAPPINGS = {
 
 def take_plugins(arguments: dict[str, Any]) -> "ShardedModels | None":
     """Remove what asks for sharding from the arguments of an `Accelerator`, which would shard by itself."""
+    if (models := _read_plugins(arguments)) is not None:
+        keep_weights_in_files()
+    return models
+
+
+def _read_plugins(arguments: dict[str, Any]) -> "ShardedModels | None":
     variables = take_variables()
     fsdp = arguments.pop("fsdp_plugin", None)
     parallelism = arguments.pop("parallelism_config", None)

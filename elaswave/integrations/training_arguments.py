@@ -10,6 +10,7 @@ from transformers import TrainingArguments
 
 from elaswave.base.patches import Patch
 from elaswave.integrations import launched
+from elaswave.integrations.sharding.pretrained import keep_weights_in_files
 from elaswave.integrations.trainer.request import take_sharding
 from elaswave.integrations.trl.schedule import divide_generation_batch
 
@@ -46,7 +47,8 @@ def choose_device(args: Any) -> torch.device:
 def post_init(args: Any) -> None:
     """The configs of TRL call this before they derive their own sizes."""
     launched.hide_launcher()  # from here on, a refusal lets an unedited script keep its own processes
-    take_sharding(args)  # DeepSpeed would start with the arguments, or with the next model
+    if take_sharding(args):  # DeepSpeed would start with the arguments, or with the next model
+        keep_weights_in_files()
     if isinstance(args.output_dir, str):  # a script may name it by the time at which its process starts
         args.output_dir = launched.name_of_main_worker(args.output_dir)
     _post_init(args)

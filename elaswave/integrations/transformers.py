@@ -16,10 +16,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import torch
 import transformers
 from accelerate.data_loader import SeedableRandomSampler
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 from transformers.integrations import TensorBoardCallback
+from transformers.trainer import SCHEDULER_NAME
 from transformers.utils.logging import set_verbosity
 
 from elaswave.errors import ConfigError
@@ -27,6 +29,7 @@ from elaswave.integrations import launched
 from elaswave.integrations.launched import role
 from elaswave.integrations.releases import check_releases
 from elaswave.integrations.trainer.arguments import check_arguments
+from elaswave.integrations.trainer.checkpoint_shards import finished_checkpoint, shards_in
 from elaswave.integrations.trainer.evaluation import evaluate
 from elaswave.integrations.trainer.progress import Progress, other_modules
 from elaswave.integrations.trainer.request import check_batch_sizes, take_sharding
@@ -143,8 +146,9 @@ class Elastic(_AnyTrainer):
 
     # -- the job -----------------------------------------------------------------------------------------------
 
-    def train(self, *args: Any, **more: Any) -> Any:
+    def train(self, resume_from_checkpoint: Any = None, *args: Any, **more: Any) -> Any:
         """See transformers. Every worker calls this equally often."""
+        resume = finished_checkpoint(resume_from_checkpoint, self.args.output_dir)
         ends_job = not self.__has_given_job and self.__sharding is None
         if not self.__has_given_job:
             self.__job = self.job = self.__join()
@@ -153,7 +157,7 @@ class Elastic(_AnyTrainer):
             self.__is_best_loaded = False
             self.__is_training = True
             try:
-                output = super().train(*args, **more)
+                output = super().train(resume, *args, **more)
             finally:
                 self.__is_training = False
             launched.check_joined(self.__job, "transformers", "Trainer")
@@ -204,14 +208,15 @@ class Elastic(_AnyTrainer):
         job = self.__job
         sharded_models = self.__shard_models(max_steps)
         self.__prepared = super()._prepare_for_training(max_steps, self.__loader, resume)
-        if self.__sharded_files is not None:
-            self.__sharded_files.shard_optimizer_state()
         self.__progress = Progress(self, sharded_models)
         stateful = self.model, self.optimizer.optimizer, self.lr_scheduler, self.__progress, self.accelerator.scaler
         job.keep(*(part for part in stateful if part is not None), *sharded_models or ())
         self.__scales.attach_to(job)
-        if self.args.save_strategy != "no" and self.__sharding is None:  # no worker can save a sharded model alone
-            job.on_stop(self.__save_at_stop)
+        if self.args.save_strategy != "no":
+            if self.__sharded_files is None:
+                job.on_stop(self.__save_at_stop)
+            else:
+                self.__sharded_files.engine.save_together = self.__save_shards_at_stop
             job.member.checkpoints.script_advice = f"{HOW_TO_RESUME} the newest checkpoint in {self.args.output_dir}"
         loader = getattr(self.__loader, "base_dataloader", self.__loader)
         sampler = getattr(loader.batch_sampler, "sampler", None)
@@ -230,6 +235,8 @@ class Elastic(_AnyTrainer):
             epoch=epoch,
         )
         self.__next_step = next(self.__steps, None)
+        if self.__sharded_files is not None:
+            self.__sharded_files.check_frozen()
         name_tensorboard_folder(self.callback_handler.callbacks, self.args.output_dir)
         self.__set_process_zero(successor.Answer(role.is_main()))  # callbacks open their files by these next
         epochs_trained = epochs if self.__next_step is None else self.__next_step.epoch
@@ -243,8 +250,9 @@ class Elastic(_AnyTrainer):
         from elaswave.integrations.trainer.sharded_models import shard_models
 
         check_batch_sizes(self.__sharding, self.args, self.__workers)
-        self.__sharded_files = ShardedFiles(self, self.__job)
-        return shard_models(self, self.__job, self.__sharding, max_steps)
+        others = shard_models(self, self.__job, self.__sharding, max_steps)
+        self.__sharded_files = ShardedFiles(self, self.__job, self.__sharding)
+        return others
 
     def _prepare_for_training(self, *_: Any, **__: Any) -> Any:
         return self.__prepared
@@ -337,6 +345,8 @@ class Elastic(_AnyTrainer):
             self.__next_step = None
             self.__steps = iter(())
             loop_of(self.__job).close_left_step()
+        if self.__sharded_files is not None:
+            loop_of(self.__job).saver.wait()
         return super()._finalize_training(*args, **more)
 
     def __add_loss(self, loss: float) -> None:
@@ -384,9 +394,33 @@ class Elastic(_AnyTrainer):
 
     # -- files -------------------------------------------------------------------------------------------------
 
+    def _load_from_checkpoint(self, checkpoint: str, *args: Any, **more: Any) -> None:
+        """See transformers. Weights that are sharded, here or in the checkpoint, are loaded with the optimizer."""
+        if self.__sharding is None and shards_in(checkpoint) is None:
+            super()._load_from_checkpoint(checkpoint, *args, **more)
+
+    def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
+        files = self.__sharded_files
+        if (shards := shards_in(checkpoint)) is not None:
+            if files is None:
+                from elaswave.engines.sharded.state_files import load_unsharded
+
+                load_unsharded(shards, self.model, [self.optimizer.optimizer])
+            else:
+                files.load_shards(shards)
+            self.lr_scheduler.load_state_dict(torch.load(shards.with_name(SCHEDULER_NAME), weights_only=True))
+            return
+        super()._load_optimizer_and_scheduler(checkpoint)
+        if files is not None and checkpoint is not None:
+            super()._load_from_checkpoint(checkpoint)
+
     def _save_checkpoint(self, model: Any, trial: Any) -> None:
-        """The main worker writes for all; if it is lost meanwhile, the next one does."""
         self.store_flos()
+        self.__save_on_main(model, trial)
+        leave_if_abandoned(self.__job)
+
+    def __save_on_main(self, model: Any, trial: Any, *, is_at_stop: bool = False) -> None:
+        """The main worker writes for all; if it fails meanwhile, the next one does. Each worker adds its shard."""
         self.__scales.update_from_job()
 
         def save_checkpoint() -> dict[str, Any]:
@@ -394,20 +428,22 @@ class Elastic(_AnyTrainer):
             self.__write_checkpoint(model, trial)
             return {name: getattr(self.state, name) for name in SET_BY_SAVING}
 
-        if self.__sharded_files is None:
-            saved = self.__job.on_main(save_checkpoint)
-        else:
-            saved = self.__sharded_files.write_on_main(save_checkpoint, with_optimizer=not self.args.save_only_model)
-        leave_if_abandoned(self.__job)
-        vars(self.state).update(saved or {})
+        if (files := self.__sharded_files) is None:
+            vars(self.state).update(self.__job.on_main(save_checkpoint) or {})
+            return
+        folder = self.__checkpoint_folder
+        saved = dict[str, Any]()
+        files.save_checkpoint(lambda: saved.update(save_checkpoint()), folder, is_at_stop=is_at_stop)
+        vars(self.state).update(self.__job.on_main(lambda: saved) or {})
+        files.save_shards(folder, is_at_stop=is_at_stop)
 
-    def save_model(self, *args: Any, **more: Any) -> None:
+    def save_model(self, output_dir: str | None = None, *args: Any, **more: Any) -> None:
         """See transformers. With a sharded model all workers call this, as with FSDP."""
-        save = partial(super().save_model, *args, **more)
+        save = partial(super().save_model, output_dir, *args, **more)
         if self.__sharded_files is None or self.__sharded_files.weights is not None:
             save()
         else:
-            self.__sharded_files.write_on_main(save, with_optimizer=False)
+            self.__sharded_files.save_model(save, output_dir or self.args.output_dir)
 
     def _save(self, output_dir: str | None = None, state_dict: Any = None) -> None:
         if self.__sharded_files is not None and state_dict is None:
@@ -418,7 +454,7 @@ class Elastic(_AnyTrainer):
         if self.__sharded_files is None:
             super()._save_optimizer_and_scheduler(output_dir)
         else:
-            self.__sharded_files.write_optimizer_and_scheduler(output_dir)
+            self.__sharded_files.write_scheduler(output_dir)
 
     def __load_best_in_step(self) -> None:
         """Sharded weights that change after the last step would have no snapshots."""
@@ -435,15 +471,22 @@ class Elastic(_AnyTrainer):
         """Save the last step when the job was told to stop, for instance by a cluster's time limit."""
         self.__scales.update_from_job()
         with role.working_alone(as_main=True):
-            folder = self.__write_checkpoint(self.model_wrapped, None)
-        return f"{HOW_TO_RESUME} {folder}"
+            self.__write_checkpoint(self.model_wrapped, None)
+        return f"{HOW_TO_RESUME} {self.__checkpoint_folder}"
 
-    def __write_checkpoint(self, model: Any, trial: Any) -> Path:
-        folder = Path(self.args.output_dir, f"checkpoint-{self.state.global_step}")
+    def __save_shards_at_stop(self) -> str:
+        """The same on all workers."""
+        self.__save_on_main(self.model_wrapped, None, is_at_stop=True)
+        return f"{HOW_TO_RESUME} {self.__checkpoint_folder}"
+
+    @property
+    def __checkpoint_folder(self) -> Path:
+        return Path(self.args.output_dir, f"checkpoint-{self.state.global_step}")
+
+    def __write_checkpoint(self, model: Any, trial: Any) -> None:
         if self.__computation is not None:
-            self.__computation.save(folder)
+            self.__computation.save(self.__checkpoint_folder)
         super()._save_checkpoint(model, trial)
-        return folder
 
 
 class Trainer(Elastic, transformers.Trainer):

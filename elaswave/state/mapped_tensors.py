@@ -4,14 +4,22 @@ Such a tensor is an ordinary CPU tensor. Its pages are read when they are used, 
 the kernel drops them when it needs memory. So a process can have a whole model without holding it.
 """
 
+import errno
 import os
+import shutil
+import tempfile
 from bisect import bisect
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
 import torch
+
+from elaswave.base.log import log
+
+FREE_SHARE_MIN = 0.05  # of a file system, which tensors leave to others
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,9 +55,13 @@ def regions_of(tensors: Sequence[torch.Tensor]) -> list[FileRegion | None]:
 
 
 def _has_foreign_memory(tensor: torch.Tensor) -> bool:
-    """Whether something else than torch's allocator provides its contiguous host memory."""
+    """Whether something else than torch's allocator provides its memory."""
+    return _is_one_block(tensor) and not tensor.untyped_storage().resizable()
+
+
+def _is_one_block(tensor: torch.Tensor) -> bool:
     is_plain = tensor.is_cpu and tensor.layout is torch.strided and not hasattr(tensor, "__tensor_flatten__")
-    return is_plain and tensor.numel() > 0 and tensor.is_contiguous() and not tensor.untyped_storage().resizable()
+    return is_plain and tensor.numel() > 0 and tensor.is_contiguous()
 
 
 def _mappings() -> list[_Mapping]:
@@ -74,3 +86,47 @@ def bytes_of(tensor: torch.Tensor) -> torch.Tensor:
     if not tensor.numel():
         return tensor.new_empty(0, dtype=torch.uint8)
     return tensor.detach().contiguous().view(-1).view(torch.uint8)
+
+
+# -- from memory to files ------------------------------------------------------------------------------------------
+
+
+def spill(tensor: torch.Tensor) -> torch.Tensor:
+    """An equal tensor on a temporary file without a name, which is gone with it; see `moved_to_file`."""
+
+    def store(tensor: torch.Tensor) -> torch.Tensor:
+        with tempfile.TemporaryFile() as file:
+            path = Path(f"/proc/self/fd/{file.fileno()}")
+            write_bytes(tensor, path)
+            return mapped_like(tensor, path)
+
+    return moved_to_file(tensor, store)
+
+
+def moved_to_file(tensor: torch.Tensor, store: Callable[[torch.Tensor], torch.Tensor]) -> torch.Tensor:
+    """What `store` returns; the tensor itself if it is mapped already, isn't contiguous on the CPU, or has no room."""
+    if not _is_one_block(tensor) or _has_foreign_memory(tensor):
+        return tensor
+    try:
+        return store(tensor)
+    except (OSError, RuntimeError) as error:  # torch raises the second one if it can't map a file
+        _warn_once(getattr(error, "strerror", None) or "a file can't be mapped")
+        return tensor
+
+
+@cache
+def _warn_once(why: str) -> None:
+    log.warning(f"whole weights stay in memory, as {tempfile.gettempdir()} can't take them ({why}); set TMPDIR")
+
+
+def write_bytes(tensor: torch.Tensor, path: Path) -> None:
+    """Write a file in the temporary folder, for `mapped_like`; raises OSError before its file system is full."""
+    usage = shutil.disk_usage(tempfile.gettempdir())
+    if usage.free - tensor.nbytes < FREE_SHARE_MIN * usage.total:
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+    path.write_bytes(bytes_of(tensor).numpy().data)
+
+
+def mapped_like(tensor: torch.Tensor, path: Path) -> torch.Tensor:
+    """A tensor of the same shape and dtype on the bytes of a file; writes to it don't reach the file."""
+    return torch.from_file(str(path), shared=False, size=tensor.numel(), dtype=tensor.dtype).view(tensor.shape)

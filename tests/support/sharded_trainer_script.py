@@ -7,6 +7,7 @@ Its argument is JSON for `make_trainer`. `DIE="loss 3 other, write 4 main"` name
 import hashlib
 import json
 import os
+import signal
 import sys
 import tempfile
 from pathlib import Path
@@ -82,6 +83,8 @@ class Places(TrainerCallback):
 
     def on_step_end(self, args, state, control, **_):
         reach("end")
+        if f"{state.global_step}" == os.environ.get("STOP_AT"):
+            os.kill(os.getpid(), signal.SIGTERM)
         if f"{state.global_step}" in os.environ.get("COMPLETE_AT", "").split():
             await_members(trainer.job, int(os.environ["ELASWAVE_WORKERS"]))
 
@@ -107,6 +110,8 @@ class Words(PreTrainedTokenizerFast):
 
 def tiny_model(family):
     set_seed(0)
+    if folder := os.environ.get("PRETRAINED"):
+        return AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
     tokens = {"vocab_size": WORDS, "pad_token_id": 0, "bos_token_id": 1, "eos_token_id": 1}
     config = AutoConfig.for_model(family, num_hidden_layers=2, **SIZES, **tokens, **FAMILIES[family])
     model = AutoModelForCausalLM.from_config(config)

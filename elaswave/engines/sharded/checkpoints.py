@@ -1,5 +1,6 @@
 """Checkpoints of a sharded state: every worker writes its rows, from memory that later steps don't change."""
 
+import threading
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
@@ -11,14 +12,15 @@ import torch
 
 from elaswave.base.log import log
 from elaswave.config import Numerics
-from elaswave.core.checkpoints import Content
+from elaswave.core.checkpoints import Content, describe_failure
 from elaswave.engines.sharded.frozen import replace_frozen_marks
+from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.kept import ShardedKept
 from elaswave.engines.sharded.shards import ShardVersion, layout
 from elaswave.script.loop import checkpoints
 from elaswave.state import states
 from elaswave.state.checkpoint import folders, kept_file
-from elaswave.state.checkpoint.folders import Outcome
+from elaswave.state.checkpoint.folders import Manifest, Outcome
 from elaswave.state.checkpoint.tensors import CheckpointPart, Span, pieces, read_into, write
 from elaswave.state.zero.layout import Layout
 from elaswave.state.zero.schema import MASTER
@@ -44,6 +46,21 @@ def read_rows(folder: Path, layout: Layout, index: int) -> torch.Tensor:
     rows = torch.empty(layout.size(index), dtype=torch.uint8)
     read_into(folder, [*pieces(_spans(layout), layout.ranges(index), {MASTER: rows})])
     return rows
+
+
+def checkpoint_part(
+    unsharded: Any, leaves: tuple[states.ShardedLeaf, ...], grid: Grid, index: int, cut: int, manifest: Manifest
+) -> CheckpointPart:
+    """What a worker writes besides its flat shard; see `ShardVersion`."""
+    cut_as = layout(leaves, grid)
+    return CheckpointPart(
+        index=index,
+        epoch=cut,
+        spans=_spans(cut_as),
+        ranges=cut_as.ranges(index),
+        manifest=replace(manifest, num_parts=cut_as.num_shards),
+        files={folders.KEPT_FILE: partial(torch.save, states.storable(unsharded))},
+    )
 
 
 def _with_frozen_leaves(snapshot: ShardVersion) -> tuple[Any, tuple[states.ShardedLeaf, ...]]:
@@ -92,6 +109,30 @@ class RowSaver(checkpoints.StateSaver):
         self._committed = snapshot
         self._stored = stored
         self._digest = digest
+        self._script_thread: threading.Thread | None = None
+        self._script_outcomes = list[Outcome]()  # that `wait` has yet to report
+
+    def start_script_checkpoint(self, step: int, write_part: Callable[[], Outcome]) -> None:
+        """Write in the background where the script's framework wants it; an error costs only this checkpoint."""
+
+        def run() -> None:
+            try:
+                self._script_outcomes.append(write_part())
+            except Exception as error:  # torch's writers may raise anything
+                self._script_outcomes.append(Outcome(step=step, problem=describe_failure(error)))
+
+        if self._script_thread is not None and self._script_thread.is_alive():
+            self._checkpoints.report_left_out(step)
+            return
+        self._script_thread = threading.Thread(target=run, name="script checkpoint", daemon=True)
+        self._script_thread.start()
+
+    def wait(self) -> None:
+        super().wait()
+        if self._script_thread is not None:
+            self._script_thread.join(self._member.config.elasticity.collective_timeout_s / 2)
+        while self._script_outcomes:
+            self._checkpoints.report(self._script_outcomes.pop(0))
 
     def _read(self, folder: Path) -> dict[str, Any]:
         state = kept_file.read(folder, fills_marks=False)
@@ -116,14 +157,7 @@ class RowSaver(checkpoints.StateSaver):
         snapshot = self._committed()
         unsharded, leaves = _with_frozen_leaves(snapshot)
         state = {**unsharded, **self._stored(), KNOWS_COMPACT: True}
-        cut_as = layout(leaves, snapshot.grid)
-        part = CheckpointPart(
-            index=snapshot.own_part,
-            epoch=snapshot.cut,
-            spans=_spans(cut_as),
-            ranges=cut_as.ranges(snapshot.own_part),
-            manifest=replace(self._manifest(int(digest or "0", 16), state), num_parts=cut_as.num_shards),
-            files={folders.KEPT_FILE: partial(torch.save, states.storable(state))},
-        )
+        manifest = self._manifest(int(digest or "0", 16), state)
+        part = checkpoint_part(state, leaves, snapshot.grid, snapshot.own_part, snapshot.cut, manifest)
         # only the writer waits for a shard that a device is still copying
         return lambda path: write(part, {MASTER: _with_frozen_shards(snapshot)}, path)

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple, NoReturn
 
 import torch
+from torch import nn
 
 from elaswave.base.device import Read, fetch_all
 from elaswave.core.carrier import gather_json, gather_rows, signed
@@ -23,7 +24,7 @@ from elaswave.engines.sharded.torch_fsdp import leaf_of, memory_of, own_rows, ro
 from elaswave.errors import Differs, Unrecoverable
 from elaswave.links.group import Group
 from elaswave.state.mapped_tensors import FileRegion, bytes_of
-from elaswave.state.numerics.digests import Digests, combine, digest, flat
+from elaswave.state.numerics.digests import Digests, combine, digest, digest_of_all, flat
 from elaswave.state.states import ShardedLeaf, map_items
 
 FROZEN = "elaswave.frozen"  # with its number, marks the place of such a parameter in a state
@@ -72,6 +73,11 @@ def _present_shard(part: Any) -> FileShard:
     return _shard_of(part, part.mesh_info.shard_mesh_size, part.mesh_info.shard_mesh_rank)
 
 
+def whole_digest(weight: torch.Tensor) -> int:
+    """That of `FrozenShard`, for a parameter that isn't sharded."""
+    return digest_of_all({"": flat(weight)})
+
+
 def replace_frozen_marks(state: Any, make: Callable[[int], Any]) -> Any:
     """A state like this one in which `make` has replaced the marks of frozen parameters, given their number."""
     if type(state) is tuple and state[:1] == (FROZEN,):
@@ -118,6 +124,10 @@ class FrozenWeights:
     def numbers_by_memory(self, numbers: Collection[int]) -> dict[Hashable, int]:
         parts = self._parts()
         return {memory_of(parts[number].sharded_param): number for number in numbers}
+
+    def whole_digests(self, shards: Mapping[int, FrozenShard]) -> dict[nn.Parameter, int]:
+        parts = self._parts()
+        return {parts[number].sharded_param: shard.whole_digest for number, shard in shards.items()}
 
     def equal_to_files(self) -> list[int]:
         """The untrained parameters whose shards on this worker, as the script has made them, are in their files."""

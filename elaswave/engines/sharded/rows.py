@@ -22,7 +22,6 @@ from elaswave.engines.sharded.neighbours import Report
 from elaswave.engines.sharded.process_group import JobGroup
 from elaswave.engines.sharded.shards import (
     CopyRoute,
-    ShardRows,
     ShardVersion,
     SplitState,
     copy_routes,
@@ -31,13 +30,14 @@ from elaswave.engines.sharded.shards import (
     newest,
     packed,
     split_state,
+    with_shard,
 )
 from elaswave.engines.sharded.torch_patches import detaching_by_row
 from elaswave.errors import ConfigError, Fenced, LaunchError, PeerLost, Unrecoverable
 from elaswave.script.loop.state import load_state, state_of
 from elaswave.state import states
 from elaswave.state.numerics.digests import Digests, combine
-from elaswave.state.states import ShardedLeaf, marked_leaves, replace_marks
+from elaswave.state.states import ShardedLeaf, marked_leaves
 from elaswave.state.zero import ring
 from elaswave.state.zero.layout import supply
 from elaswave.state.zero.remap import Part, Remap
@@ -91,7 +91,6 @@ class CommittedRows:
         self._committed: ShardVersion | None = None
         self._arriving: ShardVersion | None = None  # complete here, and perhaps on all
         self._versions: list[tuple[torch.Tensor, int]] = []  # of the sharded tensors that `_committed` has the rows of
-        self._tensor_specs: dict[int | None, Any] = {}
         self._frozen_weights = FrozenWeights(engine.kept, engine.member.checkpoints.advice)
         self._equal_to_files: list[int] = []  # frozen parameters, as this worker's script has made them
         read_shards_only()
@@ -111,6 +110,9 @@ class CommittedRows:
     def frozen(self) -> Mapping[int, FrozenShard]:
         """The parameters that are read again from their files, and have no snapshots."""
         return self._committed.frozen if self._committed else {}
+
+    def frozen_digests(self) -> dict[torch.nn.Parameter, int]:
+        return self._frozen_weights.whole_digests(self.frozen)
 
     def present_state(self) -> SplitState:
         return self._split(self.frozen, self._engine.grid)
@@ -249,12 +251,8 @@ class CommittedRows:
     def _load(self, unsharded: Mapping[str, Any], leaves: tuple[ShardedLeaf, ...], shard: torch.Tensor) -> None:
         """Put a state into the objects of the script."""
         engine = self._engine
-        _, first_unit = engine.kept.units[0]
-        device = first_unit.fsdp_params[0].sharded_param.device
-        shard_rows = ShardRows(shard, leaves, engine.grid, self._loop.workers.group.rank)
-        rows = [shard_rows.copy_of(number).to(device) for number in range(len(leaves))]
-        state = replace_marks(unsharded, lambda number, leaf: torch_fsdp.cut_as(rows[number], leaf, self._tensor_specs))
-        load_state(self._loop, state)
+        rank = self._loop.workers.group.rank
+        load_state(self._loop, with_shard(unsharded, leaves, shard, engine.kept.units, engine.grid, rank))
 
     # -- when members have changed -----------------------------------------------------------------------------
 
@@ -437,7 +435,6 @@ class CommittedRows:
         torch_fsdp.make_group(JobGroup(engine, group.rank, group.size))
         engine.meshes.renew(engine.grid, group.rank)
         torch_fsdp.recut(engine.kept.units)
-        self._tensor_specs = torch_fsdp.kinds_of(engine.kept.units)
         self.cut_for = self._loop.workers.ids
         self._loop.step_is_abandoned = False
         engine.has_lost_member = False

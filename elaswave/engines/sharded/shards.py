@@ -22,7 +22,16 @@ from elaswave.base.device import CPU
 from elaswave.config import ZeroLayout
 from elaswave.engines.sharded.frozen import FROZEN, FrozenShard
 from elaswave.engines.sharded.grid import Grid
-from elaswave.engines.sharded.torch_fsdp import leaf_of, memory_of, own_rows, place_in_memory, rows_of
+from elaswave.engines.sharded.torch_fsdp import (
+    Unit,
+    cut_as,
+    kinds_of,
+    leaf_of,
+    memory_of,
+    own_rows,
+    place_in_memory,
+    rows_of,
+)
 from elaswave.links.group import Group
 from elaswave.state import states
 from elaswave.state.mapped_tensors import bytes_of
@@ -169,6 +178,22 @@ class ShardRows:
         is_there = number in self._views and place_in_memory(rows) == place_in_memory(self._views[number])
         if not is_there and (rows.shape, rows.dtype) == (self._shapes[number], self._leaves[number].dtype):
             self._pieces[number].copy_(bytes_of(rows))
+
+
+def with_shard(
+    unsharded: Any,
+    leaves: Sequence[ShardedLeaf],
+    shard: torch.Tensor,
+    units: Sequence[tuple[Any, Unit]],
+    grid: Grid,
+    rank: int,
+) -> Any:
+    """The inverse of `split_state`, from a worker's flat shard: the tensors are cut like the parameters of `units`."""
+    _, first_unit = units[0]
+    device = first_unit.fsdp_params[0].sharded_param.device
+    kinds = kinds_of(units)
+    rows = ShardRows(shard, leaves, grid, rank)
+    return states.replace_marks(unsharded, lambda number, leaf: cut_as(rows.copy_of(number).to(device), leaf, kinds))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

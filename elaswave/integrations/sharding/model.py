@@ -19,6 +19,7 @@ from elaswave.engines.sharded.grid import Grid, fit_grid
 from elaswave.errors import ConfigError
 from elaswave.integrations import launched
 from elaswave.integrations.sharding.fsdp1 import WrapPolicy
+from elaswave.integrations.sharding.pretrained import warn_if_held_whole
 from elaswave.integrations.sharding.request import Sharding, Wrapping
 from elaswave.job import Job
 from elaswave.launch import successor
@@ -78,6 +79,8 @@ def shard_model(
     if any(isinstance(module, fsdp.FSDPModule) for module in model.modules()):
         why = "has parts that are sharded already; save these with save_model, and load them again"
         raise ConfigError("model", type(model).__name__, why)
+    if sharding.efficient_loading and starts_as_main() and not successor.is_successor():
+        warn_if_held_whole(model)
     names = {parameter: name for name, parameter in model.named_parameters()}
     options: dict[str, Any] = {"mesh": mesh, "ignored_params": _unsharded_parameters(model, sharding, mesh)}
     if sharding.offload:

@@ -1,6 +1,7 @@
 """Save and load the states of sharded models and their optimizers in a framework's own files: whole, or by shard."""
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -19,7 +20,9 @@ from torch.optim import Optimizer
 from torch.utils._pytree import tree_map_only
 
 from elaswave.integrations.launched import role
+from elaswave.integrations.sharding.pretrained import spilling_conversions
 from elaswave.job import Job, loop_of
+from elaswave.state.mapped_tensors import spill
 
 Owners = Mapping[str, nn.Module | Optimizer]  # of states, by the key that these have in a checkpoint
 
@@ -27,17 +30,20 @@ Owners = Mapping[str, nn.Module | Optimizer]  # of states, by the key that these
 # -- whole tensors -------------------------------------------------------------------------------------------------
 
 
-def write_on_main(job: Job, state: Any, write: Callable[[Any], object]) -> None:
-    """All workers gather the sharded tensors of a state one by one; the main worker calls `write` with whole ones."""
+def write_on_main(job: Job, state: Any, write: Callable[[Any], object], *, in_bf16: bool = False) -> None:
+    """All workers gather the sharded tensors of a state one by one; the main worker calls `write` with whole ones.
+
+    These are mapped from temporary files, so it holds one at a time. `in_bf16`: trained float32 weights are rounded.
+    """
     loop = loop_of(job)
     loop.close_left_step()
     while not loop.step_is_abandoned:  # otherwise the step is repeated, and this call with it
         is_receiver = loop.is_main
-        whole_state = tree_map_only(DTensor, lambda tensor, keeps=is_receiver: _gather(tensor, keeps=keeps), state)
+        whole_state = tree_map_only(DTensor, partial(_gather, keeps=is_receiver, in_bf16=in_bf16), state)
 
         def write_gathered(whole_state: Any = whole_state, is_receiver: bool = is_receiver) -> bool:
             if is_receiver:  # otherwise the worker that had the tensors has failed
-                with role.working_alone(as_main=True):
+                with role.working_alone(as_main=True), spilling_conversions():
                     write(whole_state)
             return is_receiver
 
@@ -45,9 +51,10 @@ def write_on_main(job: Job, state: Any, write: Callable[[Any], object]) -> None:
             return
 
 
-def _gather(tensor: Any, *, keeps: bool) -> torch.Tensor | None:
+def _gather(tensor: Any, *, keeps: bool, in_bf16: bool) -> torch.Tensor | None:
     whole = tensor.detach().full_tensor()
-    return whole.to("cpu", copy=True) if keeps else None
+    is_rounded = in_bf16 and tensor.requires_grad and tensor.dtype is torch.float32
+    return spill(whole.to("cpu", torch.bfloat16 if is_rounded else None, copy=True)) if keeps else None
 
 
 def accept_whole_state(owner: nn.Module | Optimizer) -> None:

@@ -19,6 +19,7 @@ from elaswave.integrations import launched
 from elaswave.integrations.sharding import fsdp1
 from elaswave.integrations.sharding.fsdp import read_fsdp
 from elaswave.integrations.sharding.model import mesh_of, recompute_activations, shard_model
+from elaswave.integrations.sharding.pretrained import keep_weights_in_files
 from elaswave.integrations.sharding.request import FP16_REFUSAL, Sharding, Wrapping
 from elaswave.integrations.sharding.states import accept_whole_state
 from elaswave.job import Job
@@ -44,6 +45,9 @@ class ShardingStrategy:
     recomputed: fsdp1.WrapPolicy | None = None
     is_by_script: bool = False
     parallelize: Callable[[nn.Module, DeviceMesh], nn.Module] | None = None
+
+    def __post_init__(self) -> None:
+        keep_weights_in_files()
 
     def mesh(self, job: Job, device: torch.device) -> DeviceMesh:
         mesh = mesh_of(job, self.sharding, device)

@@ -65,6 +65,7 @@ def deepspeed_config(variables: Mapping[str, str]) -> dict[str, Any]:
         "gradient_clipping": variables.get("ACCELERATE_GRADIENT_CLIPPING", AUTO).replace("none", AUTO),
         "zero_optimization": {
             "stage": variables.get("ACCELERATE_DEEPSPEED_ZERO_STAGE", 2),
+            "stage3_gather_16bit_weights_on_model_save": variables.get("ACCELERATE_DEEPSPEED_ZERO3_SAVE_16BIT_MODEL"),
             "offload_optimizer": {"device": variables.get("ACCELERATE_DEEPSPEED_OFFLOAD_OPTIMIZER_DEVICE", "none")},
             "offload_param": {"device": variables.get("ACCELERATE_DEEPSPEED_OFFLOAD_PARAM_DEVICE", "none")},
         },

@@ -20,12 +20,15 @@ ZERO_WITHOUT_EFFECT = {
     *("reduce_bucket_size", "reduce_scatter", "round_robin_gradients", "use_multi_rank_bucket_allreduce"),
     *("max_live_parameters", "max_reuse_distance", "prefetch_bucket_size", "sub_group_size", "zero_hpz_partition_size"),
     *("model_persistence_threshold", "module_granularity_threshold", "param_persistence_threshold", "leaf_module"),
-    *("gather_16bit_weights_on_model_save", "gather_fp16_weights_on_model_save", "use_all_reduce_for_fetch_params"),
     *("cpu_offload_use_pin_memory", "elastic_checkpoint", "ignore_unused_parameters", "load_from_fp32_weights"),
     *("compute_grad_norm", "enable_sanity_checks", "log_trace_cache_warnings", "memory_efficient_linear"),
     *("mics_hierarchical_params_gather", "override_module_apply", "parameter_alignment"),
+    "use_all_reduce_for_fetch_params",
 }
 """Within `zero_optimization`; DeepSpeed also takes some of them with "stage3_" in front."""
+GATHERS_WEIGHTS = [
+    f"{prefix}gather_{bits}_weights_on_model_save" for prefix in ("stage3_", "") for bits in ("16bit", "fp16")
+]
 OFFLOAD_WITHOUT_EFFECT = {
     *("buffer_count", "buffer_size", "fast_init", "max_in_cpu", "nvme_path", "pin_memory", "ratio"),
     *("pipeline_read", "pipeline_write"),
@@ -46,6 +49,7 @@ def read_zero(config: Mapping[str, Any], source: str = "deepspeed.") -> Sharding
     offloads = [_is_offloaded(zero.section(name)) for name in ("offload_optimizer", "offload_param")]
     offloads += [zero.flag(name) for name in ("cpu_offload", "cpu_offload_param")]
     shard_size = max(0, zero.number("mics_shard_size") or 0) if stage else 1
+    gathers_weights = zero.flag(*GATHERS_WEIGHTS)
     optimizer = keys.take("optimizer")
     scheduler = keys.take("scheduler")
     check_sections(optimizer, scheduler)
@@ -59,7 +63,7 @@ def read_zero(config: Mapping[str, Any], source: str = "deepspeed.") -> Sharding
         offload=any(offloads),
         bf16=_read_precision(keys),
         efficient_loading=stage == 3,
-        sharded_checkpoints=True,
+        sharded_checkpoints=stage == 3 and not gathers_weights,
         exports_bf16=True,
         clip_norm=clip_norm,
         micro_batch_size=keys.number("train_micro_batch_size_per_gpu"),

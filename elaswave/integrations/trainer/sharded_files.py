@@ -1,102 +1,166 @@
-"""Saving and loading of a Trainer's sharded model. Its files are those of a Trainer that doesn't shard."""
+"""Saving and loading of a Trainer's sharded model; no process holds all of it.
 
+A checkpoint has the Trainer's own files, but in place of `optimizer.pt` a folder to which each worker writes its shard
+of the model and the optimizer. Whole weights are gathered one at a time, and wait in temporary files for
+`save_pretrained`.
+"""
+
+import json
+import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import torch
-from torch import nn
-from torch.distributed.fsdp import FSDPModule
-from torch.distributed.tensor import DTensor, distribute_tensor
-from torch.utils._pytree import tree_map_only
-from transformers.trainer import OPTIMIZER_NAME, SCHEDULER_NAME
+from torch.distributed.tensor import DTensor
+from transformers import TrainerCallback
+from transformers.trainer import SCHEDULER_NAME
+from transformers.trainer_utils import rotate_checkpoints
+from transformers.utils import CONFIG_NAME, SAFE_WEIGHTS_NAME
 
-from elaswave.integrations.launched import role
+from elaswave.engines.sharded import state_files
+from elaswave.engines.sharded.engine import ShardedEngine
+from elaswave.integrations.sharding.request import Sharding
+from elaswave.integrations.sharding.states import accept_whole_state, write_on_main
+from elaswave.integrations.trainer.checkpoint_shards import SHARDS_FOLDER, mark_unfinished, remove_unfinished
 from elaswave.job import Job, loop_of
+
+UPLOAD_VARIABLES = ("WANDB_LOG_MODEL", "HF_MLFLOW_LOG_ARTIFACTS", "CLEARML_LOG_MODEL")
+"""With these, callbacks of transformers upload a checkpoint as soon as it is saved."""
 
 
 class ShardedFiles:
-    """All workers gather the tensors one by one, and the main worker writes.
+    """All workers call these methods; the main worker runs the Trainer's own code, which they are given as `write`.
 
     Attributes:
-        weights: whole ones, on the main worker while it writes.
+        weights: whole ones, on the main worker while it writes; empty for a checkpoint that has only shards.
+        check_frozen: see `state_files.load_shards`.
     """
 
-    def __init__(self, trainer: Any, job: Job) -> None:
+    def __init__(self, trainer: Any, job: Job, sharding: Sharding) -> None:
         self._trainer = trainer
         self._job = job
+        self._sharding = sharding
         self.weights: dict[str, torch.Tensor] | None = None
-        self._optimizer_state: dict[str, Any] | None = None
-        trainer.model.register_load_state_dict_pre_hook(_shard_loaded_weights)
+        self.check_frozen: Callable[[], None] = lambda: None
+        accept_whole_state(trainer.model)
+        accept_whole_state(trainer.optimizer)
 
-    def shard_optimizer_state(self) -> None:
-        """After the Trainer has loaded it from a checkpoint."""
-        for parameter, state in self._trainer.optimizer.optimizer.state.items():
-            state.update({name: _shard_like(value, parameter) for name, value in state.items()})
+    @property
+    def engine(self) -> ShardedEngine:
+        return cast(ShardedEngine, loop_of(self._job).engine)
 
-    def write_on_main(self, write: Callable[[], Any], *, with_optimizer: bool) -> Any:
-        """All workers call this. Returns the result of `write`; None if the step will be repeated."""
-        loop = loop_of(self._job)
+    # -- loading ---------------------------------------------------------------------------------------------------
 
-        def write_gathered() -> list[Any]:
-            if self.weights is None:  # the worker that had them has failed
-                return [False, None]
-            with role.working_alone(as_main=True):
-                return [True, write()]
+    def load_shards(self, folder: Path) -> None:
+        trainer = self._trainer
+        self.check_frozen = state_files.load_shards(self.engine, folder, trainer.model, [trainer.optimizer.optimizer])
 
-        while not loop.step_is_abandoned:
+    # -- saving ----------------------------------------------------------------------------------------------------
+
+    def save_model(self, write: Callable[[], None], folder: str) -> None:
+        """The finished model."""
+        in_bf16 = bool(self._sharding.exports_bf16 and self._sharding.bf16)
+
+        def write_model() -> None:
+            write()
+            if in_bf16:
+                _set_dtype(Path(folder, CONFIG_NAME), "bfloat16")
+
+        self._write_on_main(write_model, in_bf16=in_bf16)
+
+    def save_checkpoint(self, write: Callable[[], None], folder: Path, *, is_at_stop: bool = False) -> None:
+        """All but the shards; call `save_shards` next."""
+        args = self._trainer.args
+        if args.save_only_model:
+            self._write_on_main(write)
+            return
+        is_wanted = args.load_best_model_at_end or args.push_to_hub or not self._sharding.sharded_checkpoints
+        if is_at_stop:  # time is short; but this step's periodic checkpoint keeps its weights, which may be the best
+            is_wanted = self._job.on_main(lambda: any(folder.glob("*.safetensors")))
+        has_weights = is_wanted or _has_adapters(self._trainer.model)
+        limit = args.save_total_limit
+
+        def write_checkpoint() -> None:
+            mark_unfinished(folder, self._job.member.checkpoints.run)
             try:
-                self._gather(with_optimizer=with_optimizer)
-                is_written, result = self._job.on_main(write_gathered) or (True, None)
+                write()
             finally:
-                self.weights = self._optimizer_state = None
-            if is_written and not loop.step_is_abandoned:
-                return result
-        return None
+                args.save_total_limit = limit
+            if not has_weights:
+                (folder / SAFE_WEIGHTS_NAME).unlink(missing_ok=True)  # it would load as a model with random weights
 
-    def write_optimizer_and_scheduler(self, folder: str) -> None:
-        torch.save(self._optimizer_state, Path(folder, OPTIMIZER_NAME))
+        loop_of(self._job).saver.wait()
+        self._write_on_main(write_checkpoint, has_weights=has_weights)
+
+    def write_scheduler(self, folder: str) -> None:
+        """Within `write`, where the Trainer saves its optimizer."""
         torch.save(self._trainer.lr_scheduler.state_dict(), Path(folder, SCHEDULER_NAME))
+        self._trainer.args.save_total_limit = None  # older checkpoints must stay until this one is complete
 
-    def _gather(self, *, with_optimizer: bool) -> None:
+    def save_shards(self, folder: Path, *, is_at_stop: bool = False) -> None:
+        trainer = self._trainer
+        if trainer.args.save_only_model:
+            return
+        limit = trainer.args.save_total_limit
+        best = trainer.state.best_model_checkpoint
+
+        def remove_older() -> None:
+            remove_unfinished(folder)
+            rotate_checkpoints(str(folder.parent), limit, best, use_mtime=True)
+
+        is_awaited = is_at_stop or trainer.control.should_training_stop or _is_used_at_once(trainer)
+        state_files.save_shards(
+            self.engine,
+            folder / SHARDS_FOLDER,
+            trainer.model,
+            [trainer.optimizer.optimizer],
+            in_background=not is_awaited,
+            on_complete=remove_older,
+        )
+
+    def _write_on_main(self, write: Callable[[], object], *, has_weights: bool = True, in_bf16: bool = False) -> None:
         model = self._trainer.model
-        loop = loop_of(self._job)
-        loop.close_left_step()
-        is_receiver = loop.is_main
-
-        def whole(tensor: Any) -> torch.Tensor | None:
-            gathered = tensor.detach().full_tensor()
-            return gathered.to("cpu", copy=True) if is_receiver else None
-
-        for module in model.modules():
-            if isinstance(module, FSDPModule):
-                module.reshard()
-        is_adapted = hasattr(model, "peft_config")
+        self.engine.kept.reshard()
         sharded = [parameter for parameter in model.parameters() if isinstance(parameter, DTensor)]
-        wholes = {parameter: whole(parameter) for parameter in sharded if _is_saved(model, parameter, is_adapted)}
-        named = model.named_parameters(remove_duplicate=False)  # tied weights must be one tensor
-        weights = {name: value for name, value in model.state_dict().items() if not isinstance(value, DTensor)}
-        weights |= {name: wholes[parameter] for name, parameter in named if parameter in wholes}
-        if with_optimizer:
-            self._optimizer_state = tree_map_only(DTensor, whole, self._trainer.optimizer.state_dict())
-        self.weights = weights if is_receiver else None
+        saved = [parameter for parameter in sharded if has_weights and _is_saved(model, parameter)]
+
+        def write_with(whole_tensors: list[torch.Tensor]) -> None:
+            wholes = dict(zip(saved, whole_tensors, strict=True))
+            named = model.named_parameters(remove_duplicate=False)  # tied weights must be one tensor
+            weights = {name: value for name, value in model.state_dict().items() if not isinstance(value, DTensor)}
+            weights |= {name: wholes[parameter] for name, parameter in named if parameter in wholes}
+            self.weights = weights if has_weights else {}
+            try:
+                write()
+            finally:
+                self.weights = None
+
+        write_on_main(self._job, saved, write_with, in_bf16=in_bf16)
 
 
-def _is_saved(model: Any, parameter: torch.Tensor, is_adapted: bool) -> bool:
+def _is_used_at_once(trainer: Any) -> bool:
+    """Whether something may copy or upload a checkpoint right after it was saved."""
+    kinds = map(type, trainer.callback_handler.callbacks)
+    of_script = (kind for kind in kinds if not kind.__module__.startswith("transformers."))
+    uploads = any(os.environ.get(name, "").lower() not in ("", "0", "false", "end") for name in UPLOAD_VARIABLES)
+    return uploads or trainer.args.push_to_hub or any(kind.on_save is not TrainerCallback.on_save for kind in of_script)
+
+
+def _set_dtype(config_path: Path, dtype: str) -> None:
+    """`save_pretrained` notes that of the model's parameters, and `from_pretrained` would convert to it."""
+    if config_path.is_file():
+        config = json.loads(config_path.read_text(encoding="utf-8")) | {"dtype": dtype}
+        config_path.write_text(json.dumps(config, indent=2, sort_keys=True) + "\n", encoding="utf-8")
+
+
+def _has_adapters(model: Any) -> bool:
+    return hasattr(model, "peft_config")
+
+
+def _is_saved(model: Any, parameter: torch.Tensor) -> bool:
     """Of a model with adapters, PEFT saves these, and sometimes the embeddings."""
-    if not is_adapted or parameter.requires_grad:
+    if not _has_adapters(model) or parameter.requires_grad:
         return True
     embeddings = model.get_input_embeddings(), model.get_output_embeddings()
     return any(parameter is weight for layer in filter(None, embeddings) for weight in layer.parameters())
-
-
-def _shard_like(value: Any, parameter: Any) -> Any:
-    if type(value) is not torch.Tensor or not isinstance(parameter, DTensor) or value.shape != parameter.shape:
-        return value
-    return distribute_tensor(value, parameter.device_mesh, parameter.placements, src_data_rank=None)
-
-
-def _shard_loaded_weights(model: nn.Module, state: dict[str, Any], prefix: str, *_: Any) -> None:
-    for name, parameter in model.named_parameters(prefix.removesuffix("."), remove_duplicate=False):
-        if name in state:
-            state[name] = _shard_like(state[name], parameter)

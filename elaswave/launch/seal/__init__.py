@@ -8,7 +8,7 @@ Imports no torch, as a script may set variables before it does so.
 """
 
 from elaswave.launch.seal.descriptors import move_to_ends, open_descriptors, replace_descriptor
-from elaswave.launch.seal.folder import original_of, remove_abandoned_folders
+from elaswave.launch.seal.folder import original_of, outside_of_sandbox, remove_abandoned_folders, shared_folder
 from elaswave.launch.seal.process import (
     UNAVAILABLE,
     begin,
@@ -32,8 +32,10 @@ __all__ = [
     "move_to_ends",
     "open_descriptors",
     "original_of",
+    "outside_of_sandbox",
     "remove_abandoned_folders",
     "replace_descriptor",
+    "shared_folder",
     "show_output",
     "tighten",
 ]

@@ -3,7 +3,9 @@
 Its process holds a lock on it. So the folder of a killed process can be told from the others, and is removed.
 """
 
+import atexit
 import contextlib
+import errno
 import fcntl
 import getpass
 import os
@@ -21,6 +23,7 @@ PREFIX = "elaswave-sandbox-"
 STAND_IN = re.compile(rf"/{PREFIX}[^/]+/stand-ins(/.*?)(?: \(deleted\))?$")
 KEPT_BYTES_MAX = 256 << 20  # of the stand-ins that a replay has written, besides the newest
 KEPT_FILES_MAX = 256
+SHARING_ATTEMPTS = 5
 
 
 def original_of(path: str) -> Path | None:
@@ -79,6 +82,25 @@ def remove_abandoned_folders() -> None:
                     os.close(descriptor)
 
 
+def shared_folder(name: str) -> Path:
+    """A temporary folder of all processes that ask for this name, which is removed when they have ended.
+
+    Call it outside of the sandbox; raises OSError.
+    """
+    path = Path(_temporary_folder(), f"{_name_prefix()}{os.getuid()}-{name}")
+    for _ in range(SHARING_ATTEMPTS):  # until it is locked, another process may take it for abandoned
+        path.mkdir(mode=0o700, exist_ok=True)
+        with contextlib.suppress(FileNotFoundError), contextlib.ExitStack() as unless_used:
+            lock = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+            unless_used.callback(os.close, lock)
+            fcntl.flock(lock, fcntl.LOCK_SH)
+            if os.path.samestat(os.fstat(lock), path.lstat()) and os.fstat(lock).st_uid == os.getuid():
+                atexit.register(remove_abandoned_folders)
+                atexit.register(unless_used.pop_all().close)
+                return path
+    raise PermissionError(errno.EACCES, f"{path} belongs to another user")
+
+
 class SandboxFolder:
     def __init__(self, path: Path, lock: int | None) -> None:
         self.path = path
@@ -87,7 +109,7 @@ class SandboxFolder:
 
     @classmethod
     def create(cls, job_paths: Sequence[str], *, may_create: bool, began_file: Path | None = None) -> Self:
-        with _outside_of_sandbox():
+        with outside_of_sandbox():
             remove_abandoned_folders()
             hidden = Path(tempfile.mkdtemp(prefix=f".{PREFIX}", dir=_temporary_folder()))
             lock = os.open(hidden, os.O_RDONLY)
@@ -116,12 +138,12 @@ class SandboxFolder:
         if not re.search(r"[\s:]", path):
             return path
         link = self.path / "library.so"  # LD_PRELOAD has no quotes
-        with _outside_of_sandbox():
+        with outside_of_sandbox():
             link.symlink_to(path)
         return str(link)
 
     def begin_replay(self, job_paths: Sequence[str], *, may_create: bool) -> None:
-        with _outside_of_sandbox():
+        with outside_of_sandbox():
             shutil.rmtree(self.path / "created", ignore_errors=True)
             if may_create:
                 (self.path / "created").mkdir()
@@ -132,7 +154,7 @@ class SandboxFolder:
         """Forget the oldest stand-ins of the replay, which may save a thousand checkpoints."""
         if not os.path.lexists(grown := self.path / "grown"):
             return
-        with _outside_of_sandbox():
+        with outside_of_sandbox():
             grown.unlink()
             newest_first = sorted(self._written_in_replay(_files_in(self.path / "stand-ins")), reverse=True)
             kept_bytes = 0
@@ -179,10 +201,12 @@ def _files_in(folder: Path) -> Iterator[Path]:
 
 
 @contextlib.contextmanager
-def _outside_of_sandbox() -> Iterator[None]:
+def outside_of_sandbox() -> Iterator[None]:
     """For this thread only. The sandbox protects its own folder, as from `rm -r /tmp/*`."""
     compiled = library.load(library.SEAL)
-    assert compiled is not None
+    if compiled is None:  # then there is no sandbox
+        yield
+        return
     compiled.elaswave_seal_exempt(True)
     try:
         yield

@@ -1,0 +1,132 @@
+"""A sharded model and its optimizers in a framework's checkpoint: each worker writes its shard in the background."""
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, cast
+
+import torch.distributed as dist
+from torch import nn
+from torch.optim import Optimizer
+
+from elaswave.base.clock import SYSTEM
+from elaswave.engines.sharded import torch_fsdp
+from elaswave.engines.sharded.checkpoints import RowSaver, checkpoint_part, read_rows
+from elaswave.engines.sharded.frozen import whole_digest
+from elaswave.engines.sharded.shards import layout, packed, split_state, with_shard
+from elaswave.errors import ConfigError
+from elaswave.state.checkpoint import folders, kept_file
+from elaswave.state.checkpoint.folders import Outcome
+from elaswave.state.checkpoint.tensors import write
+from elaswave.state.states import marked_leaves
+from elaswave.state.zero.schema import MASTER
+
+if TYPE_CHECKING:
+    from elaswave.engines.sharded.engine import ShardedEngine
+
+FrozenDigests = dict[nn.Parameter, tuple[str, int]]  # names and digests of the parameters that a checkpoint lacks
+
+
+def save_shards(
+    engine: "ShardedEngine",
+    folder: Path,
+    model: nn.Module,
+    optimizers: Sequence[Optimizer],
+    *,
+    in_background: bool = True,
+    on_complete: Callable[[], None] = lambda: None,
+) -> None:
+    """Write a checkpoint of a kept model and its optimizers, without the frozen weights that are in their own files.
+
+    Collective; it does nothing in a replay, or in a step that will be repeated. The folder appears when the last shard
+    is complete, and that worker calls `on_complete`. If a worker fails while it writes in the background, the folder
+    never appears.
+    """
+    saver = cast(RowSaver, engine.loop.saver)
+
+    def finish(write_part: Callable[[], Outcome]) -> Outcome:
+        started_s = SYSTEM.monotonic()
+        outcome = write_part()
+        if outcome.path is not None:
+            engine.member.checkpoints.stop_estimate.note_checkpoint(SYSTEM.monotonic() - started_s)
+            on_complete()
+        return outcome
+
+    def save() -> None:
+        step = engine.member.step + engine.loop.is_in_step
+        if engine.kept.is_first_replica:
+            write_part = _copy_part(engine, folder, step, model, optimizers)
+            saver.start_script_checkpoint(step, partial(finish, write_part))
+        if not in_background:
+            saver.wait()
+            engine.check_all_do("has written its shard of a checkpoint")
+
+    saver.wait()
+    engine.whole_tensors.write_checkpoint(save)
+
+
+def _copy_part(
+    engine: "ShardedEngine", folder: Path, step: int, model: nn.Module, optimizers: Sequence[Optimizer]
+) -> Callable[[], Outcome]:
+    """Copy this worker's shard to the host; returns what writes it."""
+    member = engine.member
+    engine.kept.reshard()
+    digests = engine.rows.frozen_digests()
+    parameters = dict(model.named_parameters(remove_duplicate=False))
+    frozen = {name: digests[parameter] for name, parameter in parameters.items() if parameter in digests}
+    weights = model.state_dict()
+    for name in frozen:
+        weights.pop(name, None)
+    kept = [weights, *(optimizer.state_dict() for optimizer in optimizers)]
+    state = split_state({"kept": kept, "frozen": frozen}, engine.grid.partners)
+    shapes = {f"0.{name}": tuple(parameter.shape) for name, parameter in parameters.items() if name in weights}
+    manifest = member.checkpoints.manifest(member, step, 0, shapes)
+    own_part = engine.grid.part_of(engine.kept.rank)
+    part = checkpoint_part(state.unsharded, state.leaves, engine.grid, own_part, engine.rows.committed().cut, manifest)
+    return partial(write, part, {MASTER: packed(state.tensors)}, folder)
+
+
+def load_shards(
+    engine: "ShardedEngine", folder: Path, model: nn.Module, optimizers: Sequence[Optimizer]
+) -> Callable[[], None]:
+    """Load what any number of workers wrote by `save_shards`; each reads its own shard, and sends nothing.
+
+    Call the result when the loop has begun: it checks that the frozen weights are those of the checkpoint's training.
+    """
+    units = torch_fsdp.units_of([model])
+    stored = kept_file.read(folder, fills_marks=False)
+    grid = torch_fsdp.grid_of(units)
+    leaves = marked_leaves(stored)
+    shard = read_rows(folder, layout(leaves, grid), grid.part_of(dist.get_rank()))
+    frozen = _load(folder, with_shard(stored, leaves, shard, units, grid, dist.get_rank()), model, optimizers)
+    step = folders.read_manifest(folder).step
+
+    def check_frozen() -> None:
+        if engine.loop.workers.has_state and engine.member.step == step:  # a later worker is checked when it joins
+            _check_frozen(folder, frozen, engine.rows.frozen_digests().get)
+
+    return check_frozen
+
+
+def load_unsharded(folder: Path, model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
+    """Load what `save_shards` wrote into a model that isn't sharded."""
+    _check_frozen(folder, _load(folder, kept_file.read(folder), model, optimizers), whole_digest)
+
+
+def _check_frozen(folder: Path, frozen: FrozenDigests, digest_of: Callable[[nn.Parameter], int | None]) -> None:
+    for parameter, (name, digest) in frozen.items():
+        if digest_of(parameter) != digest:
+            why = f"was trained with another frozen {name}; load the model from the same files, with the same dtype"
+            raise ConfigError("checkpoint", str(folder), why)
+
+
+def _load(folder: Path, state: Mapping[str, Any], model: nn.Module, optimizers: Sequence[Optimizer]) -> FrozenDigests:
+    weights, *optimizer_states = state["kept"]
+    frozen = state["frozen"]
+    if differing := sorted({*weights, *frozen} ^ model.state_dict().keys()):
+        raise ConfigError("checkpoint", str(folder), f"is of another model: only one of them has {differing[0]}")
+    model.load_state_dict(weights, strict=False)
+    for optimizer, optimizer_state in zip(optimizers, optimizer_states, strict=False):
+        optimizer.load_state_dict(optimizer_state)
+    parameters = model.named_parameters(remove_duplicate=False)
+    return {parameter: (name, frozen[name]) for name, parameter in parameters if name in frozen}

@@ -1,0 +1,111 @@
+"""Keeps the weights of transformers' models in files until they are sharded, so that no process holds a whole model.
+
+`from_pretrained` maps safetensors files, which takes no memory. But a weight that it converts (to another dtype, by
+fusing experts, by quantizing) is a new tensor. Here each of these moves to a file as soon as it is complete, one for
+all processes of a node. The model remains an ordinary one on the CPU, bitwise identical to a plain load.
+"""
+
+import hashlib
+import os
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import cache, partial, wraps
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import nn
+from torch.utils._pytree import tree_leaves
+
+from elaswave.base.files import write_file
+from elaswave.base.formatting import size
+from elaswave.base.log import log
+from elaswave.base.patches import Patch
+from elaswave.launch import seal
+from elaswave.launch.import_hooks import AfterImport
+from elaswave.run.run_folder import current_run_folder
+from elaswave.state.mapped_tensors import bytes_of, mapped_like, moved_to_file, regions_of, spill, write_bytes
+
+CONVERTED_WEIGHTS = Patch(
+    name="converted-weights",
+    replaces=(
+        "transformers.core_model_loading:WeightRenaming.convert",
+        "transformers.core_model_loading:WeightConverter.convert",
+    ),
+    reason=(
+        "Every process would hold all weights that `from_pretrained` casts, fuses or quantizes, and the main worker "
+        "all that `save_pretrained` splits."
+    ),
+    tested="transformers",
+    switch="Only in a script that asks for FSDP or ZeRO; `ELASWAVE_OWN_PROCESSES=1` leaves it as it is.",
+)
+
+LOADING = "transformers.core_model_loading"
+
+_is_saving = False
+
+
+@cache
+def keep_weights_in_files() -> None:
+    """For the models that are loaded from now on; call it as soon as a script asks for sharding."""
+    os.environ.setdefault("HF_DEACTIVATE_ASYNC_LOAD", "1")  # its threads would convert all weights in advance
+    AfterImport([LOADING], _replace_conversions).begin()
+
+
+@contextmanager
+def spilling_conversions() -> Iterator[None]:
+    """In this context, the weights that `save_pretrained` converts back go to temporary files."""
+    global _is_saving
+    _is_saving = True
+    try:
+        yield
+    finally:
+        _is_saving = False
+
+
+def _replace_conversions(name: str) -> None:
+    CONVERTED_WEIGHTS.check()
+    for kind in (sys.modules[name].WeightRenaming, sys.modules[name].WeightConverter):
+        kind.convert = _storing_results(kind.convert)
+
+
+def _storing_results(convert: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(convert)
+    def convert_and_store(*arguments: Any, **options: Any) -> Any:
+        results = convert(*arguments, **options)
+        is_loading = options.get("loading_info") is not None
+        for result in tree_leaves(results) if is_loading or _is_saving else ():
+            if isinstance(result, torch.Tensor):  # a quantized parameter keeps its class and attributes
+                result.data = moved_to_file(result.data, _store_for_node) if is_loading else spill(result.data)
+        return results
+
+    return convert_and_store
+
+
+def _store_for_node(weight: torch.Tensor) -> torch.Tensor:
+    """The file is named by its content, so that the processes of a node share it."""
+    with seal.outside_of_sandbox():
+        path = _folder_of_node() / hashlib.sha256(bytes_of(weight).numpy().data).hexdigest()
+        if not path.exists():
+            write_file(path, partial(write_bytes, weight), overwrites=False)
+        return mapped_like(weight, path)
+
+
+@cache
+def _folder_of_node() -> Path:
+    job = hashlib.sha256(os.fsencode(current_run_folder() or "")).hexdigest()[:12]
+    return seal.shared_folder(f"weights-{job}")
+
+
+def warn_if_held_whole(model: nn.Module) -> None:
+    """Before a model is sharded whose script has asked that no process holds it."""
+    parameters = [parameter for parameter in model.parameters() if not parameter.is_meta]
+    regions = zip(parameters, regions_of(parameters), strict=True)
+    held_bytes = sum(parameter.nbytes for parameter, region in regions if region is None)
+    if 2 * held_bytes > sum(parameter.nbytes for parameter in parameters):
+        log.warning(
+            f"each process holds {size(held_bytes)} of {type(model).__name__} until it is sharded, as these weights "
+            "are not mapped from files: load it by from_pretrained after sharding is configured, with its final dtype, "
+            "and don't copy or move it"
+        )

@@ -1,0 +1,73 @@
+"""The folder in a Trainer's checkpoint to which the workers of a sharded model write in the background."""
+
+import os
+from itertools import filterfalse
+from pathlib import Path
+from typing import Any
+
+from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, get_last_checkpoint
+
+from elaswave.base.log import log
+from elaswave.errors import ConfigError
+from elaswave.state.checkpoint import folders
+
+SHARDS_FOLDER = "pytorch_model_fsdp_elaswave"
+"""By this prefix the plain Trainer refuses the checkpoint; otherwise it would resume without the optimizer's state."""
+FOREIGN_SHARDS = ("global_step*", "optimizer_0", "optimizer.bin")
+UNFINISHED = ".step-*"  # see `folders.unfinished_path`
+
+
+def shards_in(checkpoint: str | os.PathLike[str] | None) -> Path | None:
+    return Path(checkpoint, SHARDS_FOLDER) if checkpoint and Path(checkpoint, SHARDS_FOLDER).is_dir() else None
+
+
+def mark_unfinished(checkpoint: Path, run: str) -> None:
+    """Before the Trainer writes its own files; the mark counts until all shards are complete."""
+    remove_unfinished(checkpoint)
+    if folders.run_of(checkpoint / SHARDS_FOLDER) != run:  # these shards won't belong to the new files
+        folders.remove(checkpoint / SHARDS_FOLDER)
+    folders.unfinished_path(checkpoint, 0, 0).mkdir(parents=True, exist_ok=True)
+
+
+def remove_unfinished(checkpoint: Path) -> None:
+    for attempt in checkpoint.glob(UNFINISHED):
+        folders.remove(attempt)
+
+
+def _is_unfinished(checkpoint: Path) -> bool:
+    return any(checkpoint.glob(UNFINISHED)) and shards_in(checkpoint) is None
+
+
+def _refuse_foreign_shards(checkpoint: Path) -> None:
+    """Without DeepSpeed or its own FSDP, the Trainer would skip these, and begin with a new optimizer."""
+    foreign = next((path for pattern in FOREIGN_SHARDS for path in checkpoint.glob(pattern)), None)
+    if foreign is not None:
+        why = (
+            f"has the optimizer's state in {foreign.name}, a format of DeepSpeed or Accelerate; resume it with "
+            "ELASWAVE_OWN_PROCESSES=1, or load only its weights with from_pretrained"
+        )
+        raise ConfigError("resume_from_checkpoint", str(checkpoint), why)
+
+
+def finished_checkpoint(wanted: Any, output_dir: str) -> Any:
+    """The argument `resume_from_checkpoint`, or the newest earlier checkpoint if that one was never completed.
+
+    Scripts choose the last one by its name, and a job that is restarted automatically must not fail at it for ever.
+    """
+    named = get_last_checkpoint(output_dir) if wanted is True and os.path.isdir(output_dir) else wanted
+    if not isinstance(named, str | os.PathLike):
+        return wanted
+    path = Path(named)
+    _refuse_foreign_shards(path)
+    if not _is_unfinished(path):
+        return wanted
+    finished = filterfalse(_is_unfinished, path.parent.glob(f"{PREFIX_CHECKPOINT_DIR}-*"))
+    earlier = max((other for other in finished if 0 < _step_of(other) < _step_of(path)), key=_step_of, default=None)
+    instead = f"resuming from {earlier}" if earlier else "there is no earlier one, so the training begins with step 1"
+    log.warning(f"{path} lacks shards, as a worker failed while it was written; {instead}")
+    return earlier and str(earlier)
+
+
+def _step_of(checkpoint: Path) -> int:
+    number = checkpoint.name.rpartition("-")[2]
+    return int(number) if number.isdecimal() else 0
