@@ -76,6 +76,7 @@ class Governor:
     def __init__(self, config: Config, recorder: Recorder) -> None:
         self.chosen: Clocks | None = None  # the last requested clocks of all members; None where clocks are left alone
         self.is_settled = False  # every device has the requested clock
+        self.clocks_set_speed = config.dvfs.backend is not DvfsBackend.SIMULATED  # measured times follow the clock
         self._config = config
         self._recorder = recorder
         self._backend: Backend | None = None
@@ -141,7 +142,7 @@ class Governor:
             asked_mhz=asked.mhz[self._member_index],
             mhz=self._mhz,
             settled=self.is_settled,
-            simulated=self._is_simulated,
+            simulated=self._config.dvfs.backend is DvfsBackend.SIMULATED,
             reason=asked.reason,
         )
         if not self.is_settled:
@@ -155,7 +156,7 @@ class Governor:
         before_s = self.chosen.before[0]
         step_stretch = self.chosen.step_s / before_s if before_s else 1.0
         slowdown = profile.slowdown(self._mhz)
-        load_s, nominal_s = (busy_s, step_s) if self._is_simulated else (busy_s / slowdown, step_s / step_stretch)
+        load_s, nominal_s = (busy_s / slowdown, step_s / step_stretch) if self.clocks_set_speed else (busy_s, step_s)
         return {
             "mhz": self._mhz,
             "energy_j": profile.energy_j(self._mhz, load_s, nominal_s * step_stretch),
@@ -164,7 +165,7 @@ class Governor:
 
     @property
     def slowdown(self) -> float:
-        if self.chosen is None or self._is_simulated:
+        if self.chosen is None or not self.clocks_set_speed:
             return 1.0
         return self.chosen.request.profile.slowdown(self._mhz)
 
@@ -177,10 +178,6 @@ class Governor:
         self._backend = None
         self._request = None
         self._cores = ()
-
-    @property
-    def _is_simulated(self) -> bool:
-        return self._config.dvfs.backend is DvfsBackend.SIMULATED
 
     def _start(self, choose: Callable[[], Clocks]) -> None:
         """Choose and request clocks, in the only thread that uses the backend from now on."""

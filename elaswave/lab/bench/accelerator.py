@@ -69,6 +69,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--out", metavar="FILE", help="write the figures as JSON there, too")
 
 
+def duration_s(arguments: argparse.Namespace) -> float:
+    return ALL_S * len(arguments.parts) / len(PARTS)
+
+
 def run(arguments: argparse.Namespace) -> Result:
     with tempfile.TemporaryDirectory(prefix="elaswave-bench-") as folder:
         checks = Checks(Path(folder), arguments.workers)

@@ -42,6 +42,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=PARTS, metavar="PART", help=about)
 
 
+def duration_s(arguments: argparse.Namespace) -> float:
+    repetition_s = {"recovery": 0.1 * sum(arguments.ranks), "collectives": 4, "freed": 1}
+    return 5 + arguments.repetitions * sum(repetition_s[part] for part in arguments.parts)
+
+
 def run(arguments: argparse.Namespace) -> Result:
     """Measure what was asked for; call it before this process has threads."""
     for size in arguments.ranks:

@@ -13,7 +13,7 @@ from pathlib import Path
 from elaswave.cli.arguments import int_at_least
 from elaswave.config import Precision
 from elaswave.errors import ConfigError
-from elaswave.lab.bench import wrong_results
+from elaswave.lab.bench import deviation_pretrained, wrong_results
 from elaswave.lab.bench.campaign import GRIDS, CaseResult, case_of, reference_config, reference_of, run_case
 from elaswave.lab.bench.deviation import Behaviour, deviation
 from elaswave.lab.bench.miniature import Starter
@@ -44,9 +44,20 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--healthy-steps", type=int_at_least(0), default=HEALTHY_STEPS, help=about)
     about = f"in which the cost of the checks is measured (default {COST_STEPS})"
     parser.add_argument("--cost-steps", type=int_at_least(0), default=COST_STEPS, help=about)
+    about = "instead: fine-tune distilgpt2 (350 MB to download) for so many steps with LoRA and dropout, with a failure"
+    parser.add_argument("--pretrained", type=int_at_least(4), metavar="STEPS", help=about)
+
+
+def duration_s(arguments: argparse.Namespace) -> float:
+    if arguments.pretrained:
+        return 25 + 3 * arguments.pretrained
+    runs = max(arguments.runs, min(MORE_RUNS * arguments.runs, arguments.faults / 10))
+    return 12 * runs + 8 * arguments.wrong + 0.02 * arguments.healthy_steps + 0.3 * arguments.cost_steps
 
 
 def run(arguments: argparse.Namespace) -> Result:
+    if arguments.pretrained:
+        return deviation_pretrained.measure(arguments.pretrained)
     if importlib.util.find_spec("sklearn") is None:
         raise ConfigError("bench", "consistency", "some runs train on scikit-learn's digits: pip install -e .[bench]")
     folder = Path(tempfile.mkdtemp(prefix="elaswave-consistency-"))

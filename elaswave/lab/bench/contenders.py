@@ -7,8 +7,9 @@ from functools import partial
 from pathlib import Path
 
 from elaswave.config import Config
-from elaswave.lab.bench import fine_tuning, jobs, train
+from elaswave.lab.bench import fine_tuning, jobs, sizes, train
 from elaswave.lab.bench.jobs import FaultKind, InjectedFault, LoggedJob, Processes, RecoveryCost
+from elaswave.lab.bench.sizes import STATE_BYTES, WEIGHT_BYTES
 from elaswave.launch.launch_settings import SPARES_VARIABLE, free_port
 from elaswave.run import run_folder
 from elaswave.run.event_fields import FaultInjected
@@ -196,15 +197,19 @@ def newest_tag(folder: Path) -> Path:
 class TorchftJob(LoggedJob):
     """torchft: every worker is a replica group with a torchrun of its own, which starts it again when it dies.
 
-    `timeout_ms`: of heartbeats, and of the process group: how long a survivor between two live neighbours hangs.
+    `timeout_ms`: of heartbeats, and of the process group: how long a survivor between two live neighbours hangs. The
+    group's grows with the model, as healthy workers wait longer for each other.
     """
 
     JOIN_TIMEOUT_MS = 10_000
     """As torchft's README has it; the default of 60 s would only make faults worse."""
+    WAIT_MS_PER_MILLION = 20  # parameters
 
     def __init__(self, config: Config, workers: int, *, timeout_ms: int, heartbeat_ms: int, tick_ms: int) -> None:
         super().__init__(config, workers, "torchft")
-        self._worker_options = {"timeout_ms": timeout_ms, "heartbeat_ms": heartbeat_ms}
+        group_ms = max(timeout_ms, self.WAIT_MS_PER_MILLION * sizes.parameters(config) / 1e6)
+        self._worker_options = {"timeout_ms": group_ms, "heartbeat_ms": heartbeat_ms, "world": workers}
+        self._groups = workers
         self._lighthouse = {"quorum_tick_ms": tick_ms, "heartbeat_timeout_ms": timeout_ms}
         self._lighthouse["join_timeout_ms"] = self.JOIN_TIMEOUT_MS
 
@@ -218,7 +223,7 @@ class TorchftJob(LoggedJob):
             self._start_group(processes, slot)
 
     def _start_group(self, processes: Processes, slot: int) -> None:
-        self._worker_options |= {"rank": slot, "world": max(self._workers, slot + 1)}
+        self._worker_options["rank"] = slot
         variables = {"TORCHFT_LIGHTHOUSE": (processes.folder / "lighthouse").read_text()}
         port = f"--master-port={free_port()}"  # of the store by which torchft's manager is found
         self._launch(processes, f"replica-{slot}", 1, ["--nnodes=1", port], variables)
@@ -228,7 +233,20 @@ class TorchftJob(LoggedJob):
         return processes.end(*leaders, *(f"replica-{slot}" for slot in pids))
 
     def _add_worker(self, processes: Processes) -> None:
-        self._start_group(processes, self._workers)
+        self._start_group(processes, self._groups)
+        self._groups += 1
+
+    def outcome(self, processes: Processes, struck: InjectedFault) -> RecoveryCost | None:
+        """The batches of a failed replica aren't computed until it is back: their time is lost, too."""
+        outcome = super().outcome(processes, struck)
+        if outcome is None or outcome.lost_s is None:
+            return outcome
+        missed = 0
+        for slot, pid in struck.pids.items():
+            of_slot = [commit for commit in self.commits() if commit.slot == slot]
+            last = max(commit.step for commit in of_slot if commit.pid == pid)
+            missed += min((commit.step for commit in of_slot if commit.pid != pid), default=last + 1) - last - 1
+        return replace(outcome, lost_s=outcome.lost_s + missed / self._workers * outcome.healthy_step_s)
 
 
 ELASWAVE = "elaswave"
@@ -236,12 +254,15 @@ TORCHFT = "torchft default"
 TORCHFT_TUNED = "torchft tuned"
 RESTART = "torchrun restart"
 LOOP = "elaswave loop"
+PIPELINE = "elaswave pipeline"
+TRAINER = "elaswave Trainer, distilgpt2"
 SHARDED = "elaswave sharded"
 FSDP = "fsdp restart"
 UNEDITED = "elaswave unedited"
 DEEPSPEED = "deepspeed restart"
 UNIVERSAL = "deepspeed universal"
 KEPT = "deepspeed kept"
+STAGES = 2
 FIXED_SIZE = "its checkpoints are for as many workers as wrote them"
 
 
@@ -255,6 +276,19 @@ class RecoveryContender:
     beside: str = ELASWAVE  # which of ours a rival is set beside
     times: float = 0.0  # as long it should take at least
     cannot: Mapping[FaultKind, str] = field(default_factory=dict)  # what it has no answer to, and why
+    state_bytes: Callable[[int], float] = lambda workers: STATE_BYTES
+    """Of one worker for each parameter of the model, by the number of workers; without its snapshots of others."""
+
+
+def _pipeline(config: Config, workers: int, every_steps: int) -> LoggedJob:
+    parallelism = config.parallelism.model_copy(update={"stages": STAGES})
+    return ElasWaveJob(config.model_copy(update={"parallelism": parallelism}), workers, "layers")
+
+
+def _trainer(config: Config, workers: int, every_steps: int) -> LoggedJob:
+    job = ElasWaveJob(config, workers, "trainer")
+    job.warm_steps = jobs.FEWEST_WARM_STEPS
+    return job
 
 
 def _fine_tuning(model: str) -> dict[str, RecoveryContender]:
@@ -279,6 +313,12 @@ CONTENDERS: Mapping[str, RecoveryContender] = {
     ELASWAVE: RecoveryContender(
         does="survivors keep their processes and finish the step that was hit; a warm spare takes the lost place",
         make=lambda config, workers, _: ElasWaveJob(config, workers, "layers"),
+        state_bytes=lambda workers: WEIGHT_BYTES + STATE_BYTES / workers,
+    ),
+    PIPELINE: RecoveryContender(
+        does=f"the same with {STAGES} pipeline stages",
+        make=_pipeline,
+        state_bytes=lambda workers: WEIGHT_BYTES / STAGES + STATE_BYTES / workers,
     ),
     LOOP: RecoveryContender(
         does="a training loop of one's own under stock torchrun: survivors get the lost batches of the step that was "
@@ -289,6 +329,7 @@ CONTENDERS: Mapping[str, RecoveryContender] = {
         does="a training loop of one's own whose model FSDP2 has sharded: survivors cut its state anew and repeat the "
         "step that was hit; a warm spare takes the lost place",
         make=lambda config, workers, _: ElasWaveJob(config, workers, "sharded"),
+        state_bytes=lambda workers: STATE_BYTES / workers,
     ),
     TORCHFT: RecoveryContender(
         does="the other replicas go on without the lost one, which torchrun starts again; settings as they come: a "
@@ -322,6 +363,7 @@ CONTENDERS: Mapping[str, RecoveryContender] = {
         "checkpoint, which is as old as that of torchrun restart",
         make=partial(RestartJob, word="fsdp"),
         beside=SHARDED,
+        state_bytes=lambda workers: STATE_BYTES / workers,
     ),
     DEEPSPEED: RecoveryContender(
         does="torchrun ends all workers and starts them again; stock engines load DeepSpeed's own checkpoint from "
@@ -346,6 +388,11 @@ CONTENDERS: Mapping[str, RecoveryContender] = {
         "build the engine anew in them, with the state of the last step from memory; a warm spare takes the lost place",
         make=lambda config, workers, _: ElasWaveJob(config, workers, "engine"),
         needs="deepspeed",
+    ),
+    TRAINER: RecoveryContender(
+        does=f"as {LOOP}, under the Trainer of transformers, with 82 million pretrained parameters",
+        make=_trainer,
+        needs="transformers",
     ),
     **_fine_tuning(fine_tuning.FULL),
     **_fine_tuning(fine_tuning.LORA),

@@ -134,6 +134,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--page", type=Path, help="write all figures and the accuracies task by task as an HTML page")
 
 
+def duration_s(arguments: argparse.Namespace) -> float:
+    return sum(780 if name in (GEM, *GEM_PARTS) else 90 for name in arguments.parts) * arguments.seeds / 10
+
+
 def run(arguments: argparse.Namespace) -> Result:
     asked = [name for word in arguments.parts for name in (GEM_PARTS if word == GEM else [word])]
     _check(asked, arguments)

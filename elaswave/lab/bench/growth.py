@@ -102,6 +102,11 @@ def _front_ends(arguments: argparse.Namespace) -> Sequence[str]:
     return (arguments.front_ends or installed) if "length" in arguments.parts else ()
 
 
+def duration_s(arguments: argparse.Namespace) -> float:
+    length_s = 30 + 0.025 * max(arguments.steps) + 25 * len(arguments.steps) * arguments.repetitions
+    return 120 * arguments.repetitions * ("size" in arguments.parts) + length_s * len(_front_ends(arguments))
+
+
 def run(arguments: argparse.Namespace) -> Result:
     runs: list[dict[str, Mapping[str, float]]] = []
     PROGRESS.so_far = partial(_result, arguments, runs)

@@ -10,6 +10,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from enum import StrEnum
 from itertools import pairwise
@@ -65,6 +66,7 @@ def victims(blow: FaultKind, workers: int, repetition: int) -> tuple[int, ...]:
 
 
 HEALTHY_STEPS = 20  # most recent steps before the fault that tell how long a healthy step takes
+FEWEST_WARM_STEPS = 5  # before a fault, where steps take seconds
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -90,6 +92,7 @@ class RecoveryCost:
     cost_s: float | None = None  # by how much that commit is later than after healthy steps only; None: nobody survived
     healthy_step_s: float  # median over the survivors' last steps before the blow
     back_s: float | None  # from the blow to the first step that all who were replaced, or who joined, have a part in
+    lost_s: float | None = None  # as `cost_s`, but of that step: it includes the transfer of the state
     phases_s: Mapping[str, float] = field(default_factory=dict)
 
 
@@ -148,15 +151,23 @@ def outcome(
     since_t = struck_t if since_t is None else since_t
     of_slot = [commit for commit in commits if commit.slot == recovered.slot and commit.t <= recovered.t]
     last = next((commit for commit in reversed(of_slot) if commit.t <= since_t), None)
+
+    def delay_s(t: float | None) -> float | None:
+        if last is None or t is None:
+            return None
+        step = max(commit.step for commit in commits if commit.t == t)
+        return t - last.t - (step - last.step) * healthy_s
+
     return RecoveryCost(
         struck_t=struck_t,
         slot=recovered.slot,
         recovered_t=recovered.t,
         mttr_s=recovered.t - since_t,
         stall_s=recovered.t - since_t - healthy_s,
-        cost_s=None if last is None else recovered.t - last.t - (recovered.step - last.step) * healthy_s,
+        cost_s=delay_s(recovered.t),
         healthy_step_s=healthy_s,
         back_s=None if back_t is None else back_t - struck_t,
+        lost_s=delay_s(back_t),
     )
 
 
@@ -188,20 +199,16 @@ _JOB_VARIABLES = ("ELASWAVE_", "PET_", "TORCHELASTIC_", "MASTER_", "TORCHFT_")
 Result = TypeVar("Result")
 
 
-class Processes:
+class Processes(ExitStack):
     """A folder, what runs in it, and the end of both. Processes ask the kernel to end them when this one ends."""
 
     def __init__(self) -> None:
+        super().__init__()
         self.folder = Path(tempfile.mkdtemp(prefix="elaswave-bench-"))
         self._started: dict[str, subprocess.Popen[bytes]] = {}
         self._may_end: set[str] = set()
         self._watched: dict[int, int] = {}
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        self.close()
+        self.callback(self._clear)
 
     def start(self, name: str, module: str, arguments: Sequence[str], environment: Mapping[str, str]) -> None:
         """Run `python -m module arguments`, tied to this process's life; its output goes to a file."""
@@ -272,7 +279,7 @@ class Processes:
             time.sleep(TICK_S)
         return result
 
-    def close(self) -> None:
+    def _clear(self) -> None:
         self.end(*self._started)
         deadline = Deadline(STOP_TIMEOUT_S)
         for fd in self._watched.values():  # they die with their agents; a worker that did not ask for that is killed
@@ -321,7 +328,7 @@ class LoggedJob:
         batch = {"train_batch_size": self._workers, "micro_batch_size": 1}
         self._config = self._config.model_copy(update={"training": self._config.training.model_copy(update=batch)})
         self._worker_options["pretrained"] = model
-        self.warm_steps = 4
+        self.warm_steps = FEWEST_WARM_STEPS
         return self
 
     def start(self, processes: Processes, blow: FaultKind) -> None:

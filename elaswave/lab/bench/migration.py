@@ -87,6 +87,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--repetitions", type=int_at_least(1), default=4, help="moves there and back, in turns (default 4)")
 
 
+def duration_s(arguments: argparse.Namespace) -> float:
+    step_s = 0.2 + 15e-3 * arguments.layer_ms * arguments.layers / STAGES / 2
+    steps = 2 * (1 + SETTLED_STEPS) * (len(CONTENDERS) * arguments.repetitions + 2)
+    return len(arguments.widths) * (15 + steps * step_s)
+
+
 def run(arguments: argparse.Namespace) -> Result:
     """Measure what was asked for; call it before this process has threads."""
     check(arguments)

@@ -19,6 +19,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import asdict, dataclass
 from functools import partial
+from itertools import product
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -33,8 +34,19 @@ from elaswave.config import Config, from_mapping, load
 from elaswave.errors import BenchError, ConfigError
 from elaswave.faults.kinds import Kill
 from elaswave.faults.scenario import scenario_toml
-from elaswave.lab.bench import jobs, repair
-from elaswave.lab.bench.contenders import CONTENDERS, ELASWAVE, KEPT, LOOP, RESTART, SHARDED, TORCHFT, TORCHFT_TUNED
+from elaswave.lab.bench import jobs, repair, sizes
+from elaswave.lab.bench.contenders import (
+    CONTENDERS,
+    ELASWAVE,
+    KEPT,
+    LOOP,
+    PIPELINE,
+    RESTART,
+    SHARDED,
+    TORCHFT,
+    TORCHFT_TUNED,
+    TRAINER,
+)
 from elaswave.lab.bench.jobs import FaultKind, LoggedJob, Processes, RecoveryCost
 from elaswave.lab.bench.miniature import MiniJob, Starter
 from elaswave.lab.bench.repair import GRIDS
@@ -44,8 +56,11 @@ from elaswave.lab.bench.result import (
     Result,
     Target,
     at_least,
+    at_most,
     below,
     machine,
+    machine_text,
+    markdown_table,
     paired_ratios,
     spread,
     summary,
@@ -65,14 +80,15 @@ EXPLAINED = (
     "new one); where a worker joins, the longest pause that this has caused, which ends with that step. The stall is "
     "that less a healthy step: the median of the survivors' last ones before the fault. The cost is by how much that "
     "commit is later than after healthy steps only: the same, but without what was left of the step that was hit. Back"
-    " is the time from the fault to the first step of whoever took the place of the lost, or joined. To check a line, "
+    " is the time from the fault to the first step of whoever took the place of the lost, or joined. Lost is the cost "
+    "until then, and the limit the time to copy the failed worker's state once over loopback. To check a line, "
     "look for its two times in its folder, as with `grep -r TIME raw`: they are there digit by digit, the one as `t` "
     "in `fault.json`, beside the pids that were hit; the other as `t` of a `step_committed` among the events of "
     "the slot."
 )
 HEADER = (
     *("contender", "fault", "workers", "n", "fault at", "slot", "its next step at"),
-    *("MTTR s", "healthy step s", "stall s", "cost s", "back s", "events"),
+    *("MTTR s", "healthy step s", "stall s", "cost s", "back s", "lost s", "events"),
 )
 Growth = Mapping[int, dict[str, float]]  # by workers: seconds of phases, whose names end with "_s", and of repairs
 
@@ -88,63 +104,74 @@ class Row:
     raw: str  # folder of its events, beside the table; empty when nothing was run
     outcome: RecoveryCost | None  # None when `why` says why not
     why: str = ""
+    millions: float = 0.0  # of parameters, where the size was asked for
+    limit_s: float | None = None  # the time to copy the state of a worker of that size
+
+    @property
+    def case(self) -> str:
+        return case_name(self.blow, self.workers, self.millions)
 
     @property
     def name(self) -> str:
-        return f"{self.contender}, {self.blow}, {self.workers} workers, repetition {self.repetition}"
+        return f"{self.contender}, {self.case}, repetition {self.repetition}"
 
     def cells(self) -> list[str]:
         start = [self.contender, str(self.blow), str(self.workers), str(self.repetition)]
         outcome = self.outcome
         if outcome is None:
-            return [*start, "", "", "", "did not recover" if self.raw else "cannot", "", "", "", ""]
-        figures = (outcome.mttr_s, outcome.healthy_step_s, outcome.stall_s, outcome.cost_s, outcome.back_s)
+            return [*start, "", "", "", "did not recover" if self.raw else "cannot", "", "", "", "", ""]
+        figures = (
+            outcome.mttr_s,
+            outcome.healthy_step_s,
+            outcome.stall_s,
+            outcome.cost_s,
+            outcome.back_s,
+            outcome.lost_s,
+        )
         texts = ["" if seconds is None else f"{seconds:.3f}" for seconds in figures]
         return [*start, str(outcome.struck_t), str(outcome.slot), str(outcome.recovered_t), *texts]
 
 
+def case_name(blow: str, workers: int, millions: float = 0.0) -> str:
+    return f"{blow}, {workers} workers" + (f", {sizes.label(millions)}" if millions else "")
+
+
 def grouped(rows: Sequence[Row]) -> dict[str, dict[str, list[Row]]]:
-    """Fault and workers -> contender -> what that did."""
+    """Case -> contender -> what that did."""
     groups: dict[str, dict[str, list[Row]]] = {}
     for row in rows:
-        groups.setdefault(f"{row.blow}, {row.workers} workers", {}).setdefault(row.contender, []).append(row)
+        groups.setdefault(row.case, {}).setdefault(row.contender, []).append(row)
     return groups
 
 
 def report(rows: Sequence[Row], grown: Growth, on: Mapping[str, Any]) -> str:
     """Everything as Markdown; `grown`: how recoveries grow with the workers, where that was measured."""
-    load = "/".join(map(str, on["load_average"]))
-    where = f"{on['cpu']}, {on['cores']} cores, {on['memory_gib']} GiB, torch {on['torch']}, load {load} at the end."
-    parts = [f"# {TITLE}", where]
+    parts = [f"# {TITLE}", machine_text(on)]
     parts += [f"- {name}: {CONTENDERS[name].does}" for name in dict.fromkeys(row.contender for row in rows)]
     for title, contenders in grouped(rows).items():
         lines = []
         for name, its_rows in contenders.items():
             metrics = figures(its_rows)
             recovered = sum(row.outcome is not None for row in its_rows)
-            spreads = [metrics.get(f"{key}_s") for key in ("mttr", "stall", "cost", "back", *SEGMENTS)]
+            spreads = [metrics.get(f"{key}_s") for key in ("mttr", "stall", "cost", "back", "lost", "limit", *SEGMENTS)]
             lines.append(
                 [name, f"{recovered} of {len(its_rows)}", *(f"{of.median:.3f}" if of else "" for of in spreads)]
             )
-        header = ["medians", "recovered", "MTTR s", "stall s", "cost s", "back s", *SEGMENTS]
-        parts += [f"## {title}", _table(header, lines)]
+        header = ["medians", "recovered", "MTTR s", "stall s", "cost s", "back s", "lost s", "limit s", *SEGMENTS]
+        parts += [f"## {title}", markdown_table(header, lines)]
     lines = [[*row.cells(), row.raw and f"[{row.raw.removeprefix('raw/')}]({row.raw})"] for row in rows]
-    parts += ["## Every fault", EXPLAINED, _table(HEADER, lines)]
+    parts += ["## Every fault", EXPLAINED, markdown_table(HEADER, lines)]
     if failures := [f"- {row.name}: {row.why.splitlines()[0]}" for row in rows if row.why]:
         parts += ["## What did not recover, and why", *failures]
     if grown:
-        sizes = {str(workers): seconds for workers, seconds in grown.items()}
-        sizes |= {f"~{workers}": extrapolate(grown, workers) for workers in EXTRAPOLATED if len(grown) > 1}
-        header = ["workers", "MTTR s", *(part.removesuffix("_s").removesuffix(", s") for part in sizes[min(sizes)])]
+        by_size = {str(workers): seconds for workers, seconds in grown.items()}
+        by_size |= {f"~{workers}": extrapolate(grown, workers) for workers in EXTRAPOLATED if len(grown) > 1}
+        header = ["workers", "MTTR s", *(part.removesuffix("_s").removesuffix(", s") for part in by_size[min(by_size)])]
         parts += ["## By workers", GROWTH_EXPLAINED]
-        wholes = {name: sum(s for part, s in of.items() if part.endswith("_s")) for name, of in sizes.items()}
-        lines = [[name, *(f"{s:.3f}" for s in (wholes[name], *of.values()))] for name, of in sizes.items()]
-        parts.append(_table(header, lines))
+        wholes = {name: sum(s for part, s in of.items() if part.endswith("_s")) for name, of in by_size.items()}
+        lines = [[name, *(f"{s:.3f}" for s in (wholes[name], *of.values()))] for name, of in by_size.items()]
+        parts.append(markdown_table(header, lines))
     return "\n\n".join(parts) + "\n"
-
-
-def _table(header: Sequence[str], lines: Sequence[Sequence[str]]) -> str:
-    return "\n".join("| " + " | ".join(line) + " |" for line in (header, ["---"] * len(header), *lines))
 
 
 # How a recovery grows with the workers: measured with up to 32 real ones, and drawn out from there. All share the cores
@@ -163,13 +190,13 @@ GROWTH_EXPLAINED = (
 )
 
 
-def measure(config: Config, sizes: Sequence[int], folder: Path) -> Growth:
-    sizes = sorted(set(sizes))
-    PROGRESS.tell(f"repair of communication alone, {', '.join(map(str, sizes))} workers")
-    repairs = {size: repair.measure(size, REPAIRS, TIMEOUT_S) for size in sizes}  # forks, so before there are threads
+def measure(config: Config, counts: Sequence[int], folder: Path) -> Growth:
+    counts = sorted(set(counts))
+    PROGRESS.tell(f"repair of communication alone, {', '.join(map(str, counts))} workers")
+    repairs = {size: repair.measure(size, REPAIRS, TIMEOUT_S) for size in counts}  # forks, so before there are threads
     by_size = {}
     with closing(Starter()) as starter:
-        for size in sizes:
+        for size in counts:
             by_size[size] = _phases(starter, config, size, folder)
             for name in (repair.EDIT, repair.PARTIAL, repair.FULL):
                 by_size[size][f"{name}, s"] = median(repairs[size][name]["recovered_ms"]) / 1e3
@@ -206,10 +233,17 @@ def extrapolate(measured: Growth, workers: int) -> dict[str, float]:
 
 
 USUAL = (ELASWAVE, TORCHFT, TORCHFT_TUNED, RESTART)
+ENGINES = (LOOP, SHARDED, PIPELINE)
+BY_SIZE = (*ENGINES, TORCHFT_TUNED, RESTART)
+GOAL_MILLIONS = 100  # from this size on, the time lost has goals:
+LIMITS_GOAL = 2  # so many times the limit,
+FIXED_GOAL_S = 0.05  # and this; also
+TORCHFT_GOAL = 5  # tuned torchft loses so many times as much
+WARM_MILLIONS = 100  # parameters times steps before a fault
 PAGE_WIDTH = 260  # characters in a line of mttr.html
 RECOVER_TIMEOUT_S = 120.0
 STEPS = 1_000_000
-METRICS = ("mttr_s", "stall_s", "cost_s", "healthy_step_s", "back_s")
+METRICS = ("mttr_s", "stall_s", "cost_s", "healthy_step_s", "back_s", "lost_s")
 SEED = 7
 
 
@@ -217,8 +251,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
     add("--workers", type=int, nargs="+", default=[4], help="worker processes, such as 4 8 16 (default 4)")
     add("--repetitions", type=int_at_least(1), default=3, help="of every fault and contender, in turns (default 3)")
-    about = f"some of: {', '.join(CONTENDERS)} (default: the first, torchft and torchrun restart)"
-    add("--contenders", nargs="+", choices=list(CONTENDERS), default=USUAL, metavar="NAME", help=about)
+    about = f"some of: {'; '.join(CONTENDERS)} (default: {'; '.join(USUAL)}. With --sizes: {'; '.join(BY_SIZE)})"
+    add("--contenders", nargs="+", choices=list(CONTENDERS), metavar="NAME", help=about)
+    sizes.add_option(parser)
     about = f"some of: {', '.join(FaultKind)} (default: kill)"
     add("--faults", nargs="+", choices=list(map(str, FaultKind)), default=["kill"], metavar="FAULT", help=about)
     add("--growth", type=int, nargs="*", default=[], metavar="N", help="also by workers, up to 32")
@@ -227,17 +262,26 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--checkpoint-steps", type=int, default=1, help="steps between the restarts' checkpoints (default 1)")
 
 
+def duration_s(arguments: argparse.Namespace) -> float:
+    jobs_s = sum(12 + 0.35 * millions for millions in arguments.sizes or [0]) * sum(arguments.workers) / 4
+    return jobs_s * len(_named(arguments)) * len(arguments.faults) * arguments.repetitions + 3 * sum(arguments.growth)
+
+
+def _named(arguments: argparse.Namespace) -> list[str]:
+    return list(arguments.contenders or (BY_SIZE if arguments.sizes else USUAL))
+
+
 def run(arguments: argparse.Namespace) -> Result:
+    arguments.contenders = _named(arguments)
     check(arguments)
     config = workload(arguments.config, max(arguments.workers))
     folder = Path(arguments.folder or f"runs/{run_folder.utc_stamp(SYSTEM.wall())}-mttr")
     rows: list[Row] = []
     PROGRESS.so_far = partial(_result, arguments, config, rows, {}, folder)
-    for blow in map(FaultKind, arguments.faults):
-        for workers in arguments.workers:
-            for row in _rounds(config, arguments, blow, workers, folder):
-                rows.append(row)
-                _write(folder, rows, {})  # so that whoever stops the bench has what was measured
+    for blow, workers, millions in product(arguments.faults, arguments.workers, arguments.sizes or [0.0]):
+        for row in _rounds(config, arguments, FaultKind(blow), workers, millions, folder):
+            rows.append(row)
+            _write(folder, rows, {})  # so that whoever stops the bench has what was measured
     if not any(row.outcome is not None for row in rows):
         raise BenchError("\n".join(f"{row.name}: {row.why}" for row in rows))
     grown = measure(config, arguments.growth, folder / "growth") if arguments.growth else {}
@@ -252,6 +296,7 @@ def _result(arguments: argparse.Namespace, config: Config, rows: Sequence[Row], 
         config={
             "workers": arguments.workers,
             "faults": arguments.faults,
+            "sizes": arguments.sizes,
             "repetitions": arguments.repetitions,
             "checkpoint_steps": arguments.checkpoint_steps,
             "training": config.training.model_dump(mode="json"),
@@ -268,19 +313,37 @@ def _result(arguments: argparse.Namespace, config: Config, rows: Sequence[Row], 
     groups = grouped(rows)
     for title, contenders in groups.items():
         for name, its_rows in contenders.items():
-            label = f"{name}, {title}" if len(groups) > 1 else name
+            label = f"{name}, {title}" if len(groups) > 1 or arguments.sizes else name
             if metrics := figures(its_rows):
                 result.contenders[label] = metrics
             home = beside if (beside := CONTENDERS[name].beside) in contenders else ELASWAVE
             if name == home or home not in contenders:
                 continue
             for metric in ("mttr_s", "stall_s"):
-                sides = [[getattr(row.outcome, metric, None) for row in side] for side in (its_rows, contenders[home])]
-                if len(sides[0]) == len(sides[1]) and (pairs := paired_ratios(*sides)):
+                if pairs := _ratios(its_rows, contenders[home], metric):
                     result.ratios[f"{label} / {home}, {metric}"] = spread(pairs)
+        result.targets += _targets_by_size(title, contenders)
     result.contenders |= summary({f"{workers} workers in miniature": parts for workers, parts in grown.items()})
     result.targets += targets_of(result, min(arguments.workers))
     return result
+
+
+def _ratios(above: Sequence[Row], below: Sequence[Row], metric: str) -> list[float]:
+    sides = [[getattr(row.outcome, metric, None) for row in side] for side in (above, below)]
+    return paired_ratios(*sides) if len(above) == len(below) else []
+
+
+def _targets_by_size(case: str, contenders: Mapping[str, Sequence[Row]]) -> Iterator[Target]:
+    rival = figures(contenders.get(TORCHFT_TUNED, ())).get("lost_s")
+    for name, rows in contenders.items():
+        metrics = figures(rows)
+        if name in ENGINES and rows[0].millions >= GOAL_MILLIONS and "lost_s" in metrics:
+            lost = metrics["lost_s"]
+            most_s = round(LIMITS_GOAL * metrics["limit_s"].median + FIXED_GOAL_S, 3)
+            yield at_most(f"{name}, {case}: time lost, beside the limit, s", lost, most_s)
+            if rival:
+                most_s = round(rival.median / TORCHFT_GOAL, 3)
+                yield at_most(f"{name}, {case}: time lost, beside {TORCHFT_TUNED}, s", lost, most_s)
 
 
 def _write(folder: Path, rows: Sequence[Row], grown: Growth) -> None:
@@ -294,25 +357,35 @@ def _write(folder: Path, rows: Sequence[Row], grown: Growth) -> None:
 
 
 def _rounds(
-    config: Config, arguments: argparse.Namespace, blow: FaultKind, workers: int, folder: Path
+    config: Config, arguments: argparse.Namespace, blow: FaultKind, workers: int, millions: float, folder: Path
 ) -> Iterator[Row]:
-    names = list(arguments.contenders)
+    names = arguments.contenders
+    case = case_name(blow, workers, millions)
+    config = sizes.sized(config, millions, workers) if millions else config
+    too_large = sizes.lack_of_memory(millions, workers)
+    size = f"-{sizes.label(millions)}" if millions else ""
     for repetition in range(arguments.repetitions):
         first = repetition % len(names)
         for name in names[first:] + names[:first]:
-            raw = folder / "raw" / f"{name.replace(' ', '-')}-{blow}-{workers}-{repetition}"
-            PROGRESS.tell(f"{blow}, {workers} workers, repetition {repetition + 1} of {arguments.repetitions}: {name}")
-            outcome = None
-            cannot = CONTENDERS[name].cannot.get(blow, "")
+            raw = folder / "raw" / f"{name.replace(' ', '-')}-{blow}-{workers}{size}-{repetition}"
+            PROGRESS.tell(f"{case}, repetition {repetition + 1} of {arguments.repetitions}: {name}")
+            contender = CONTENDERS[name]
+            outcome = limit_s = None
+            cannot = contender.cannot.get(blow, too_large)
             why = cannot
             if not cannot:
                 try:
-                    job = CONTENDERS[name].make(config, workers, arguments.checkpoint_steps)
+                    job = contender.make(config, workers, arguments.checkpoint_steps)
+                    if millions:
+                        steps = max(jobs.FEWEST_WARM_STEPS, round(WARM_MILLIONS / millions))
+                        job.warm_steps = min(job.warm_steps, steps)
+                        limit_s = sizes.copy_s(round(contender.state_bytes(workers) * sizes.parameters(config)))
                     outcome = once(job, workers, blow, repetition, raw)
                 except BenchError as error:
                     why = str(error)
-            row = {"contender": name, "blow": blow, "workers": workers, "repetition": repetition}
-            yield Row(**row, raw="" if cannot else str(raw.relative_to(folder)), outcome=outcome, why=why)
+            row = {"contender": name, "blow": blow, "workers": workers, "repetition": repetition, "millions": millions}
+            events = "" if cannot else str(raw.relative_to(folder))
+            yield Row(**row, raw=events, outcome=outcome, why=why, limit_s=limit_s)
 
 
 def once(job: LoggedJob, workers: int, blow: FaultKind, repetition: int, raw: Path) -> RecoveryCost:
@@ -366,6 +439,8 @@ def check(arguments: argparse.Namespace) -> None:
         raise ConfigError("--workers", least, "give at least 2: one is killed")
     if "two" in arguments.faults and least < 3:
         raise ConfigError("--workers", least, "give at least 3: two are killed")
+    if arguments.sizes and arguments.config:
+        raise ConfigError("--config", arguments.config, "names a model, and so does --sizes: leave one of them out")
     if arguments.checkpoint_steps < 1:
         raise ConfigError("--checkpoint-steps", arguments.checkpoint_steps, "give at least 1")
     for size in arguments.growth:
@@ -385,13 +460,14 @@ def figures(rows: Sequence[Row]) -> Metrics:
     values = {metric: [v for outcome in outcomes if (v := getattr(outcome, metric)) is not None] for metric in METRICS}
     if not outcomes:
         return {}
+    values["limit_s"] = [row.limit_s for row in rows if row.limit_s is not None]
     for phase in outcomes[0].phases_s:
         values[f"{phase}_s"] = [outcome.phases_s[phase] for outcome in outcomes]
     return {metric: spread(each) for metric, each in values.items() if each}
 
 
 def targets_of(result: Result, workers: int) -> Iterator[Target]:
-    several = f", {FaultKind.KILL}, {workers} workers"
+    several = f", {case_name(FaultKind.KILL, workers)}"
     suffix = several if any(name.endswith(several) for name in result.contenders) else ""
     cost_s, back_s = (0.1, 0.2) if workers <= 4 else (0.3, 0.5)
     goals: list[tuple[str, str, str, float]] = []
@@ -400,6 +476,7 @@ def targets_of(result: Result, workers: int) -> Iterator[Target]:
         goals.append((name, "cost of a kill beyond healthy steps", "cost_s", cost_s))
         goals.append((name, "replacement from a warm spare back in", "back_s", 0.5 if name == LOOP else back_s))
     goals += [(SHARDED, "stall of the survivors", "stall_s", 0.3), (KEPT, "first new step", "mttr_s", 3.0)]
+    goals.append((TRAINER, "replacement from a warm spare back in", "back_s", 3.0))
     for name, title, metric, most in goals:
         if measured := result.contenders.get(name + suffix, {}).get(metric):
             yield below(f"{name}: {title}, s", measured, most)

@@ -86,6 +86,10 @@ def _speed(word: str) -> float:
     return value if 0 < value < 1 else parse_amount(word)
 
 
+def duration_s(arguments: argparse.Namespace) -> float:
+    return 60 * (1 if arguments.model else len(STANDARD)) * (10 if arguments.all_layers else 1)
+
+
 def run(arguments: argparse.Namespace) -> Result:
     speeds = Speeds(**{speed.name: getattr(arguments, speed.name) for speed in fields(Speeds)})
     setups = [_setup_of(arguments)] if arguments.model else [replace(job, copies=arguments.copies) for job in STANDARD]

@@ -112,6 +112,12 @@ def _named(contender: str) -> str:
     return contender.replace(FORMERLY, TUNED, 1) if contender.startswith(FORMERLY) else contender
 
 
+def duration_s(arguments: argparse.Namespace) -> float:
+    names = arguments.contenders or (IN_PARTS if arguments.parts else USUAL)
+    steps = 1 + arguments.repetitions * (arguments.steps + 1)
+    return sum(3 + steps * (4 if name.endswith(fine_tuning.MODELS) else 0.7) for name in names)
+
+
 def run(arguments: argparse.Namespace) -> Result:
     base = workload(arguments.config)
     if base.micro_batches % arguments.workers:

@@ -15,18 +15,35 @@ from elaswave.config import Config, Model
 from elaswave.engines.layers.models.transformer import LayerSpec
 
 HEADS = 4
+HALF_SPEED = signal.SIGRTMIN + 1
+
+
+class Device:
+    """What a worker's layers wait for. Its slowdowns are factors of their time."""
+
+    def __init__(self) -> None:
+        self.clock_slowdown = 1.0
+        self.straggler_slowdown = 1.0
+
+    def sleep_until_done(self, began_s: float, work_s: float) -> None:
+        left_s = began_s + work_s * self.clock_slowdown * self.straggler_slowdown - time.monotonic()
+        if left_s > 0:
+            time.sleep(left_s)
+
+
+DEVICE = Device()  # of this process
 
 
 class Blocks:
     """Attention and a feed-forward network per layer; each position predicts the next vector.
 
     A layer has 12 * width^2 parameters, without biases, so that its shards can be equal. Its forward takes `layer_s` at
-    least, and its backward twice that.
+    least, and its backward pass `backward` times that.
     """
 
-    def __init__(self, layers: int, width: int, layer_s: float) -> None:
+    def __init__(self, layers: int, width: int, layer_s: float, backward: int = 2) -> None:
         self._layers = layers
-        self._make = partial(PacedBlock, width, layer_s)
+        self._make = partial(PacedBlock, width, layer_s, backward)
 
     def layers(self) -> list[LayerSpec]:
         """(batch, sequence, width) -> the same."""
@@ -55,9 +72,10 @@ class Vectors:
 
 
 class PacedBlock(nn.Module):
-    def __init__(self, width: int, layer_s: float) -> None:
+    def __init__(self, width: int, layer_s: float, backward: int = 2) -> None:
         super().__init__()
         self._layer_s = layer_s
+        self._backward = backward
         self.attend = nn.Linear(width, 3 * width, bias=False)
         self.project = nn.Linear(width, width, bias=False)
         self.widen = nn.Linear(width, 4 * width, bias=False)
@@ -65,7 +83,7 @@ class PacedBlock(nn.Module):
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:  # (batch, sequence, width) -> the same
         clock = _Clock(self._layer_s)
-        x = _Border.apply(x, clock.begin, partial(clock.end, 2))
+        x = _Border.apply(x, clock.begin, partial(clock.end, self._backward))
         batch, sequence, width = x.shape
         query, key, value = (
             part.view(batch, sequence, HEADS, width // HEADS).transpose(1, 2)
@@ -87,9 +105,7 @@ class _Clock:
 
     def end(self, times: int) -> None:
         """Sleep until the pass has taken so many times what a forward takes."""
-        left_s = self._began_s + times * self._layer_s - time.monotonic()
-        if left_s > 0:
-            time.sleep(left_s)
+        DEVICE.sleep_until_done(self._began_s, times * self._layer_s)
 
 
 class _Border(torch.autograd.Function):
@@ -113,16 +129,25 @@ class _Border(torch.autograd.Function):
 
 WIDTH = 64
 SEQUENCE_LENGTH = 8
+LAYER_S = 0.01
 
 
 class Sleepy(Blocks):
     def __init__(self, config: Model) -> None:
-        super().__init__(config.layers, WIDTH, 0.01)
+        super().__init__(config.layers, WIDTH, LAYER_S)
 
 
 class Awake(Blocks):
     def __init__(self, config: Model) -> None:
         super().__init__(config.layers, WIDTH, 0.0)
+
+
+class OnDevice(Blocks):
+    """What the jobs of `elaswave bench throughput` train. The signal `HALF_SPEED` makes a straggler of its worker."""
+
+    def __init__(self, config: Model, *, backward: int = 2) -> None:
+        super().__init__(config.layers, WIDTH, LAYER_S, backward)
+        signal.signal(HALF_SPEED, lambda number, frame: setattr(DEVICE, "straggler_slowdown", 2.0))
 
 
 class Numbers(Vectors):

@@ -69,6 +69,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--repetitions", type=int_at_least(1), default=25, help="plans of every grid, in turns (default 25)")
 
 
+def duration_s(arguments: argparse.Namespace) -> float:
+    return 10 + arguments.repetitions
+
+
 def run(arguments: argparse.Namespace) -> Result:
     PROGRESS.tell("balance of the plans")
     balances = {str(grid): balance(grid) for grid in GRIDS}

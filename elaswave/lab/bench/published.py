@@ -180,6 +180,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     """There are none: everything that is simulated is published or told."""
 
 
+def duration_s(arguments: argparse.Namespace) -> float:
+    return 60
+
+
 def run(arguments: argparse.Namespace) -> Result:
     result = Result(bench="published", config={})
     PROGRESS.so_far = lambda: result

@@ -33,6 +33,7 @@ EDIT = "edit"
 EDIT_TCP = "edit over TCP"
 PARTIAL = "partial rebuild (new_group)"
 PARTIAL_BARE = "partial rebuild (bare ProcessGroupGloo)"
+BEST_PARTIAL = "faster partial rebuild"
 FULL = "full rebuild"
 FULL_LAZY = "full rebuild (TORCH_GLOO_LAZY_INIT=1)"
 CONTENDERS = (EDIT, EDIT_TCP, PARTIAL, PARTIAL_BARE, FULL, FULL_LAZY)
@@ -240,7 +241,7 @@ def ratio(above: Sequence[float], below: Sequence[float]) -> Spread:
 def ratios_of(measured: Measured, size: int) -> dict[str, Spread]:
     """Ratios to the edit, by what repairing the groups takes, and by what it takes until every group was used."""
     repaired = {name: measured[name]["recovered_ms"] for name in CONTENDERS}
-    repaired["faster partial rebuild"] = list(map(min, repaired[PARTIAL], repaired[PARTIAL_BARE]))
+    repaired[BEST_PARTIAL] = list(map(min, repaired[PARTIAL], repaired[PARTIAL_BARE]))
     ratios = {f"{n} / {EDIT}, {size} ranks": ratio(of, repaired[EDIT]) for n, of in repaired.items() if n != EDIT}
     used = {name: measured[name]["every_group_used_ms"] for name in (EDIT, FULL, FULL_LAZY)}
     for name in (FULL, FULL_LAZY):
@@ -251,7 +252,7 @@ def ratios_of(measured: Measured, size: int) -> dict[str, Spread]:
 def targets_of(result: Result, sizes: Sequence[int]) -> list[Target]:
     targets = []
     for size in (size for size in sizes if size >= 16):
-        for name, goal in ((FULL, 82), ("faster partial rebuild", 3.6)):
+        for name, goal in ((FULL, 82), (BEST_PARTIAL, 3.6)):
             beside = f"{name} / {EDIT}, {size} ranks"
             targets.append(at_least(beside, result.ratios[beside], goal))
     if 32 in sizes:

@@ -94,6 +94,7 @@ at_least = partial(_target, ">=", operator.ge)
 at_most = partial(_target, "<=", operator.le)
 below = partial(_target, "<", operator.lt)
 HOLDS = "holds"
+STOPPED = "stopped by"  # begins a note of a result that is incomplete
 
 
 def holds(name: str, is_true: bool) -> Target:
@@ -105,6 +106,7 @@ class Result:
     """What one bench measured; it may be filled bit by bit."""
 
     bench: str
+    command: str = ""  # that has measured this
     config: dict[str, Any]
     contenders: dict[str, Metrics] = field(default_factory=dict)  # name -> metric, with its unit as a suffix -> spread
     ratios: dict[str, Spread] = field(default_factory=dict)
@@ -125,6 +127,15 @@ def machine() -> dict[str, Any]:
         "torch": version("torch"),
         "load_average": [round(value, 2) for value in os.getloadavg()],
     }
+
+
+def machine_text(on: Mapping[str, Any]) -> str:
+    load = "/".join(map(str, on["load_average"]))
+    return f"{on['cpu']}, {on['cores']} cores, {on['memory_gib']} GiB, torch {on['torch']}, load {load}."
+
+
+def markdown_table(header: Sequence[str], lines: Sequence[Sequence[str]]) -> str:
+    return "\n".join("| " + " | ".join(line) + " |" for line in (header, ["---"] * len(header), *lines))
 
 
 def as_json(result: Result, on: Mapping[str, Any]) -> str:

@@ -1,18 +1,25 @@
 """What it costs per step to keep copies of the optimizer state on neighbours: both modes, one copy and two."""
 
 import argparse
+import operator
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
 from elaswave.cli.arguments import int_at_least
 from elaswave.config import Config, SnapshotMode, from_mapping, load
 from elaswave.engines.selection import layers_of
+from elaswave.errors import ConfigError
+from elaswave.lab.bench import sizes
 from elaswave.lab.bench.result import Measured, Result, at_most, paired_ratios, spread, summary
 from elaswave.lab.bench.trainers import LayersTrainer, node_service
 from elaswave.lab.bench.turns import Contender, take_turns
 
 NONE = "no copies"
+DEFAULT = "state, 2 copies"
 GOAL = 1.02
+TIMES = ("step_ms", "cpu_per_worker_ms")
+SENT = "sent_per_worker_mib: payload of the snapshots that one worker sends per step"
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -21,27 +28,71 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--repetitions", type=int_at_least(1), default=60, help="blocks of every job, in turns (default 60)")
     add("--steps", type=int_at_least(1), default=4, help="steps per block (default 4)")
     add("--config", metavar="FILE", help="what to train (default: a GPT of 4 layers of width 128)")
+    sizes.add_option(parser)
+
+
+def duration_s(arguments: argparse.Namespace) -> float:
+    steps = arguments.repetitions * (arguments.steps + 1) + 3
+    return sum(3 + 2 * steps * (0.02 + 0.012 * millions) for millions in arguments.sizes) or 5 + steps * 1.5
 
 
 def run(arguments: argparse.Namespace) -> Result:
+    if arguments.sizes and arguments.config:
+        raise ConfigError("--config", arguments.config, "names a model, and so does --sizes: leave one of them out")
     base = load(arguments.config) if arguments.config else from_mapping({})
+    if arguments.sizes:
+        return _by_size(arguments, base)
     result = partial(_result, arguments, base)
+    return result(_measure(arguments, contenders(base), result))
+
+
+def _measure(
+    arguments: argparse.Namespace, configs: Mapping[str, Config], result: Callable[[Measured], Result]
+) -> Measured:
     jobs = {
         name: Contender(
             service=partial(node_service, f"snapshot-{name}", config, arguments.workers),
             start=lambda worker, config=config: Sender(config),
         )
-        for name, config in contenders(base).items()
+        for name, config in configs.items()
     }
     size = {"workers": arguments.workers, "steps": arguments.steps, "repetitions": arguments.repetitions}
-    return result(take_turns(jobs, **size, result=result))
+    return take_turns(jobs, **size, result=result)
+
+
+def _by_size(arguments: argparse.Namespace, base: Config) -> Result:
+    """The default beside no snapshots. These steps have few tokens, so differences count, and not ratios."""
+    config = {name: getattr(arguments, name) for name in ("workers", "repetitions", "sizes")}
+    about = "added_*: by the snapshots to a step; it doesn't depend on the tokens of a step, of which these have few"
+    result = Result(bench="snapshot", config=config, notes=[about, SENT])
+
+    def add(label: str, measured: Measured) -> Result:
+        if measured.keys() != {NONE, DEFAULT}:
+            return result
+        added = {
+            f"added_{metric}": list(map(operator.sub, measured[DEFAULT][metric], measured[NONE][metric]))
+            for metric in TIMES
+        }
+        both = {f"{NONE}, {label}": measured[NONE], f"{DEFAULT}, {label}": {**measured[DEFAULT], **added}}
+        result.contenders |= summary(both)
+        return result
+
+    for millions in arguments.sizes:
+        label = sizes.label(millions)
+        if why := sizes.lack_of_memory(millions, 2 * arguments.workers):
+            result.notes.append(f"left out: {label}, which {why}")
+            continue
+        configs = contenders(sizes.sized(base, millions, arguments.workers))
+        pair = {name: configs[name] for name in (NONE, DEFAULT)}
+        add(label, _measure(arguments, pair, partial(add, label)))
+    return result
 
 
 def _result(arguments: argparse.Namespace, base: Config, measured: Measured) -> Result:
     ratios = {
         f"{name} / {NONE}, {metric}": spread(paired_ratios(metrics[metric], measured[NONE][metric]))
         for name, metrics in measured.items()
-        for metric in ("step_ms", "cpu_per_worker_ms")
+        for metric in TIMES
         if name != NONE
     }
     return Result(
@@ -56,7 +107,7 @@ def _result(arguments: argparse.Namespace, base: Config, measured: Measured) -> 
         contenders=summary(measured),
         ratios=ratios,
         targets=[at_most(name, ratio, GOAL) for name, ratio in ratios.items() if name.endswith("step_ms")],
-        notes=["sent_per_worker_mib: payload of the copies that one worker sends per step"],
+        notes=[SENT],
     )
 
 

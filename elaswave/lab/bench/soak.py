@@ -79,6 +79,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--runs", default="runs", metavar="FOLDER", help="where to make the run folder (default runs)")
 
 
+def duration_s(arguments: argparse.Namespace) -> float:
+    return 30 + 75 * arguments.minutes
+
+
 def run(arguments: argparse.Namespace) -> Result:
     if arguments.minutes <= 0:
         raise ConfigError("--minutes", arguments.minutes, "give more than 0")

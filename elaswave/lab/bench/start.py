@@ -70,6 +70,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--repetitions", type=int_at_least(1), default=5, help="starts of each contender, in turns (default 5)")
 
 
+def duration_s(arguments: argparse.Namespace) -> float:
+    return 4 * arguments.workers * arguments.repetitions
+
+
 def run(arguments: argparse.Namespace) -> Result:
     measured: dict[str, dict[str, list[float]]] = {name: {"first_step_s": []} for name in commands(arguments.workers)}
     PROGRESS.so_far = partial(_result, arguments, measured)

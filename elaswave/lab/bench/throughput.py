@@ -1,10 +1,13 @@
 """What throughput is left when ranks are lost for good: every policy, against what survivors could do at best.
 
-Figures are of a virtual clock, without messages, updates or the recovery itself: they say how good the plans are.
+Simulated figures are of a virtual clock, without messages, updates or the recovery itself: they say how good the plans
+are. With `--jobs`, whole jobs are timed instead.
 """
 
 import argparse
-from collections.abc import Iterator, Mapping
+import importlib.util
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing
 from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING
 
@@ -53,6 +56,8 @@ PACED = tuple(replace(case, grid=replace(case.grid, micro_batches=case.grid.micr
 UNIT_S = 0.024  # a layer's forward: so long that what messages and waking up cost is little beside it, on two cores too
 MACHINE = Overheads(message=0.1, update=1.0)  # what messages and updates take there, in units of a layer's forward
 DEVIATION_GOAL = 0.03
+JOB_GRIDS = {"2x6": PACED[1].grid, "4x1": Grid(replicas=4, stages=1, layers=4, micro_batches=24)}
+JOB_GOAL = 0.9
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -61,10 +66,62 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--no-emulation", action="store_true", help="only what is simulated")
     add("--no-pacing", action="store_true", help="no check of the virtual against a wall clock")
     add("--schedule", choices=[str(each) for each in Schedule], default=str(Schedule.SPLIT))
+    about = f"time real jobs instead, of replicas x stages: some of {', '.join(JOB_GRIDS)}"
+    add("--jobs", nargs="+", choices=JOB_GRIDS, default=[], metavar="GRID", help=about)
+
+
+def duration_s(arguments: argparse.Namespace) -> float:
+    if arguments.jobs:
+        return sum(220 if JOB_GRIDS[name].stages > 1 else 70 for name in arguments.jobs)
+    return 30 + 30 * (not arguments.no_emulation) + 240 * (not arguments.no_pacing)
 
 
 def run(arguments: argparse.Namespace) -> Result:
     schedule = Schedule(arguments.schedule)
+    return time_jobs(arguments.jobs, schedule) if arguments.jobs else simulate(arguments, schedule)
+
+
+def time_jobs(grids: Sequence[str], schedule: Schedule) -> Result:
+    from elaswave.lab.bench import paced
+    from elaswave.lab.bench import throughput_jobs as jobs
+    from elaswave.lab.bench.miniature import Starter
+
+    result = Result(
+        bench="throughput",
+        config={"schedule": str(schedule), "layer_s": paced.LAYER_S, "grids": {n: asdict(JOB_GRIDS[n]) for n in grids}},
+        notes=[
+            f"real jobs whose layers sleep: {1e3 * paced.LAYER_S:g} ms in a forward pass, twice that in backward",
+            "share_of_bound: micro-batches per second over those of the same job when healthy, per healthy worker",
+            f"one worker becomes slow, then fails for good; then {jobs.JOINERS} workers join",
+            "DVFS: the simulated clocks set the pace of the layers, and may rise by a tenth",
+            "policies: our versions of these systems' plans, on our engine. torchft: its own code; its batch varies",
+        ],
+    )
+    PROGRESS.so_far = lambda: result
+    with closing(Starter(paced.__name__)) as starter:
+        for name in grids:
+            grid = JOB_GRIDS[name]
+            rivals = (jobs.TORCHFT_POLICY, jobs.RECYCLE_POLICY, jobs.WITH_DVFS) if grid.stages > 1 else (jobs.TORCHFT,)
+            capacities = jobs.capacities(grid.ranks)
+            ours: Mapping[str, float] = {}
+            for contender in (OURS, *rivals):
+                if contender == jobs.TORCHFT and importlib.util.find_spec("torchft") is None:
+                    result.notes.append("left out: torchft, which is not installed: pip install -e .[bench]")
+                    continue
+                rates = jobs.measure(contender, grid, schedule, starter)
+                ours = ours or rates
+                for phase, rate in rates.items():
+                    share = rate / rates[jobs.HEALTHY] * grid.ranks / capacities[phase]
+                    figures = {"micro_batches_per_s": rate, "share_of_bound": share}
+                    result.contenders |= summary({f"{contender}, {name}, {phase}": figures})
+                    if contender != OURS:
+                        result.ratios[f"{OURS} / {contender}, {name}, {phase}"] = spread(ours[phase] / rate)
+                    elif phase != jobs.HEALTHY:
+                        result.targets.append(at_least(f"share of the bound, {name}, {phase}", share, JOB_GOAL))
+    return result
+
+
+def simulate(arguments: argparse.Namespace, schedule: Schedule) -> Result:
     result = Result(
         bench="throughput",
         config={

@@ -63,9 +63,8 @@ class Worker:
         self.workload = FineTuning(config, options["pretrained"]) if "pretrained" in options else Workload(config)
         self.folder = Path(options["folder"])
         self.rank = int(options.get("rank", os.environ.get("RANK", "0")))
-        self.micro_batches = self.workload.share(
-            self.rank, int(options.get("world", os.environ.get("WORLD_SIZE", "1")))
-        )
+        world = int(options.get("world", os.environ.get("WORLD_SIZE", "1")))
+        self.micro_batches = self.workload.share(self.rank % world, world)  # one that joins gets as many as the others
         self.timeout = timedelta(milliseconds=options.get("timeout_ms", 0))
         self.every_steps = options.get("every_steps", 1)
         self._sink = JsonlSink(self.folder, node_id=f"slot-{self.rank}")
@@ -145,6 +144,23 @@ def loop(worker: Worker, *, sharded: bool = False) -> None:
             for (number,) in step:
                 workload.loss(model, step.number, int(number)).backward()
             optimizer.step()
+
+
+def trainer(worker: Worker) -> None:
+    """The Trainer of transformers fine-tunes all weights of a pretrained model."""
+    from transformers import AutoModelForCausalLM, TrainingArguments
+
+    import elaswave as ew
+    from elaswave.integrations.transformers import Trainer
+    from elaswave.lab.bench.deviation_pretrained import REPOSITORY, english_batches
+
+    config = worker.workload.config
+    with ew.join(config) as job:
+        model = AutoModelForCausalLM.from_pretrained(REPOSITORY)
+        data = [{"input_ids": ids, "labels": ids} for batch in english_batches() for ids in batch]
+        quiet = {"save_strategy": "no", "report_to": [], "disable_tqdm": True}
+        arguments = TrainingArguments("out", per_device_train_batch_size=2, max_steps=config.training.steps, **quiet)
+        Trainer(model, arguments, train_dataset=data, job=job).train()
 
 
 def restart(worker: Worker) -> None:
@@ -268,6 +284,7 @@ WORKERS: Mapping[str, Callable[[Worker], None]] = {
     "restart": restart,
     "sharded": partial(loop, sharded=True),
     "torchft": torchft,
+    "trainer": trainer,
 }
 
 

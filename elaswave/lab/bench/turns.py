@@ -49,8 +49,8 @@ def take_turns(
     """Let every contender compute a block of steps in every repetition; call it before this process has threads.
 
     `steps` are per block, after `WARM_UP_STEPS` that are not counted. `result` makes figures if the bench is stopped
-    early. Returns `step_ms` of the slowest worker, `cpu_per_worker_ms` of a step, and the mean over workers of what
-    else they tell. Raises BenchError, which names the contender that failed.
+    early, of the contenders that have had a turn. Returns `step_ms` of the slowest worker, `cpu_per_worker_ms` of a
+    step, and the mean over workers of what else they tell. Raises BenchError, which names the contender that failed.
     """
     from elaswave.launch.late_compiler import import_compiler
 
@@ -67,7 +67,7 @@ def take_turns(
             done = sum(len(of["step_ms"]) for of in measured.values() if of)
             PROGRESS.tell(f"{done} of {repetitions * len(names)} blocks of steps")
 
-    PROGRESS.so_far = None if result is None else lambda: result(complete(measured))
+    PROGRESS.so_far = None if result is None else partial(_so_far, result, measured)
     PROGRESS.tell(f"starting {', '.join(names)}")
     with ExitStack() as services:
         environments = [services.enter_context(contender.service()) for contender in contenders.values()]
@@ -84,6 +84,11 @@ def take_turns(
 
         run_ranks(workers * len(names), body, timeout_s, heard)
     return complete(measured)
+
+
+def _so_far(result: Callable[[Measured], Result], measured: Measured) -> Result:
+    begun = {name: metrics for name, metrics in measured.items() if metrics}
+    return result(complete(begun) if begun else {})
 
 
 def _compute(me: Rank, start: Callable[[], TurnTaker], turn: int, turns: int, steps: int, repetitions: int) -> None:

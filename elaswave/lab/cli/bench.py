@@ -3,6 +3,7 @@
 import argparse
 import importlib
 import os
+import shlex
 import signal
 import sys
 import textwrap
@@ -10,6 +11,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from elaswave.base.formatting import time_left
 from elaswave.base.spelling import did_you_mean
 from elaswave.cli.arguments import Parser
 from elaswave.errors import ConfigError
@@ -28,6 +30,7 @@ BENCHES = {
     "mttr": "time from a SIGKILL to the survivors' next step, compared with torchft and a torchrun restart",
     "native": "a healthy step on GPUs beside plain FSDP2 and DDP, recorded and played back without a GPU",
     "overhead": "a healthy step, compared with DDP, ZeRO optimizers and a 1F1B pipeline without fault tolerance",
+    "paper": "the claims of the paper's abstract beside our figures, as one page; runs the benchmarks that it needs",
     "planner": "planning time and load balance for up to a million workers",
     "published": "published results of other systems, compared with the simulator's, and why they differ",
     "snapshot": "cost per step of the snapshots of optimizer state on neighbours",
@@ -38,8 +41,8 @@ BENCHES = {
 WIDTH = 160
 STOPPING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 EPILOG = """\
-Lines on stderr say how far it is. Ctrl-C or SIGTERM ends it, and what it has
-measured until then is printed."""
+Lines on stderr say how long it will take, and how far it is. Ctrl-C or SIGTERM
+ends it, and what it has measured until then is printed."""
 
 
 class Stopped(KeyboardInterrupt):
@@ -61,6 +64,7 @@ def run(argv: Sequence[str]) -> int:
     on = machine()
     stopped_by = None
     PROGRESS.begin(sys.stderr)
+    PROGRESS.tell(f"this takes about {time_left(bench.duration_s(options))} on two idle cores")
     before = {number: signal.signal(number, _stop) for number in STOPPING}
     try:
         result = bench.run(options)
@@ -74,7 +78,8 @@ def run(argv: Sequence[str]) -> int:
     if result is None:
         print("elaswave: stopped too early for any figures", file=sys.stderr)
     elif options.json:
-        print(as_json(result, on), flush=True)
+        command = shlex.join(["elaswave", "bench", *(word for word in argv if word != "--json")])
+        print(as_json(replace(result, command=command), on), flush=True)
     else:
         Console(width=None if sys.stdout.isatty() else WIDTH).print(as_table(result))
     return 0 if stopped_by is None else 128 + stopped_by
@@ -82,12 +87,14 @@ def run(argv: Sequence[str]) -> int:
 
 def _so_far(make: "Callable[[], Result] | None", name: str) -> "Result | None":
     """What was measured until a signal of this name; None when that is too little for the bench's figures."""
+    from elaswave.lab.bench.result import STOPPED
+
     try:
         result = None if make is None else make()
     except (ValueError, LookupError):
         return None
-    note = f"stopped by {name}: figures and targets are of what was done by then"
-    return replace(result, notes=[note, *result.notes]) if result and result.contenders else None
+    note = f"{STOPPED} {name}: figures and targets are of what was done by then"
+    return replace(result, notes=[note, *result.notes]) if result and (result.contenders or result.targets) else None
 
 
 def _stop(number: int, frame: object) -> None:

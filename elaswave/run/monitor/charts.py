@@ -1,7 +1,7 @@
 """Charts of a run as inline SVG, which takes its colours from the page; faults are marked in all of them."""
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice, pairwise
 
@@ -31,6 +31,13 @@ class Box:
     title: str
     inset: float = 3.0
     text: str = ""  # inside, if there is room
+
+
+@dataclass(frozen=True, slots=True)
+class Bar:
+    name: str
+    boxes: Sequence[Box]
+    note: str  # behind it
 
 
 def _row(
@@ -63,25 +70,38 @@ def mttr_chart(recoveries: Sequence[MeasuredRecovery]) -> Markup:
         shown = sorted(slowest_first[:BARS_MAX], key=lambda recovery: recovery.epoch)
     if not shown:
         return empty("no recovery has completed")
+    bars = [
+        Bar(
+            f"{_ranks(recovery)}, step {recovery.step + 1}",
+            phase_boxes({**recovery.phases_s, "redo": recovery.redo_s or 0.0}),
+            duration(recovery.mttr_s),
+        )
+        for recovery in shown
+    ]
+    return bar_chart(bars, time_label)
+
+
+def phase_boxes(phases_s: Mapping[str, float]) -> list[Box]:
+    boxes = []
+    start_s = 0.0
+    for name, seconds in phases_s.items():
+        title = f"{name}: {duration(seconds)}"
+        boxes += [Box(start_s, start_s + seconds, f"seg-{name}", title, inset=6)] if seconds > 0 else []
+        start_s += seconds
+    return boxes
+
+
+def bar_chart(bars: Sequence[Bar], label: Callable[[float], str], names_width: float = 150.0) -> Markup:
     row = 34.0
     top = 8.0
     bottom = 34.0
-    height = top + row * len(shown) + bottom
-    x = Axis(0.0, max(recovery.mttr_s or 0.0 for recovery in shown), 150.0, WIDTH - 84.0)
+    height = top + row * len(bars) + bottom
+    x = Axis(0.0, max((box.stop for bar in bars for box in bar.boxes), default=0.0), names_width, WIDTH - 84.0)
     lines = [
         el("line", x1=x(v), x2=x(v), y1=top, y2=height - bottom, class_="grid") for v in markup.nice_ticks(0, x.high, 6)
     ]
-    bars = []
-    for number, recovery in enumerate(shown):
-        boxes = []
-        start_s = 0.0
-        for name, seconds in {**recovery.phases_s, "redo": recovery.redo_s or 0.0}.items():
-            title = f"{name}: {duration(seconds)}"
-            boxes += [Box(start_s, start_s + seconds, f"seg-{name}", title, inset=6)] if seconds > 0 else []
-            start_s += seconds
-        name = f"{_ranks(recovery)}, step {recovery.step + 1}"
-        bars.append(_row(name, boxes, x, top + row * number, row, note=duration(recovery.mttr_s)))
-    return figure(height, *lines, x_labels(x, height - bottom, _time_label, 6), *bars)
+    rows = [_row(bar.name, bar.boxes, x, top + row * number, row, note=bar.note) for number, bar in enumerate(bars)]
+    return figure(height, *lines, x_labels(x, height - bottom, label, 6), *rows)
 
 
 def _ranks(recovery: MeasuredRecovery) -> str:
@@ -92,7 +112,7 @@ def _ranks_and_cause(recovery: MeasuredRecovery) -> str:
     return f"{_ranks(recovery)}: {recovery.cause}"
 
 
-def _time_label(seconds: float) -> str:
+def time_label(seconds: float) -> str:
     return duration(seconds) if seconds else "0"
 
 
@@ -296,7 +316,7 @@ def window_chart(window: Window) -> Markup:
     heading = f"step {window.step}, {WINDOW_TITLES[window.name]}"
     text = f"{heading}: {duration(window.seconds)}, busy {percent(window.busy)}{more}"
     title = el("text", text, x=LEFT, y=TOP - 10, class_="value")
-    return figure(height, title, *rows, x_labels(x, height - BOTTOM, _time_label, 8))
+    return figure(height, title, *rows, x_labels(x, height - BOTTOM, time_label, 8))
 
 
 def plan_chart(parts: Sequence[RankPlan]) -> Markup:

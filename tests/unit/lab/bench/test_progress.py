@@ -47,7 +47,7 @@ def install(monkeypatch: pytest.MonkeyPatch, number: signal.Signals, so_far: Cal
         raise AssertionError("went on")
 
     module = ModuleType("elaswave.lab.bench.planner")
-    vars(module).update(add_arguments=lambda parser: None, run=measure)
+    vars(module).update(add_arguments=lambda parser: None, duration_s=lambda options: 170, run=measure)
     monkeypatch.setitem(sys.modules, module.__name__, module)
 
 
@@ -64,6 +64,7 @@ def test_a_stopped_bench_prints_what_it_has(
     told = json.loads(captured.out)
     assert told["contenders"]["a"]["s"]["median"] == 4
     assert told["notes"] == [f"stopped by {number.name}: figures and targets are of what was done by then", "x"]
+    assert "this takes about 3 min" in captured.err.splitlines()[0]
     assert "repetition 2 of 3" in captured.err
 
 

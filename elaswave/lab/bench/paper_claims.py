@@ -1,0 +1,124 @@
+"""A part of `paper`: what the abstract claims, and which figure of which bench stands beside it."""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import astuple, dataclass
+from typing import Any
+
+from elaswave.base.formatting import duration, percent
+from elaswave.lab.bench import migration, repair, sizes, snapshot
+from elaswave.lab.bench import throughput_jobs as jobs
+from elaswave.lab.bench.contenders import LOOP, PIPELINE, RESTART, SHARDED, TORCHFT_TUNED
+from elaswave.lab.bench.deviation import Behaviour
+from elaswave.lab.bench.mttr import case_name
+from elaswave.lab.bench.result import Result, markdown_table
+from elaswave.lab.bench.throughput import CASES, OURS
+
+HEADER = ("claim", "paper", "ours", "how", "command")
+NO_FIGURE = "no figure"
+NOT_MEASURED = "not measured"
+PACED = "measured; layers sleep"
+FAILED = f"2x6, {jobs.FAILURE}"  # the paper's 96 devices as 12 nodes
+RECOVERIES = {LOOP: "own loop", SHARDED: "sharded", PIPELINE: "pipeline", TORCHFT_TUNED: "torchft", RESTART: "restart"}
+
+
+@dataclass(slots=True, kw_only=True)
+class Stored(Result):
+    machine: Mapping[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class Claim:
+    """A line of the table; see `HEADER`."""
+
+    what: str
+    paper: str
+    ours: str
+    how: str
+    command: str
+
+
+def kills_by_size(result: Result) -> Iterator[tuple[float, str]]:
+    """Millions of parameters and the name of the case, for those of a result of `mttr`."""
+    for millions in result.config.get("sizes", ()):
+        yield millions, case_name("kill", result.config["workers"][0], millions)
+
+
+# Each of these makes a text of a result, or raises LookupError or ValueError if the result lacks its figures.
+
+
+def _time_lost(result: Result) -> str:
+    measured: dict[float, list[str]] = {}
+    for millions, case in kills_by_size(result):
+        for name, word in RECOVERIES.items():
+            if lost := result.contenders.get(f"{name}, {case}", {}).get("lost_s"):
+                measured.setdefault(millions, []).append(f"{word} {duration(lost.median)}")
+    return f"{sizes.label(max(measured))} parameters: {', '.join(measured[max(measured)])}"
+
+
+def _over(rival: str, case: object) -> Callable[[Result], str]:
+    return lambda result: f"{result.ratios[f'{OURS} / {rival}, {case}'].median:.2f}x"
+
+
+def _dvfs(result: Result) -> str:
+    ratio = result.ratios[f"{OURS} / {jobs.WITH_DVFS}, {FAILED}"].median
+    return f"{1 / ratio:.2f}x the throughput after a failure"
+
+
+def _communicator(result: Result) -> str:
+    ranks = f"{max(result.config['ranks'])} ranks"
+    edit_s = result.contenders[repair.EDIT][f"recovered_ms, {ranks}"].median / 1e3
+    full, partial = (result.ratios[f"{name} / {repair.EDIT}, {ranks}"] for name in (repair.FULL, repair.BEST_PARTIAL))
+    return f"{duration(edit_s)}; {full.median:.0f}x, {partial.median:.1f}x"
+
+
+def _migration(result: Result) -> str:
+    name = f"{migration.BEST} / {migration.BASELINE}, stall_ms"
+    ratio = [ratio for label, ratio in result.ratios.items() if label.endswith(name)][-1]
+    return f"{percent(1 - ratio.median)} less"
+
+
+def _deviation(result: Result) -> str:
+    ours, rival = (result.contenders[name]["loss_deviation"].median for name in (OURS, str(Behaviour.RANK_RNG)))
+    return f"{result.config['model'].rpartition('/')[2]}, LoRA: {ours:.2g}; generators keyed by rank: {rival:.2g}"
+
+
+def _snapshots(result: Result) -> str:
+    added = {
+        millions: metrics["added_step_ms"].median
+        for millions in result.config["sizes"]
+        if (metrics := result.contenders.get(f"{snapshot.DEFAULT}, {sizes.label(millions)}"))
+    }
+    return f"{added[max(added)]:.0f} ms more a step at {sizes.label(max(added))} parameters"
+
+
+CLAIMS = (
+    ("throughput over ReCycle", "1.35x", "throughput", _over(jobs.RECYCLE_POLICY, FAILED), PACED),
+    ("throughput over ReCycle", "1.35x", "throughput", _over("recycle", CASES[0]), "simulated"),
+    ("throughput over TorchFT", "1.60x", "throughput", _over(jobs.TORCHFT_POLICY, FAILED), PACED),
+    ("throughput over TorchFT", "1.60x", "throughput", _over("torchft", CASES[0]), "simulated"),
+    ("communicator recovery; over full, partial rebuild", "1 s; 82x, 3.6x", "communicator", _communicator, "measured"),
+    ("migration MTTR", "51 % less", "migration", _migration, PACED),
+    ("convergence deviation", "78 % less", "consistency", _deviation, "measured"),
+    ("low MTTR (time lost)", NO_FIGURE, "mttr", _time_lost, "measured"),
+    ("DVFS absorbs bubbles", NO_FIGURE, "throughput", _dvfs, "simulated clocks"),
+    ("per-step snapshots", NO_FIGURE, "snapshot", _snapshots, "measured"),
+)
+
+
+def claims(results: Sequence[Result]) -> list[Claim]:
+    """Of several results that have a claim's figures, that of the largest model counts; of these, the last one."""
+    ordered = sorted(results, key=lambda result: max(result.config.get("sizes") or [0]))
+    lines = []
+    for what, paper, bench, text_of, how in CLAIMS:
+        line = Claim(what, paper, NOT_MEASURED, how, "")
+        for result in (result for result in ordered if result.bench == bench):
+            with suppress(LookupError, ValueError):
+                line = Claim(what, paper, text_of(result), how, result.command)
+        lines.append(line)
+    return lines
+
+
+def as_markdown(lines: Sequence[Claim]) -> str:
+    rows = [(*astuple(line)[:-1], line.command and f"`{line.command}`") for line in lines]
+    return markdown_table(HEADER, rows) + "\n"

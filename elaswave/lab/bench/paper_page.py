@@ -1,0 +1,110 @@
+"""A part of `paper`: the page with the claims, and plots of the results behind them."""
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import astuple
+
+from elaswave.base.formatting import duration, percent
+from elaswave.lab.bench import sizes, snapshot
+from elaswave.lab.bench import throughput_jobs as jobs
+from elaswave.lab.bench.paper_claims import HEADER, Claim, Stored, kills_by_size
+from elaswave.lab.bench.result import Metrics, machine_text
+from elaswave.lab.bench.throughput import OURS
+from elaswave.run.monitor.charts import LEGEND, SEGMENTS, Bar, Box, bar_chart, phase_boxes, time_label
+from elaswave.run.monitor.markup import Markup, collapsible, document, el, empty, section, table
+
+TITLE = "The paper's claims, measured again"
+LEAD = (
+    "ElasWave: An Elastic-Native System for Scalable Hybrid-Parallel Training (arXiv 2510.00606) was evaluated on 96 "
+    "NPUs. These figures are of CPU processes on one machine, so they can't confirm or refute its own. In the rows on "
+    "throughput, ReCycle and TorchFT are our versions of their policies."
+)
+NAMES_WIDTH = 230.0
+
+
+def page(claims: Sequence[Claim], results: Sequence[Stored]) -> str:
+    def charts(bench: str, draw: Callable[[Stored], Iterator[Markup]]) -> list[Markup]:
+        ordered = sorted(results, key=lambda result: result.config.get("sizes", []))
+        drawn = [part for result in ordered if result.bench == bench for part in draw(result)]
+        return drawn or [empty("not measured")]
+
+    rows = [[*astuple(claim)[:-1], el("code", claim.command)] for claim in claims]
+    lost = "Beyond healthy steps, until the replacement has taken part in a step. The limit is the time to copy the "
+    lost += "failed worker's state once over loopback."
+    phases = "From the kill to the survivors' next step; redo is the rest of the step that was hit."
+    share = "As a share of what the workers could do. Real jobs, whose layers sleep for their modelled time."
+    main = el(
+        "main",
+        el("header", el("h1", TITLE), el("p", LEAD, class_="lead")),
+        section("Claims", "", table(HEADER, rows, left=range(len(HEADER)), strong=[2])),
+        section("Time lost by a kill", lost, *charts("mttr", _time_lost)),
+        section("Recovery by phase", phases, LEGEND, *charts("mttr", _phases)),
+        section("Throughput", share, *charts("throughput", _throughput)),
+        section("Snapshots", "The time that they add to a step.", *charts("snapshot", _snapshots)),
+        section("Method and targets", "", *map(_details, results)),
+    )
+    return document(TITLE, main)
+
+
+def _of_case(result: Stored, case: str) -> dict[str, Metrics]:
+    ending = f", {case}"
+    return {name.removesuffix(ending): of for name, of in result.contenders.items() if name.endswith(ending)}
+
+
+def _bar(name: str, value: float, note: str, *, is_ours: bool) -> Bar:
+    return Bar(name, [Box(0.0, max(0.0, value), "t-forward" if is_ours else "t-shared", note, inset=6)], note)
+
+
+def _titled(title: str, bars: Sequence[Bar], label: Callable[[float], str]) -> list[Markup]:
+    return [el("h3", title), bar_chart(bars, label, NAMES_WIDTH)] if bars else []
+
+
+def _time_lost(result: Stored) -> Iterator[Markup]:
+    for _, case in kills_by_size(result):
+        bars = []
+        for name, metrics in _of_case(result, case).items():
+            if lost := metrics.get("lost_s"):
+                named = f"{name} (limit {duration(metrics['limit_s'].median)})"
+                bars.append(_bar(named, lost.median, duration(lost.median), is_ours=name.startswith(OURS)))
+        yield from _titled(case, bars, time_label)
+
+
+def _phases(result: Stored) -> Iterator[Markup]:
+    for _, case in kills_by_size(result):
+        bars = []
+        for name, metrics in _of_case(result, case).items():
+            if phases_s := {phase: metrics[f"{phase}_s"].median for phase in SEGMENTS if f"{phase}_s" in metrics}:
+                bars.append(Bar(name, phase_boxes(phases_s), duration(sum(phases_s.values()))))
+        yield from _titled(case, bars, time_label)
+
+
+def _throughput(result: Stored) -> Iterator[Markup]:
+    for grid in result.config.get("grids", ()):
+        for case in (f"{grid}, {phase}" for phase in (jobs.FAILURE, jobs.SCALE_OUT, jobs.STRAGGLER)):
+            shares = {name: metrics["share_of_bound"].median for name, metrics in _of_case(result, case).items()}
+            bars = [_bar(name, share, percent(share), is_ours=name.startswith(OURS)) for name, share in shares.items()]
+            yield from _titled(case, bars, percent)
+
+
+def _snapshots(result: Stored) -> Iterator[Markup]:
+    bars = []
+    for label in map(sizes.label, result.config.get("sizes", ())):
+        if metrics := _of_case(result, label).get(snapshot.DEFAULT):
+            added_s = metrics["added_step_ms"].median / 1e3
+            bars.append(_bar(f"{label} parameters", added_s, duration(added_s), is_ours=True))
+    yield from _titled(f"{result.config['workers']} workers, two snapshots of each shard", bars, time_label)
+
+
+def _details(result: Stored) -> Markup:
+    targets = [
+        [
+            target.name,
+            "-" if target.value is None else f"{target.value:.3g}",
+            target.goal,
+            "yes" if target.met else "no",
+        ]
+        for target in result.targets
+    ]
+    notes = el("ul", *(el("li", note) for note in (machine_text(result.machine), *result.notes)))
+    return collapsible(
+        result.command, notes, table(("target", "value", "goal", "met"), targets, [0]) if targets else ""
+    )

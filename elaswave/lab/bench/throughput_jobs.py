@@ -1,0 +1,185 @@
+"""A part of `throughput`: whole jobs of real processes, with a straggler, after a failure, and after scale-out.
+
+Two cores can't run twelve workers at full speed, so each layer sleeps for the time that it would take on a device.
+All else is real: detection, planning, migration, messages, snapshots and the commit of each step.
+
+As a program, this is a worker of ElasWave's jobs.
+"""
+
+import signal
+import sys
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import pairwise
+from statistics import median
+from typing import Any
+
+from elaswave.config import Config, Schedule, from_mapping, load_command
+from elaswave.engines.layers.build import optimizer_maker, schedule_of
+from elaswave.engines.selection import layers_of
+from elaswave.errors import BenchError
+from elaswave.job import join
+from elaswave.lab.bench import paced
+from elaswave.lab.bench.contenders import CONTENDERS
+from elaswave.lab.bench.contenders import TORCHFT as TORCHFT_DEFAULT
+from elaswave.lab.bench.jobs import FaultKind, LoggedCommit, LoggedJob, Processes
+from elaswave.lab.bench.miniature import MiniJob, Starter
+from elaswave.lab.bench.result import PROGRESS
+from elaswave.lab.simulator.pipeline import Grid
+from elaswave.run.event_reading import RawEvent
+from elaswave.run.events import Kind
+from elaswave.run.monitor.history import config_toml
+
+HEALTHY = "healthy"
+STRAGGLER = "one at half speed"
+FAILURE = "after a failure"
+SCALE_OUT = "after scale-out"
+VICTIM = 3  # the rank that is slow, and then fails
+JOINERS = 3
+SLOW_REPORTS = 2
+SETTLING_STEPS = {HEALTHY: 1, STRAGGLER: SLOW_REPORTS + 3, FAILURE: 2, SCALE_OUT: 2}
+"""Steps that aren't timed: until a straggler is found, the state has moved, and the clocks are set."""
+TIMED_STEPS = 3
+TIMEOUT_S = 240.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PacedContender:
+    settings: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)  # by section of the config
+    is_torchft: bool = False  # its own code, which has no pipelines
+
+
+OURS = "elaswave"
+WITH_DVFS = "elaswave with DVFS"
+RECYCLE_POLICY = "recycle's policy"
+TORCHFT_POLICY = "torchft's policy"
+TORCHFT = "torchft"
+PACED_CONTENDERS = {
+    OURS: PacedContender(),
+    WITH_DVFS: PacedContender(settings={"dvfs": {"backend": "simulated"}}),
+    RECYCLE_POLICY: PacedContender(settings={"planner": {"policy": "recycle"}}),
+    TORCHFT_POLICY: PacedContender(settings={"planner": {"policy": "torchft"}}),
+    TORCHFT: PacedContender(is_torchft=True),
+}
+
+
+def capacities(workers: int) -> dict[str, float]:
+    """What the workers of each phase could do, in healthy workers."""
+    return {HEALTHY: workers, STRAGGLER: workers - 0.5, FAILURE: workers - 1, SCALE_OUT: workers - 1 + JOINERS}
+
+
+def config_of(grid: Grid, schedule: Schedule, contender: PacedContender) -> Config:
+    values = grid.config(schedule, fluid=grid.stages > 1).model_dump(mode="json")
+    values["model"] |= {"name": f"{paced.__name__}:OnDevice", "layers": grid.layers}
+    values["data"]["source"] = f"{paced.__name__}:Numbers"
+    values["training"]["steps"] = 1_000_000
+    values["planner"] |= {"measure_steps": 1, "slow_reports": SLOW_REPORTS}
+    values["elasticity"] |= {"spares": 0, "recheck": 0.0}  # a few timed steps must not be among the few checked ones
+    for section, changes in contender.settings.items():
+        values[section] |= changes
+    return from_mapping(values)
+
+
+class MiniatureJob(LoggedJob):
+    """Workers of ElasWave that are forked from a warm process; none is replaced."""
+
+    def __init__(self, config: Config, workers: int, starter: Starter) -> None:
+        super().__init__(config, workers, "")
+        self._starter = starter
+
+    def start(self, processes: Processes, blow: FaultKind) -> None:
+        self._follow(processes.folder / "job")
+        config = config_toml(self._config.model_dump(mode="json"))
+        job = MiniJob(self._starter, self.folder, config=config, workers=self._workers, module=__name__)
+        self._job = processes.enter_context(job)
+
+    def commits(self) -> list[LoggedCommit]:
+        while self._job.running and (ended := self._job.ended(0)) is not None:
+            if (status := ended[2]) != -signal.SIGKILL:
+                raise BenchError(f"a worker ended with {status}\n{self._job.log()}")
+        return super().commits()
+
+    def _observe(self, event: RawEvent) -> None:
+        if event["kind"] == Kind.STEP_COMMITTED:
+            super()._observe(event)
+
+    def _end_nodes(self, processes: Processes, blow: FaultKind, pids: Mapping[int, int]) -> float:
+        return min(processes.send(pid, signal.SIGKILL) for pid in pids.values())
+
+    def _add_worker(self, processes: Processes) -> None:
+        self._job.add_node()
+
+
+def measure(name: str, grid: Grid, schedule: Schedule, starter: Starter) -> dict[str, float]:
+    """Micro-batches per second of one job, by phase; raises BenchError if it doesn't get through them."""
+    contender = PACED_CONTENDERS[name]
+    config = config_of(grid, schedule, contender)
+    if contender.is_torchft:
+        job = CONTENDERS[TORCHFT_DEFAULT].make(config, grid.ranks, 1)  # tuned, it times out on the straggler
+    else:
+        job = MiniatureJob(config, grid.ranks, starter)
+    rates = {}
+    with Processes() as processes:
+
+        def time_phase(phase: str, workers: int) -> None:
+            PROGRESS.tell(f"{grid.replicas}x{grid.stages}, {name}: {phase}")
+            since = time.time()
+            step_s = processes.wait(lambda: settled_step_s(job.commits(), since, workers, phase), TIMEOUT_S, phase)
+            # each replica of torchft keeps its batch, so the global batch follows their number
+            rates[phase] = grid.micro_batches * (workers / grid.ranks if contender.is_torchft else 1) / step_s
+
+        job.start(processes, FaultKind.NODE)
+        time_phase(HEALTHY, grid.ranks)
+        pids = {commit.slot: commit.pid for commit in job.commits()}
+        for pid in pids.values():
+            processes.watch(pid)
+        processes.send(pids[VICTIM], paced.HALF_SPEED)
+        time_phase(STRAGGLER, grid.ranks)
+        job.strike(processes, FaultKind.NODE, {VICTIM: pids[VICTIM]})
+        time_phase(FAILURE, grid.ranks - 1)
+        for _ in range(JOINERS):
+            job.strike(processes, FaultKind.JOIN, {})
+        time_phase(SCALE_OUT, grid.ranks - 1 + JOINERS)
+    return rates
+
+
+def settled_step_s(commits: Sequence[LoggedCommit], since: float, workers: int, phase: str) -> float | None:
+    """The median time of the first settled steps that so many workers have committed; None while there are too few."""
+    by_step: dict[int, list[float]] = {}
+    for commit in commits:
+        if commit.t > since:
+            by_step.setdefault(commit.step, []).append(commit.t)
+    ends = [max(times) for times in by_step.values() if len(times) == workers][SETTLING_STEPS[phase] - 1 :]
+    if len(ends) <= TIMED_STEPS:
+        return None
+    return median(later - earlier for earlier, later in pairwise(ends[: TIMED_STEPS + 1]))
+
+
+def _train(config: Config) -> None:
+    with join(config) as job:
+        governor = layers_of(job).governor
+        governor.clocks_set_speed = True
+        model = job.pipeline(paced.OnDevice(config.model, backward=1), paced.Numbers(config))
+        model.stage.backward_weight = _at_pace(model.stage.backward_weight)
+        optimizer = job.shard(optimizer_maker(config.optimizer), model, schedule=schedule_of(config))
+        for attempt in job.attempts():
+            with attempt:
+                paced.DEVICE.clock_slowdown = governor.slowdown
+                model.forward_backward(attempt.micro_batches)
+                optimizer.step()
+
+
+def _at_pace(backward_weight: Callable[[int, int, int], None]) -> Any:
+    """The half of a backward pass that the pipeline may postpone; it doesn't run through the model's code."""
+
+    def paced_half(micro_batch: int, start: int, stop: int) -> None:
+        began_s = time.monotonic()
+        backward_weight(micro_batch, start, stop)
+        paced.DEVICE.sleep_until_done(began_s, (stop - start) * paced.LAYER_S)
+
+    return paced_half
+
+
+if __name__ == "__main__":
+    _train(load_command(sys.argv[1:], __name__))

@@ -1,0 +1,141 @@
+"""The paper's page has the figures that single benches have stored, and never one that they haven't."""
+
+import json
+import os
+import signal
+
+import pytest
+
+from elaswave.config import from_mapping
+from elaswave.errors import BenchError, ConfigError
+from elaswave.lab.bench import paper, paper_claims, sizes, snapshot, throughput_jobs
+from elaswave.lab.bench.jobs import LoggedCommit, RecoveryCost, outcome
+from elaswave.lab.cli.bench import BENCHES, run
+
+LOST_S = {"elaswave-loop": 0.5, "elaswave-sharded": 0.6, "elaswave-pipeline": 0.1, "torchft-tuned": 2.75}
+RATES = {"elaswave": 11.0, "elaswave with DVFS": 12.1, "recycle's policy": 8.0, "torchft's policy": 5.5}
+
+
+def once(job, workers, blow, repetition, raw):
+    name, _, size = raw.name.partition(f"-kill-{workers}-")
+    lost_s = LOST_S[name] * float(size.partition("M")[0]) / 100
+    times = {"struck_t": 1.0, "recovered_t": 2.0, "mttr_s": 1.0, "stall_s": 0.9, "healthy_step_s": 0.1, "back_s": 1.0}
+    return RecoveryCost(slot=0, **times, lost_s=lost_s, phases_s={"detect": 0.25, "redo": 0.75})
+
+
+def rates(name, grid, schedule, starter):
+    return dict.fromkeys(throughput_jobs.capacities(grid.ranks), RATES[name]) | {throughput_jobs.HEALTHY: 12.0}
+
+
+def turns(jobs, **size):
+    return {name: {"step_ms": [ms], "cpu_per_worker_ms": [1.0]} for name, ms in zip(jobs, (40.0, 47.0), strict=True)}
+
+
+@pytest.fixture
+def folder(bench, tmp_path, monkeypatch):
+    """With the results of three benches, on a machine that has no memory for more than 100 million parameters."""
+    monkeypatch.setattr(sizes, "lack_of_memory", lambda millions, workers: "needs <more>" * (millions > 100))
+    monkeypatch.setattr(sizes, "copy_s", lambda num_bytes: num_bytes / 4e9)
+    monkeypatch.setattr("elaswave.lab.bench.mttr.check", lambda arguments: None)  # torchft may not be installed
+    monkeypatch.setattr(throughput_jobs, "measure", rates)
+    monkeypatch.setattr("elaswave.lab.bench.miniature.Starter", lambda module: open(os.devnull))  # noqa: SIM115
+    words = ["--repetitions", "1", "--contenders", *(name.replace("-", " ") for name in LOST_S)]
+    results = {
+        "large": bench("mttr", "--sizes", "100", "400", *words, "--folder", str(tmp_path / "large"), once=once),
+        "small": bench("mttr", "--sizes", "1", *words, "--folder", str(tmp_path / "small"), once=once),
+        "throughput": bench("throughput", "--jobs", "2x6"),
+        "snapshots": bench("snapshot", "--sizes", "10", "400", take_turns=turns),
+    }
+    for name, result in results.items():
+        (tmp_path / f"{name}.json").write_text(json.dumps(result))
+    return tmp_path
+
+
+def test_the_page_is_made_of_stored_results(folder, capsys):
+    assert run(["paper", "--folder", str(folder), "--parts"]) == 0
+    table = (folder / "paper.md").read_text()
+    assert table in capsys.readouterr().out
+    ours = [line.split(" | ")[2] for line in table.splitlines()[2:]]
+    assert ours == [
+        *("1.38x", "not measured", "2.00x", *["not measured"] * 4),
+        "100M parameters: own loop 500 ms, sharded 600 ms, pipeline 100 ms, torchft 2.75 s",
+        "1.10x the throughput after a failure",
+        "7 ms more a step at 10M parameters",
+    ]
+    assert "`elaswave bench throughput --jobs 2x6`" in table
+    page = (folder / "paper.html").read_text()
+    assert page.count("<svg") == 2 + 2 + 3 + 1
+    assert "needs &lt;more&gt;" in page
+
+
+def test_goals_of_recovery_follow_the_limit_and_torchft(folder, bench):
+    met = {target["name"]: target["met"] for target in bench("paper", "--folder", str(folder), "--parts")["targets"]}
+    engines = ("loop", "sharded", "pipeline")
+    name = "elaswave {}, kill, 4 workers, 100M: time lost, beside {}, s".format
+    assert [met[name(engine, "the limit")] for engine in engines] == [True, False, True]  # 0.65, 0.2 and 0.3 s
+    assert [met[name(engine, "torchft tuned")] for engine in engines] == [True, False, True]
+    assert not any("1M" in name for name in met)
+
+
+def test_only_missing_and_stopped_parts_are_measured_and_a_failure_ends_no_other(folder, bench):
+    stopped = json.loads((folder / "snapshots.json").read_text()) | {"notes": ["stopped by SIGTERM: ..."]}
+    (folder / "snapshots.json").write_text(json.dumps(stopped))
+
+    def measure(part, folder):
+        raise BenchError(part)
+
+    notes = bench("paper", "--folder", str(folder), measure=measure)["notes"]
+    assert notes[:-1] == [part for part in paper.PARTS if part != "throughput"]
+
+
+def test_a_stopped_run_leaves_its_page(folder, monkeypatch):
+    monkeypatch.setattr(paper, "measure", lambda part, folder: signal.raise_signal(signal.SIGTERM))
+    assert run(["paper", "--folder", str(folder)]) == 128 + signal.SIGTERM
+    assert "2.00x" in (folder / "paper.html").read_text()
+
+
+@pytest.mark.parametrize("text", ["", "[]", '{"bench": "mttr"}'])
+def test_another_file_is_refused(tmp_path, text):
+    (tmp_path / "other.json").write_text(text)
+    with pytest.raises(ConfigError, match=r"other\.json is not what"):
+        run(["paper", "--folder", str(tmp_path), "--parts"])
+
+
+@pytest.mark.parametrize("name", BENCHES)
+def test_every_bench_first_says_how_long_it_takes(name, monkeypatch, capsys):
+    monkeypatch.setattr(f"elaswave.lab.bench.{name}.run", lambda arguments: signal.raise_signal(signal.SIGINT))
+    run([name])
+    assert "this takes about" in capsys.readouterr().err.splitlines()[0]
+
+
+@pytest.mark.slow
+def test_parts_run_in_processes_of_their_own(tmp_path, bench):
+    parts = {"simulated": paper.PARTS["simulated"], "communicator": "communicator --parts recovery --ranks 4"}
+    bench("paper", "--folder", str(tmp_path), PARTS=parts)
+    assert (tmp_path / "paper.md").read_text().count("not measured") == len(paper_claims.CLAIMS) - 3
+
+
+@pytest.mark.parametrize("millions", [1, 10, 100, 400])
+def test_a_model_has_the_size_that_was_asked_for(millions):
+    assert sizes.parameters(sizes.sized(from_mapping({}), millions, 4)) == pytest.approx(1e6 * millions, rel=0.05)
+
+
+def test_snapshots_by_size_are_the_default_ones():
+    assert snapshot.contenders(from_mapping({}))[snapshot.DEFAULT].snapshot == from_mapping({}).snapshot
+
+
+def commit(slot, step, t, pid=1):
+    return LoggedCommit(slot=slot, pid=pid, step=step, begun=t - 1, t=t)
+
+
+def test_time_lost_includes_the_pause_in_which_the_replacement_gets_the_state():
+    commits = [commit(0, step, t) for step, t in enumerate((1.0, 2.0, 3.0, 4.25, 5.25, 8.25))]
+    cost = outcome([*commits, commit(1, 5, 8.25, pid=2)], 3.5, [0], commits[3], 8.25)
+    assert (cost.cost_s, cost.lost_s) == (0.25, 2.25)
+
+
+def test_steps_are_timed_once_all_workers_have_settled():
+    ends = {1: 1.0, 2: 9.0, 3: 15.0, 4: 17.0, 5: 19.0, 6: 21.0}
+    commits = [commit(slot, step, t) for step, t in ends.items() for slot in range(2 + (step > 1))]
+    assert throughput_jobs.settled_step_s(commits, 0.0, 3, throughput_jobs.SCALE_OUT) == 2.0
+    assert throughput_jobs.settled_step_s(commits[:-1], 0.0, 3, throughput_jobs.SCALE_OUT) is None
