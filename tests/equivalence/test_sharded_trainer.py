@@ -9,6 +9,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
+from support import pretended
 from support.lazy import needs
 from support.training import ROOT, MiniJob, Starter
 from support.trl_runs import WoundedRun
@@ -140,6 +141,16 @@ def test_sharding_changes_no_bit_unless_it_clips(warm: Starter, tmp_path: Path):
     sharded = train(warm, tmp_path / "sharded", arguments | {"fsdp": True}, 2)
     whole = train(warm, tmp_path / "whole", arguments, 1)
     assert {*re.findall(r"^bits \w+", sharded, re.MULTILINE)} == {re.findall(r"^bits \w+", whole, re.MULTILINE)[0]}
+
+
+@pytest.mark.slow
+def test_a_recipe_survives_failures_on_the_pretended_accelerator(tmp_path: Path):
+    arguments = {"deepspeed": zero(3), "kind": "dpo", "load_best_model_at_end": True, "max_steps": 4}
+    with closing(starter(**pretended.environment())) as on_device:
+        output = check_against_one_process(
+            on_device, tmp_path, arguments, "update 2 other, loss 4 main", GLOO_FOR_NCCL="apart"
+        )
+    assert "pretend" in RESULT.findall(output)[0]
 
 
 @pytest.mark.slow

@@ -46,10 +46,10 @@ wait_for_workers_s = 30
 class Starter(miniature.Starter):
     """Has imported these modules too, and what writes checkpoints, as many jobs do; serves all tests of a session."""
 
-    def __init__(self, *modules: str) -> None:
+    def __init__(self, *modules: str, **variables: str) -> None:
         path = [str(ROOT), str(ROOT / "tests"), os.environ.get("PYTHONPATH", "")]
         always = ("elaswave.state.checkpoint.tensors", "support.text")
-        super().__init__(*always, *modules, PYTHONPATH=":".join(path))
+        super().__init__(*always, *modules, **{"PYTHONPATH": ":".join(path)} | variables)
 
 
 class MiniJob(miniature.MiniJob):

@@ -16,7 +16,7 @@ from elaswave.base.clock import Deadline
 from elaswave.config import Collectives, Numerics
 from elaswave.errors import BenchError, ConfigError
 from elaswave.faults.scenario import FAULTS
-from elaswave.lab.bench.accelerator_parts import CONTENDERS, HIDDEN, PLAIN, SMALL, STEP_TOLD, UNALIGNED
+from elaswave.lab.bench.accelerator_parts import CONTENDERS, HIDDEN, PLAIN, SMALL, STEP_TOLD, TRAINERS, UNALIGNED
 from elaswave.lab.bench.accelerator_strain import STRAINS
 from elaswave.lab.bench.result import PROGRESS, Metrics, Result, as_json, at_least, at_most, holds, machine, spread
 from elaswave.lab.playback import setup
@@ -36,6 +36,7 @@ JOBS: Mapping[str, tuple[str, tuple[int, ...]]] = {
     "loop": ("a loop whose workers are killed, also while a process group forms", (2, 4, 16)),
     "script": ("convolutions with cudnn.benchmark, padded batches, a product before the join", (4,)),
     "trainer": ("a Trainer of transformers that evaluates before and while it trains", (4,)),
+    "zero": ("the same Trainer with a config of DeepSpeed ZeRO-3", (4,)),
     "layers": ("layers", (12,)),
 }
 """What a job trains, and the steps in which its second worker is killed."""
@@ -49,6 +50,7 @@ PARTS = (
     "frozen",
     "layers",
     "trainer",
+    "zero",
     "script",
     "step",
     "attention",
@@ -193,18 +195,18 @@ class Checks:
 
     def _job(self, kind: str) -> None:
         name, kills = JOBS[kind]
-        if kind == "trainer" and importlib.util.find_spec("transformers") is None:
+        if kind in TRAINERS and importlib.util.find_spec("transformers") is None:
             self.result.notes.append(f"left out: {name}, as transformers is not installed")
             return
         alone = self._reference(kind)
-        workers = min(self._workers, 4) if kind == "trainer" else self._workers
+        workers = min(self._workers, 4) if kind in TRAINERS else self._workers
         hurt, shown = self._train(kind, workers, kills, self._by)
         equal = compare(alone, hurt)
         errors = _errors(hurt)
         why = equal.reason if len(hurt.faults) == len(kills) else f"{len(hurt.faults)} of {len(kills)} were killed"
         is_equal = equal.verdict is Verdict.EQUAL and len(hurt.faults) == len(kills)
         self._tell(f"{name}: has the bits of one worker", is_equal, "; ".join(filter(None, (why, errors))))
-        if kind != "trainer" or self._by is Collectives.NCCL:  # which is the default
+        if kind not in TRAINERS or self._by is Collectives.NCCL:  # which is the default
             carried = any(commit.collectives == self._by and commit.step > kills[-1] for commit in hurt.commits)
             self._tell(f"{kind}: {self._by} carries sums again after the last loss", carried, errors)
         self._gpus(kind, workers, re.findall(r"gpu (\S+) (\d+)", shown))

@@ -299,6 +299,7 @@ def learning(steps: int = 60) -> dict[str, list[float]]:
 
 STEPS = 30
 BATCHES = 12  # in a step of the Trainer, which multiplies them by the number of workers
+TRAINERS = {"trainer": None, "zero": {"zero_optimization": {"stage": 3}}}  # kinds of jobs, and their DeepSpeed configs
 REPLACED_S = 40.0  # timeout for a lost worker to be replaced
 FORMS_S = 0.5  # time that a step leaves for a process group to form
 
@@ -340,7 +341,7 @@ def _script(config: Config) -> Iterator[Job]:
             yield job
 
 
-def _trainer(workers: int, after: Callable[[Job], None]) -> None:
+def _trainer(deepspeed: Any, workers: int, after: Callable[[Job], None]) -> None:
     """Evaluates with transformers before the training, and during it."""
     from transformers import GPT2Config, GPT2LMHeadModel, TrainerCallback, TrainingArguments, set_seed
 
@@ -351,6 +352,13 @@ def _trainer(workers: int, after: Callable[[Job], None]) -> None:
             assert trainer.job is not None
             after(trainer.job)
 
+    class Arguments(TrainingArguments):
+        @property
+        def device(self) -> torch.device:
+            """A sharded model is also on an accelerator that transformers doesn't know."""
+            known = super().device
+            return devices.choose(devices.AUTO, 0) if deepspeed and known == devices.CPU else known
+
     # share outputs, however small the model is
     setattr(import_module("elaswave.integrations.shared_outputs"), "sending_pays", lambda took_s, size: True)  # noqa: B010
     set_seed(0)
@@ -358,9 +366,10 @@ def _trainer(workers: int, after: Callable[[Job], None]) -> None:
     many = {"per_device_train_batch_size": 4, "gradient_accumulation_steps": BATCHES // workers}
     often = {"max_steps": STEPS, "eval_steps": 4, "eval_strategy": "steps"}
     quiet = {"report_to": [], "disable_tqdm": True, "save_strategy": "no", "use_cpu": not torch.cuda.is_available()}
+    has_bf16 = torch.cuda.is_available() and torch.cuda.is_bf16_supported(including_emulation=False)
     trainer = Trainer(
         GPT2LMHeadModel(GPT2Config(vocab_size=64, n_positions=32, n_embd=64, n_layer=2, n_head=4)),
-        TrainingArguments("trained", **many, **often, **quiet),
+        Arguments("trained", deepspeed=deepspeed, bf16=bool(deepspeed) and has_bf16, **many, **often, **quiet),
         train_dataset=texts,
         eval_dataset=texts,
         compute_metrics=lambda outputs: {"right": float((outputs[0].argmax(-1) == outputs[1]).mean())},
@@ -386,8 +395,8 @@ def job(kind: str, workers: int, collectives: str, *, small: bool) -> None:
             time.sleep(FORMS_S)
 
     config = config_for(small=True, steps=STEPS, collectives=collectives)
-    if kind == "trainer":
-        _trainer(workers, after)
+    if kind in TRAINERS:
+        _trainer(TRAINERS[kind], workers, after)
     elif kind in STRAINS:
         patient = config.elasticity.model_copy(update={"hang_s": 2 * SLEEP_S})  # or the sleeper would be replaced
         config = config.model_copy(update={"elasticity": patient}) if kind == "sleep" else config
