@@ -305,10 +305,10 @@ class CommittedRows:
         if workers.all_begin and self._loop.rechecks.referee.going_back.request is None:
             self._wait_for_rows()
         if not able:
-            why = "of each group of tensor-parallel partners, a worker was lost"
+            why = "of each group of tensor-parallel partners, a worker has failed"
             raise Unrecoverable(f"{why}. {member.checkpoints.advice()}")
         if workers.own_id not in able:
-            why = "a tensor-parallel partner of this worker was lost; a new worker takes its place"
+            why = "a tensor-parallel partner of this worker has failed; a new worker takes its place"
             member.client.depart()
             note_departure(member, why)
             raise Fenced(why)
@@ -367,7 +367,7 @@ class CommittedRows:
         if isinstance(decision, ring.LostState):
             if self._loop.workers.all_begin:
                 self._wait_for_rows()
-            why = "a worker was lost together with all that had copies of its rows"
+            why = "a worker has failed together with all that had snapshots of its shard"
             raise Unrecoverable(f"{why}. {self._member.checkpoints.advice()}")
         return decision
 
@@ -416,7 +416,7 @@ class CommittedRows:
         with suppress(PeerLost):
             self._loop.workers.group.barrier()  # the first one that ends takes the others along
         return LaunchError(
-            "a worker was lost outside of the script's steps, where sharded tensors had changed, or the script "
+            "a worker has failed outside of the script's steps, where sharded tensors had changed, or the script "
             "communicated in a way that can't be repeated; do that within a step, as in `if step.ends_epoch:`. "
             f"{self._member.checkpoints.advice()}"
         )
