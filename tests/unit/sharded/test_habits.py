@@ -5,12 +5,15 @@ import gc
 import pytest
 import torch
 import torch.distributed as dist
+from safetensors.torch import load_file
 from torch import nn
 from torch.distributed.checkpoint.state_dict import StateDictOptions, get_optimizer_state_dict, set_optimizer_state_dict
-from torch.distributed.fsdp import fully_shard
+from torch.distributed.fsdp import DataParallelMeshDims, fully_shard
+from torch.distributed.tensor import DTensor, Shard, distribute_module
 from torch.utils.data import DataLoader, TensorDataset
 
 import elaswave as ew
+from elaswave.cli.main import main
 from elaswave.errors import ConfigError
 
 DATA = TensorDataset(torch.randn(64, 9, generator=torch.Generator().manual_seed(0)))
@@ -80,6 +83,40 @@ def test_a_penalty_on_the_rows_is_refused():
                 (model(x).mean() + penalty).backward()
 
     refused("compute that in forward", run)
+
+
+@pytest.mark.parametrize(("reduces", "match"), [(False, "return its to_local"), (True, "compute it of to_local")])
+def test_with_dp_mesh_dims_a_mean_over_the_batches_of_all_workers_is_refused(reduces, match):
+    class Spanning(nn.Linear):
+        def forward(self, x):
+            output = super().forward(DTensor.from_local(x, self.weight.device_mesh, [Shard(0)]))
+            return output.mean().to_local() if reduces else output
+
+    def run(job):
+        mesh = job.mesh()["dp"]
+        model = distribute_module(Spanning(9, 5), mesh)
+        fully_shard(model, mesh=mesh, dp_mesh_dims=DataParallelMeshDims(shard="dp"))
+        train(job, model, torch.optim.AdamW(model.parameters()))
+
+    refused(match, run)
+
+
+def test_a_checkpoint_has_the_parameters_and_not_what_hooks_compute_of_them(job, tmp_path):
+    def on_save(module, state, *_):
+        state["renamed"] = state.pop("weight") * 2
+
+    def on_load(module, state, *_):
+        state["weight"] = state.pop("renamed") / 2
+
+    model, optimizer = make()
+    model.register_state_dict_post_hook(on_save)
+    model.register_load_state_dict_pre_hook(on_load)
+    train(job, model, optimizer)
+    job.save(tmp_path / "checkpoint")
+    assert main(["export", str(tmp_path / "checkpoint"), str(tmp_path / "model.safetensors")]) == 0
+    weight = load_file(tmp_path / "model.safetensors")["weight"]
+    assert torch.equal(weight, model.weight.full_tensor())
+    assert "renamed" in model.state_dict()
 
 
 def test_an_average_that_is_not_kept_is_refused_in_the_second_step():
