@@ -25,6 +25,7 @@ class PrintSteps(TrainerCallback):
             sys.stdout.write(f"step {state.global_step} done\n")
 
 
+sys.modules.setdefault("deepspeed", None)  # Accelerate would import it, which takes seconds on every node
 torch.manual_seed(0)
 data = [{"x": x, "labels": y} for x, y in zip(torch.randn(96, 4), torch.randn(96, 1), strict=True)]
 model = Model()
