@@ -381,6 +381,8 @@ class LayersEngine(Engine):
         self.wait_for_copies()
         self.migration.finish()
         self.save()
+        if self.member.checkpoints.are_on:
+            self.member.world().barrier()  # any worker may be the one that completes the checkpoint
         if self.member.world().rank == 0:
             self.member.checkpoints.drop_older()
         self.model_handle.hand_back()

@@ -183,17 +183,15 @@ def sharded_resume(store: Store) -> str:
     """Each worker uploads its shard, and must see those of the others."""
     config = str(ROOT / "configs/train/gpt_tiny.toml")
 
-    def digest_after(steps: int, workers: int, *options: str) -> str:
-        job = store.job("launch", config, f"--workers={workers}", "--spares=0", f"--training.steps={steps}", *options)
+    def last_digest(workers: int, *options: str) -> str:
+        job = store.job("launch", config, f"--workers={workers}", "--spares=0", "--training.steps=7", *options)
         assert job.wait(TIMEOUT_S) == 0
-        return store.events("step_committed")[-1]["digest"]
+        return max(events_of(store.folder, "step_committed")[-1], key=lambda event: event["step"])["digest"]
 
-    digest_after(22, 3)
-    assert len(saved := store.checkpoints()) == 2
-    assert saved[-1] == 22
-    resumed = digest_after(26, 2)
-    assert committed_steps(store.folder)[-1][0] == 23
-    assert resumed == digest_after(26, 2, "--checkpoint.resume=", "--checkpoint.every_steps=0")
+    uninterrupted = last_digest(3, "--checkpoint.every_steps=2")
+    assert (saved := store.checkpoints()) == [6, 7], f"it has kept steps {saved}"
+    assert last_digest(2, f"--checkpoint.resume={FOLDER}/step-00000006") == uninterrupted
+    assert committed_steps(store.folder)[-1] == [7]
     return "written by 3 workers, resumed by 2, bitwise identical"
 
 
