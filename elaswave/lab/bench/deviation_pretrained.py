@@ -8,6 +8,7 @@ As a program, this is a worker of ElasWave's job.
 """
 
 import importlib.util
+import signal
 import sys
 import tempfile
 from collections.abc import Sequence
@@ -84,7 +85,7 @@ def measure(steps: int) -> Result:
         PROGRESS.tell("one worker without a failure")
         unharmed = _job_losses(starter, Path(folder) / "unharmed", steps, 1, "")
         PROGRESS.tell(f"{WORKERS} workers, of which one is killed")
-        kill = scenario_toml([Kill(ranks=(WORKERS - 1,), step=FAILED_STEP, phase=StepPart.BACKWARD)])
+        kill = scenario_toml([Kill(ranks=(WORKERS - 1,), step=FAILED_STEP, phase=StepPart.FORWARD)])
         result.contenders |= summary(
             {OURS: _gaps(_job_losses(starter, Path(folder) / "killed", steps, WORKERS, kill), unharmed)}
         )
@@ -107,7 +108,7 @@ def _job_losses(starter: Starter, folder: Path, steps: int, workers: int, faults
     options = {"config": f"[training]\nsteps = {steps}\n", "faults": faults, "replace": False, "suspicion_s": 10.0}
     with MiniJob(starter, folder, workers=workers, module=__name__, **options) as job:
         history = job.wait(TIMEOUT_S + steps * STEP_TIMEOUT_S)
-    if faults and not history.deaths:
+    if faults and -signal.SIGKILL not in job.statuses:
         raise BenchError("no worker was killed")
     losses = {commit.step: commit.loss for commit in history.commits if commit.loss is not None}
     return [losses[step] for step in range(1, steps + 1)]
