@@ -63,12 +63,6 @@ class GoingBack:
         self.search = Search(**review["search"]) if review else None
         self.digests = StepDigests(*review.get("digests", ()))
 
-    @property
-    def request(self) -> Request | None:
-        """The one for which this process was started, if it names a checkpoint."""
-        restart = self._member.restart
-        return restart.request if restart.checkpoint else None
-
     # -- while the training runs -------------------------------------------------------------------------------
 
     def differs(self, step: int, digest: int) -> bool:

@@ -302,7 +302,7 @@ class CommittedRows:
         able = self._engine.able_to_compute(workers.ids)
         if len(able) == len(workers.ids):
             return
-        if workers.all_begin and self._loop.rechecks.referee.going_back.request is None:
+        if workers.all_begin and not self._member.restart.checkpoint:
             self._wait_for_rows()
         if not able:
             why = "of each group of tensor-parallel partners, a worker has failed"
@@ -331,7 +331,7 @@ class CommittedRows:
         unsharded, tensors, leaves = self._split(frozen, grid)
         own_part = grid.part_of(dist.get_rank())
         shards = {own_part: packed(tensors)}
-        if self._loop.rechecks.referee.going_back.request is not None:
+        if self._member.restart.checkpoint:
             # The rows of the worker that was left out are missing, and the checkpoint replaces all in any case.
             sizes = map(layout(leaves, grid).size, range(layout(leaves, grid).num_shards))
             shards = {part: torch.from_numpy(np.zeros(size, np.uint8)) for part, size in enumerate(sizes)} | shards

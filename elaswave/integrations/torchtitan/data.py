@@ -6,7 +6,6 @@ only the loaders of its batches. So the samples and the checkpoints are those of
 
 import base64
 import pickle
-import time
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
@@ -14,6 +13,7 @@ from typing import Any
 from torch.utils.data import IterableDataset
 from torchdata.stateful_dataloader import StatefulDataLoader
 
+from elaswave.base.clock import SYSTEM
 from elaswave.errors import ConfigError
 from elaswave.script.data.epochs import BatchPosition
 from elaswave.script.data.streams import REPORT_EVERY, Stream
@@ -74,7 +74,7 @@ class RankStream(Stream, IterableDataset):
     def get(self, position: BatchPosition) -> Any:
         """None behind the end of a loader's data."""
         if position not in self._batches:
-            began_s = time.perf_counter()
+            began_s = SYSTEM.monotonic()
             count, rank = divmod(position[1], self.num_loaders)
             reader = self._reader_at(rank, count)
             is_due = count - self._bookmark_of(rank)[0] >= REPORT_EVERY
@@ -82,7 +82,7 @@ class RankStream(Stream, IterableDataset):
             if is_due and count == self.batches_before(rank, self._first_of_step) and not reader.has_ended:
                 self._new_bookmarks[str(rank)] = reader.bookmark()
             self._batches[position] = reader.read()
-            self.loading_s += time.perf_counter() - began_s
+            self.loading_s += SYSTEM.monotonic() - began_s
         return self._batches[position]
 
     def any_batch(self) -> Any:
