@@ -162,7 +162,12 @@ class Elastic(_AnyTrainer):
                 self.__is_training = False
             launched.check_joined(self.__job, "transformers", "Trainer")
             self.__steps = iter(())  # ends the loop, as the job may have further ones
-            return output
+        if self.__sharding is not None and self.__sharding.ends_whole and not self.__has_given_job:
+            from elaswave.integrations.trainer.sharded_models import end_with_whole_models
+
+            end_with_whole_models(self, self.__job, self.__sharding)
+            self.__sharded_files = None
+        return output
 
     def __join(self) -> Job:
         if self.__sharding is None:

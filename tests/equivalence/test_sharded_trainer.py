@@ -67,7 +67,8 @@ def check_against_one_process(warm: Starter, folder: Path, arguments: dict, die:
     output = train(warm, folder / "wounded", arguments, workers, die, **variables)
     variables.pop("COMPLETE_AT", None)
     (expected,) = RESULT.findall(train(warm, folder / "alone", arguments, 1, **variables))
-    assert "DTensor" in expected
+    is_whole = "ZeRO-1" in output or "ZeRO-2" in output
+    assert ("Parameter" if is_whole else "DTensor") in expected
     assert set(RESULT.findall(output)) == {expected}, output
     return output
 
@@ -77,6 +78,15 @@ def test_zero_survives_failures_before_in_and_after_its_steps(warm: Starter, tmp
     die = "update 1 other, write 2 main, loss 3 other, end 5 other"
     output = check_against_one_process(warm, tmp_path, arguments, die, COMPLETE_AT="1 2 3")
     assert output.count("FSDP2 runs in place of DeepSpeed ZeRO-3") == 1
+
+
+@pytest.mark.slow
+def test_after_zero_2_the_main_worker_alone_merges_and_saves_the_model(warm: Starter, tmp_path: Path):
+    arguments = {"deepspeed": zero(2), "lora": True, "bf16": True, "max_steps": 2}
+    alone = train(warm, tmp_path / "alone", arguments, 1, MERGES="1")
+    wounded = train(warm, tmp_path / "wounded", arguments, 3, "loss 2 other, merge 0 main", MERGES="1")
+    (expected,) = re.findall(r"merged \w+", alone)
+    assert re.findall(r"merged \w+", wounded) == [expected], wounded
 
 
 FSDP1 = {"version": 1, "activation_checkpointing": True, "transformer_layer_cls_to_wrap": "LlamaDecoderLayer"}

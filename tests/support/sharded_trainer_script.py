@@ -188,6 +188,12 @@ if __name__ == "__main__":
     final = Path(trainer.args.output_dir, "final")
     trainer.save_model(final)
     bits = digest_of(*(path.read_bytes() for path in sorted(final.glob("*.safetensors"))))
+    if "MERGES" in os.environ:  # as scripts for ZeRO-2 do, in one process
+        if trainer.is_world_process_zero():
+            die("merge", "0 main")
+            trainer.model.merge_and_unload().save_pretrained(final / "merged")
+            sys.stdout.write(f"merged {digest_of((final / 'merged/model.safetensors').read_bytes())}\n")
+        sys.exit()
     kinds = {
         f"{type(parameter).__name__} on {parameter.device.type}"
         for parameter in trainer.model.parameters()

@@ -6,7 +6,7 @@ stands here, field by field; `tests/unit/sharded/test_torch_fsdp.py` names the f
 
 import gc
 import os
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import lru_cache
 from itertools import dropwhile
@@ -16,6 +16,8 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed import distributed_c10d
+from torch.distributed._composable.contract import REGISTRY_KEY, STATE_KEY
+from torch.distributed._composable_state import _module_state_mapping
 from torch.distributed._mesh_layout import _FlatLayout, _MeshLayout
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FSDPModule
@@ -153,6 +155,22 @@ def units_of(modules: Iterable[nn.Module]) -> list[tuple[Any, Unit]]:
                 _check(module, unit)
                 units.append((module, unit))
     return units
+
+
+def undo_sharding(module: Any, unit: Unit, wholes: Mapping[Any, nn.Parameter]) -> None:
+    """Make a unit's module a plain one again, with a whole parameter for each of its `fsdp_params`."""
+    state = module._get_fsdp_state()
+    state_hooks = unit._module_to_pre_save_state_dict_hook_handle, unit._module_to_pre_load_state_dict_hook_handle
+    state._pre_forward_hook_handle.remove()
+    state._post_forward_hook_handle.remove()
+    for hook in (hook for hooks in state_hooks for hook in hooks.values()):
+        hook.remove()
+    for part in unit.fsdp_params:
+        part._setattr_on_modules(wholes[part])
+    _module_state_mapping.pop(module)
+    for key in (STATE_KEY, REGISTRY_KEY):
+        vars(module).pop(key, None)
+    module.__class__ = type(module).__mro__[FSDPModule._orig_cls_mro_index]
 
 
 def name_of_module(module: Any) -> str:

@@ -39,6 +39,7 @@ class Sharding:
         efficient_loading: no process is to hold the whole model: `cpu_ram_efficient_loading`, or ZeRO-3's `zero.Init`.
         sharded_checkpoints: each worker is to write its own shard.
         exports_bf16: with `bf16`, the finished model is saved in bfloat16, as DeepSpeed does.
+        ends_whole: after the training each process has the whole model, as it has with ZeRO below stage 3.
         clip_norm: 0 for no clipping.
         batch_size: samples of a step, over all workers.
         optimizer: the section of a DeepSpeed config, which may have "auto" values; `scheduler` likewise.
@@ -60,6 +61,7 @@ class Sharding:
     efficient_loading: bool = False
     sharded_checkpoints: bool = False
     exports_bf16: bool = False
+    ends_whole: bool = False
     clip_norm: float | None = None
     micro_batch_size: int | None = None
     accumulation_steps: int | None = None

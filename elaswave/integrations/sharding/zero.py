@@ -65,6 +65,7 @@ def read_zero(config: Mapping[str, Any], source: str = "deepspeed.") -> Sharding
         efficient_loading=stage == 3,
         sharded_checkpoints=stage == 3 and not gathers_weights,
         exports_bf16=True,
+        ends_whole=stage < 3,
         clip_norm=clip_norm,
         micro_batch_size=keys.number("train_micro_batch_size_per_gpu"),
         accumulation_steps=keys.number("gradient_accumulation_steps"),

@@ -50,6 +50,12 @@ def prepare_generation(model: Any, job: Job, *, reshards: bool) -> None:
     model.generate = generate
 
 
+def end_generation(model: nn.Module) -> None:
+    """A model is no longer sharded."""
+    if _sharded.pop(model, None) is not None:
+        vars(model).pop("generate", None)
+
+
 @contextmanager
 def whole_weights(trainer: Any, job: Job) -> Iterator[None]:
     """All workers enter this together; in it, the forward passes of a trainer's models need no other worker.

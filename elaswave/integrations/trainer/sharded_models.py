@@ -1,17 +1,20 @@
 """A Trainer's models on the sharded engine."""
 
 from dataclasses import replace
-from typing import Any
+from typing import Any, cast
 
 from torch import nn
 from transformers import PreTrainedModel
 
+from elaswave.engines.sharded import torch_fsdp
+from elaswave.engines.sharded.kept import ShardedKept
+from elaswave.integrations import launched
 from elaswave.integrations.sharding.model import mesh_of, shard_model
 from elaswave.integrations.sharding.optimizers import make_optimizer, make_scheduler
 from elaswave.integrations.sharding.request import Sharding
-from elaswave.integrations.trainer.generation import prepare_generation
+from elaswave.integrations.trainer.generation import end_generation, prepare_generation
 from elaswave.integrations.trainer.progress import other_modules
-from elaswave.job import Job
+from elaswave.job import Job, loop_of
 
 
 def shard_models(trainer: Any, job: Job, sharding: Sharding, max_steps: int) -> list[nn.Module]:
@@ -38,6 +41,35 @@ def shard_models(trainer: Any, job: Job, sharding: Sharding, max_steps: int) -> 
         shard_model(model, of_model, mesh, optimizers=[trainer.optimizer])
         prepare_generation(model, job, reshards=True)
     return large
+
+
+def end_with_whole_models(trainer: Any, job: Job, sharding: Sharding) -> None:
+    """End the job, and leave plain models: scripts for ZeRO-1 and 2 use, merge and save them in one process.
+
+    The optimizer's state is dropped, as no process has room for it. DeepSpeed, too, begins a further training anew.
+    """
+    loop = loop_of(job)
+    loop.close_left_step()
+    kept = cast(ShardedKept, loop.kept)
+    kept.reshard()
+    wholes = dict[Any, nn.Parameter]()  # by FSDP2's object for a parameter, which outlasts a recovery
+    for _, unit in kept.units:
+        for part in unit.fsdp_params:
+            whole = part.sharded_param.detach().full_tensor().to(trainer.args.device)
+            is_narrowed = sharding.bf16 and whole.is_floating_point() and part.sharded_param.requires_grad
+            wholes[part] = nn.Parameter(whole.bfloat16() if is_narrowed else whole, part.sharded_param.requires_grad)
+    loop.engine.ends_unsharded = True
+    launched.release_job(job)
+    kept.reshard()
+    for module, unit in kept.units:
+        torch_fsdp.undo_sharding(module, unit, wholes)
+        end_generation(module)
+    kept.units = ()
+    torch_fsdp.leave_group()  # `save_pretrained` writes only on its rank 0, which may have failed
+    for optimizer in kept.optimizers:
+        optimizer.state.clear()
+    trainer.accelerator.free_memory()
+    trainer.optimizer = trainer.lr_scheduler = None
 
 
 def _create_optimizer(trainer: Any, sharding: Sharding, max_steps: int) -> None:

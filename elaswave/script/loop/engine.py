@@ -31,6 +31,7 @@ class LoopEngine(Engine):
 
     Attributes:
         computes_alone: this worker needs no other one to compute a batch.
+        ends_unsharded: after the training the script has whole weights, which no successor of the main worker gets.
     """
 
     takes_newcomers = False
@@ -38,6 +39,7 @@ class LoopEngine(Engine):
         "give the loader a smaller batch_size, and job.steps as many more batches_per_step: the step stays as large"
     )
     computes_alone: bool
+    ends_unsharded = False
 
     def __init__(self, member: Member, kept: Kept) -> None:
         self.member = member

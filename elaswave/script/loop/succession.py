@@ -143,7 +143,7 @@ def _can_hand_over(loop: "Loop") -> bool:
     assert view.successor is not None
     gets_device = view.member(view.successor.replaces) is None or loop.engine.has_whole_state
     is_repeatable = loop.member.has_finished or (loop.engine.computes_alone and gets_device)
-    return is_repeatable and loop.replay.is_recorded
+    return is_repeatable and loop.replay.is_recorded and not loop.engine.ends_unsharded
 
 
 def wait_a_moment(loop: "Loop") -> None:
