@@ -22,6 +22,10 @@ utils.device_module = SimpleNamespace(
 )
 utils.get_local_device = lambda: utils.torch.device("cpu")
 utils.get_peak_flops = lambda name: 1e12
+for name, imported in list(sys.modules.items()):  # the fork server imports what a script imports, before it runs
+    for stand_in in ("device_type", "device_module", "get_local_device", "get_peak_flops"):
+        if name.startswith("torchtitan.") and hasattr(imported, stand_in):
+            setattr(imported, stand_in, getattr(utils, stand_in))
 
 # Without elaswave, it trains by gloo, which has no scaled sums and no timeouts to set.
 from torch.distributed.fsdp import FSDPModule  # noqa: E402
