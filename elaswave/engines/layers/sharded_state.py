@@ -546,7 +546,7 @@ class ShardedState:
         if vote.damaged_weights:
             raise self._damage_error(step, f"{vote.damaged_weights} units of the weights of step {step} are damaged")
         if vote.damaged_copies:
-            raise self._damage_error(step, f"{vote.damaged_copies} snapshots of step {step} are damaged")
+            raise self._damage_error(step, f"snapshots of step {step} are damaged: {vote.damaged_copies}")
 
     def check_commit(self, step: int, reports: Sequence[CommitReport]) -> None:
         """Check that no member made its new version from a damaged shard of `step`, the last committed one."""

@@ -263,6 +263,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def duration_s(arguments: argparse.Namespace) -> float:
+    """Raises ConfigError for a run that can't begin, which has no duration to announce."""
+    check(arguments)
+    workload(arguments.config, max(arguments.workers))
     jobs_s = sum(12 + 0.35 * millions for millions in arguments.sizes or [0]) * sum(arguments.workers) / 4
     return jobs_s * len(_named(arguments)) * len(arguments.faults) * arguments.repetitions + 3 * sum(arguments.growth)
 
@@ -448,7 +451,7 @@ def check(arguments: argparse.Namespace) -> None:
             raise ConfigError("--growth", size, f"use some of {', '.join(map(str, GRIDS))}")
     if arguments.folder and Path(arguments.folder).exists():
         raise ConfigError("--folder", arguments.folder, "is there already; name a new one, so that events do not mix")
-    for name in arguments.contenders:
+    for name in _named(arguments):
         needs = CONTENDERS[name].needs
         if needs and importlib.util.find_spec(needs) is None:
             raise ConfigError("--contenders", name, "is not installed: pip install -e .[bench], or name the others")

@@ -88,7 +88,9 @@ def test_what_was_not_sent_does_not_make_a_layout_whole():
     assert (held.is_proved, moving.is_pending) == (False, True)
 
 
-@pytest.mark.parametrize(("told", "what"), [(vote(weights=2), "2 units"), (vote(copies=1), "1 copies")])
+@pytest.mark.parametrize(
+    ("told", "what"), [(vote(weights=2), "2 units"), (vote(copies=1), "snapshots of step 3 are damaged: 1")]
+)
 def test_damage_that_a_vote_tells_is_named(told: Vote, what: str):
     state = ShardedState(Snapshot())
     entered(state, pending=False)
