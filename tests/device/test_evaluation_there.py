@@ -36,5 +36,6 @@ def test_results_stay_on_the_host_until_they_are_handed_out():
 
         torch.accelerator.reset_peak_memory_stats()
         before = pretend.counts().bytes_now
-        assert evaluate(trainer, job, loader, plain_loop, None) == [("pretend", number) for number in range(BATCHES)]
+        results = evaluate(trainer, job, loader, plain_loop, None, generates=False)
+        assert results == [("pretend", number) for number in range(BATCHES)]
         assert pretend.counts().bytes_most - before < 4 * 4 * LOGITS

@@ -2,9 +2,12 @@
 
 import argparse
 
+import pytest
+
 from elaswave.lab.bench import migration
 
 
+@pytest.mark.slow
 def test_a_layer_moves_there_and_back():
     parser = argparse.ArgumentParser()
     migration.add_arguments(parser)

@@ -16,6 +16,7 @@ def figures(result: dict, contender: str) -> dict[str, float]:
     return {name: values["median"] for name, values in result["contenders"][contender].items()}
 
 
+@pytest.mark.slow
 def test_a_sharded_model_is_recorded_down_to_its_exchanges(capsys: pytest.CaptureFixture[str]):
     result = bench(capsys, "--model tiny --workers 4 --recompute none --numerics exact --all-layers")
     plain, exact = (figures(result, f"tiny on 4: {name}") for name in ("FSDP2", "exact"))

@@ -42,6 +42,11 @@ def test_there_are_commands_in_the_documents():
     }
 
 
+def names_script(word):
+    """The options after it are the script's own."""
+    return word.endswith(".py") or word == "-m"
+
+
 @pytest.mark.parametrize(
     ("document", "words"), FOUND, ids=lambda value: " ".join(value[1:]) if type(value) is tuple else ""
 )
@@ -53,7 +58,7 @@ def test_a_documented_command_is_understood(document, words):
     for place, word in enumerate(rest):
         if re.match(r"--\w+\.\w+", word):
             overrides += [word] if "=" in word else list(rest[place : place + 2])
-        elif word.startswith("--") and not any(earlier.endswith(".py") for earlier in rest[:place]):  # not the script's
+        elif word.startswith("--") and not any(map(names_script, rest[:place])):
             assert word.partition("=")[0] in told, f"{document}: {word}"
         elif word.startswith("configs/"):
             assert (ROOT / word).is_file(), f"{document}: {word}"

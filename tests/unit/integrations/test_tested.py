@@ -21,7 +21,7 @@ def kinds(package: str) -> tuple[list[type], tuple[str, ...]]:
         "accelerate": lambda: ([elastic_accelerate.Accelerator], ("weigh",)),
         "lightning": lambda: (
             [elastic_lightning.TrainerStrategy, elastic_lightning.FabricStrategy],
-            ("open_step", "evaluate"),
+            elastic_lightning.OWN_METHODS,
         ),
         "transformers": lambda: ([elastic_transformers.Seq2SeqTrainer], ()),
     }[package]()

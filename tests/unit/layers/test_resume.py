@@ -46,6 +46,7 @@ def job_of(step: int, held: Any = None, before: Any = None) -> Any:
     job.open_step.begin(job.stage)
     job.set_tasks = job.tasks_set.append
     job.member = job
+    job.set_step = lambda step: setattr(job, "step", step)
     job.closing_step = SimpleNamespace(result=lambda version, digest: (version, digest))
     return job
 
