@@ -277,6 +277,7 @@ def _named(arguments: argparse.Namespace) -> list[str]:
 def run(arguments: argparse.Namespace) -> Result:
     arguments.contenders = _named(arguments)
     check(arguments)
+    _check_installed(arguments.contenders)
     config = workload(arguments.config, max(arguments.workers))
     folder = Path(arguments.folder or f"runs/{run_folder.utc_stamp(SYSTEM.wall())}-mttr")
     rows: list[Row] = []
@@ -451,7 +452,10 @@ def check(arguments: argparse.Namespace) -> None:
             raise ConfigError("--growth", size, f"use some of {', '.join(map(str, GRIDS))}")
     if arguments.folder and Path(arguments.folder).exists():
         raise ConfigError("--folder", arguments.folder, "is there already; name a new one, so that events do not mix")
-    for name in _named(arguments):
+
+
+def _check_installed(contenders: Sequence[str]) -> None:
+    for name in contenders:
         needs = CONTENDERS[name].needs
         if needs and importlib.util.find_spec(needs) is None:
             raise ConfigError("--contenders", name, "is not installed: pip install -e .[bench], or name the others")

@@ -36,7 +36,7 @@ def folder(bench, tmp_path, monkeypatch):
     """With the results of three benches, on a machine that has no memory for more than 100 million parameters."""
     monkeypatch.setattr(sizes, "lack_of_memory", lambda millions, workers: "needs <more>" * (millions > 100))
     monkeypatch.setattr(sizes, "copy_s", lambda num_bytes: num_bytes / 4e9)
-    monkeypatch.setattr("elaswave.lab.bench.mttr.check", lambda arguments: None)  # torchft may not be installed
+    monkeypatch.setattr("elaswave.lab.bench.mttr._check_installed", lambda contenders: None)
     monkeypatch.setattr(throughput_jobs, "measure", rates)
     monkeypatch.setattr("elaswave.lab.bench.miniature.Starter", lambda module: open(os.devnull))  # noqa: SIM115
     words = ["--repetitions", "1", "--contenders", *(name.replace("-", " ") for name in LOST_S)]
