@@ -12,6 +12,7 @@ import signal
 import sys
 from collections.abc import Iterator
 from itertools import takewhile
+from unittest import mock
 
 os.environ["CUDA_VISIBLE_DEVICES"] = ""
 os.environ["OMP_NUM_THREADS"] = "1"
@@ -42,6 +43,13 @@ def _what_a_file_of_tests_leaves_is_not_collected_again() -> Iterator[None]:
     yield
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(autouse=True)
+def _a_test_leaves_the_environment_as_it_was() -> Iterator[None]:
+    """Workers set variables for their libraries. In this process, those would reach the jobs of later tests."""
+    with mock.patch.dict(os.environ):
+        yield
 
 
 @pytest.fixture(autouse=True)

@@ -149,6 +149,8 @@ def job() -> Iterator[Job]:
 def members(job: Job, monkeypatch: pytest.MonkeyPatch) -> Any:
     monkeypatch.setattr(dist, "ProcessGroupNCCL", Nccl, raising=False)
     monkeypatch.setattr(torch.cuda, "set_device", lambda device: None)
+    for name in [name for name in os.environ if "NCCL" in name]:
+        monkeypatch.delenv(name)
     return SimpleNamespace(mesh=job.member.mesh, rank=0, size=2, members=("this", "another"))
 
 

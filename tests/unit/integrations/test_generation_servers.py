@@ -35,7 +35,6 @@ def brisk(monkeypatch):
     monkeypatch.setattr(f"{SERVER}.RETURN_POLL_S", 0.01)
     monkeypatch.setattr(calls, "POLL_S", 0.01)
     monkeypatch.setattr(calls, "PROBE_EVERY_S", 0.05)
-    monkeypatch.setenv(torch_group.RUNTIME_CONNECT, "1")  # as a worker sets it, but undone after the test
     assert vllm.LLM
 
 
