@@ -46,6 +46,7 @@ class SoloClient:
         self.status = 0
         self.memory_inode = 0
         self.is_interrupted = False
+        self.node_signal = 0
         self.release: Callable[[], object] = lambda: None
         self.on_view: Callable[[View], None] | None = None
         self._view: View | None = None

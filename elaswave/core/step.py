@@ -6,8 +6,9 @@ step`, steps its own optimizer, and reaches `commit_step` when it asks for the n
 """
 
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
+from signal import SIGINT
 from typing import Any, TypeVar
 
 from elaswave.core import ending
@@ -100,10 +101,21 @@ def exchange_reports(
     The inputs of `change_members` travel along: the newest view that all know, and who wants to leave.
     """
     gather = gather or partial(gather_rows, group)
-    rows = gather([member.newest_epoch(), member.client.is_leaving, *report])
+    rows = gather([member.newest_epoch(), member.client.is_leaving, member.client.node_signal, *report])
     member.agreed_epoch = min(row[0] for row in rows)
     member.leavers = {worker_id for worker_id, row in zip(group.members, rows, strict=True) if row[1]}
-    return [row[2:] for row in rows]
+    if signals := {worker_id: row[2] for worker_id, row in zip(group.members, rows, strict=True) if row[2]}:
+        _leave_with_nodes(member, group, signals)
+    return [row[3:] for row in rows]
+
+
+def _leave_with_nodes(member: Member, group: Group, signals: Mapping[str, int]) -> None:
+    """The workers of a node leave after the same step, also those that have not read its message yet."""
+    assert member.view is not None
+    node_ids = {peer.worker_id: peer.node_id for peer in member.view.members}
+    node_signals = {node_ids[worker_id]: signal for worker_id, signal in signals.items()}
+    member.leavers |= {worker_id for worker_id in group.members if node_ids[worker_id] in node_signals}
+    member.client.is_interrupted |= node_signals.get(member.client.node_id) == SIGINT
 
 
 def end_attempt(member: Member, error: BaseException | None) -> bool:

@@ -9,7 +9,7 @@ import socket
 import threading
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
-from signal import SIGINT
+from signal import SIGINT, SIGTERM
 from typing import Self
 
 from elaswave.base import stack_text, stacks
@@ -50,6 +50,7 @@ class NodeClientCore:
     local_rank: int | None = None  # the local rank that a spare has taken over; None before
     is_leaving: bool = False  # the node asked for a planned leave at the next step boundary
     is_interrupted: bool = False  # the reason for that is Ctrl-C
+    node_signal: int = 0  # SIGINT or SIGTERM, once the node has asked all its workers to leave
     ready_spares: int = 0  # on this node
     view: View | None = None  # the newest one
     succession: msg.Succession | None = None  # what a successor has last heard, before it joins
@@ -69,6 +70,7 @@ class NodeClientCore:
             case msg.LeaveSoon(is_interrupt=is_interrupt):
                 self.is_leaving = True
                 self.is_interrupted |= is_interrupt
+                self.node_signal = SIGINT if is_interrupt else SIGTERM
             case msg.Succession():
                 self.succession = message
             case msg.Spares(ready=ready):

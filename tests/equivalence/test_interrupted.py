@@ -8,13 +8,16 @@ import torch
 from support.torchrun_job import TrainJob
 
 SCRIPT = """
-import signal, sys, torch
+import os, signal, sys, torch
 import elaswave as ew
 
 model = torch.nn.Linear(4, 1)
 optimizer = torch.optim.SGD(model.parameters(), 0.01)
 job = ew.join(ew.load_config(None, ["--run.progress=false"]))
 job.keep(model, optimizer)
+if os.environ["LOCAL_RANK"] == "1":  # the agent tells its workers one after the other, and this one is never in time
+    handle = job.member.client.handle
+    job.member.client.handle = lambda message: type(message).__name__ == "LeaveSoon" or handle(message)
 try:
     for step in job.steps(torch.utils.data.DataLoader(torch.ones(8, 4)), batches_per_step=2, steps={steps}):
         for batch in step:
