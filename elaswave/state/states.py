@@ -163,13 +163,13 @@ def _storable(value: Any, key_path: list[Any]) -> Any:
     if isinstance(value, torch.Tensor) and value.layout is torch.strided:
         return value.detach()
     name = FORM_NAMES.get(next((base for base in BASES if isinstance(value, base)), type(value)))
-    if name is None and isinstance(value, dict) and not all(type(key) in SIMPLE and key != KIND for key in value):
+    if name is None and isinstance(value, dict) and not all(type(key) in SIMPLE and key != KIND for key in [*value]):
         name = "dict"
     if name is not None:
         return {KIND: name, BODY: [_storable(part, key_path) for part in FORMS[name].parts_of(value)]}
     if isinstance(value, dict):
         entries = OrderedDict() if type(value) is OrderedDict else dict[Any, Any]()
-        entries.update((key, _storable_item(item, key, key_path)) for key, item in value.items())
+        entries.update((key, _storable_item(item, key, key_path)) for key, item in [*value.items()])
         if isinstance(entries, OrderedDict):  # of a module, which keeps versions in an attribute
             vars(entries).update(_storable(vars(value), key_path))
         return entries

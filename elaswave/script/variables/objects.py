@@ -15,7 +15,6 @@ from inspect import CO_OPTIMIZED
 from io import IOBase
 from itertools import islice
 from multiprocessing.process import BaseProcess
-from traceback import walk_stack
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -66,7 +65,13 @@ def is_of_product(module: Any) -> bool:
 def frames_above(depth: int) -> Iterator[types.FrameType]:
     """The frame that is `depth` calls above the one that asks, and then its callers."""
     SCRIPT_VARIABLES.check()
-    return (frame for frame, _ in walk_stack(sys._getframe(depth + 1)))
+    return _callers(sys._getframe(depth + 1))
+
+
+def _callers(frame: types.FrameType | None) -> Iterator[types.FrameType]:
+    while frame is not None:
+        yield frame
+        frame = frame.f_back
 
 
 def running_frames() -> Iterator[tuple[str, types.FrameType]]:
@@ -101,10 +106,13 @@ def roots_of_script() -> dict[str, Any]:
 
 
 def entries_of(thing: Any) -> dict[Any, Any] | list[Any] | None:
-    """A copy of the entries of a container; None for other objects."""
+    """A copy of the entries of a container; None for other objects.
+
+    Only copies are iterated, each made by one call in C: a thread of the script may change the container at any time.
+    """
     kind = type(thing)
     if issubclass(kind, dict):
-        return dict((OrderedDict if issubclass(kind, OrderedDict) else dict).items(thing))
+        return dict([*(OrderedDict if issubclass(kind, OrderedDict) else dict).items(thing)])
     for base in CONTAINERS:
         if issubclass(kind, base):
             return list(base.__iter__(thing))
@@ -132,18 +140,18 @@ def attributes_of(thing: Any) -> dict[str, Any]:
         if thing.f_code.co_flags & CO_OPTIMIZED and sys.version_info < (3, 13):
             variables.clear()  # a copy that the frame keeps, and with it old values
         return attributes
-    if names := _results_of(kind):
-        return {name: value for name, value in vars(thing).items() if name in names}
     if kind is types.MethodType:
         return {"__self__": thing.__self__}
     try:
         attributes = dict(object.__getattribute__(thing, "__dict__"))
     except (AttributeError, TypeError):
         attributes = {}
+    if names := _results_of(kind):
+        return {name: value for name, value in attributes.items() if name in names}
     if issubclass(kind, types.ModuleType):
         return {name: value for name, value in attributes.items() if not name.startswith("__")}
     if issubclass(kind, type):
-        return {name: value for name, value in vars(thing).items() if name[:2] != "__" and not _is_method(value)}
+        return {name: value for name, value in [*vars(thing).items()] if name[:2] != "__" and not _is_method(value)}
     if kind is types.FunctionType:
         cells = zip(thing.__code__.co_freevars, thing.__closure__ or (), strict=True)
         return {name: cell.cell_contents for name, cell in cells if _is_filled(cell)} | attributes

@@ -154,9 +154,10 @@ def _is_data(thing: Any, kept: Collection[int], depth: int = DATA_DEPTH) -> bool
         return False
     if kind is defaultdict and depth < DATA_DEPTH and thing.default_factory not in states.FACTORIES.values():
         return False  # the outermost container is filled, and keeps its factory
-    if issubclass(kind, dict) and not all(map(is_immutable, thing)):
+    entries: Any = objects.entries_of(thing)
+    if isinstance(entries, dict) and not all(map(is_immutable, entries)):
         return False
-    parts = thing.values() if issubclass(kind, dict) else thing
+    parts = entries.values() if isinstance(entries, dict) else entries
     return set(map(type, parts)) <= SIMPLE_TYPES or all(_is_data(part, kept, depth - 1) for part in parts)
 
 
@@ -212,15 +213,15 @@ def _form_of_code(thing: Any, seen: Seen) -> Any:
 
 
 def _attributes_of(thing: Any) -> Any:
-    """Without running code of the object."""
+    """A copy, made without running code of the object."""
     try:
-        return object.__getattribute__(thing, "__dict__")
+        return dict(object.__getattribute__(thing, "__dict__"))
     except (AttributeError, TypeError):
         return {}
 
 
 def _functions_of(kind: type) -> list[int]:
-    return [id(part) for part in vars(kind).values() if type(part) is types.FunctionType]
+    return [id(part) for part in [*vars(kind).values()] if type(part) is types.FunctionType]
 
 
 def _methods_of(kinds: Collection[type]) -> set[int]:
@@ -259,7 +260,7 @@ def _hooks_of(thing: Any) -> list[int]:
         tables = [thing._backward_hooks, thing._post_accumulate_grad_hooks]
     else:
         tables = [table for name, table in _attributes_of(thing).items() if name.endswith("_hooks")]
-    hooks = [entry for table in tables if isinstance(table, dict) for entry in table.items()]
+    hooks = [entry for table in tables if isinstance(table, dict) for entry in [*table.items()]]
     return [number for number, hook in hooks if not is_of_product(_module_of(hook))]
 
 

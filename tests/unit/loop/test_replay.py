@@ -1,10 +1,13 @@
 """The parts of a replay: the journal, the numbers that tensors give, and the work that is left out."""
 
 import gzip
+import itertools
 import json
 import os
 import random
+import sys
 import time
+from collections import Counter, OrderedDict, defaultdict, deque
 from types import SimpleNamespace
 
 import pytest
@@ -20,6 +23,8 @@ from elaswave.script.replay.journal import Journal, MissingLines, Skip
 from elaswave.script.replay.shortcuts import Shortcuts
 from elaswave.script.variables.changes import Changes
 from elaswave.script.variables.structure import structure_of
+from elaswave.script.variables.undo import Undo
+from elaswave.script.variables.values import UNSENDABLE, to_send
 
 
 def read_all(reader, *, skips):
@@ -185,3 +190,42 @@ def test_a_resumed_run_computes_batches_only_where_the_script_relies_on_them(hab
     assert len(os.read(reader, 99)) == batches + 2
     os.close(reader)
     os.close(writer)
+
+
+def test_a_thread_of_the_script_may_change_its_containers_at_any_time():
+    """Python may switch threads in any call of a function, so here each call adds to all of them."""
+
+    class Holder:
+        def method(self):
+            pass
+
+    held = {"dict": {}, "ordered": OrderedDict(), "counter": Counter(), "by_pair": {}, "lists": defaultdict(list)}
+    held |= {"set": set(), "deque": deque(), "object": Holder(), "class": Holder}
+    roots = {"script": SimpleNamespace(**held)}
+    numbers = itertools.count()
+
+    def change(*_):
+        number = next(numbers) % 8
+        if not number:
+            for name in ("dict", "ordered", "counter", "by_pair", "lists", "set", "deque"):
+                held[name].clear()
+            vars(held["object"]).clear()
+        held["dict"][str(number)] = held["ordered"][number] = held["counter"][number] = held["by_pair"][number, 0] = 1
+        held["lists"][number].append(1)
+        held["set"].add(number)
+        held["deque"].append(number)
+        setattr(held["object"], f"a{number}", [1])
+        delattr(Holder, "new") if hasattr(Holder, "new") else setattr(Holder, "new", [1])
+
+    changes = Changes(ScriptState.SHARE)
+    sys.setprofile(lambda frame, event, argument: event == "call" and change())
+    try:
+        changes.begin(roots, set())
+        for _ in range(8):
+            structure = structure_of(changes.small_values(roots, set(), 1 << 16), [], has_framework=False)
+            sent = [to_send(held[name], set()) for name in ("dict", "ordered", "counter", "by_pair", "lists")]
+            Undo(roots).other_values()
+    finally:
+        sys.setprofile(None)
+    assert {f"script.{name}" for name in held} <= structure.keys()
+    assert not any(value is UNSENDABLE for value in sent)
