@@ -26,6 +26,8 @@ from elaswave.links.torch_group import FORMING_MAX, TorchGroup, check, resolve, 
 from elaswave.run.event_fields import CommitFields, Error
 from elaswave.run.events import Recorder
 
+_ENCODER = json.JSONEncoder(separators=(",", ":"))
+
 
 def gather_rows(group: Group, row: Sequence[int]) -> list[list[int]]:
     """All-gather equally many signed 64-bit values from every member, in order of member."""
@@ -37,13 +39,12 @@ def gather_rows(group: Group, row: Sequence[int]) -> list[list[int]]:
 
 def gather_json(group: Group, value: Any) -> list[Any]:
     """All-gather a JSON value of any size from every member, in order of member."""
-    data = json.dumps(value, separators=(",", ":")).encode()
-    return [*map(read_row, group.all_gather_bytes(data))]
+    return [*map(read_row, group.all_gather_bytes(_ENCODER.encode(value).encode()))]
 
 
 def read_row(data: bytes) -> Any:
     try:
-        return json.loads(data)
+        return json.loads(data.decode())
     except (ValueError, RecursionError) as error:
         raise ProtocolError(f"a member sent invalid JSON: {type(error).__name__}") from None
 

@@ -35,7 +35,7 @@ def patience_s(
         return 0.0
     unknown_s = UNKNOWN_SHARE * settings.collective_timeout_s
     # after the commit the script runs, which may evaluate or write for minutes
-    if is_new or len(steps_s) < KNOWN_AFTER or point is StepPart.SNAPSHOT or point in tuple(Phase):
+    if is_new or len(steps_s) < KNOWN_AFTER or point is StepPart.SNAPSHOT or isinstance(point, Phase):
         return unknown_s
     return min(unknown_s, max(settings.hang_s, settings.hang_factor * max(steps_s)) * GROWTH**losses)
 

@@ -28,22 +28,10 @@ _TOKEN_BYTES = 16
 _PR_SET_PTRACER = 0x59616D61
 _LIBC = ctypes.CDLL(None, use_errno=True)
 
-
-class _IoVector(ctypes.Structure):
-    _fields_ = (("base", ctypes.c_void_p), ("length", ctypes.c_size_t))
-
-
-_IO_VECTOR_POINTER = ctypes.POINTER(_IoVector)
+_IO_VECTORS = ctypes.c_void_p, ctypes.c_ulong  # an array of (address, size), and its length
 _PROCESS_VM_READV = getattr(_LIBC, "process_vm_readv", None)
 if _PROCESS_VM_READV is not None:
-    _PROCESS_VM_READV.argtypes = (
-        ctypes.c_int,
-        _IO_VECTOR_POINTER,
-        ctypes.c_ulong,
-        _IO_VECTOR_POINTER,
-        ctypes.c_ulong,
-        ctypes.c_ulong,
-    )
+    _PROCESS_VM_READV.argtypes = (ctypes.c_int, *_IO_VECTORS, *_IO_VECTORS, ctypes.c_ulong)
     _PROCESS_VM_READV.restype = ctypes.c_ssize_t
 
 
@@ -68,10 +56,10 @@ class PeerMemory:
 
         `remote` and `local` are (p, 2) int64, address and size of each piece in bytes, both with the same total size.
         """
-        vectors = [(ctypes.cast(pieces.ctypes.data, _IO_VECTOR_POINTER), len(pieces)) for pieces in (local, remote)]
-        return _PROCESS_VM_READV is not None and _PROCESS_VM_READV(self._pid, *vectors[0], *vectors[1], 0) == int(
-            local[:, 1].sum()
-        )
+        if _PROCESS_VM_READV is None:
+            return False
+        num_read = _PROCESS_VM_READV(self._pid, address_of(local), len(local), address_of(remote), len(remote), 0)
+        return num_read == sum(local[:, 1].tolist())
 
 
 def attach_peer_memory(sock: socket.socket, probe: bytes) -> PeerMemory | None:

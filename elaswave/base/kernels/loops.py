@@ -162,10 +162,12 @@ def weigh_all(tensors: Sequence[torch.Tensor], pieces: np.ndarray, owners: np.nd
             )
             & MASK
         )
-    addresses = np.array([_address(tensor, tensor.dtype, tensor.numel()) for tensor in tensors], np.int64)
+    addresses = [_address(tensor, tensor.dtype, tensor.numel()) for tensor in tensors]
+    first = min(addresses)
+    end = max(address + tensor.nbytes for address, tensor in zip(addresses, tensors, strict=True))
     moved = pieces.copy()
-    moved[:, 2:] += (addresses - addresses.min())[owners, None]
-    return _weigh_in_c(int(addresses.min()), int(moved[:, 3].max(initial=0)), moved, weights)
+    moved[:, 2:] += np.array([address - first for address in addresses])[owners, None]
+    return _weigh_in_c(first, end - first, moved, weights)
 
 
 def _outside(num_bytes: int, weights: torch.Tensor) -> ValueError:

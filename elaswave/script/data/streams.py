@@ -102,6 +102,8 @@ class Prefetcher:
         self._loader: DataLoader[Any] | None = None  # one with persistent_workers keeps them, too
 
     def get(self, position: BatchPosition) -> Any:
+        if not (self._script_loader.num_workers or self._script_loader.pin_memory):  # nothing is loaded in advance
+            return self._data.__getitems__(self._request_for(position))
         if not self._requested or self._requested[0] != position:  # a new epoch, or members have changed
             if self._needs_new_processes(position):
                 self.close()  # otherwise new processes would inherit the old loader

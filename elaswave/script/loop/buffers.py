@@ -77,9 +77,11 @@ class Buffers:
         refs = [(owner, name) for owner in owners for name in owner._buffers]
         self._rules = {ref: _rule_in_norm(ref) for ref in refs if isinstance(ref[0], _NormBase)}
         self._rules |= rules_by_buffer(modules, rules)
-        self._statistics = [Statistics([ref for ref in refs if self._rules.get(ref) == MEAN])]
-        if summed := [ref for ref in refs if self._rules.get(ref) == SUM]:
-            self._statistics.append(Counts(summed))
+        self._statistics = [
+            kind(its_refs)
+            for rule, kind in ((MEAN, Statistics), (SUM, Counts))
+            if (its_refs := [ref for ref in refs if self._rules.get(ref) == rule])
+        ]
         self._refs = [ref for ref in refs if self._rules.get(ref, FIRST) == FIRST]
         self._all_refs = [*(ref for statistics in self._statistics for ref in statistics.refs), *self._refs]
         self._changed_by_first_batch: set[int] = set()  # by the first batch of the last pass
@@ -251,8 +253,7 @@ class Statistics:
         return [owner._buffers[name] for owner, name in self.refs]  # type: ignore[misc]
 
     def _flat(self) -> torch.Tensor:
-        parts = [buffer.detach().reshape(-1) for buffer in self._present_tensors()]
-        return torch.cat(parts).to(self._dtype) if parts else torch.empty(0, dtype=self._dtype)
+        return torch.cat([buffer.detach().reshape(-1) for buffer in self._present_tensors()]).to(self._dtype)
 
     def begin(self) -> None:
         self._tensors = self._present_tensors()
@@ -274,8 +275,6 @@ class Statistics:
         return [(self.has_moved, take), (self.total, partial(setattr, self, "total_on_host"))]
 
     def end_batch(self, *, counts: bool) -> None:
-        if not self.refs:
-            return
         present = self._flat()
         moved = not torch.equal(present, self.start_values) if present.is_cpu else (present != self.start_values).any()
         if counts:
@@ -298,8 +297,6 @@ class Statistics:
 
     def commit(self, total: torch.Tensor, batches: int) -> None:
         """Set the statistics to the mean over the batches; unchanged ones keep their bits."""
-        if not self.refs:
-            return
         total = copy_to_device(total, self.start_values.device)
         high, low = total.double()
         mean = ((high / HIGH_SCALE + low / LOW_SCALE) / batches).to(self._dtype)

@@ -43,10 +43,13 @@ class Share:
     block_starts: np.ndarray
     blocks: list[tuple[int, int]]
 
-    def memory_in(self, table: np.ndarray) -> np.ndarray:
-        """Where the pieces are, by a table of `ExposedTensors`: (pieces, 2), address and bytes; 0 for none."""
-        addresses, widths = table[self.parameters].T
-        return np.stack([np.where(addresses, addresses + widths * self.offsets, 0), widths * self.sizes], 1)
+    def memory_in(self, tables: np.ndarray) -> np.ndarray:
+        """Where the pieces are, by tables of `ExposedTensors`: (..., pieces, 2), address and bytes; 0 for none."""
+        memory = tables.take(self.parameters, -2)
+        widths = memory[..., 1]
+        memory[..., 0] += widths * self.offsets
+        widths *= self.sizes
+        return memory
 
 
 def _share_of(bounds: Sequence[Range], start: int, stop: int) -> Share:
@@ -143,20 +146,17 @@ def _compute_share(
     """Write this worker's share of the means. Each worker's table lists its totals, its gradients, and its means."""
     reads = list[tuple[int, np.ndarray, np.ndarray]]()  # a worker's rank, its memory, and a buffer for one block
     addends = list[tuple[np.ndarray, np.ndarray]]()  # per piece: its address here, and its bytes per element
-    for rank, table in enumerate(tables):
-        for first_row in (0, num_parameters):
-            memory = share.memory_in(table[first_row : first_row + num_parameters])
-            addresses, num_bytes = memory.T
-            if not num_bytes.any():
-                continue
-            if rank != own_rank:
-                buffer = np.empty(ELEMENT_BYTES_MAX * BLOCK, np.uint8)
-                reads.append((rank, memory, buffer))
-                offsets = np.cumsum(num_bytes) - num_bytes
-                addresses = np.where(num_bytes, buffer.ctypes.data + offsets - offsets[share.block_starts], 0)
-            addends.append((addresses, num_bytes // share.sizes))
-    outputs = share.memory_in(tables[own_rank, 2 * num_parameters :])[:, 0]
-    pieces = _kernel_arguments(share, exponents, outputs, addends)
+    all_memory = share.memory_in(tables[:, : 3 * num_parameters].reshape(len(tables), 3, num_parameters, 2))
+    for rank, kind in np.argwhere(all_memory[:, :2, :, 1].any(2)).tolist():
+        memory = all_memory[rank, kind]
+        addresses, num_bytes = memory.T
+        if rank != own_rank:
+            buffer = np.empty(ELEMENT_BYTES_MAX * BLOCK, np.uint8)
+            reads.append((rank, memory, buffer))
+            offsets = num_bytes.cumsum() - num_bytes
+            addresses = np.where(num_bytes, buffer.ctypes.data + offsets - offsets[share.block_starts], 0)
+        addends.append((addresses, num_bytes // share.sizes))
+    pieces = _kernel_arguments(share, exponents, all_memory[own_rank, 2, :, 0], addends)
     for first, last in share.blocks:
         for rank, memory, buffer in reads:
             assert exposed is not None
@@ -186,7 +186,6 @@ def _copy_other_shares(
     for rank, share in enumerate(shares):
         if rank == own_rank:
             continue
-        sources = share.memory_in(tables_of_means[rank])
-        targets = share.memory_in(tables_of_means[own_rank])
+        sources, targets = share.memory_in(tables_of_means.take([rank, own_rank], 0))
         for first in range(0, len(targets), PIECES_MAX):
             exposed.copy(rank, sources[first : first + PIECES_MAX], targets[first : first + PIECES_MAX])
