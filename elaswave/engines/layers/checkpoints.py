@@ -125,7 +125,7 @@ class ShardSaver:
         manifest = self._checkpoints.manifest(self._member, step, combine(shards.digests[step]), layers.table.shapes())
         part = CheckpointPart(
             index=shards.index,
-            epoch=shards.layout_number,
+            epoch=self._state.checkpoint_number(self._member.entered_epoch),
             spans=layers.table.named_spans(),
             ranges=shards.layout.ranges(shards.index),
             manifest=replace(

@@ -16,6 +16,7 @@ from elaswave.core.member import Member
 from elaswave.core.step import record_commit
 from elaswave.engines.layers.checkpoints import ShardSaver
 from elaswave.engines.layers.governor import Governor, location_of
+from elaswave.engines.layers.migration import Migration, make_thread
 from elaswave.engines.layers.pacing import Pacing
 from elaswave.engines.layers.pipeline.executor import Operation, Passes, operations, passes_of
 from elaswave.engines.layers.pipeline.stage import Stage
@@ -25,7 +26,7 @@ from elaswave.engines.layers.planner.scheduler import POLICIES
 from elaswave.engines.layers.planner.timetable import plan_timetable
 from elaswave.engines.layers.rechecks import LayersRechecks
 from elaswave.engines.layers.restore import Restored, restore
-from elaswave.engines.layers.sharded_state import LocalShards, Migration, ShardedState, make_thread
+from elaswave.engines.layers.sharded_state import LocalShards, ShardedState
 from elaswave.engines.layers.step import LayersStep
 from elaswave.errors import ConfigError, ElasWaveError, PeerLost
 from elaswave.links.group import Group, GroupSpec

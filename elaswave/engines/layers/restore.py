@@ -1,7 +1,8 @@
 """Bring the sharded state into the layout of a new view: find the newest whole version, and start to transfer it.
 
 The old layout is only read. Until every member has proved that its part of the new layout has arrived, another fault
-goes back to the old one.
+goes back to the old one. If replacements take the very places of failed workers, there is no new layout: survivors keep
+their shards and snapshots, and send only what was lost.
 """
 
 import contextlib
@@ -13,16 +14,17 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from elaswave.base.device import CPU, Scalars
+from elaswave.base.device import CPU, Scalars, allocate
 from elaswave.base.ranges import Range, count, intersect, join
 from elaswave.config import DENORMALS_MARK, Config, Denormals, SnapshotMode
 from elaswave.core.carrier import gather_json, signed, unsigned
 from elaswave.core.checkpoints import agree_on_origin, find_undamaged, optimizer_settings, why_other_training
 from elaswave.core.denormals import choose_denormals
+from elaswave.engines.layers.migration import Migration, send_sums_to_owners
 from elaswave.engines.layers.pipeline.layers import Layers
 from elaswave.engines.layers.pipeline.stage import Stage
 from elaswave.engines.layers.salvage import Salvage, salvage
-from elaswave.engines.layers.sharded_state import LocalShards, Migration, digest_part, holders_of, send_sums_to_owners
+from elaswave.engines.layers.sharded_state import LocalShards, digest_part, holders_of
 from elaswave.engines.layers.survey import (
     Survey,
     align_buffers,
@@ -40,11 +42,11 @@ from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.folders import Manifest
 from elaswave.state.numerics.digests import combine, impression
 from elaswave.state.numerics.scales import Scales
-from elaswave.state.zero.layout import Bucket, Layout, cut, route, supply
+from elaswave.state.zero.layout import Bucket, Layout, cut, diff, route, supply
 from elaswave.state.zero.optimizer import FRESH, make_shard
 from elaswave.state.zero.pool import Pool, ShardCopy
-from elaswave.state.zero.remap import Part, Remap
-from elaswave.state.zero.ring import LostState, RestorePlan, ShardOffer, choose
+from elaswave.state.zero.remap import NO_TARGET, Part, Remap
+from elaswave.state.zero.ring import LostState, RestorePlan, ShardOffer, choose, is_swap
 
 if TYPE_CHECKING:
     from elaswave.engines.layers.engine import LayersEngine
@@ -128,12 +130,13 @@ class Origin:
         holders, servers: per shard, the workers that have it, owners first; and the one that reports its digest.
         source: this worker's part of the layout, if it has one.
         announced_digest: digest of the whole state at its commit; None until it is known.
-        is_filled: the new layout is filled already.
+        filled: this worker's part of the new layout, if that is filled already.
         is_intact: no member was lost and nothing is damaged: all members are at this version, and have all weights of
             the layout.
     """
 
     version: int
+    layout_number: int
     layout: Layout
     holders: Sequence[Sequence[str]]
     servers: Sequence[str]
@@ -142,13 +145,11 @@ class Origin:
     source: LocalShards | None = None
     announced_digest: int | None = None
     name: str = "the members"
-    is_filled: bool = False
+    filled: LocalShards | None = None
     is_intact: bool = False
 
 
-def choose_origin(
-    engine: "LayersEngine", shards: LocalShards, is_intact: bool
-) -> tuple[Survey, Origin, tuple[int, ...]]:
+def choose_origin(engine: "LayersEngine", new_number: int, is_intact: bool) -> tuple[Survey, Origin, tuple[int, ...]]:
     """What to restore, and per unit the digest that its weights must have; damaged shards are found and left out.
 
     When all is intact nothing is digested: the digests announced at the last commit are trusted. Raises CorruptState if
@@ -156,7 +157,7 @@ def choose_origin(
     """
     known_damaged: set[ShardOffer] = set()
     while True:
-        survey = gather_survey(engine, shards.layout_number, known_damaged)
+        survey = gather_survey(engine, new_number, known_damaged)
         damaged = set[ShardOffer]()
         decision = choose(survey.offers)
         if is_intact and survey.is_intact:
@@ -164,7 +165,7 @@ def choose_origin(
             origin = replace(_origin_in_members(engine, decision, survey), is_intact=True)
             return survey, origin, engine.state.weight_digests
         if isinstance(decision, LostState):
-            origin = _origin_of_new_job(engine, shards, decision, survey)
+            origin = _origin_of_new_job(engine, new_number, decision, survey)
         else:
             align_buffers(engine.stage.layers, engine.member.world(), survey.buffer_reports)
             if engine.member.config.snapshot.verify:
@@ -185,7 +186,7 @@ def choose_origin(
         return survey, replace(origin, announced_digest=unsigned(total)), tuple(map(unsigned, weight_digests))
 
 
-def _origin_of_new_job(engine: "LayersEngine", shards: LocalShards, lost: LostState, survey: Survey) -> Origin:
+def _origin_of_new_job(engine: "LayersEngine", number: int, lost: LostState, survey: Survey) -> Origin:
     """No member has any state: take the initial weights or the checkpoint, unless the job has committed a step."""
     if lost.layout_epoch is not None and engine.member.has_committed_step:
         with contextlib.suppress(PeerLost):  # no member exits before all have come to the same conclusion
@@ -201,6 +202,7 @@ def _origin_of_new_job(engine: "LayersEngine", shards: LocalShards, lost: LostSt
         )
     if engine.member.has_committed_step:
         raise Unrecoverable(f"every worker that held state is gone. {engine.member.checkpoints.advice()}")
+    shards = _make_empty_shards(engine, number)
     version = 0
     total = None
     name = "the initial weights"
@@ -217,6 +219,7 @@ def _origin_of_new_job(engine: "LayersEngine", shards: LocalShards, lost: LostSt
         shards.optimizer.initialise(_initial_shard(layers, engine.member.world(), shards.layout.ranges(shards.index)))
     return Origin(
         version=version,
+        layout_number=number,
         layout=shards.layout,
         holders=[(worker_id,) for worker_id in engine.plan.worker_ids],
         servers=engine.plan.worker_ids,
@@ -224,7 +227,7 @@ def _origin_of_new_job(engine: "LayersEngine", shards: LocalShards, lost: LostSt
         scalars=shards.optimizer.state(version).scalars,
         announced_digest=total,
         name=name,
-        is_filled=True,
+        filled=shards,
     )
 
 
@@ -255,6 +258,7 @@ def _origin_in_members(engine: "LayersEngine", decision: RestorePlan, survey: Su
         parts = {shard: source.part(shard, decision.version) for shard in offered}
     return Origin(
         version=decision.version,
+        layout_number=decision.layout_epoch,
         layout=layout,
         holders=decision.holders,
         servers=decision.servers,
@@ -311,7 +315,30 @@ class Restored:
         return self.migration.weight_bytes + self.migration.bytes_received
 
 
-def _make_empty_shards(engine: "LayersEngine") -> LocalShards:
+def _planned_layout(engine: "LayersEngine") -> Layout:
+    buckets = [(bucket.units, bucket.members) for bucket in engine.plan.buckets]
+    return layout_of(engine.member.config, engine.stage, buckets, len(engine.plan.worker_ids))
+
+
+def _keeps_layout(engine: "LayersEngine", survey: Survey, origin: Origin) -> bool:
+    """Whether only replacements need state, each that of its predecessor; all members come to the same answer."""
+    offers = [survey.offers[worker_id] for worker_id in engine.plan.worker_ids]
+    holders = holders_of(engine.member.config, engine.plan)
+    return (
+        not survey.damaged
+        and is_swap(offers, holders, origin.layout_number, origin.version)
+        and origin.layout == _planned_layout(engine)
+    )
+
+
+def _shards_in_kept_layout(engine: "LayersEngine", origin: Origin) -> LocalShards:
+    if origin.source is None or not origin.source.is_proved:
+        return _make_empty_shards(engine, origin.layout_number)
+    origin.source.resume_at(origin.version, engine.plan.worker_ids, holders_of(engine.member.config, engine.plan))
+    return origin.source
+
+
+def _make_empty_shards(engine: "LayersEngine", number: int) -> LocalShards:
     assert engine.optimizer is not None
     member = engine.member
     stage = engine.stage
@@ -319,9 +346,7 @@ def _make_empty_shards(engine: "LayersEngine") -> LocalShards:
     config = engine.member.config
     plan = engine.plan
     index = member.index
-    number = engine.state.next_number(member.entered_epoch)
-    buckets = [(bucket.units, bucket.members) for bucket in plan.buckets]
-    layout = layout_of(config, stage, buckets, len(plan.worker_ids))
+    layout = _planned_layout(engine)
     # neighbours repeat the step on the host, so the owner steps there as well
     device = CPU if config.snapshot.mode is SnapshotMode.GRADIENT else stage.device
 
@@ -345,10 +370,16 @@ def restore(engine: "LayersEngine", *, is_intact: bool = False) -> Restored:
     """
     member = engine.member
     stage = engine.stage
-    shards = _make_empty_shards(engine)
     for earlier in engine.state.kept_shards():
         earlier.catch_up(engine.plan.worker_ids)
-    survey, origin, weight_digests = choose_origin(engine, shards, is_intact)
+    new_number = engine.state.next_number(member.entered_epoch)
+    survey, origin, weight_digests = choose_origin(engine, new_number, is_intact)
+    if origin.filled is not None:
+        shards = origin.filled
+    elif _keeps_layout(engine, survey, origin):
+        shards = _shards_in_kept_layout(engine, origin)
+    else:
+        shards = _make_empty_shards(engine, new_number)
     index = member.index
     had_damaged_weights = not origin.is_intact and discard_damaged_weights(engine, origin.version, weight_digests)
     scales = Scales.from_scalars(origin.scalars)
@@ -400,7 +431,7 @@ def _fetch_weights(engine: "LayersEngine", origin: Origin) -> tuple[int, dict[st
     if not any(wanted.values()):
         return 0, set_aside
     own_ranges = wanted[engine.member.client.worker_id]
-    target = Part(ranges=own_ranges, tensors={"master": torch.empty(count(own_ranges), dtype=weights.dtype)})
+    target = Part(ranges=own_ranges, tensors={"master": allocate(count(own_ranges), weights.dtype)})
     plan = supply(origin.layout, origin.holders, wanted)
     kinds = {"master": weights.dtype}
     remap = Remap(engine.member.world(), plan, origin.parts, target, kinds=kinds, tag=WEIGHTS_TAG)
@@ -423,20 +454,30 @@ def _make_migration(
     set_aside: Mapping[str, Sequence[int]],
     weight_bytes: int,
 ) -> Migration:
-    shard_remap = None
-    background = engine.member.config.elasticity.background_migration
-    if not origin.is_filled:
-        plan = route(origin.layout, shards.layout, origin.holders, engine.plan.worker_ids)
-        target = Part(ranges=shards.layout.ranges(shards.index), tensors=shards.optimizer.staging().tensors)
-        shard_remap = Remap(engine.member.world(), plan, origin.parts, target, patient=background)
+    index_of = {worker_id: index for index, worker_id in enumerate(engine.plan.worker_ids)}
+    placements = ((shard, index_of[holder]) for shard, holders in enumerate(origin.holders) for holder in holders)
+    kept_copies = set(placements if shards.layout_number == origin.layout_number else ())
     sums_remap, sums_target = send_sums_to_owners(engine.stage, engine.member.world(), shards, set_aside, SUMS_TAG)
     return Migration(
         shards,
         origin.version,
         engine.background_thread,
         scalars=origin.scalars,
-        shard_remap=shard_remap,
+        shard_remap=_remap_shards(engine, shards, origin) if origin.filled is None else None,
         sums_remap=sums_remap,
         sums_target=sums_target,
         weight_bytes=weight_bytes,
+        kept_copies=kept_copies,
     )
+
+
+def _remap_shards(engine: "LayersEngine", shards: LocalShards, origin: Origin) -> Remap:
+    move = origin.layout, shards.layout, origin.holders, engine.plan.worker_ids
+    if shards is origin.source:
+        plan, target = diff(*move), NO_TARGET
+    else:
+        plan = route(*move)
+        target = Part(ranges=shards.layout.ranges(shards.index), tensors=shards.optimizer.staging().tensors)
+    background = engine.member.config.elasticity.background_migration
+    kinds = shards.optimizer.rule.schema.kinds
+    return Remap(engine.member.world(), plan, origin.parts, target, kinds=kinds, patient=background)

@@ -10,7 +10,7 @@ Without updates, as from DeepSpeed and from accelerators without NCCL, copies ar
 arrived.
 """
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Protocol
@@ -27,6 +27,7 @@ from elaswave.state.zero.ring import ShardOffer
 from elaswave.state.zero.schema import UpdateRule
 
 DEVICE_BLOCK = 1 << 24  # elements of a copy that a device steps at a time
+Placements = Container[tuple[int, int]]  # of copies: the shard, and the member that holds it
 
 
 class ShardCopy:
@@ -76,6 +77,15 @@ class ShardCopy:
         self.building.version = version
         self.building.scalars = dict(scalars)
         self._complete, self.building = self.building, self._complete
+
+    def drop_after(self, version: int) -> None:
+        """Drop a newer version, and an update that leads to one."""
+        if self._update is not None and self._update[0] > version:
+            self._update = None
+        if self._complete.version == version + 1:
+            self._complete, self.building = self.building, self._complete
+        if self.building.version == version + 1:
+            self.building.version = None
 
     def update_target(self, rows: int, device: torch.device = CPU) -> torch.Tensor:
         """Memory for an update, in place of the last one; on the kind of device on which the owner steps."""
@@ -156,6 +166,7 @@ class CopyTransfer:
         payload: data to send once the host has it; None when sending has started.
         arrived: event after which it is there; None if it already is.
         exchange: carries it in place of the links.
+        skipped: copies that have this version already.
     """
 
     version: int
@@ -166,6 +177,7 @@ class CopyTransfer:
     payload: torch.Tensor | None = None
     arrived: torch.Event | None = None
     exchange: DeviceExchange | None = None
+    skipped: Placements = frozenset()
 
     @property
     def tag(self) -> int:
@@ -203,16 +215,25 @@ class Pool:
     def prefault_tasks(self) -> list[Callable[[], object]]:
         return [room for copy in self.copies.values() for room in copy.prefault_tasks()]
 
-    def start_state(self, shard: ShardSlot, arrived: torch.Event | None = None) -> None:
+    def resume_at(self, version: int, holders: Sequence[Sequence[int]]) -> None:
+        """Continue from a version with other `holders`, among which this worker keeps the same copies."""
+        self.holders = tuple(map(tuple, holders))
+        for copy in self.copies.values():
+            copy.drop_after(version)
+
+    def start_state(
+        self, shard: ShardSlot, arrived: torch.Event | None = None, *, skipped: Placements = frozenset()
+    ) -> None:
         """Start to send a complete version, which must not change until `finish`; every member sends the same one.
 
-        The data is on the host after the event `arrived`, or already.
+        The data is on the host after the event `arrived`, or already. All members pass the same `skipped` copies.
         """
         if shard.version is None:
             raise ValueError("only a complete version can be sent")
-        self._start_transfer(
-            CopyTransfer(version=shard.version, scalars=shard.scalars, payload=shard.raw, arrived=arrived)
+        transfer = CopyTransfer(
+            version=shard.version, scalars=shard.scalars, payload=shard.raw, arrived=arrived, skipped=skipped
         )
+        self._start_transfer(transfer)
 
     def start_update(self, version: int, scalars: Scalars, update: torch.Tensor, scale: float) -> None:
         """As `start_state`, for the update that leads to a version; see `ShardCopy`. `scale` is its gradient's."""
@@ -240,7 +261,8 @@ class Pool:
         if not payload.numel():
             return
         for member in self.holders[self._own_shard]:
-            transfer.sends.append(self._group.isend(payload, member, transfer.tag, patient=patient))
+            if (self._own_shard, member) not in transfer.skipped:
+                transfer.sends.append(self._group.isend(payload, member, transfer.tag, patient=patient))
 
     def read(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
         return self._group.mesh.read(tensors)
@@ -255,6 +277,8 @@ class Pool:
         assert transfer.payload is not None
         self._begin(transfer, transfer.payload.nbytes)
         for shard, copy in self.copies.items():
+            if (shard, self._own_shard) in transfer.skipped:
+                continue
             target = copy.state_target() if transfer.scale is None else copy.update_target(len(transfer.payload))
             transfer.receives[shard] = self._group.irecv(target, shard, transfer.tag) if target.numel() else None
         self.progress()

@@ -22,6 +22,7 @@ from elaswave.state.zero.layout import Transfer
 
 TAG = 0x5A01
 PIECE_ELEMENTS = 1 << 20  # elements copied at a time, which takes about a millisecond
+MESSAGE_ELEMENTS = 1 << 18  # a range of this size is a message by itself: packing it would take longer than sending
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -101,7 +102,7 @@ class Remap:
         remote = [transfer for transfer in plan if transfer.source != transfer.destination]
         self._incoming = [transfer for transfer in remote if transfer.destination == self._own_id]
         outgoing = [transfer for transfer in remote if transfer.source == self._own_id]
-        self._outgoing = self._by_peer(outgoing, "destination")
+        self._outgoing = self._messages(outgoing, "destination")
         self.bytes_received = self._element_bytes * _size(self._incoming)
 
     def start(self) -> Self:
@@ -114,7 +115,7 @@ class Remap:
         return self
 
     def post_receives(self) -> None:
-        for peer, transfers in self._by_peer(self._incoming, "source").items():
+        for peer, transfers in self._messages(self._incoming, "source"):
             for kind, dtype in self._kinds.items():
                 in_place = None if self._adds else _view_in_place(self._target, kind, dtype, transfers)
                 message = torch.empty(_size(transfers), dtype=dtype) if in_place is None else in_place
@@ -126,13 +127,13 @@ class Remap:
         """Whether every message lies in one piece in its shard, so that `pack` copies nothing."""
         return all(
             _view_in_place(self._sources[transfers[0].shard], kind, dtype, transfers) is not None
-            for transfers in self._outgoing.values()
+            for _, transfers in self._outgoing
             for kind, dtype in self._kinds.items()
         )
 
     def pack(self) -> None:
         messages: dict[object, torch.Tensor] = {}
-        for peer, transfers in self._outgoing.items():
+        for peer, transfers in self._outgoing:
             for kind, dtype in self._kinds.items():
                 key = (kind, *((transfer.shard, transfer.start, transfer.stop) for transfer in transfers))
                 if key not in messages:
@@ -202,11 +203,17 @@ class Remap:
         self.wait()
         self.unpack()
 
-    def _by_peer(self, transfers: Sequence[Transfer], role: str) -> dict[int, list[Transfer]]:
+    def _messages(self, transfers: Sequence[Transfer], role: str) -> list[tuple[int, list[Transfer]]]:
+        """The peer and the ranges of each message: large ranges travel alone, and a peer's small ones together."""
         by_peer: dict[int, list[Transfer]] = {}
         for transfer in transfers:
             by_peer.setdefault(self._group.members.index(getattr(transfer, role)), []).append(transfer)
-        return by_peer
+        messages = []
+        for peer, of_peer in by_peer.items():
+            small = [transfer for transfer in of_peer if _size([transfer]) < MESSAGE_ELEMENTS]
+            large = [[transfer] for transfer in of_peer if _size([transfer]) >= MESSAGE_ELEMENTS]
+            messages += [(peer, ranges) for ranges in (*large, small) if ranges]
+        return messages
 
     def _pack(self, kind: str, dtype: torch.dtype, transfers: Sequence[Transfer]) -> torch.Tensor:
         in_place = _view_in_place(self._sources[transfers[0].shard], kind, dtype, transfers)

@@ -208,6 +208,26 @@ def choose(offers: Mapping[str, Sequence[ShardOffer]]) -> RestorePlan | LostStat
     return _most_complete(by_state, num_shards)
 
 
+def is_swap(
+    offers: Sequence[Sequence[ShardOffer]], held: Sequence[Sequence[int]], layout_epoch: int, version: int
+) -> bool:
+    """Whether some members have nothing of a layout, and all others have just the shards that they are to keep.
+
+    `offers` are by member; `held` is the result of `holders` for these members.
+    """
+    to_keep = [{member} for member in range(len(held))]
+    for shard, members in enumerate(held):
+        for member in members:
+            to_keep[member].add(shard)
+    in_layout = [[offer for offer in row if offer.layout_epoch == layout_epoch] for row in offers]
+    return not all(in_layout) and all(
+        {offer.shard for offer in row} == to_keep[member]
+        and any(offer.owner and (offer.shard, offer.version) == (member, version) for offer in row)
+        for member, row in enumerate(in_layout)
+        if row
+    )
+
+
 def _servers(ordered: Sequence[Sequence[str]], owned: Sequence[bool]) -> tuple[str, ...]:
     """Owners serve their own shards; the rest is distributed, starting with the shards that fewest workers have."""
     servers: dict[int, str] = {i: workers[0] for i, workers in enumerate(ordered) if owned[i]}

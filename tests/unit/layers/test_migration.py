@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from elaswave.base.clock import Deadline
-from elaswave.engines.layers.sharded_state import Migration, make_thread
+from elaswave.engines.layers.migration import Migration, make_thread
 from elaswave.errors import PeerLost
 
 VERSION = 4
@@ -58,7 +58,7 @@ class Held:
         self.optimizer = SimpleNamespace(
             adopt=lambda version, scalars: log.append(f"adopt {version} {scalars}"), state=lambda: "state"
         )
-        self.pool = SimpleNamespace(start_state=lambda state: log.append(f"copy {state}"))
+        self.pool = SimpleNamespace(start_state=lambda state, skipped: log.append(f"copy {state}"))
 
     def prefault_tasks(self) -> list[Callable[[], object]]:
         return [self.memory.zero_]

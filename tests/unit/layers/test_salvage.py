@@ -13,13 +13,13 @@ from support.planning import config_of, jobs, model_of, view_of
 from support.stages import Sums, layers_of, units_of
 
 from elaswave.base.ranges import ranges_of
+from elaswave.engines.layers.migration import send_sums_to_owners
 from elaswave.engines.layers.pipeline.executor import all_passes
 from elaswave.engines.layers.pipeline.gradients import StageGradients
 from elaswave.engines.layers.pipeline.table import Buckets
 from elaswave.engines.layers.planner.plan import Plan
 from elaswave.engines.layers.planner.scheduler import make_plan
 from elaswave.engines.layers.salvage import ComputedWork, Salvage, salvage
-from elaswave.engines.layers.sharded_state import send_sums_to_owners
 from elaswave.errors import CorruptState
 from elaswave.state.numerics.flat_sums import Accumulator
 from elaswave.state.numerics.scales import FIRST, Scales

@@ -1,0 +1,260 @@
+"""State travels in the background, as it is needed when the step is reduced and updated, not before.
+
+ElasWave, https://arxiv.org/abs/2510.00606, "non-blocking migration": weights come first and are waited for; master
+weights and optimizer state are sent while the interrupted step is computed.
+"""
+
+import os
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Executor, Future, ThreadPoolExecutor, wait
+from typing import TYPE_CHECKING
+
+import torch
+
+from elaswave.base.clock import SYSTEM
+from elaswave.base.device import Scalars
+from elaswave.base.ranges import join
+from elaswave.engines.layers.pipeline.stage import Stage
+from elaswave.links.group import Group
+from elaswave.state.zero.layout import addends
+from elaswave.state.zero.pool import Placements
+from elaswave.state.zero.remap import Part, Remap
+
+if TYPE_CHECKING:
+    from elaswave.engines.layers.sharded_state import LocalShards
+
+Task = Callable[[], object]
+
+NICENESS = 5  # added to the worker's niceness for this thread, so that training gets the processors first
+
+
+def make_thread() -> ThreadPoolExecutor:
+    def lower_priority() -> None:
+        os.setpriority(os.PRIO_PROCESS, 0, os.getpriority(os.PRIO_PROCESS, 0) + NICENESS)
+
+    return ThreadPoolExecutor(1, "tasks", lower_priority)
+
+
+class TaskQueue:
+    """A queue of background tasks, done in order."""
+
+    def __init__(self, thread: Executor) -> None:
+        self._thread = thread
+        self._submitted = deque[tuple[Future[object], Task]]()
+
+    def add(self, *tasks: Task) -> None:
+        self._submitted.extend((self._thread.submit(task), task) for task in tasks)
+
+    @property
+    def is_done(self) -> bool:
+        return all(future.done() for future, _ in self._submitted)
+
+    def finish(self, between: Callable[[], object] = lambda: None) -> None:
+        """Complete all tasks now; those that the thread has not started are done here, with `between` after each."""
+        left = self.cancel_unstarted()
+        while self._submitted:
+            self._submitted.popleft()[0].result()
+        for task in left:
+            task()
+            between()
+
+    def drop(self) -> None:
+        """Discard all tasks; none is running any more when this returns."""
+        self.cancel_unstarted()
+        wait([future for future, _ in self._submitted])
+        self._submitted.clear()
+
+    def cancel_unstarted(self) -> list[Task]:
+        """Cancel tasks that the thread has not started, last first, so that the order of tasks is kept."""
+        left: list[Task] = []
+        while self._submitted and self._submitted[-1][0].cancel():
+            left.append(self._submitted.pop()[1])
+        return left[::-1]
+
+
+class Migration:
+    """One worker's part of a transfer.
+
+    A background thread copies state on this worker and touches new memory; the main thread handles all messages.
+
+    Args:
+        shards: this worker's part of the new layout, to be filled.
+        scalars: of the transferred version.
+        shard_remap: fills the own shard; None when it is filled already.
+        sums_remap: brings gradient sums from members that have computed layers which they don't hold any more.
+        sums_target: where these sums are added up.
+        kept_copies: snapshots that their holders have already.
+
+    Attributes:
+        is_pending: the shard is not complete yet, or not proved complete on all members.
+    """
+
+    def __init__(
+        self,
+        shards: "LocalShards",
+        version: int,
+        thread: Executor,
+        scalars: Scalars | None = None,
+        shard_remap: Remap | None = None,
+        sums_remap: Remap | None = None,
+        sums_target: torch.Tensor | None = None,
+        weight_bytes: int = 0,
+        kept_copies: Placements = frozenset(),
+    ) -> None:
+        self.weight_bytes = weight_bytes
+        self._new_shards = shards
+        self._version = version
+        self._scalars = scalars
+        self._shard_remap = shard_remap
+        self._sums_remap = sums_remap
+        self._sums_target = sums_target
+        self._kept_copies = kept_copies
+        self.is_pending = True
+        self.digest = 0
+        self.waited_s = 0.0
+        self._has_begun = False
+        self._is_packed = False
+        self._is_sent = False
+        self._is_unpacking = False
+        self._has_arrived = False
+        self._tasks = TaskQueue(thread)
+        self._to_copy = list[Task]()
+        self._prefault_queue = TaskQueue(thread)  # a queue of their own, as the shard doesn't wait for them
+        self._to_prefault = shards.prefault_tasks()
+
+    @property
+    def bytes_received(self) -> int:
+        return sum(remap.bytes_received for remap in (self._shard_remap, self._sums_remap) if remap is not None)
+
+    def progress(self) -> None:
+        """Start the transfer, or handle what has arrived; doesn't wait.
+
+        Work without messages starts only at the second call, when all members compute: until a pipeline is full, every
+        delay delays all. But a step may have few calls, so each one starts all that can start.
+        """
+        if not self._has_begun:
+            self._begin()
+        elif not self._has_arrived and self._advance():
+            self._complete()
+
+    def _begin(self) -> None:
+        self._has_begun = True
+        if self._shard_remap is not None:
+            self._shard_remap.post_receives()
+            if self._shard_remap.is_contiguous:
+                self._pack()
+                self._send()
+            else:
+                self._tasks.add(self._pack)
+            self._to_copy = self._shard_remap.local_copies()
+
+    def _advance(self) -> bool:
+        self._start_tasks()
+        if self._shard_remap is None:
+            return True
+        self._send()
+        if self._is_sent and not self._is_unpacking and self._shard_remap.is_ready:
+            self._is_unpacking = True
+            self._tasks.add(self._unpack)
+        return self._is_unpacking and self._tasks.is_done
+
+    def await_shard(self) -> None:
+        """Wait for the shard, and start to copy it to its holders. After PeerLost, the old layout is as it was."""
+        if self._has_arrived:
+            return
+        start = SYSTEM.monotonic()
+        if not self._has_begun:
+            self._begin()
+        self._start_tasks()
+        if self._shard_remap is not None:
+            self._tasks.finish(self._send_and_poll)
+            self._send()
+            if not self._is_unpacking:
+                self._shard_remap.wait()
+                self._unpack()
+        self._complete()
+        self.waited_s += SYSTEM.monotonic() - start
+
+    def finish(self) -> None:
+        """Wait for the shard, as `await_shard` does, and for the memory that the next step will fill."""
+        self.await_shard()
+        start = SYSTEM.monotonic()
+        self._prefault_queue.finish()
+        self.waited_s += SYSTEM.monotonic() - start
+
+    def abandon(self) -> None:
+        """Give up after a member was lost. No background work writes any more when this returns."""
+        self._tasks.drop()
+        self._prefault_queue.drop()
+
+    def _start_tasks(self) -> None:
+        self._tasks.add(*self._to_copy)
+        self._prefault_queue.add(*self._to_prefault)
+        self._to_copy = []
+        self._to_prefault = []
+
+    def _pack(self) -> None:
+        assert self._shard_remap is not None
+        self._shard_remap.pack()
+        self._is_packed = True
+
+    def _send(self) -> None:
+        assert self._shard_remap is not None
+        if self._is_packed and not self._is_sent:
+            self._is_sent = True
+            self._shard_remap.send()
+
+    def _send_and_poll(self) -> None:
+        assert self._shard_remap is not None
+        self._send()
+        self._shard_remap.poll()
+
+    def _unpack(self) -> None:
+        assert self._shard_remap is not None
+        assert self._scalars is not None
+        self._is_unpacking = True
+        self._shard_remap.unpack()
+        self._new_shards.optimizer.adopt(self._version, self._scalars)
+        self.digest = self._new_shards.digest(self._new_shards.index, self._version)
+
+    def _complete(self) -> None:
+        if self._shard_remap is None:
+            self.digest = self._new_shards.digest(self._new_shards.index, self._version)
+        self._has_arrived = True
+        self._new_shards.pool.start_state(self._new_shards.optimizer.state(), skipped=self._kept_copies)
+
+    def take_sums(self) -> torch.Tensor | None:
+        """Wait for the gradient sums of the current step that other members have for this shard; None if none."""
+        if self._sums_remap is None:
+            return None
+        self._sums_remap.finish()
+        sums = self._sums_target
+        self._sums_remap = None
+        self._sums_target = None
+        return sums
+
+
+def send_sums_to_owners(
+    stage: Stage, group: Group, shards: "LocalShards", set_aside: Mapping[str, Sequence[int]], tag: int
+) -> tuple[Remap | None, torch.Tensor | None]:
+    """Start to transfer gradient sums that members have set aside (by worker id, their units) to the new owners."""
+    if not any(set_aside.values()):
+        return None, None
+    gradients = stage.gradients
+    bounds = stage.layers.table.unit_bounds
+    ranges = {worker_id: join(sorted(bounds[unit] for unit in units)) for worker_id, units in set_aside.items()}
+    wanted = {worker_id: shards.layout.ranges(i) for i, worker_id in enumerate(group.members)}
+    local_units = sorted(gradients.set_aside)
+    parts = [gradients.set_aside[unit] for unit in local_units]
+    source = torch.cat(parts) if parts else torch.empty(0, dtype=gradients.dtype)
+    sums_target = torch.zeros(shards.layout.size(shards.index), dtype=gradients.dtype)
+    remap = Remap(
+        group,
+        addends(ranges, wanted),
+        {0: Part(ranges=ranges[group.members[group.rank]], tensors={"sum": source})},
+        Part(ranges=shards.layout.ranges(shards.index), tensors={"sum": sums_target}),
+        tag=tag,
+        add=True,
+    )
+    return remap.start(), sums_target
