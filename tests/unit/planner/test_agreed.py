@@ -170,6 +170,16 @@ def test_a_slow_worker_among_replicas_gets_its_part():
     assert plan.reason == "32 micro-batches over 4 workers (4-10 each); rank 3 computes 2.1x slower than its peers"
 
 
+@pytest.mark.parametrize("micro_batches", [16, 32])
+@pytest.mark.parametrize("rank", [0, 3, 11])
+def test_a_pipeline_is_no_slower_with_a_straggler_than_without_it(micro_batches, rank):
+    config, profile = config_of(micro_batches, stages=6, fluid=True, schedule="1f1b-split"), model_of([1.0] * 36)
+    slow = {f"w{rank}": 2.0}
+    plans = [make_plan(config, None, view_of(ranks), profile, slow) for ranks in (range(12), {*range(12)} - {rank})]
+    with_it, without_it = (step_time(plan, config.parallelism, profile.costs, slow) for plan in plans)
+    assert with_it <= without_it
+
+
 def test_a_stage_with_a_slow_worker_computes_fewer_layers():
     plan = make_plan(config_of(8, stages=2), None, view_of(range(2)), model_of([1.0] * 6), {"w1": 2.0})
     assert plan.layers == ((0, 1, 2, 3), (4, 5))

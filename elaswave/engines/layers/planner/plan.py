@@ -91,6 +91,7 @@ class Plan:
     tasks: tuple[Task, ...]  # of a whole step, by id of micro-batch
     reason: str
     message: float = 0.0  # duration of one between two members, in units of the costs
+    speeds: tuple[float, ...] = ()  # of the members, for which operations are ordered; () if all are equal
 
     @property
     def micro_batches(self) -> tuple[tuple[int, ...], ...]:

@@ -3,10 +3,10 @@
 import math
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import IntEnum
 from functools import lru_cache
-from itertools import accumulate, pairwise, repeat
+from itertools import accumulate, chain, pairwise, product, repeat
 
 from elaswave.base.formatting import number_ranges
 from elaswave.base.plugins import Registry
@@ -56,6 +56,7 @@ class Division:
     teams: tuple[Groups, ...]
     layers: tuple[Groups, ...]
     tasks: tuple[Task, ...]
+    speeds: tuple[float, ...] = ()  # see `Plan.speeds`
 
 
 @lru_cache(maxsize=SHAPES_KEPT)
@@ -211,18 +212,26 @@ def divide_unevenly(
         team_choices = [dataflow.replica_teams(ranks, parallel.stages), *team_choices]
         variants.append((speeds, CutKind.FLUID))
     for teams in team_choices:
-        paces = [1 / sum(speeds[member] for stage in team for member in stage) for team in teams]
-        shares = dataflow.team_shares(num_micro_batches, paces)
-        for weights, kind in variants:
+        for shares, (weights, kind) in product(_uneven_shares(teams, num_micro_batches, speeds), variants):
             division = _make_division(
                 parallel, costs, teams, shares, [kind] * len(teams), NO_MEMORY_LIMIT, weights, speeds
             )
             fits_memory = all(map(memory_limit.holds, division.layers))
             if _gives_layers_to_all(division) and fits_memory and division not in candidates:
                 candidates.append(division)
-    return min(
-        candidates, key=lambda candidate: _step_end(parallel, costs, candidate.teams, candidate.tasks, speeds, message)
-    )
+
+    def step_end(division: Division) -> float:
+        return _step_end(parallel, costs, division.teams, division.tasks, division.speeds, speeds, message)
+
+    # the order of operations is greedy, so now and then it is better without regard to speeds
+    orders = ((), tuple(speeds))
+    return min((replace(division, speeds=order) for division in candidates for order in orders), key=step_end)
+
+
+def _uneven_shares(teams: Sequence[Groups], num_micro_batches: int, speeds: Sequence[float]) -> list[tuple[int, ...]]:
+    """Micro-batches of each team: by its members' speeds, and by their squares, as a straggler also widens bubbles."""
+    paces = ([1 / sum(speeds[member] ** power for member in chain(*team)) for team in teams] for power in (1, 2))
+    return sorted({dataflow.team_shares(num_micro_batches, team_paces) for team_paces in paces})
 
 
 def _gives_layers_to_all(division: Division) -> bool:
@@ -235,7 +244,7 @@ def _gives_layers_to_all(division: Division) -> bool:
 def step_time(plan: Plan, parallel: Parallelism, costs: Sequence[float], slowdowns: Mapping[str, float]) -> float:
     """When a step of a plan ends, in units of the costs, if workers with these ids are slower than others."""
     speeds = [1 / slowdowns.get(worker_id, 1.0) for worker_id in plan.worker_ids]
-    return _step_end(parallel, costs, plan.stages_by_team(), plan.tasks, speeds, plan.message)
+    return _step_end(parallel, costs, plan.stages_by_team(), plan.tasks, plan.speeds, speeds, plan.message)
 
 
 def _step_end(
@@ -243,17 +252,23 @@ def _step_end(
     costs: Sequence[float],
     teams: Sequence[Groups],
     tasks: Sequence[Task],
+    planned_speeds: Sequence[float],
     speeds: Sequence[float],
     message: float,
 ) -> float:
-    """When the last team finishes; for a step too large to simulate, the work of the busiest member."""
+    """When the last team finishes; for a step too large to simulate, the work of the busiest member.
+
+    Operations are ordered for the `planned_speeds`, and computed at `speeds`.
+    """
     if sum(len(task.legs) for task in tasks) > UNEVEN_LEGS_SIMULATED_MAX:
         return _work_of_busiest(tasks, costs, speeds)
     team_of = {member: number for number, team in enumerate(teams) for stage in team for member in stage}
     slowdowns = [1 / speed for speed in speeds]
     ends = [0.0]
     for stages, team_tasks in zip(teams, by_team(tasks, len(teams), team_of), strict=True):
-        table = timetable(team_tasks, stages, costs, parallel.schedule, len(speeds), parallel.virtual_stages)
+        table = timetable(
+            team_tasks, stages, costs, parallel.schedule, len(speeds), parallel.virtual_stages, planned_speeds
+        )
         ends.append(step_time_function(table, team_tasks, costs, message)(slowdowns))
     return max(ends)
 
@@ -304,6 +319,7 @@ def make_plan(
         tasks=division.tasks,
         reason=describe_changes(previous, view) + _describe_work(division, stages, layers) + _describe_slow(view, slow),
         message=profile.message,
+        speeds=division.speeds,
     )
 
 

@@ -10,7 +10,7 @@ https://arxiv.org/abs/2104.04473), backward in two halves (zero bubble, https://
 import math
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from heapq import heapify, heappop, heappush
 from itertools import pairwise
 from operator import add
@@ -191,7 +191,7 @@ class Timetable:
 
     order: tuple[tuple[int, Op], ...]  # (member, operation) in order of their start
     finish: float  # in units of the costs
-    busy: tuple[float, ...]
+    busy: tuple[float, ...]  # each member's work, whatever its speed
 
     @property
     def ops(self) -> tuple[tuple[Op, ...], ...]:
@@ -208,14 +208,15 @@ def timetable(
     schedule: Schedule,
     num_members: int,
     virtual_stages: int = 1,
+    speeds: Sequence[float] = (),
 ) -> Timetable:
-    """Simulate the pipeline under a schedule.
+    """Simulate the pipeline under a schedule, with these `speeds` of the members, or with equal ones.
 
     `gpipe`: a member's backwards follow all its forwards. `1f1b`: a member starts forwards until it holds as many legs
     as it needs on a full grid to stay busy; then each backward makes room for one more. `1f1b-split`: the same with `I`
     in place of the backward, and `W` runs when nothing else can; on a full grid this is ZB-H1 of the zero bubble paper.
     """
-    (end, started), legs, unit = _simulate_tasks(tasks, stages, costs, schedule, virtual_stages)
+    (end, started), legs, unit = _simulate_tasks(tasks, stages, costs, schedule, virtual_stages, speeds)
     order = list[tuple[int, Op]]()
     busy = [0] * num_members
     positions = [(task.micro_batch, index, leg) for task in tasks for index, leg in enumerate(task.legs)]
@@ -246,11 +247,22 @@ def _simulate_tasks(
     costs: Sequence[float],
     schedule: Schedule,
     virtual_stages: int,
+    speeds: Sequence[float] = (),
 ) -> tuple[tuple[float, list[int]], Legs, float]:
     members = sorted(member for group in stages for member in group)
     ticks, unit = ticks_of(costs)
     legs, early = legs_of(tasks, stages, members, ticks, virtual_stages)
-    return simulate(legs, len(members), schedule_limits(schedule, stages, members, early, virtual_stages)), legs, unit
+    limits = schedule_limits(schedule, stages, members, early, virtual_stages)
+    timed_legs = _at_speeds(legs, [speeds[member] for member in members]) if speeds else legs
+    return simulate(timed_legs, len(members), limits), legs, unit
+
+
+def _at_speeds(legs: Legs, speeds: Sequence[float]) -> Legs:
+    def stretch(member: int, times: tuple[int, int, int]) -> tuple[int, int, int]:
+        forward, inputs, weights = (math.ceil(ticks / speeds[member]) for ticks in times)
+        return forward, inputs, weights
+
+    return replace(legs, times=list(map(stretch, legs.member, legs.times)))
 
 
 def plan_timetable(
@@ -270,7 +282,9 @@ def plan_timetable(
     wanted_teams = [team for team, members in enumerate(plan.teams) if member is None or member in members]
     stages = plan.stages_by_team()
     for team in wanted_teams:
-        team_table = timetable(tasks_by_team[team], stages[team], costs, schedule, len(plan.worker_ids), virtual_stages)
+        team_table = timetable(
+            tasks_by_team[team], stages[team], costs, schedule, len(plan.worker_ids), virtual_stages, plan.speeds
+        )
         order += team_table.order
         finish = max(finish, team_table.finish)
         busy = list(map(add, busy, team_table.busy))
