@@ -260,9 +260,8 @@ class Pool:
         patient = transfer.scale is None  # commits wait for updates
         if not payload.numel():
             return
-        for member in self.holders[self._own_shard]:
-            if (self._own_shard, member) not in transfer.skipped:
-                transfer.sends.append(self._group.isend(payload, member, transfer.tag, patient=patient))
+        for member in self._receivers(transfer):
+            transfer.sends.append(self._group.isend(payload, member, transfer.tag, patient=patient))
 
     def read(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
         return self._group.mesh.read(tensors)
@@ -271,7 +270,11 @@ class Pool:
         if self._transfer is not None:
             raise ValueError(f"version {self._transfer.version} is still being sent; call finish() first")
         self._transfer = transfer
-        self.bytes_sent += num_bytes * len(self.holders[self._own_shard])
+        self.bytes_sent += num_bytes * len(self._receivers(transfer))
+
+    def _receivers(self, transfer: CopyTransfer) -> list[int]:
+        own_shard = self._own_shard
+        return [member for member in self.holders[own_shard] if (own_shard, member) not in transfer.skipped]
 
     def _start_transfer(self, transfer: CopyTransfer) -> None:
         assert transfer.payload is not None

@@ -214,6 +214,25 @@ def test_at_every_instant_the_last_committed_step_survives_the_loss_of_any_membe
         assert decision.version >= committed
 
 
+@pytest.mark.parametrize("repeat", [False, True])
+@pytest.mark.parametrize("instant", range(5))
+def test_a_step_that_is_rolled_back_leaves_nothing_in_the_copies(repeat: bool, instant: int):
+    members = Members(repeat=repeat)
+    members.establish()
+    parts = [functools.partial(members.update, 1, shortened=True), members.finish, members.commit, members.renew]
+    for part in parts[:instant]:
+        part()
+    members.finish()
+    for pool, optimizer in zip(members.pools, members.optimizers, strict=True):
+        optimizer.select(0)
+        pool.resume_at(0, pool.holders)
+        assert [(copy.versions, copy.is_behind) for copy in pool.copies.values()] == [((0,), False)] * 2
+    for version in (1, 2):
+        members.step(version)
+        members.finish()
+        members.check(version)
+
+
 def test_a_gradient_is_a_third_of_the_bytes_of_a_state():
     sent = {}
     for repeat in (False, True):

@@ -230,6 +230,14 @@ def test_what_lies_in_one_piece_is_neither_packed_nor_unpacked():
     assert torch.equal(targets["w2"].tensors["master"], piece(state, wanted["w2"]).tensors["master"])
 
 
+def test_large_ranges_travel_in_place_beside_small_ones(monkeypatch):
+    monkeypatch.setattr("elaswave.state.zero.remap.MESSAGE_ELEMENTS", 200)
+    sizes, names = [960, 96, 640, 48], ["w0", "w1", "w2"]
+    run(cut(sizes, 2, chunk=16), cut(sizes, 3, chunk=16), names, [["w0"], ["w1"]], names[::-1])
+    plan = supply(cut([2048], 1), [["w0"]], {"w1": ((0, 512), (1024, 1536))})
+    assert Remap(FakeNetwork(names).groups[0], plan, {0: flat(2048)}, kinds={"master": torch.float32}).is_contiguous
+
+
 def test_what_several_get_is_packed_once():
     names, state = ["w0", "w1", "w2"], flat(512)
     plan = supply(cut([512], 1), [["w0"]], {"w1": ((0, 512),), "w2": ((0, 512),)})
