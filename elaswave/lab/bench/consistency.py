@@ -1,4 +1,4 @@
-"""Whether wounded runs have the bits of one worker that nobody harmed, and how far rival behaviours come to lie off."""
+"""Whether runs with faults are bitwise identical to one worker without any, and how far other systems deviate."""
 
 import argparse
 import importlib.util
@@ -36,9 +36,9 @@ COUNTS = ("kills", "hangs", "in_recovery", "leaves", "joins", "unplanned")
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--runs", type=int_at_least(1), default=RUNS, help=f"runs at least (default {RUNS})")
     parser.add_argument("--seed", type=int, default=1, help="of the first run, the next has the next (default 1)")
-    about = f"more runs until so many workers were hurt (default {FAULTS})"
+    about = f"more runs until so many workers were killed or hung (default {FAULTS})"
     parser.add_argument("--faults", type=int, default=FAULTS, help=about)
-    about = f"runs in which a processor computes wrong results (default {WRONG})"
+    about = f"runs with silent data corruption (default {WRONG})"
     parser.add_argument("--wrong", type=int_at_least(0), default=WRONG, help=about)
     about = f"in which false alarms are counted (default {HEALTHY_STEPS})"
     parser.add_argument("--healthy-steps", type=int_at_least(0), default=HEALTHY_STEPS, help=about)
@@ -108,11 +108,11 @@ def _result(
         },
         contenders=contenders,
         targets=[
-            at_most("steps that are not those of one worker", totals["mismatches"], 0),
+            at_most("steps that differ from those of one worker", totals["mismatches"], 0),
             at_most("runs that failed", totals["failed_runs"], 0),
             at_least("workers killed or hung", totals["faults"], FAULTS),
             at_least("of these during a recovery", totals["in_recovery"], IN_RECOVERY),
-            at_most("elaswave: mean |loss - loss of the unharmed run|", totals["loss_deviation"].max, 0),
+            at_most("elaswave: mean |loss - loss without faults|", totals["loss_deviation"].max, 0),
             *findings.targets(),
         ],
         notes=[*(failure_report(run) for run in played if run.failure), wrong_results.RIVAL],

@@ -1,4 +1,4 @@
-"""Who takes part in the comparison of recoveries: what each does when a worker is lost, and with which settings."""
+"""Who takes part in the comparison of recoveries: what each does when a worker fails, and with which settings."""
 
 import json
 from collections.abc import Callable, Mapping
@@ -24,6 +24,7 @@ class ElasWaveJob(LoggedJob):
     """A program in a job of ElasWave, of one torchrun or two, with as many warm spares as the config says."""
 
     returns = (*jobs.RETURNS, FaultKind.HANG)
+    fewest_warm_steps = 9  # steps 1, 2, 4 and 8 have extra checks: they are neither typical, nor a cost of the fault
 
     def __init__(self, config: Config, workers: int, word: str) -> None:
         super().__init__(config, workers, word)
@@ -268,7 +269,7 @@ FIXED_SIZE = "its checkpoints are for as many workers as wrote them"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RecoveryContender:
-    """One way to go on after a loss."""
+    """One way to continue after a failure."""
 
     does: str  # a sentence for the reader of the figures
     make: Callable[[Config, int, int], LoggedJob]  # from config, workers, and steps between checkpoints
@@ -287,7 +288,7 @@ def _pipeline(config: Config, workers: int, every_steps: int) -> LoggedJob:
 
 def _trainer(config: Config, workers: int, every_steps: int) -> LoggedJob:
     job = ElasWaveJob(config, workers, "trainer")
-    job.warm_steps = jobs.FEWEST_WARM_STEPS
+    job.warm_steps = job.fewest_warm_steps
     return job
 
 
@@ -311,7 +312,7 @@ def _fine_tuning(model: str) -> dict[str, RecoveryContender]:
 
 CONTENDERS: Mapping[str, RecoveryContender] = {
     ELASWAVE: RecoveryContender(
-        does="survivors keep their processes and finish the step that was hit; a warm spare takes the lost place",
+        does="survivors keep their processes and finish the step that was hit; a standby takes over",
         make=lambda config, workers, _: ElasWaveJob(config, workers, "layers"),
         state_bytes=lambda workers: WEIGHT_BYTES + STATE_BYTES / workers,
     ),
@@ -321,18 +322,18 @@ CONTENDERS: Mapping[str, RecoveryContender] = {
         state_bytes=lambda workers: WEIGHT_BYTES / STAGES + STATE_BYTES / workers,
     ),
     LOOP: RecoveryContender(
-        does="a training loop of one's own under stock torchrun: survivors get the lost batches of the step that was "
-        "hit; a warm spare takes the lost place",
+        does="a training loop of one's own under stock torchrun: survivors compute the rest of the step that was "
+        "hit; a standby takes over",
         make=lambda config, workers, _: ElasWaveJob(config, workers, "loop"),
     ),
     SHARDED: RecoveryContender(
-        does="a training loop of one's own whose model FSDP2 has sharded: survivors cut its state anew and repeat the "
-        "step that was hit; a warm spare takes the lost place",
+        does="a training loop of one's own whose model FSDP2 has sharded: survivors reshard its state and repeat the "
+        "step that was hit; a standby takes over",
         make=lambda config, workers, _: ElasWaveJob(config, workers, "sharded"),
         state_bytes=lambda workers: STATE_BYTES / workers,
     ),
     TORCHFT: RecoveryContender(
-        does="the other replicas go on without the lost one, which torchrun starts again; settings as they come: a "
+        does="the other replicas continue without the failed one, which torchrun starts again; default settings: a "
         "replica counts as dead after 5 s",
         make=lambda config, workers, _: TorchftJob(config, workers, timeout_ms=5000, heartbeat_ms=100, tick_ms=100),
         needs="torchft",
@@ -375,7 +376,7 @@ CONTENDERS: Mapping[str, RecoveryContender] = {
         cannot=dict.fromkeys((FaultKind.JOIN, FaultKind.NODE, FaultKind.COORDINATOR), FIXED_SIZE),
     ),
     UNIVERSAL: RecoveryContender(
-        does="fewer workers go on: the job is ended at once, DeepSpeed converts the same checkpoint to a universal "
+        does="fewer workers continue: the job is ended at once, DeepSpeed converts the same checkpoint to a universal "
         "one, and torchrun starts stock engines that load it",
         make=UniversalJob,
         needs="deepspeed",
@@ -385,7 +386,7 @@ CONTENDERS: Mapping[str, RecoveryContender] = {
     ),
     KEPT: RecoveryContender(
         does="the same stock engine in a job of ElasWave under stock torchrun: survivors keep their processes and "
-        "build the engine anew in them, with the state of the last step from memory; a warm spare takes the lost place",
+        "build the engine anew in them, with the state of the last step from memory; a standby takes over",
         make=lambda config, workers, _: ElasWaveJob(config, workers, "engine"),
         needs="deepspeed",
     ),

@@ -66,7 +66,6 @@ def victims(blow: FaultKind, workers: int, repetition: int) -> tuple[int, ...]:
 
 
 HEALTHY_STEPS = 20  # most recent steps before the fault that tell how long a healthy step takes
-FEWEST_WARM_STEPS = 5  # before a fault, where steps take seconds
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -315,6 +314,7 @@ class LoggedJob:
     module = ""  # that runs the program, if it is another one than usual
     returns: tuple[FaultKind, ...] = RETURNS  # blows after which it is waited for those who take the places of the lost
     warm_steps = HEALTHY_STEPS + 5  # before a fault
+    fewest_warm_steps = 4  # where steps take seconds
 
     def __init__(self, config: Config, workers: int, word: str) -> None:
         self._config = config
@@ -328,7 +328,7 @@ class LoggedJob:
         batch = {"train_batch_size": self._workers, "micro_batch_size": 1}
         self._config = self._config.model_copy(update={"training": self._config.training.model_copy(update=batch)})
         self._worker_options["pretrained"] = model
-        self.warm_steps = FEWEST_WARM_STEPS
+        self.warm_steps = self.fewest_warm_steps
         return self
 
     def start(self, processes: Processes, blow: FaultKind) -> None:

@@ -1,6 +1,6 @@
 """A layer changes its stage: how long training stands still, blocking or not, with contiguous or interleaved ZeRO.
 
-Nobody is lost: between two steps all members are told other costs of the layers, so that the planner shifts the
+No worker fails: between two steps all members are told other costs of the layers, so that the planner shifts the
 boundary between two stages by one layer, and later back. Workers outnumber cores, so each layer sleeps for most of its
 fixed time.
 """
@@ -69,7 +69,7 @@ NOTES = (
     "step's end",
     "step_longer_ms: the step in which a layer moves, beside healthy steps of the same layout, however caused",
     "resumed_ms: until the last worker has done all that it must do before it computes",
-    "blocking: state travels and is copied before anyone computes",
+    "blocking: shards and their snapshots arrive before any worker computes",
     "*_received_mib: by the worker that receives most; state is master weights and moments",
 )
 
@@ -83,7 +83,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     about = f"of models, in turns; a layer has 12 * width^2 parameters (default {' '.join(map(str, WIDTHS))})"
     add("--widths", type=int, nargs="+", default=list(WIDTHS), help=about)
     add("--layer-ms", type=float, default=15.0, help="least time of a layer's forward (default 15)")
-    add("--copies", type=int_at_least(0), default=0, help="of every shard on neighbours (default 0)")
+    add("--copies", type=int_at_least(0), default=0, help="snapshots of each shard (default 0)")
     add("--repetitions", type=int_at_least(1), default=4, help="moves there and back, in turns (default 4)")
 
 
@@ -95,7 +95,6 @@ def duration_s(arguments: argparse.Namespace) -> float:
 
 def run(arguments: argparse.Namespace) -> Result:
     """Measure what was asked for; call it before this process has threads."""
-    check(arguments)
     data_parallel = arguments.workers // STAGES
     result = Result(
         bench="migration",
@@ -129,7 +128,7 @@ def run(arguments: argparse.Namespace) -> Result:
     return result
 
 
-def check(arguments: argparse.Namespace) -> None:
+def prepare_arguments(arguments: argparse.Namespace) -> None:
     for name, why in (("workers", "state is cut in a stage"), ("layers", "one moves, one stays")):
         value = getattr(arguments, name)
         if value < 2 * STAGES or value % STAGES:

@@ -80,7 +80,7 @@ EXPLAINED = (
     "new one); where a worker joins, the longest pause that this has caused, which ends with that step. The stall is "
     "that less a healthy step: the median of the survivors' last ones before the fault. The cost is by how much that "
     "commit is later than after healthy steps only: the same, but without what was left of the step that was hit. Back"
-    " is the time from the fault to the first step of whoever took the place of the lost, or joined. Lost is the cost "
+    " is the time from the fault to the first step of the replacement, or of the worker that joined. Lost is the cost "
     "until then, and the limit the time to copy the failed worker's state once over loopback. To check a line, "
     "look for its two times in its folder, as with `grep -r TIME raw`: they are there digit by digit, the one as `t` "
     "in `fault.json`, beside the pids that were hit; the other as `t` of a `step_committed` among the events of "
@@ -174,7 +174,7 @@ def report(rows: Sequence[Row], grown: Growth, on: Mapping[str, Any]) -> str:
     return "\n\n".join(parts) + "\n"
 
 
-# How a recovery grows with the workers: measured with up to 32 real ones, and drawn out from there. All share the cores
+# How a recovery grows with the workers: measured with up to 32 real ones, then extrapolated. All share the cores
 # of one machine, so beyond what was measured the figures are too high rather than too low.
 
 EXTRAPOLATED = (64, 128, 256)
@@ -183,8 +183,8 @@ STEPS_APART = 6
 REPAIRS = 3
 TIMEOUT_S = 240.0
 GROWTH_EXPLAINED = (
-    f"Medians of {FAULTS} kills in jobs in miniature, phase by phase, and of {REPAIRS} repairs of communication alone: "
-    "edited in place, or rebuilt on gloo in part or whole. Sizes with ~ are drawn out from the measured ones, phase by "
+    f"Medians of {FAULTS} kills in small jobs, phase by phase, and of {REPAIRS} repairs of communication alone: "
+    "edited in place, or rebuilt on gloo in part or whole. Sizes with ~ are extrapolated, phase by "
     "phase, along a straight line: all workers share the cores of one machine, so that is too much rather than too "
     "little for hosts of their own."
 )
@@ -225,7 +225,7 @@ def _phases(starter: Starter, config: Config, workers: int, folder: Path) -> dic
 
 
 def extrapolate(measured: Growth, workers: int) -> dict[str, float]:
-    """Draw every part out along the straight line that fits the measured sizes best; none shrinks below the last."""
+    """Extrapolate every part along the straight line that fits the measured sizes best; none shrinks below the last."""
     return {
         name: max(last, float(np.polyval(np.polyfit([*measured], [of[name] for of in measured.values()], 1), workers)))
         for name, last in measured[max(measured)].items()
@@ -256,29 +256,29 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     sizes.add_option(parser)
     about = f"some of: {', '.join(FaultKind)} (default: kill)"
     add("--faults", nargs="+", choices=list(map(str, FaultKind)), default=["kill"], metavar="FAULT", help=about)
-    add("--growth", type=int, nargs="*", default=[], metavar="N", help="also by workers, up to 32")
+    add(
+        "--growth",
+        type=int,
+        nargs="*",
+        default=[],
+        metavar="N",
+        help="also measure the phases with so many workers, up to 32",
+    )
     add("--config", metavar="FILE", help="what to train (default: a GPT of 2 layers of width 64)")
     add("--folder", metavar="FOLDER", help="for tables and raw events (default: runs/<utc>-mttr)")
     add("--checkpoint-steps", type=int, default=1, help="steps between the restarts' checkpoints (default 1)")
 
 
 def duration_s(arguments: argparse.Namespace) -> float:
-    """Raises ConfigError for a run that can't begin, which has no duration to announce."""
-    check(arguments)
-    workload(arguments.config, max(arguments.workers))
-    jobs_s = sum(12 + 0.35 * millions for millions in arguments.sizes or [0]) * sum(arguments.workers) / 4
-    return jobs_s * len(_named(arguments)) * len(arguments.faults) * arguments.repetitions + 3 * sum(arguments.growth)
-
-
-def _named(arguments: argparse.Namespace) -> list[str]:
-    return list(arguments.contenders or (BY_SIZE if arguments.sizes else USUAL))
+    fitting = [millions for millions in arguments.sizes if not sizes.lack_of_memory(millions, min(arguments.workers))]
+    jobs_s = sum(12 + 0.35 * millions for millions in fitting or [0]) * sum(arguments.workers) / 4
+    rounds = len(arguments.faults) * arguments.repetitions
+    return jobs_s * len(arguments.contenders) * rounds + 3 * sum(arguments.growth)
 
 
 def run(arguments: argparse.Namespace) -> Result:
-    arguments.contenders = _named(arguments)
-    check(arguments)
     _check_installed(arguments.contenders)
-    config = workload(arguments.config, max(arguments.workers))
+    config = arguments.workload
     folder = Path(arguments.folder or f"runs/{run_folder.utc_stamp(SYSTEM.wall())}-mttr")
     rows: list[Row] = []
     PROGRESS.so_far = partial(_result, arguments, config, rows, {}, folder)
@@ -381,7 +381,7 @@ def _rounds(
                 try:
                     job = contender.make(config, workers, arguments.checkpoint_steps)
                     if millions:
-                        steps = max(jobs.FEWEST_WARM_STEPS, round(WARM_MILLIONS / millions))
+                        steps = max(job.fewest_warm_steps, round(WARM_MILLIONS / millions))
                         job.warm_steps = min(job.warm_steps, steps)
                         limit_s = sizes.copy_s(round(contender.state_bytes(workers) * sizes.parameters(config)))
                     outcome = once(job, workers, blow, repetition, raw)
@@ -393,7 +393,7 @@ def _rounds(
 
 
 def once(job: LoggedJob, workers: int, blow: FaultKind, repetition: int, raw: Path) -> RecoveryCost:
-    """Start the job, hurt it in the middle of a step, and wait until all are back; else raises BenchError."""
+    """Start the job, inject the fault in the middle of a step, and wait for the recovery; else raises BenchError."""
 
     def under_way() -> dict[int, int] | None:
         commits = job.commits()
@@ -407,7 +407,7 @@ def once(job: LoggedJob, workers: int, blow: FaultKind, repetition: int, raw: Pa
         for pid in pids.values():
             processes.watch(pid)
         step_s = jobs.healthy_step_s(job.commits(), time.time(), range(workers))
-        time.sleep(random.Random(f"{SEED} {repetition}").random() * step_s)  # it is hurt at any point of a step
+        time.sleep(random.Random(f"{SEED} {repetition}").random() * step_s)  # at any point of a step
         struck = job.strike(processes, blow, {slot: pids[slot] for slot in jobs.victims(blow, workers, repetition)})
 
         def look() -> RecoveryCost | None:
@@ -437,7 +437,8 @@ def workload(path: str | None, workers: int = 4) -> Config:
     )
 
 
-def check(arguments: argparse.Namespace) -> None:
+def prepare_arguments(arguments: argparse.Namespace) -> None:
+    """Check them, and add the default `contenders` and the `workload`; raises ConfigError."""
     least = min(arguments.workers)
     if least < 2:
         raise ConfigError("--workers", least, "give at least 2: one is killed")
@@ -451,7 +452,9 @@ def check(arguments: argparse.Namespace) -> None:
         if size not in GRIDS:
             raise ConfigError("--growth", size, f"use some of {', '.join(map(str, GRIDS))}")
     if arguments.folder and Path(arguments.folder).exists():
-        raise ConfigError("--folder", arguments.folder, "is there already; name a new one, so that events do not mix")
+        raise ConfigError("--folder", arguments.folder, "exists; name a new one, so that events do not mix")
+    arguments.contenders = list(arguments.contenders or (BY_SIZE if arguments.sizes else USUAL))
+    arguments.workload = workload(arguments.config, max(arguments.workers))
 
 
 def _check_installed(contenders: Sequence[str]) -> None:
@@ -481,9 +484,9 @@ def targets_of(result: Result, workers: int) -> Iterator[Target]:
     for name in (ELASWAVE, LOOP):
         goals.append((name, "stall of the survivors", "stall_s", 0.2))
         goals.append((name, "cost of a kill beyond healthy steps", "cost_s", cost_s))
-        goals.append((name, "replacement from a warm spare back in", "back_s", 0.5 if name == LOOP else back_s))
+        goals.append((name, "first step of the standby", "back_s", 0.5 if name == LOOP else back_s))
     goals += [(SHARDED, "stall of the survivors", "stall_s", 0.3), (KEPT, "first new step", "mttr_s", 3.0)]
-    goals.append((TRAINER, "replacement from a warm spare back in", "back_s", 3.0))
+    goals.append((TRAINER, "first step of the standby", "back_s", 3.0))
     for name, title, metric, most in goals:
         if measured := result.contenders.get(name + suffix, {}).get(metric):
             yield below(f"{name}: {title}, s", measured, most)

@@ -38,12 +38,12 @@ class Blocks:
     """Attention and a feed-forward network per layer; each position predicts the next vector.
 
     A layer has 12 * width^2 parameters, without biases, so that its shards can be equal. Its forward takes `layer_s` at
-    least, and its backward pass `backward` times that.
+    least, and its backward pass twice that.
     """
 
-    def __init__(self, layers: int, width: int, layer_s: float, backward: int = 2) -> None:
+    def __init__(self, layers: int, width: int, layer_s: float) -> None:
         self._layers = layers
-        self._make = partial(PacedBlock, width, layer_s, backward)
+        self._make: Callable[[], nn.Module] = partial(PacedBlock, width, layer_s)
 
     def layers(self) -> list[LayerSpec]:
         """(batch, sequence, width) -> the same."""
@@ -71,19 +71,41 @@ class Vectors:
         return rows[:, :-1], rows[:, 1:]
 
 
-class PacedBlock(nn.Module):
-    def __init__(self, width: int, layer_s: float, backward: int = 2) -> None:
+class PacedLayer(nn.Module):
+    """Its forward takes `layer_s` at least, and its backward pass `backward` times that."""
+
+    def __init__(self, layer_s: float, backward: int) -> None:
         super().__init__()
         self._layer_s = layer_s
         self._backward = backward
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:  # (batch, sequence, width) -> the same
+        clock = _Clock(self._layer_s)
+        x = _Border.apply(x, clock.begin, partial(clock.end, self._backward))
+        return _Border.apply(self.compute(x), partial(clock.end, 1), clock.begin)
+
+    def compute(self, x: torch.Tensor) -> torch.Tensor:
+        raise NotImplementedError
+
+
+class PacedLinear(PacedLayer):
+    def __init__(self, width: int, layer_s: float, backward: int) -> None:
+        super().__init__(layer_s, backward)
+        self.linear = nn.Linear(width, width, bias=False)
+
+    def compute(self, x: torch.Tensor) -> torch.Tensor:
+        return x + self.linear(x).tanh()
+
+
+class PacedBlock(PacedLayer):
+    def __init__(self, width: int, layer_s: float) -> None:
+        super().__init__(layer_s, backward=2)
         self.attend = nn.Linear(width, 3 * width, bias=False)
         self.project = nn.Linear(width, width, bias=False)
         self.widen = nn.Linear(width, 4 * width, bias=False)
         self.narrow = nn.Linear(4 * width, width, bias=False)
 
-    def forward(self, x: torch.Tensor) -> torch.Tensor:  # (batch, sequence, width) -> the same
-        clock = _Clock(self._layer_s)
-        x = _Border.apply(x, clock.begin, partial(clock.end, self._backward))
+    def compute(self, x: torch.Tensor) -> torch.Tensor:
         batch, sequence, width = x.shape
         query, key, value = (
             part.view(batch, sequence, HEADS, width // HEADS).transpose(1, 2)
@@ -91,8 +113,7 @@ class PacedBlock(nn.Module):
         )
         mixed = functional.scaled_dot_product_attention(query, key, value, is_causal=True)
         x = x + self.project(mixed.transpose(1, 2).reshape(batch, sequence, width))
-        x = x + self.narrow(functional.gelu(self.widen(functional.layer_norm(x, (width,)))))
-        return _Border.apply(x, partial(clock.end, 1), clock.begin)
+        return x + self.narrow(functional.gelu(self.widen(functional.layer_norm(x, (width,)))))
 
 
 class _Clock:
@@ -130,6 +151,7 @@ class _Border(torch.autograd.Function):
 WIDTH = 64
 SEQUENCE_LENGTH = 8
 LAYER_S = 0.01
+DEVICE_LAYER_S = 0.005
 
 
 class Sleepy(Blocks):
@@ -143,10 +165,14 @@ class Awake(Blocks):
 
 
 class OnDevice(Blocks):
-    """What the jobs of `elaswave bench throughput` train. The signal `HALF_SPEED` makes a straggler of its worker."""
+    """What the jobs of `elaswave bench throughput` train. The signal `HALF_SPEED` makes a straggler of its worker.
+
+    A layer is a single matrix, so that fourteen workers don't wait for two cores.
+    """
 
     def __init__(self, config: Model, *, backward: int = 2) -> None:
-        super().__init__(config.layers, WIDTH, LAYER_S, backward)
+        super().__init__(config.layers, WIDTH, DEVICE_LAYER_S)
+        self._make = partial(PacedLinear, WIDTH, DEVICE_LAYER_S, backward)
         signal.signal(HALF_SPEED, lambda number, frame: setattr(DEVICE, "straggler_slowdown", 2.0))
 
 

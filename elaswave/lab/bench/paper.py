@@ -55,7 +55,10 @@ def _part_duration_s(part: str) -> float:
     bench = importlib.import_module(f"{__package__}.{name}")
     parser = argparse.ArgumentParser()
     bench.add_arguments(parser)
-    return bench.duration_s(parser.parse_args(words))
+    arguments = parser.parse_args(words)
+    if hasattr(bench, "prepare_arguments"):
+        bench.prepare_arguments(arguments)
+    return bench.duration_s(arguments)
 
 
 def _parts(arguments: argparse.Namespace) -> list[str]:

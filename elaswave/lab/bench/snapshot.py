@@ -1,4 +1,4 @@
-"""What it costs per step to keep copies of the optimizer state on neighbours: both modes, one copy and two."""
+"""What it costs per step to keep snapshots of the optimizer state on neighbours: both modes, one and two."""
 
 import argparse
 import operator
@@ -24,7 +24,7 @@ SENT = "sent_per_worker_mib: payload of the snapshots that one worker sends per 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
-    add("--workers", type=int_at_least(3), default=4, help="of each job, as two neighbours hold copies (default 4)")
+    add("--workers", type=int_at_least(3), default=4, help="of each job, as two neighbours hold snapshots (default 4)")
     add("--repetitions", type=int_at_least(1), default=60, help="blocks of every job, in turns (default 60)")
     add("--steps", type=int_at_least(1), default=4, help="steps per block (default 4)")
     add("--config", metavar="FILE", help="what to train (default: a GPT of 4 layers of width 128)")
@@ -121,7 +121,7 @@ class Sender(LayersTrainer):
 
 
 def contenders(base: Config) -> dict[str, Config]:
-    """A config per job, without an end of its own: without copies, and with one or two in both modes."""
+    """A config per job, without an end of its own: without snapshots, and with one or two in both modes."""
     settings: dict[str, dict[str, Any]] = {NONE: {"copies": 0}}
     for mode in SnapshotMode:
         settings |= {f"{mode}, 1 copy": {"copies": 1, "mode": mode}, f"{mode}, 2 copies": {"copies": 2, "mode": mode}}

@@ -1,4 +1,4 @@
-"""What throughput is left when ranks are lost for good: every policy, against what survivors could do at best.
+"""What throughput is left after permanent failures: every policy, against what survivors could do at best.
 
 Simulated figures are of a virtual clock, without messages, updates or the recovery itself: they say how good the plans
 are. With `--jobs`, whole jobs are timed instead.
@@ -56,13 +56,13 @@ PACED = tuple(replace(case, grid=replace(case.grid, micro_batches=case.grid.micr
 UNIT_S = 0.024  # a layer's forward: so long that what messages and waking up cost is little beside it, on two cores too
 MACHINE = Overheads(message=0.1, update=1.0)  # what messages and updates take there, in units of a layer's forward
 DEVIATION_GOAL = 0.03
-JOB_GRIDS = {"2x6": PACED[1].grid, "4x1": Grid(replicas=4, stages=1, layers=4, micro_batches=24)}
+JOB_GRIDS = {"2x6": PAPER, "4x1": Grid(replicas=4, stages=1, layers=4, micro_batches=42)}
 JOB_GOAL = 0.9
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
-    add("--draws", type=int_at_least(1), default=5, help="of lost ranks, for each grid but the largest (default 5)")
+    add("--draws", type=int_at_least(1), default=5, help="of failed ranks, for each grid but the largest (default 5)")
     add("--no-emulation", action="store_true", help="only what is simulated")
     add("--no-pacing", action="store_true", help="no check of the virtual against a wall clock")
     add("--schedule", choices=[str(each) for each in Schedule], default=str(Schedule.SPLIT))
@@ -82,23 +82,28 @@ def run(arguments: argparse.Namespace) -> Result:
 
 
 def time_jobs(grids: Sequence[str], schedule: Schedule) -> Result:
-    from elaswave.lab.bench import paced
+    from elaswave.lab.bench import contenders, paced
     from elaswave.lab.bench import throughput_jobs as jobs
     from elaswave.lab.bench.miniature import Starter
 
     result = Result(
         bench="throughput",
-        config={"schedule": str(schedule), "layer_s": paced.LAYER_S, "grids": {n: asdict(JOB_GRIDS[n]) for n in grids}},
+        config={
+            "schedule": str(schedule),
+            "layer_s": paced.DEVICE_LAYER_S,
+            "grids": {n: asdict(JOB_GRIDS[n]) for n in grids},
+        },
         notes=[
-            f"real jobs whose layers sleep: {1e3 * paced.LAYER_S:g} ms in a forward pass, twice that in backward",
+            f"real jobs whose layers sleep: {1e3 * paced.DEVICE_LAYER_S:g} ms in forward, twice that in backward",
             "share_of_bound: micro-batches per second over those of the same job when healthy, per healthy worker",
-            f"one worker becomes slow, then fails for good; then {jobs.JOINERS} workers join",
+            f"one worker becomes slow, then fails permanently; then {jobs.JOINERS} workers join",
             "DVFS: the simulated clocks set the pace of the layers, and may rise by a tenth",
-            "policies: our versions of these systems' plans, on our engine. torchft: its own code; its batch varies",
+            "policies: our versions of these systems' plans after a failure, on our engine",
+            "torchft: its own code; its global batch follows the number of workers",
         ],
     )
     PROGRESS.so_far = lambda: result
-    with closing(Starter(paced.__name__)) as starter:
+    with closing(Starter(paced.__name__, contenders.__name__)) as starter:
         for name in grids:
             grid = JOB_GRIDS[name]
             rivals = (jobs.TORCHFT_POLICY, jobs.RECYCLE_POLICY, jobs.WITH_DVFS) if grid.stages > 1 else (jobs.TORCHFT,)
@@ -140,7 +145,7 @@ def simulate(arguments: argparse.Namespace, schedule: Schedule) -> Result:
             "limit. emulated: real processes, layers and messages, the time modelled, in units of a layer's forward",
             "paced: the same on a wall clock, with sleep in place of computing; rejected, and in no target, when",
             "operations took more than 1.05 times as long as they should (overshoot)",
-            f"{LARGE_RANKS} ranks and more: one draw. 0: the policy cannot go on, and has no ratio",
+            f"{LARGE_RANKS} ranks and more: one draw. 0: the policy cannot continue, and has no ratio",
         ],
     )
     PROGRESS.so_far = lambda: result
@@ -179,7 +184,7 @@ def simulate(arguments: argparse.Namespace, schedule: Schedule) -> Result:
 
 
 def lost_ranks(case: LossCase, draw: int) -> tuple[int, ...]:
-    """Who is lost, ascending; drawn without regard to stages and replicas."""
+    """The ranks that fail, ascending; drawn without regard to stages and replicas."""
     rng = np.random.default_rng([SEED, draw])
     return tuple(sorted(rng.choice(case.grid.ranks, case.lost, replace=False).tolist()))
 

@@ -48,6 +48,7 @@ TIMEOUT_S = 240.0
 class PacedContender:
     settings: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)  # by section of the config
     is_torchft: bool = False  # its own code, which has no pipelines
+    meets_failure_only: bool = False  # our versions of policies know no more than that
 
 
 OURS = "elaswave"
@@ -58,8 +59,8 @@ TORCHFT = "torchft"
 PACED_CONTENDERS = {
     OURS: PacedContender(),
     WITH_DVFS: PacedContender(settings={"dvfs": {"backend": "simulated"}}),
-    RECYCLE_POLICY: PacedContender(settings={"planner": {"policy": "recycle"}}),
-    TORCHFT_POLICY: PacedContender(settings={"planner": {"policy": "torchft"}}),
+    RECYCLE_POLICY: PacedContender(settings={"planner": {"policy": "recycle"}}, meets_failure_only=True),
+    TORCHFT_POLICY: PacedContender(settings={"planner": {"policy": "torchft"}}, meets_failure_only=True),
     TORCHFT: PacedContender(is_torchft=True),
 }
 
@@ -134,13 +135,15 @@ def measure(name: str, grid: Grid, schedule: Schedule, starter: Starter) -> dict
         pids = {commit.slot: commit.pid for commit in job.commits()}
         for pid in pids.values():
             processes.watch(pid)
-        processes.send(pids[VICTIM], paced.HALF_SPEED)
-        time_phase(STRAGGLER, grid.ranks)
+        if not contender.meets_failure_only:
+            processes.send(pids[VICTIM], paced.HALF_SPEED)
+            time_phase(STRAGGLER, grid.ranks)
         job.strike(processes, FaultKind.NODE, {VICTIM: pids[VICTIM]})
         time_phase(FAILURE, grid.ranks - 1)
-        for _ in range(JOINERS):
-            job.strike(processes, FaultKind.JOIN, {})
-        time_phase(SCALE_OUT, grid.ranks - 1 + JOINERS)
+        if not contender.meets_failure_only:
+            for _ in range(JOINERS):
+                job.strike(processes, FaultKind.JOIN, {})
+            time_phase(SCALE_OUT, grid.ranks - 1 + JOINERS)
     return rates
 
 
@@ -176,7 +179,7 @@ def _at_pace(backward_weight: Callable[[int, int, int], None]) -> Any:
     def paced_half(micro_batch: int, start: int, stop: int) -> None:
         began_s = time.monotonic()
         backward_weight(micro_batch, start, stop)
-        paced.DEVICE.sleep_until_done(began_s, (stop - start) * paced.LAYER_S)
+        paced.DEVICE.sleep_until_done(began_s, (stop - start) * paced.DEVICE_LAYER_S)
 
     return paced_half
 

@@ -61,6 +61,8 @@ def run(argv: Sequence[str]) -> int:
 
     bench = importlib.import_module(f"elaswave.lab.bench.{args.bench}")
     options = _options(args.bench, bench.add_arguments, args.rest)
+    if hasattr(bench, "prepare_arguments"):  # first: a bench that can't begin has no duration to announce
+        bench.prepare_arguments(options)
     on = machine()
     stopped_by = None
     PROGRESS.begin(sys.stderr)

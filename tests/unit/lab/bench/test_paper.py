@@ -38,7 +38,7 @@ def folder(bench, tmp_path, monkeypatch):
     monkeypatch.setattr(sizes, "copy_s", lambda num_bytes: num_bytes / 4e9)
     monkeypatch.setattr("elaswave.lab.bench.mttr._check_installed", lambda contenders: None)
     monkeypatch.setattr(throughput_jobs, "measure", rates)
-    monkeypatch.setattr("elaswave.lab.bench.miniature.Starter", lambda module: open(os.devnull))  # noqa: SIM115
+    monkeypatch.setattr("elaswave.lab.bench.miniature.Starter", lambda *modules: open(os.devnull))  # noqa: SIM115
     words = ["--repetitions", "1", "--contenders", *(name.replace("-", " ") for name in LOST_S)]
     results = {
         "large": bench("mttr", "--sizes", "100", "400", *words, "--folder", str(tmp_path / "large"), once=once),
