@@ -18,6 +18,7 @@ from torch.utils._pytree import tree_map_only
 from elaswave.base.clock import SYSTEM, Clock
 from elaswave.errors import ConfigError
 
+CPU = torch.device("cpu")
 HUGE_PAGE_BYTES = 2 << 20
 M_TRIM_THRESHOLD = -1
 M_MMAP_THRESHOLD = -3
@@ -50,10 +51,10 @@ def allocate(
     return torch.frombuffer(memory, dtype=dtype, count=num_elements)
 
 
-def scratch(num_elements: int) -> torch.Tensor:
-    """An uninitialized flat float32 tensor for a single step; large ones are on huge pages, which are faster to get."""
-    large = num_elements * torch.float32.itemsize >= MMAP_BYTES
-    return allocate(num_elements, torch.float32) if large else torch.empty(num_elements, dtype=torch.float32)
+def scratch(num_elements: int, dtype: torch.dtype = torch.float32, device: torch.device = CPU) -> torch.Tensor:
+    """An uninitialized flat tensor for a single step; large ones are on huge pages, which are faster to get."""
+    large = device == CPU and num_elements * dtype.itemsize >= MMAP_BYTES
+    return allocate(num_elements, dtype) if large else torch.empty(num_elements, dtype=dtype, device=device)
 
 
 def touch_pages(memory: torch.Tensor) -> None:
@@ -121,7 +122,6 @@ class ShardSlot(TensorBlock):
         self.scalars: Scalars = {}  # not per element, such as step counters; equal on every shard of a version
 
 
-CPU = torch.device("cpu")
 AUTO = "auto"
 DRIVER = Path("/dev/nvidia0")  # exists where NVIDIA's driver has found a GPU
 VISIBLE = "CUDA_VISIBLE_DEVICES"

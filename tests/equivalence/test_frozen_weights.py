@@ -52,6 +52,10 @@ def test_failures_and_changes_by_the_script_change_no_bit(on_device, weights: st
     count = 2 * len(Model().state_dict()) - 4  # less a tied one, two trained ones, and the one that was set before
     counts = in_files(job.output(agent))
     assert [counts[1], counts[5], counts[9]] == [count, count - 1, count - 2]
+    (first_cut, _), (cut, workers) = (
+        map(int, re.findall(rf"^cut {step} (\d+) for (\d+)", job.output(agent), re.MULTILINE)[0]) for step in (1, 3)
+    )
+    assert cut - first_cut == 1 + (workers == 3)  # at the failure, and when its replacement has replayed
 
     if on_device:
         return  # this process doesn't know the device of its checkpoint

@@ -105,6 +105,7 @@ class ShardedEngine(LoopEngine):
     def close(self) -> None:
         self.kept.by_row.close()
         self.whole_steps.close()
+        self.rows.memory.release()
         super().close()
 
     # -- what the script keeps ---------------------------------------------------------------------------------

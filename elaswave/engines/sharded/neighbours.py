@@ -133,8 +133,11 @@ class Neighbours:
             grid = self._engine.grid
             self._note_tensors(tensors)
             self._routes = committed.routes
-            shards = {owner: committed.shards[grid.part_of(owner)].clone() for owner in self._owners()}
-            self._copies = {owner: ShardRows(shard, committed.leaves, grid, owner) for owner, shard in shards.items()}
+            for owner in self._owners():
+                shard = committed.shards[grid.part_of(owner)]
+                self._copies[owner] = ShardRows(
+                    rows.memory.empty(len(shard)).copy_(shard), committed.leaves, grid, owner
+                )
         return True
 
     def _note_tensors(self, tensors: Sequence[torch.Tensor]) -> None:

@@ -17,6 +17,7 @@ from elaswave.engines.sharded import torch_fsdp
 from elaswave.engines.sharded.checkpoints import read_rows
 from elaswave.engines.sharded.frozen import FrozenShard, FrozenWeights, changed_numbers
 from elaswave.engines.sharded.grid import Grid
+from elaswave.engines.sharded.host_shards import ShardMemory, copy_to_neighbours
 from elaswave.engines.sharded.mapped_loading import read_shards_only
 from elaswave.engines.sharded.neighbours import Report
 from elaswave.engines.sharded.process_group import JobGroup
@@ -25,7 +26,7 @@ from elaswave.engines.sharded.shards import (
     ShardVersion,
     SplitState,
     copy_routes,
-    copy_to_neighbours,
+    is_packed_in,
     layout,
     newest,
     packed,
@@ -77,6 +78,7 @@ class CommittedRows:
         is_within_batches: this worker recovers within its loop over batches, and could go on with them.
         is_restored: it could not, and has recovered already when the abandoned step ends.
         is_stranded: a member was lost in something that can't be repeated.
+        memory: of the shards on the host.
     """
 
     def __init__(self, engine: "ShardedEngine") -> None:
@@ -88,9 +90,11 @@ class CommittedRows:
         self.is_within_batches = False
         self.is_restored = False
         self.is_stranded = False
+        self.memory = ShardMemory()
         self._committed: ShardVersion | None = None
         self._arriving: ShardVersion | None = None  # complete here, and perhaps on all
         self._versions: list[tuple[torch.Tensor, int]] = []  # of the sharded tensors that `_committed` has the rows of
+        self._is_installed = False  # no `recut` has been interrupted since the last that was complete
         self._frozen_weights = FrozenWeights(engine.kept, engine.member.checkpoints.advice)
         self._equal_to_files: list[int] = []  # frozen parameters, as this worker's script has made them
         read_shards_only()
@@ -134,7 +138,7 @@ class CommittedRows:
             return True
         if changed_numbers(self.frozen, self._frozen_weights.start_digests(self.frozen)):
             return True
-        return not torch.equal(packed(state.tensors), snapshot.shards[snapshot.own_part])
+        return not is_packed_in(state.tensors, snapshot.shards[snapshot.own_part])
 
     # -- after a step ------------------------------------------------------------------------------------------
 
@@ -160,13 +164,14 @@ class CommittedRows:
             own_report = {"steps": self._engine.neighbours.step_digests()}
             reports = self._gather_reports(activity, own_report, draft, digests)
             self._engine.neighbours.forget()
-            self._copy_on_hosts(draft, packed(state.tensors), combine(report["weights"] for report in reports))
+            own_shard = packed(state.tensors, self.memory.empty)
+            self._copy_on_hosts(draft, own_shard, combine(report["weights"] for report in reports))
         self._versions = [(tensor, tensor._version) for tensor in state.tensors]
 
     def _copy_on_hosts(self, draft: ShardVersion, own_shard: torch.Tensor, weights_digest: int) -> None:
         """A state counts when all have their copies: then some member passes the barrier."""
         group = self._loop.workers.group
-        shards = copy_to_neighbours(group, own_shard, draft.layout, self._engine.grid, draft.routes)
+        shards = copy_to_neighbours(group, own_shard, draft, self.memory)
         self._arriving = replace(draft, shards=shards)
         group.barrier()
         self._commit(self._arriving, weights_digest)
@@ -176,6 +181,7 @@ class CommittedRows:
         engine = self._engine
         neighbours = engine.neighbours
         read = self._member.mesh.read
+        self.memory.release()  # pinned memory takes its place
         shards = neighbours.begin_commit(state, draft.routes)
         self._arriving = replace(draft, shards=shards)
         for _ in range(SENDS_MAX + 1):
@@ -259,15 +265,18 @@ class CommittedRows:
     def recut(self) -> None:
         """Restore the newest state that the members have together, cut for their present number."""
         loop = self._loop
-        self._engine.neighbours.forget()
         self._leave_without_partners()
+        is_inside_step = loop.is_in_step or loop.step_is_abandoned or loop.is_ending
+        is_outside_steps = bool(self.cut_for) and self.have_copies and not is_inside_step
+        if all(gather_json(loop.workers.group, is_outside_steps and self._is_intact)):
+            return  # only members without the state have come or gone
+        self._is_installed = False
+        self._engine.neighbours.forget()
         if self._committed is None and loop.is_founder:
             self._equal_to_files = self._frozen_weights.equal_to_files()
             self._committed = self._as_script_made_it(self._equal_to_files)
         own_state = self.present_state()
         frozen_before = self.frozen.keys()
-        is_inside_step = loop.is_in_step or loop.step_is_abandoned or loop.is_ending
-        is_outside_steps = bool(self.cut_for) and self.have_copies and not is_inside_step
         reports = self._exchange_reports(own_state, is_outside_steps=is_outside_steps)
         decision = self._choose_state(reports)
         weights_digest = self._adopt_decision(decision, reports)
@@ -294,6 +303,14 @@ class CommittedRows:
         self._install(unsharded, own_state)
         self.is_restored = self.is_within_batches and not step_goes_on
         loop.step_is_abandoned = self.is_restored
+        self._is_installed = True
+
+    @property
+    def _is_intact(self) -> bool:
+        """Whether the rows and their snapshots suit the present members, and no failure has interrupted the script."""
+        if not self._is_installed or self._engine.has_lost_member or self.cut_for != self._loop.workers.ids:
+            return False
+        return (self.committed().step, self.committed().routes) == (self._member.step, self._routes())
 
     def _leave_without_partners(self) -> None:
         """A worker whose tensor-parallel partner is lost makes room for a new one; the others wait until it is gone."""
@@ -330,7 +347,7 @@ class CommittedRows:
         grid = torch_fsdp.grid_of(self._engine.kept.units)
         unsharded, tensors, leaves = self._split(frozen, grid)
         own_part = grid.part_of(dist.get_rank())
-        shards = {own_part: packed(tensors)}
+        shards = {own_part: packed(tensors, self.memory.empty)}
         if self._member.restart.checkpoint:
             # The rows of the worker that was left out are missing, and the checkpoint replaces all in any case.
             sizes = map(layout(leaves, grid).size, range(layout(leaves, grid).num_shards))
@@ -402,7 +419,7 @@ class CommittedRows:
         old_layout = layout(leaves, Grid(1, len(decision.holders) // grid.partners, grid.partners))
         new_layout = layout(leaves, grid)
         own_part = grid.part_of(group.rank)
-        own_shard = torch.empty(new_layout.size(own_part), dtype=torch.uint8)
+        own_shard = self.memory.empty(new_layout.size(own_part))
         wanted = {worker_id: new_layout.ranges(grid.part_of(rank)) for rank, worker_id in enumerate(workers.ids)}
         old_shards = snapshot.shards if snapshot else {}
         sources = {part: Part(ranges=old_layout.ranges(part), tensors={"": data}) for part, data in old_shards.items()}

@@ -10,15 +10,14 @@ from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import accumulate
 from typing import Any, NamedTuple, Self
 
-import numpy as np
 import torch
 from torch.distributed.tensor import DTensor
 
-from elaswave.base.device import CPU
+from elaswave.base.device import CPU, scratch
 from elaswave.config import ZeroLayout
 from elaswave.engines.sharded.frozen import FROZEN, FrozenShard
 from elaswave.engines.sharded.grid import Grid
@@ -32,9 +31,8 @@ from elaswave.engines.sharded.torch_fsdp import (
     place_in_memory,
     rows_of,
 )
-from elaswave.links.group import Group
 from elaswave.state import states
-from elaswave.state.mapped_tensors import bytes_of
+from elaswave.state.mapped_tensors import bytes_of, have_same_bytes
 from elaswave.state.states import ShardedLeaf
 from elaswave.state.zero import ring
 from elaswave.state.zero.layout import Layout
@@ -119,18 +117,30 @@ def layout(leaves: tuple[ShardedLeaf, ...], grid: Grid) -> Layout:
     )
 
 
-def packed(tensors: Sequence[DTensor]) -> torch.Tensor:
-    """This worker's rows as one flat shard on the host."""
-    pieces = [bytes_of(rows) for rows in map(own_rows, tensors) if rows.numel()]
-    shard = torch.empty(sum(map(len, pieces)), dtype=torch.uint8)
+def packed(
+    tensors: Sequence[torch.Tensor], empty: Callable[[int], torch.Tensor] = partial(scratch, dtype=torch.uint8)
+) -> torch.Tensor:
+    """This worker's rows as one flat shard on the host; `empty` gives the memory for so many bytes."""
+    pieces = _pieces(tensors)
+    shard = empty(sum(map(len, pieces)))
     if pieces:
         torch._foreach_copy_(list(shard.split([*map(len, pieces)])), pieces)
     return shard
 
 
+def is_packed_in(tensors: Sequence[DTensor], shard: torch.Tensor) -> bool:
+    """Whether `packed` would give this shard, which has the right size."""
+    pieces = _pieces(tensors)
+    return all(map(have_same_bytes, (piece.cpu() for piece in pieces), shard.split_with_sizes([*map(len, pieces)])))
+
+
+def _pieces(tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+    return [bytes_of(rows) for rows in map(own_rows, tensors) if rows.numel()]
+
+
 def packed_on_device(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
     """The same on the device of the tensors, of which there is at least one."""
-    return torch.cat([bytes_of(own_rows(tensor)) for tensor in tensors])
+    return packed(tensors) if tensors[0].is_cpu else torch.cat([bytes_of(own_rows(tensor)) for tensor in tensors])
 
 
 def _shapes_of_rows(leaves: Sequence[ShardedLeaf], grid: Grid, rank: int) -> list[tuple[int, ...]]:
@@ -157,7 +167,7 @@ class ShardRows:
     @classmethod
     def empty(cls, leaves: Sequence[ShardedLeaf], grid: Grid, rank: int, device: torch.device) -> Self:
         num_bytes = sum(_bytes_of_rows(leaves, _shapes_of_rows(leaves, grid, rank)))
-        return cls(torch.empty(num_bytes, dtype=torch.uint8, device=device), leaves, grid, rank)
+        return cls(scratch(num_bytes, torch.uint8, device), leaves, grid, rank)
 
     def __getitem__(self, number: int) -> torch.Tensor:
         """In the shard's memory; but a copy where torch can't, as behind an odd number of narrower elements."""
@@ -289,21 +299,3 @@ def copy_routes(domains: tuple[str, ...], copies: int, grid: Grid) -> tuple[Copy
                 present.add((holder, grid.part_of(owner)))
                 routes.append(CopyRoute(owner, holder))
     return tuple(routes)
-
-
-def copy_to_neighbours(
-    group: Group, own_shard: torch.Tensor, layout: Layout, grid: Grid, routes: Sequence[CopyRoute]
-) -> dict[int, torch.Tensor]:
-    """Exchange copies of shards on the host; returns all that this worker has."""
-    owners = [owner for owner, holder in routes if holder == group.rank]
-    copies = {owner: torch.empty(layout.size(grid.part_of(owner)), dtype=torch.uint8) for owner in owners}
-    shards = {grid.part_of(owner): shard for owner, shard in ({group.rank: own_shard} | copies).items()}
-    with group.exposing([own_shard]) as exposed:
-        if exposed is not None:
-            for owner, copy in copies.items():
-                if len(copy):
-                    address = int(exposed.tables[owner][0][0])
-                    exposed.copy(owner, np.array([[address, len(copy)]]), np.array([[copy.data_ptr(), len(copy)]]))
-            return shards
-    group.shift([(holder, own_shard) for owner, holder in routes if owner == group.rank], [*copies.items()])
-    return shards

@@ -5,7 +5,7 @@ who computes which batch, or on the number of workers.
 """
 
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import accumulate
 from typing import Any, NamedTuple
 
@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from elaswave.base.device import PendingRead, Read
+from elaswave.base.device import PendingRead, Read, scratch
 from elaswave.config import Numerics
 from elaswave.engines.sharded import torch_fsdp
 from elaswave.engines.sharded.guards import BatchGradients
@@ -245,27 +245,31 @@ class ShardedSums(Scaled):
         with workers.exposing([None if rows is None else rows.view(-1)]) as others:
             if others is None:
                 return None
-            gradients = list[torch.Tensor]()
-            for rank, ((address, width),) in enumerate(others.tables.tolist()):
-                if rows is not None and rank == workers.rank:
-                    gradients.append(rows[own_row])
-                elif address:
-                    gradients.append(torch.empty(size, dtype=torch.float32))
-                    source = np.array([[address + width * size * own_row, width * size]])
-                    others.copy(rank, source, np.array([[gradients[-1].data_ptr(), width * size]]))
-            return self._add_up(gradients, size, columns)
+            received = scratch(size)
 
-    def _add_up(self, gradients: Sequence[torch.Tensor], size: int, columns: Sequence[Columns]) -> torch.Tensor:
+            def gradients() -> Iterator[torch.Tensor]:
+                for rank, ((address, width),) in enumerate(others.tables.tolist()):
+                    if rows is not None and rank == workers.rank:
+                        yield rows[own_row]
+                    elif address:
+                        source = np.array([[address + width * size * own_row, width * size]])
+                        others.copy(rank, source, np.array([[received.data_ptr(), width * size]]))
+                        yield received
+
+            return self._add_up(gradients(), size, columns)
+
+    def _add_up(self, gradients: Iterable[torch.Tensor], size: int, columns: Sequence[Columns]) -> torch.Tensor:
         """The sum of what several workers have computed for this one's rows, on the host."""
-        if not self._is_exact:
-            return torch.stack([*gradients]).sum(0) if gradients else torch.zeros(size, dtype=torch.float32)
-        total = torch.zeros(size, dtype=torch.int64)
+        total = scratch(size, torch.int64 if self._is_exact else torch.float32).zero_()
         numbers = [number for number, _, _ in columns]
         exponents = [*map(self._kernel_exponent, numbers)]
         targets = [total[start:stop] for _, start, stop in columns]
         for gradient in gradients:
-            pieces = [gradient[start:stop] for _, start, stop in columns]
-            self._magnitudes.add(numbers, add_exactly(pieces, targets, targets, exponents))
+            if self._is_exact:
+                pieces = [gradient[start:stop] for _, start, stop in columns]
+                self._magnitudes.add(numbers, add_exactly(pieces, targets, targets, exponents))
+            else:
+                total += gradient
         return total
 
     # -- when all batches are computed -------------------------------------------------------------------------
@@ -299,7 +303,7 @@ class ShardedSums(Scaled):
     def _means_of(self, totals: dict[int, torch.Tensor]) -> list[torch.Tensor]:
         means = [*totals.values()]
         if self._is_exact:
-            means = [torch.empty_like(total, dtype=torch.float32) for total in means]
+            means = [scratch(len(total), device=total.device) for total in means]
             convert_all([*totals.values()], means, [*map(self._kernel_exponent, totals)])
         if means and self._divisor != 1.0:
             torch._foreach_div_(means, divisor_on(means[0].device, self._divisor))
@@ -385,7 +389,7 @@ class Reduce(ReduceScatter):
         self._add = add
 
     def allocate(self, size: Sequence[int | torch.SymInt], *, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
-        return torch.empty(*size, dtype=torch_fsdp.dtype_if_reduced(self._unit, size[0]) or dtype, device=device)
+        return scratch(int(size[0]), torch_fsdp.dtype_if_reduced(self._unit, size[0]) or dtype, device)
 
     def __call__(
         self,

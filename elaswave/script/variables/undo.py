@@ -1,6 +1,5 @@
 """Put back what the script holds, after code that must leave no trace: a batch or a step that runs a second time."""
 
-import ctypes
 import random
 import types
 from argparse import Namespace
@@ -17,14 +16,12 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 from elaswave.script.variables import objects
 from elaswave.script.variables.objects import ARRAYS, CONTAINERS, LONG_CONTAINER, Reached, Roots, is_of_script
 from elaswave.state import rng
+from elaswave.state.mapped_tensors import have_same_bytes
 
 PARTS_MAX = 20_000
 COPIED_MAX = 16 << 20  # size of the tensors and arrays that are copied at most
 FILLED_BY_SCRIPTS = (*CONTAINERS, nn.Module, Dataset, Sampler, DataLoader, types.SimpleNamespace, Namespace)
 """Other objects of libraries are left alone: their code is in the middle of its work, and relies on what it has set."""
-_MEMCMP = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t)(
-    ("memcmp", ctypes.CDLL(None))
-)
 
 
 def _is_undone(thing: Any) -> bool:
@@ -121,7 +118,7 @@ def _are_equal(now: Any, before: Any) -> bool:
     if not isinstance(now, torch.Tensor):
         return now.tobytes() == before.tobytes()
     if _is_one_block(now) and _is_one_block(before) and (now.dtype, now.shape) == (before.dtype, before.shape):
-        return not _MEMCMP(now.data_ptr(), before.data_ptr(), now.nbytes)  # five times as fast, and data sets are large
+        return have_same_bytes(now, before)
     return torch.equal(now, before)
 
 
