@@ -318,7 +318,8 @@ def _objects_in(reached: Reached, parts_left: int) -> list[tuple[str, Any]]:
 def _can_be_reached(kind: type) -> bool:
     is_closed = issubclass(kind, (types.ModuleType, types.FrameType, Enum, np.generic, *SYSTEM_RESOURCES))
     # Groups, meshes and shards differ by rank, and the engine makes them anew.
-    is_of_rank = str(kind.__module__).startswith("torch.distributed") and not issubclass(kind, torch.nn.Module)
+    foreign = next(base for base in kind.__mro__ if not is_of_product(base.__module__))  # which an engine may extend
+    is_of_rank = str(foreign.__module__).startswith("torch.distributed") and not issubclass(kind, torch.nn.Module)
     is_display = str(kind.__module__).startswith(DISPLAYS)
     return not (is_closed or is_of_rank or is_display or (is_elaswave_class(kind) and not _results_of(kind)))
 

@@ -9,12 +9,15 @@ from safetensors.torch import load_file
 from torch import nn
 from torch.distributed.checkpoint.state_dict import StateDictOptions, get_optimizer_state_dict, set_optimizer_state_dict
 from torch.distributed.fsdp import DataParallelMeshDims, fully_shard
+from torch.distributed.fsdp._fully_shard._fsdp_param_group import FSDPParamGroup
 from torch.distributed.tensor import DTensor, Shard, distribute_module
 from torch.utils.data import DataLoader, TensorDataset
 
 import elaswave as ew
 from elaswave.cli.main import main
+from elaswave.engines.sharded.torch_fsdp import AllGather, ReduceScatter
 from elaswave.errors import ConfigError
+from elaswave.job import loop_of
 
 DATA = TensorDataset(torch.randn(64, 9, generator=torch.Generator().manual_seed(0)))
 
@@ -117,6 +120,17 @@ def test_a_checkpoint_has_the_parameters_and_not_what_hooks_compute_of_them(job,
     weight = load_file(tmp_path / "model.safetensors")["weight"]
     assert torch.equal(weight, model.weight.full_tensor())
     assert "renamed" in model.state_dict()
+
+
+def test_the_state_of_fsdp_is_none_of_the_values_of_the_script(job):
+    """It differs by rank, and a new worker must keep its own."""
+    model, optimizer = make()
+    train(job, model, optimizer)
+    holders = {
+        type(value.holder.thing) for value in loop_of(job).script.small_values(0).by_path.values() if value.holder
+    }
+    assert type(model) in holders
+    assert not [kind for kind in holders if issubclass(kind, (FSDPParamGroup, AllGather, ReduceScatter))]
 
 
 def test_an_average_that_is_not_kept_is_refused_in_the_second_step():
