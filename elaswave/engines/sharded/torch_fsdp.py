@@ -11,6 +11,7 @@ from dataclasses import replace
 from functools import lru_cache
 from itertools import dropwhile
 from typing import Any, cast
+from weakref import WeakValueDictionary
 
 import torch
 import torch.distributed as dist
@@ -81,10 +82,13 @@ def make_group(group: dist.ProcessGroup) -> None:
 
 
 _making = list[dist.ProcessGroup]()
+_ended_meshes = WeakValueDictionary[int, DeviceMesh]()  # by identity: they equal later meshes of their size
 _init_process_group = dist.init_process_group  # a job replaces it for scripts
 
 
 def leave_group() -> None:
+    """For good. torch's caches keep its meshes alive, which a later job must not take for its own."""
+    _ended_meshes.update((id(thing), thing) for thing in gc.get_objects() if type(thing) is DeviceMesh)
     dist.destroy_process_group()
 
 
@@ -166,6 +170,7 @@ def undo_sharding(module: Any, unit: Unit, wholes: Mapping[Any, nn.Parameter]) -
     for hook in (hook for hooks in state_hooks for hook in hooks.values()):
         hook.remove()
     for part in unit.fsdp_params:
+        part._post_load_hook_handle.remove()
         part._setattr_on_modules(wholes[part])
     _module_state_mapping.pop(module)
     for key in (STATE_KEY, REGISTRY_KEY):
@@ -184,7 +189,7 @@ def others_of(known: Sequence[tuple[Any, Unit]]) -> tuple[str, list[DeviceMesh]]
     kinds = FSDPParamGroup, _AlwaysReduces, _Accumulates
     units = (thing for thing in every if type(thing) in kinds and id(thing) not in known_ids)
     name = next((name_of_module(thing.modules[0]) for thing in units), "")
-    return name, [thing for thing in every if type(thing) is DeviceMesh]
+    return name, [thing for thing in every if type(thing) is DeviceMesh and id(thing) not in _ended_meshes]
 
 
 def _check(module: FSDPModule, unit: Unit) -> None:

@@ -66,14 +66,14 @@ class Boundaries:
                     f"other workers have ended their scripts, and that of rank {member.rank} begins training "
                     f"{member.training_index + 1}: the number of trainings must be the same on every worker"
                 ) from None
-            self._begins_later_training = True
+            self._begins_later_training = self._loop.engine.computes_alone
 
     def _meet_for_training(self) -> int:
         """All members with the state begin a later training; returns the loop that it goes on from."""
         loop = self._loop
         workers = self._workers
         training = f"training {self._member.training_index + 1}"
-        self._start_on_first_worker()
+        self._start_training()
         rows = workers.gather(
             f"begins {training}", [workers.loop_index, self._member.identity, bool(loop.inherited_script_state)]
         )
@@ -85,15 +85,19 @@ class Boundaries:
         if is_resumed:
             inherited = states.broadcast(workers.group, loop.inherited_script_state if workers.is_first else None, 0)
             state.inherit_script_state(loop, inherited)
+        if not loop.engine.computes_alone:
+            workers.regroup(workers.ids)
+            loop.engine.redistribute_state(is_new_view=True)
         return loop_index
 
-    def _start_on_first_worker(self) -> None:
-        if self._workers.is_first and not self._has_started_training:
+    def _start_training(self) -> None:
+        """On the first worker; on all if each has its own shard of the model."""
+        if (self._workers.is_first or not self._loop.engine.computes_alone) and not self._has_started_training:
             self._workers.loop_index = checkpoints.start_training(self._loop)
             self._has_started_training = True
 
     def begin_loop(self, begin: Callable[[], None]) -> None:
-        """Call `begin`; in a later training only the first worker does so, and the others get its state."""
+        """Call `begin`; in a later unsharded training only the first worker does, and the others get its state."""
         if not self._begins_later_training:
             begin()
             return
@@ -105,7 +109,7 @@ class Boundaries:
         def begin_and_send() -> None:
             nonlocal has_begun
             if workers.is_first and not has_begun:
-                self._start_on_first_worker()
+                self._start_training()
                 begin()
                 has_begun = True  # only now, as a loss in between lets it begin again
             own_states = [engine.state_to_send(), referee.state()] if workers.is_first else None
