@@ -8,6 +8,7 @@ Importing this module must stay cheap, and must not import torch: a script may s
 """
 
 import importlib
+import inspect
 import os
 import sys
 from typing import Any
@@ -113,13 +114,16 @@ def _install_integration(name: str) -> None:
         launched.is_hiding_deferred = True
     integration = importlib.import_module(INTEGRATION_MODULES[name])
     for elastic in [getattr(integration, exported) for exported in integration.__all__]:
-        plain = next((base for base in elastic.__mro__[1:] if base.__name__ == elastic.__name__), None)
-        if plain is not None:
+        if (plain := _plain_class(elastic)) is not elastic:
             replace_class(plain, elastic)
     if name == "transformers.trainer":  # the Trainer has joined the job itself, and needs accelerate's own
         trainer: Any = sys.modules[name]
-        kinds = trainer.Accelerator.__mro__
-        trainer.Accelerator = next(kind for kind in kinds if kind.__module__.startswith("accelerate."))
+        trainer.Accelerator = _plain_class(trainer.Accelerator)
+
+
+def _plain_class(kind: type) -> type:
+    """The framework's own class of that name."""
+    return next(base for base in reversed(kind.__mro__) if base.__name__ == kind.__name__)
 
 
 def _install_torchtitan(name: str) -> None:
@@ -136,6 +140,7 @@ def _install_torchtitan(name: str) -> None:
 def replace_class(plain: type, elastic: type) -> None:
     """Use another class in place of `plain`: in modules that know it by name, and below classes derived from it."""
     FRAMEWORK_CLASSES.check()
+    _describe_as(plain, elastic)
     for name, module in list(sys.modules.items()):
         for attribute, value in list(getattr(module, "__dict__", {}).items()):
             if value is plain and not name.startswith(f"{INTEGRATIONS}."):
@@ -144,6 +149,15 @@ def replace_class(plain: type, elastic: type) -> None:
     for child in plain.__subclasses__():
         if not child.__module__.startswith(exempt_packages):
             child.__bases__ = tuple(elastic if base is plain else base for base in child.__bases__)
+
+
+def _describe_as(plain: type, elastic: type) -> None:
+    """Libraries choose their arguments by a framework's signatures, and compile its methods anew in its module."""
+    namespace = vars(sys.modules[elastic.__module__])
+    namespace.update(vars(sys.modules[plain.__module__]) | namespace)
+    for name, method in inspect.getmembers_static(elastic, inspect.isfunction):
+        if inspect.isfunction(replaced := inspect.getattr_static(plain, name, None)) and replaced is not method:
+            vars(method).setdefault("__wrapped__", replaced)
 
 
 def _watch_groups(name: str) -> None:

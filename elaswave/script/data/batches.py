@@ -12,7 +12,9 @@ import numpy as np
 import torch
 from torch.utils._pytree import tree_leaves
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset, sampler
+from torch.utils.data._utils import fetch
 
+from elaswave.base.patches import Patch
 from elaswave.config import ENDLESS
 from elaswave.errors import ConfigError
 from elaswave.script.data import streams
@@ -23,6 +25,14 @@ from elaswave.script.data.permutations import LARGE_SAMPLES, is_plain
 from elaswave.script.data.seeds import DATA, generators_of, seed_all
 from elaswave.script.data.streams import Prefetcher, ShardedStream, Upcoming, WholeStream, no_batches_error
 from elaswave.script.variables.values import digest_of
+
+BATCH_FETCHER = Patch(
+    name="batch-fetcher",
+    reads=("torch.utils.data._utils.fetch:_MapDatasetFetcher",),
+    reason="Samples are read as by a DataLoader, also where a library has replaced that class, as axolotl for packing.",
+    tested="torch",
+    switch="None; it changes nothing.",
+)
 
 PROBES = 4  # samples hashed into the identity of a data set, together with its length
 
@@ -46,8 +56,9 @@ class SeededBatches:
         return self._load_seeded((0, index), lambda: self._samples([index]))
 
     def _samples(self, indices: Sequence[Any]) -> list[Any]:
-        get_many = getattr(self._dataset, "__getitems__", None)
-        return get_many(indices) if get_many else [self._dataset[index] for index in indices]
+        BATCH_FETCHER.check()
+        fetcher = fetch._MapDatasetFetcher(self._dataset, True, lambda samples: samples, False)
+        return fetcher.fetch(indices)
 
     def _load_seeded(self, position: BatchPosition, load: Callable[[], Any]) -> Any:
         if (

@@ -5,6 +5,7 @@ a sampler without end, or with billions of samples, is read piece by piece.
 """
 
 import itertools
+import threading
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence, Sized
 from contextlib import contextmanager, suppress
@@ -13,11 +14,20 @@ from typing import Any, Self
 import numpy as np
 import torch
 
+from elaswave.base.patches import Patch
 from elaswave.config import ENDLESS
 from elaswave.script.data.generators import OwnGenerators
 from elaswave.script.data.permutations import PermutedBatches, first_and_last_of, permuted_batches
 from elaswave.script.data.seeds import DATA, generators_of, seed_all
 from elaswave.state.rng import GLOBAL_GENERATORS, restoring, set_state, state_of
+
+SAMPLER_RANK = Patch(
+    name="sampler-rank",
+    replaces=("torch.distributed:is_initialized",),
+    reason="A job with a sharded model has a process group. A sampler that sees it would give only one rank's batches.",
+    tested="torch",
+    switch="None; it acts only while a sampler is read.",
+)
 
 LISTED_MAX = 1 << 24  # indices; a sampler that tells of more, and of more than its data set has, is read in pieces
 UNSIZED_MAX = 1 << 19  # indices; so is a sampler without a length that has more
@@ -159,12 +169,12 @@ class SamplerReader:
         others.find({"sampler": loader.batch_sampler}, attributes)
         self._generators = [*GLOBAL_GENERATORS, *attributes, *others.keys]
         seed_all(seed, DATA, epoch, script_generators=attributes)
-        with others.seeded(seed, DATA, epoch):
+        with others.seeded(seed, DATA, epoch), _without_ranks():
             for sampler in samplers:
                 if hasattr(sampler, "set_epoch"):
                     sampler.set_epoch(epoch)
             self._states = [*map(state_of, self._generators)]
-        with restoring(self._generators):  # a sampler may draw to tell its length
+        with restoring(self._generators), _without_ranks():  # a sampler may draw to tell its length
             self.length = _length_of(loader.batch_sampler)
         self._batches = _iterated_late(loader.batch_sampler)
         self.has_ended = False
@@ -200,10 +210,23 @@ class SamplerReader:
 
     @contextmanager
     def _drawing(self) -> Iterator[None]:
-        with restoring(self._generators):
+        with restoring(self._generators), _without_ranks():
             for generator, state in zip(self._generators, self._states, strict=True):
                 set_state(generator, state)
             yield
+
+
+@contextmanager
+def _without_ranks() -> Iterator[None]:
+    """In this context, this thread sees no process group: the job distributes the batches."""
+    SAMPLER_RANK.check()
+    is_initialized = torch.distributed.is_initialized
+    reader = threading.current_thread()
+    torch.distributed.is_initialized = lambda: threading.current_thread() is not reader and is_initialized()
+    try:
+        yield
+    finally:
+        torch.distributed.is_initialized = is_initialized
 
 
 def _array_of(indices: list[Any]) -> np.ndarray:

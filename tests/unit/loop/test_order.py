@@ -9,11 +9,12 @@ import torch
 from accelerate.data_loader import SeedableRandomSampler
 from torch import nn
 from torch.utils.data import DataLoader, RandomSampler, Sampler, SequentialSampler, WeightedRandomSampler
+from torch.utils.data._utils import fetch
 
 import elaswave
 from elaswave.errors import ConfigError
 from elaswave.script.data import order, permutations
-from elaswave.script.data.batches import Batches
+from elaswave.script.data.batches import Batches, SeededBatches
 
 
 class Untold(Sampler):
@@ -36,6 +37,35 @@ def steps_of(sampler, **sizes):
             steps.append((step.epoch, step.ends_epoch, [batch.tolist() for batch in step]))
             random.random()
     return steps
+
+
+class ByRank(Sampler):
+    """Asks for its rank only when it is read, as that of ms-swift."""
+
+    def __len__(self):
+        return len([*iter(self)])
+
+    def __iter__(self):
+        yield from range(1, 24, 2) if torch.distributed.is_initialized() else range(24)
+
+
+def test_a_sampler_sees_no_process_group(monkeypatch):
+    monkeypatch.setattr(torch.distributed, "is_initialized", lambda: True)
+    reader = order.SamplerReader(DataLoader(range(24), 12, sampler=ByRank()), seed=0, epoch=0)
+    assert (reader.length, reader.read(100)) == (2, [[*range(12)], [*range(12, 24)]])
+    assert torch.distributed.is_initialized()
+
+
+def test_samples_are_read_by_the_fetcher_that_a_library_has_given_to_torch(monkeypatch):
+    """Batches of axolotl are lists of packs."""
+
+    class PackFetcher(fetch._MapDatasetFetcher):
+        def fetch(self, packs):
+            return self.collate_fn([[self.dataset[index] for index in pack] for pack in packs])
+
+    monkeypatch.setattr(fetch, "_MapDatasetFetcher", PackFetcher)
+    data = SeededBatches(DataLoader("abc", collate_fn=lambda packs: [*map("".join, packs)]), seed=0)
+    assert data.__getitems__([(0, 0), [2, 0], [1]]) == ["ca", "b"]
 
 
 @pytest.fixture

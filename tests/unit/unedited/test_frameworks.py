@@ -1,8 +1,9 @@
 """Scripts that don't import elaswave get the elastic classes of a framework, also below other libraries' classes."""
 
+import inspect
 import subprocess
 import sys
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 
 import pytest
 from support.lazy import Lazy
@@ -23,8 +24,8 @@ def test_a_class_is_replaced_by_name_and_below_the_classes_of_other_libraries(mo
             return ["plain"]
 
     class Elastic(Plain):
-        def train(self):
-            return ["elastic", *super().train()]
+        def train(self, *args):
+            return ["elastic", *super().train(*args)]
 
     class Inner(Plain):
         pass
@@ -38,7 +39,12 @@ def test_a_class_is_replaced_by_name_and_below_the_classes_of_other_libraries(mo
     module = ModuleType("script")
     module.Known = Plain
     monkeypatch.setitem(sys.modules, "script", module)
+    monkeypatch.setitem(sys.modules, Plain.__module__, SimpleNamespace(helper=len))
+    monkeypatch.setitem(sys.modules, Elastic.__module__, SimpleNamespace())
     frameworks.replace_class(Plain, Elastic)
+    assert str(inspect.signature(Elastic.train)) == "(self)"  # ms-swift chooses its arguments by it
+    assert 'return ["plain"]' in inspect.getsource(Elastic.train)  # axolotl edits it, and compiles it
+    assert sys.modules[Elastic.__module__].helper is len
     assert module.Known is Elastic
     assert OfLibrary().train() == ["library", "elastic", "plain"]
     assert Inner().train() == ["plain"]
