@@ -9,7 +9,6 @@ from typing import Any
 
 import torch
 from accelerate.optimizer import AcceleratedOptimizer
-from accelerate.state import AcceleratorState
 from accelerate.utils import DeepSpeedPlugin, DummyOptim, DummyScheduler
 from accelerate.utils.constants import FSDP_MODEL_NAME, OPTIMIZER_NAME
 from accelerate.utils.deepspeed import DeepSpeedSchedulerWrapper
@@ -19,10 +18,10 @@ from torch.distributed.fsdp.wrap import size_based_auto_wrap_policy, transformer
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from elaswave.base.patches import Patch
 from elaswave.errors import ConfigError
 from elaswave.integrations import launched
 from elaswave.integrations.sharding import fsdp1
+from elaswave.integrations.sharding.exports import prepare_exports
 from elaswave.integrations.sharding.fsdp import read_fsdp
 from elaswave.integrations.sharding.model import mesh_of, shard_model
 from elaswave.integrations.sharding.optimizers import make_optimizer, make_scheduler
@@ -40,21 +39,11 @@ from elaswave.integrations.sharding.variables import (
     USE_DEEPSPEED,
     is_on,
     read_variables,
+    show_plugins,
     take_variables,
 )
 from elaswave.integrations.sharding.zero import DEFAULT_CLIP_NORM, read_zero
 from elaswave.job import Job
-
-DEEPSPEED_PLUGIN = Patch(
-    name="deepspeed-plugin",
-    reads=("accelerate.state:AcceleratorState.deepspeed_plugin",),
-    reason=(
-        "Scripts read their DeepSpeed config from `accelerator.state`, which hides it where DeepSpeed doesn't run. "
-        "That one object gets a subclass."
-    ),
-    tested="accelerate",
-    switch="Only with a DeepSpeed plugin; as accelerate-roles.",
-)
 
 WRAPPINGS = {
     None: Wrapping.ROOT_ONLY,
@@ -145,9 +134,7 @@ class ShardedModels:
             steps = sharding.accumulation_steps or accelerator.gradient_accumulation_steps
             accelerator.gradient_accumulation_steps = steps
             self.deepspeed.deepspeed_config["gradient_accumulation_steps"] = steps
-            DEEPSPEED_PLUGIN.check()
-            with_plugin = {"deepspeed_plugin": self.deepspeed, "__module__": AcceleratorState.__module__}
-            accelerator.state.__class__ = type(AcceleratorState.__name__, (AcceleratorState,), with_plugin)
+            show_plugins(accelerator, deepspeed_plugin=self.deepspeed)
 
     def join(self, job: Job, device: torch.device) -> None:
         self._job = job
@@ -166,6 +153,7 @@ class ShardedModels:
         optimizers += real.values()
         for model in (given for given in objects if isinstance(given, nn.Module)):
             shard_model(model, self.sharding, self._mesh, optimizers=optimizers, wrap_policy=self._wrap_policy)
+            prepare_exports(model, self._job)
         for owner in (given for given in (*objects, *real.values()) if isinstance(given, nn.Module | Optimizer)):
             accept_whole_state(owner)
         for dummy in (given for given in objects if isinstance(given, DummyScheduler)):

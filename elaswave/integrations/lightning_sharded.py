@@ -22,6 +22,7 @@ from elaswave.integrations.launched import role
 from elaswave.integrations.lightning_fabric import FabricStrategy
 from elaswave.integrations.lightning_progress import Progress
 from elaswave.integrations.lightning_trainer import StepLoader, TrainerStrategy, seed_of_lightning
+from elaswave.integrations.sharding.exports import prepare_exports
 from elaswave.integrations.sharding.model import job_for_sharded_models
 from elaswave.integrations.sharding.states import (
     Owners,
@@ -68,7 +69,9 @@ class ShardedFabricStrategy(FabricStrategy):
         """It goes there block by block."""
 
     def setup_module(self, module: Any) -> Any:
-        return super().setup_module(self._asked.shard(module, self.device_mesh, self.root_device))
+        module = self._asked.shard(module, self.device_mesh, self.root_device)
+        prepare_exports(module, self.job)
+        return super().setup_module(module)
 
     def setup_module_and_optimizers(self, module: Any, optimizers: Any, scheduler: Any = None) -> Any:
         if not self._asked.is_by_script:
@@ -133,6 +136,7 @@ class ShardedTrainerStrategy(TrainerStrategy):
         else:
             was_sharded = isinstance(module, FSDPModule)
             self._asked.shard(module, self._mesh, self.root_device)
+            prepare_exports(module, self.job)
             for name in STEP_METHODS if isinstance(module, FSDPModule) and not was_sharded else ():
                 _gather_weights_for(module, name)
             module._device = self.root_device

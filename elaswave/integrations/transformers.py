@@ -22,6 +22,7 @@ from accelerate.data_loader import SeedableRandomSampler
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 from transformers.integrations import TensorBoardCallback
 from transformers.trainer import SCHEDULER_NAME
+from transformers.trainer_callback import ExportableState
 from transformers.utils.logging import set_verbosity
 
 from elaswave.errors import ConfigError
@@ -60,7 +61,9 @@ def name_tensorboard_folder(callbacks: Iterable[Any], output_dir: str) -> None:
 
 
 def _is_built_in(callback: Any) -> bool:
-    return type(callback).__module__.startswith("transformers.")
+    """One of transformers, or derived from one, as the progress bar of ms-swift."""
+    kinds = {*type(callback).__mro__} - {transformers.TrainerCallback, ExportableState}
+    return any(kind.__module__.startswith("transformers.") for kind in kinds)
 
 
 _AnyTrainer: Any = object  # tells type checkers that the attributes of `Elastic` come from another base
@@ -224,7 +227,7 @@ class Elastic(_AnyTrainer):
                 self.__sharded_files.engine.save_together = self.__save_shards_at_stop
             job.member.checkpoints.script_advice = f"{HOW_TO_RESUME} the newest checkpoint in {self.args.output_dir}"
         loader = getattr(self.__loader, "base_dataloader", self.__loader)
-        sampler = getattr(loader.batch_sampler, "sampler", None)
+        sampler = getattr(getattr(loader, "batch_sampler", None), "sampler", None)  # `job.steps` refuses others
         if isinstance(sampler, SeedableRandomSampler) and self.args.data_seed is None:
             sampler.initial_seed = self.args.seed  # by default it is torch's last seed, which a new worker lacks
         loop_of(job).replayed.needs_batches = False
@@ -445,15 +448,10 @@ class Elastic(_AnyTrainer):
     def save_model(self, output_dir: str | None = None, *args: Any, **more: Any) -> None:
         """See transformers. With a sharded model all workers call this, as with FSDP."""
         save = partial(super().save_model, output_dir, *args, **more)
-        if self.__sharded_files is None or self.__sharded_files.weights is not None:
+        if self.__sharded_files is None or self.__sharded_files.is_writing:
             save()
         else:
             self.__sharded_files.save_model(save, output_dir or self.args.output_dir)
-
-    def _save(self, output_dir: str | None = None, state_dict: Any = None) -> None:
-        if self.__sharded_files is not None and state_dict is None:
-            state_dict = dict(self.__sharded_files.weights)
-        super()._save(output_dir, state_dict)
 
     def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
         if self.__sharded_files is None:

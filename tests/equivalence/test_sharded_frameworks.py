@@ -79,6 +79,7 @@ def test_a_script_survives_failures_and_resumes_with_the_bits_of_one_process(wor
     if words[0] == "accelerate":
         finals = [load_file(tmp_path / name / "out/final/model.safetensors") for name in ("alone", "wounded")]
         torch.testing.assert_close(*finals, rtol=0, atol=0)
+        torch.testing.assert_close(torch.load(tmp_path / "wounded/out/own.pt"), finals[0], rtol=0, atol=0)
 
     resumed = train(warm, tmp_path / "resumed", words, 2, "", str(tmp_path / "wounded/out/step-3"), **variables)
     assert {*BITS.findall(resumed)} == {*BITS.findall(alone)}, resumed

@@ -9,11 +9,14 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
+import torch
+from safetensors.torch import load_file
 from support import pretended
 from support.lazy import needs
 from support.training import ROOT, MiniJob, Starter
 from support.trl_runs import WoundedRun
 
+from elaswave.errors import BenchError
 from elaswave.launch.launcher.started_script import StartedScript
 
 pytestmark = needs("dev", "trl", "peft")
@@ -89,6 +92,38 @@ def test_after_zero_2_the_main_worker_alone_merges_and_saves_the_model(warm: Sta
     assert re.findall(r"merged \w+", wounded) == [expected], wounded
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("has_adapters", [False, True])
+def test_a_sharded_model_saves_itself_as_a_whole_one_does(has_adapters, warm: Starter, tmp_path: Path):
+    arguments = {"lora": has_adapters, "max_grad_norm": 0, "optim": "adamw_torch", "max_steps": 2}
+    train(warm, tmp_path / "whole", arguments, 1, EXPORTS="all")
+    train(warm, tmp_path / "sharded", arguments | {"fsdp": True}, 3, "loss 2 main", EXPORTS="all")
+    whole, sharded = (
+        {path.parent.name: load_file(path) for path in (tmp_path / name).glob("out/final/*/*.safetensors")}
+        for name in ("whole", "sharded")
+    )
+    if has_adapters:  # the product of two shards is rounded in another way
+        torch.testing.assert_close(sharded.pop("merged"), whole.pop("merged"), rtol=0, atol=1e-7)
+    for name in ("own", "given"):
+        torch.testing.assert_close({key: sharded[name][key] for key in whole[name]}, whole[name], rtol=0, atol=0)
+    assert sharded["own"].keys() == whole["own"].keys()
+
+
+@pytest.mark.slow
+def test_save_pretrained_on_one_worker_alone_is_refused(warm: Starter, tmp_path: Path):
+    with pytest.raises(BenchError, match="all workers must call save_pretrained"):
+        train(warm, tmp_path, {"fsdp": True, "max_steps": 1}, 2, EXPORTS="main")
+    assert not (tmp_path / "out/final/own").exists()
+
+
+@pytest.mark.slow
+def test_hybrid_sharding_survives_failures(warm: Starter, tmp_path: Path):
+    """Two replicas of two shards become one of three, then two of two again."""
+    arguments = {"fsdp": True, "fsdp_config": {"dp_replicate_size": 2, "dp_shard_size": 2}, "max_steps": 4}
+    die = "loss 2 other, update 4 main"
+    check_against_one_process(warm, tmp_path, arguments, die, workers=4, ELASWAVE_WORKERS="4", COMPLETE_AT="2")
+
+
 FSDP1 = {"version": 1, "activation_checkpointing": True, "transformer_layer_cls_to_wrap": "LlamaDecoderLayer"}
 ACCELERATE_ZERO2 = {
     "ACCELERATE_USE_DEEPSPEED": "true",
@@ -126,6 +161,11 @@ CASES = {
         {"fsdp": True, "first_training": {"max_steps": 2, "save_strategy": "no"}, "max_steps": 4},
         "update 2 other, loss 3 other",
         {"COMPLETE_AT": "2"},
+    ),
+    "two trainings with ZeRO-2": (
+        {"deepspeed": zero(2), "first_training": {"max_steps": 3, "save_strategy": "no"}, "max_steps": 6},
+        "loss 4 other, update 5 main",
+        {},
     ),
 }
 

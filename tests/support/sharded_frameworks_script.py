@@ -32,6 +32,10 @@ class Net(nn.Module):
     def forward(self, x):
         return self.last(self.blocks(self.first(x))).float()
 
+    def save_pretrained(self, path, is_main_process=True, state_dict=None):
+        if is_main_process:
+            torch.save(self.state_dict() if state_dict is None else state_dict, path)
+
 
 torch.manual_seed(0)
 data = [(row, row.flip(0)) for row in torch.randn(EPOCH_STEPS * WORKERS * 2, 7)]
@@ -107,6 +111,7 @@ def with_accelerate():
         accelerator.save_state(f"{OUT}/step-{done}")
     accelerator.end_training()
     accelerator.save_model(model, f"{OUT}/final")
+    accelerator.unwrap_model(model).save_pretrained(f"{OUT}/own.pt", is_main_process=accelerator.is_main_process)
     finish(model, done, results[1 - EPOCHS :], scheduler.state_dict()["last_epoch"])
 
 

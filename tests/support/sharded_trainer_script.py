@@ -166,6 +166,16 @@ def digest_of(*parts):
     return hashlib.sha256(b"".join(parts)).hexdigest()[:16]
 
 
+def export(folder, who):
+    """As a script does that doesn't know `save_model`."""
+    model = trainer.model
+    if who == "all" or trainer.is_world_process_zero():
+        model.save_pretrained(folder / "own")
+        model.save_pretrained(folder / "given", state_dict=model.state_dict())
+        if hasattr(model, "peft_config"):
+            model.merge_and_unload().save_pretrained(folder / "merged")
+
+
 if __name__ == "__main__":
     disable_progress_bars()
     given = json.loads(sys.argv[1])
@@ -186,6 +196,8 @@ if __name__ == "__main__":
     log = digest_of(json.dumps(log_of(trainer), sort_keys=True).encode())
     loss = trainer.evaluate()["eval_loss"]
     final = Path(trainer.args.output_dir, "final")
+    if given.get("fsdp"):  # as axolotl does
+        trainer.accelerator.state.fsdp_plugin.set_state_dict_type("FULL_STATE_DICT")
     trainer.save_model(final)
     bits = digest_of(*(path.read_bytes() for path in sorted(final.glob("*.safetensors"))))
     if "MERGES" in os.environ:  # as scripts for ZeRO-2 do, in one process
@@ -193,6 +205,9 @@ if __name__ == "__main__":
             die("merge", "0 main")
             trainer.model.merge_and_unload().save_pretrained(final / "merged")
             sys.stdout.write(f"merged {digest_of((final / 'merged/model.safetensors').read_bytes())}\n")
+        sys.exit()
+    if exports := os.environ.get("EXPORTS"):
+        export(final, exports)
         sys.exit()
     kinds = {
         f"{type(parameter).__name__} on {parameter.device.type}"

@@ -1,14 +1,26 @@
-"""The sharding that `accelerate launch` asks for, by variables of the environment."""
+"""The sharding that `accelerate launch` asks for, by variables of the environment; and what scripts see of it."""
 
 import os
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
+from elaswave.base.patches import Patch
 from elaswave.engines.deepspeed import settings
 from elaswave.integrations.sharding.fsdp import read_fsdp
 from elaswave.integrations.sharding.request import AUTO, TRUTH, Sharding
 from elaswave.integrations.sharding.zero import read_zero
+
+SHARDING_PLUGINS = Patch(
+    name="sharding-plugins",
+    reads=("accelerate.state:AcceleratorState.deepspeed_plugin",),
+    reason=(
+        "Scripts use the plugin for DeepSpeed or FSDP in `accelerator.state`, which has none where these don't run. "
+        "That one object gets a subclass."
+    ),
+    tested="accelerate",
+    switch="Only with FSDP or ZeRO; as accelerate-roles.",
+)
 
 USE_FSDP = "ACCELERATE_USE_FSDP"
 USE_DEEPSPEED = "ACCELERATE_USE_DEEPSPEED"
@@ -33,6 +45,13 @@ def take_variables() -> Mapping[str, str]:
     switches = [name for name in (USE_FSDP, USE_DEEPSPEED, USE_PARALLELISM) if name in os.environ]
     _hidden_switches.update({name: os.environ.pop(name) for name in switches})
     return {**os.environ, **_hidden_switches}
+
+
+def show_plugins(accelerator: Any, **plugins: Any) -> None:
+    """As attributes of this accelerator's state. Other accelerators, which share its values, don't get them."""
+    SHARDING_PLUGINS.check()
+    kind = type(accelerator.state)
+    accelerator.state.__class__ = type(kind.__name__, (kind,), {"__module__": kind.__module__, **plugins})
 
 
 def asks_for_sharding(variables: Mapping[str, str]) -> bool:

@@ -9,10 +9,10 @@ import json
 import os
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, cast
 
 import torch
-from torch.distributed.tensor import DTensor
 from transformers import TrainerCallback
 from transformers.trainer import SCHEDULER_NAME
 from transformers.trainer_utils import rotate_checkpoints
@@ -20,8 +20,10 @@ from transformers.utils import CONFIG_NAME, SAFE_WEIGHTS_NAME
 
 from elaswave.engines.sharded import state_files
 from elaswave.engines.sharded.engine import ShardedEngine
+from elaswave.integrations.sharding.exports import has_adapters, prepare_exports, write_whole_model
 from elaswave.integrations.sharding.request import Sharding
-from elaswave.integrations.sharding.states import accept_whole_state, write_on_main
+from elaswave.integrations.sharding.states import accept_whole_state
+from elaswave.integrations.sharding.variables import show_plugins
 from elaswave.integrations.trainer.checkpoint_shards import SHARDS_FOLDER, mark_unfinished, remove_unfinished
 from elaswave.job import Job, loop_of
 
@@ -33,7 +35,7 @@ class ShardedFiles:
     """All workers call these methods; the main worker runs the Trainer's own code, which they are given as `write`.
 
     Attributes:
-        weights: whole ones, on the main worker while it writes; empty for a checkpoint that has only shards.
+        is_writing: this is the main worker, in `write`.
         check_frozen: see `state_files.load_shards`.
     """
 
@@ -41,8 +43,11 @@ class ShardedFiles:
         self._trainer = trainer
         self._job = job
         self._sharding = sharding
-        self.weights: dict[str, torch.Tensor] | None = None
+        self.is_writing = False
         self.check_frozen: Callable[[], None] = lambda: None
+        prepare_exports(trainer.model, job)
+        if sharding.origin.startswith("FSDP"):  # scripts choose a type before `save_model`, which writes whole weights
+            show_plugins(trainer.accelerator, fsdp_plugin=SimpleNamespace(set_state_dict_type=lambda *_, **__: None))
         accept_whole_state(trainer.model)
         accept_whole_state(trainer.optimizer)
 
@@ -78,7 +83,7 @@ class ShardedFiles:
         is_wanted = args.load_best_model_at_end or args.push_to_hub or not self._sharding.sharded_checkpoints
         if is_at_stop:  # time is short; but this step's periodic checkpoint keeps its weights, which may be the best
             is_wanted = self._job.on_main(lambda: any(folder.glob("*.safetensors")))
-        has_weights = is_wanted or _has_adapters(self._trainer.model)
+        has_weights = is_wanted or has_adapters(self._trainer.model)
         limit = args.save_total_limit
 
         def write_checkpoint() -> None:
@@ -120,23 +125,14 @@ class ShardedFiles:
         )
 
     def _write_on_main(self, write: Callable[[], object], *, has_weights: bool = True, in_bf16: bool = False) -> None:
-        model = self._trainer.model
-        self.engine.kept.reshard()
-        sharded = [parameter for parameter in model.parameters() if isinstance(parameter, DTensor)]
-        saved = [parameter for parameter in sharded if has_weights and _is_saved(model, parameter)]
-
-        def write_with(whole_tensors: list[torch.Tensor]) -> None:
-            wholes = dict(zip(saved, whole_tensors, strict=True))
-            named = model.named_parameters(remove_duplicate=False)  # tied weights must be one tensor
-            weights = {name: value for name, value in model.state_dict().items() if not isinstance(value, DTensor)}
-            weights |= {name: wholes[parameter] for name, parameter in named if parameter in wholes}
-            self.weights = weights if has_weights else {}
+        def write_once() -> None:
+            self.is_writing = True
             try:
                 write()
             finally:
-                self.weights = None
+                self.is_writing = False
 
-        write_on_main(self._job, saved, write_with, in_bf16=in_bf16)
+        write_whole_model(self._job, self._trainer.model, write_once, has_weights=has_weights, in_bf16=in_bf16)
 
 
 def _is_used_at_once(trainer: Any) -> bool:
@@ -152,15 +148,3 @@ def _set_dtype(config_path: Path, dtype: str) -> None:
     if config_path.is_file():
         config = json.loads(config_path.read_text(encoding="utf-8")) | {"dtype": dtype}
         config_path.write_text(json.dumps(config, indent=2, sort_keys=True) + "\n", encoding="utf-8")
-
-
-def _has_adapters(model: Any) -> bool:
-    return hasattr(model, "peft_config")
-
-
-def _is_saved(model: Any, parameter: torch.Tensor) -> bool:
-    """Of a model with adapters, PEFT saves these, and sometimes the embeddings."""
-    if not _has_adapters(model) or parameter.requires_grad:
-        return True
-    embeddings = model.get_input_embeddings(), model.get_output_embeddings()
-    return any(parameter is weight for layer in filter(None, embeddings) for weight in layer.parameters())

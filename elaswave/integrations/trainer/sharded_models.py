@@ -9,6 +9,7 @@ from transformers import PreTrainedModel
 from elaswave.engines.sharded import torch_fsdp
 from elaswave.engines.sharded.kept import ShardedKept
 from elaswave.integrations import launched
+from elaswave.integrations.sharding.exports import end_exports
 from elaswave.integrations.sharding.model import mesh_of, shard_model
 from elaswave.integrations.sharding.optimizers import make_optimizer, make_scheduler
 from elaswave.integrations.sharding.request import Sharding
@@ -65,6 +66,7 @@ def end_with_whole_models(trainer: Any, job: Job, sharding: Sharding) -> None:
         torch_fsdp.undo_sharding(module, unit, wholes)
         end_generation(module)
     kept.units = ()
+    end_exports(trainer.model)
     torch_fsdp.leave_group()  # `save_pretrained` writes only on its rank 0, which may have failed
     for optimizer in kept.optimizers:
         optimizer.state.clear()

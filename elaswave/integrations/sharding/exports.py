@@ -1,0 +1,129 @@
+"""`save_pretrained` and `merge_and_unload` of a sharded model, which scripts call as if it were whole."""
+
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+from functools import partial
+from inspect import signature
+from typing import Any, cast
+
+import torch
+from torch import nn
+from torch.distributed.tensor import DTensor
+
+from elaswave.base.patches import Patch
+from elaswave.engines.sharded.kept import ShardedKept
+from elaswave.errors import LaunchError
+from elaswave.integrations.sharding.states import write_on_main
+from elaswave.job import Job, loop_of
+
+SHARDED_EXPORTS = Patch(
+    name="sharded-exports",
+    reason=(
+        "`save_pretrained` would write one worker's shards, and PEFT's `merge_and_unload` would change a gathered "
+        "copy. A sharded model gets attributes of these names, which call its methods."
+    ),
+    tested="transformers",
+    switch="Only in a script that asks for FSDP or ZeRO; `ELASWAVE_OWN_PROCESSES=1` leaves it as it is.",
+)
+
+
+def prepare_exports(model: nn.Module, job: Job) -> None:
+    """A model has been sharded: from now on, all workers call these methods of it and of its parts together."""
+    for name, replacement in REPLACEMENTS.items():
+        for module in _modules_with(name, model):
+            setattr(module, name, partial(replacement, job, module))
+
+
+def end_exports(model: nn.Module) -> None:
+    """A model is no longer sharded."""
+    for name in REPLACEMENTS:
+        for module in _modules_with(name, model):
+            vars(module).pop(name, None)
+
+
+def write_whole_model(
+    job: Job, model: nn.Module, write: Callable[[], object], *, has_weights: bool = True, in_bf16: bool = False
+) -> None:
+    """All workers gather the weights; the main worker calls `write`, for which `state_dict()` has whole ones.
+
+    It lacks the sharded weights that PEFT doesn't save, and all without `has_weights`.
+    """
+    _reshard(job)
+    sharded = [parameter for parameter in model.parameters() if isinstance(parameter, DTensor)]
+    saved = [parameter for parameter in sharded if has_weights and _is_saved(model, parameter)]
+
+    def write_with(wholes: list[torch.Tensor]) -> None:
+        hook = partial(_replace_shards, dict(zip(saved, wholes, strict=True)))
+        with ExitStack() as hooks:
+            for module in {model, *_modules_with("save_pretrained", model)}:
+                hooks.enter_context(module.register_state_dict_post_hook(hook))
+            write()
+
+    write_on_main(job, saved, write_with, in_bf16=in_bf16)
+
+
+def has_adapters(model: Any) -> bool:
+    """Whether its `save_pretrained` writes only these. The model within a PeftModel has a `peft_config`, too."""
+    return hasattr(type(model), "peft_config") or getattr(model, "_hf_peft_config_loaded", False)
+
+
+def _save_pretrained(job: Job, model: Any, /, *args: Any, **options: Any) -> None:
+    SHARDED_EXPORTS.check()
+    save = type(model).save_pretrained
+    state = signature(save).bind(model, *args, **options).arguments.get("state_dict", options.get("state_dict"))
+    if not any(isinstance(value, DTensor) for value in (model.state_dict() if state is None else state).values()):
+        save(model, *args, **options)
+        return
+    if "is_main_process" in options:  # the script has asked before the gathers, in which that worker may fail
+        options["is_main_process"] = True
+    write = partial(save, model, *args, **options)
+    _check_all_call(job, "save_pretrained")
+    if state is None:
+        write_whole_model(job, model, write)
+    else:
+        write_on_main(job, state, lambda whole: write(state_dict=whole))
+
+
+def _merge_and_unload(job: Job, model: Any, /, *args: Any, **options: Any) -> Any:
+    _check_all_call(job, "merge_and_unload")
+    _reshard(job)
+    return type(model).merge_and_unload(model, *args, **options)
+
+
+REPLACEMENTS = {"save_pretrained": _save_pretrained, "merge_and_unload": _merge_and_unload}
+
+
+def _check_all_call(job: Job, method: str) -> None:
+    try:
+        job.on_main(lambda: None)
+    except LaunchError as error:
+        why = "as each has only a shard of the model: move it out of `if is_main_process:`. Only the main one writes"
+        raise LaunchError(f"with FSDP or ZeRO, all workers must call {method}, {why}") from error
+
+
+def _reshard(job: Job) -> None:
+    """After an evaluation, modules may have gathered copies in place of their parameters."""
+    cast(ShardedKept, loop_of(job).kept).reshard()
+
+
+def _modules_with(method: str, model: nn.Module) -> list[nn.Module]:
+    return [module for module in model.modules() if hasattr(type(module), method)]
+
+
+def _replace_shards(
+    wholes: Mapping[Any, torch.Tensor], model: nn.Module, state: dict[str, Any], prefix: str, _: Any
+) -> None:
+    """Tied weights become one tensor."""
+    for name, parameter in model.named_parameters(prefix.removesuffix("."), remove_duplicate=False):
+        if parameter in wholes:
+            state[name] = wholes[parameter]
+        elif isinstance(parameter, DTensor):
+            state.pop(name, None)
+
+
+def _is_saved(model: Any, parameter: torch.Tensor) -> bool:
+    """Of a model with adapters, PEFT saves these, and sometimes the embeddings."""
+    if not has_adapters(model) or parameter.requires_grad:
+        return True
+    embeddings = model.get_input_embeddings(), model.get_output_embeddings()
+    return any(parameter is weight for layer in filter(None, embeddings) for weight in layer.parameters())
