@@ -7,11 +7,12 @@ around the loader, and a `break` or `return` that has ended the loop.
 
 import ctypes
 import dis
+import gc
 import inspect
 import sys
 import warnings
 from collections.abc import Container
-from functools import cache, cached_property
+from functools import cache
 from types import CodeType, FrameType, GeneratorType
 from typing import Any
 
@@ -46,12 +47,18 @@ class ScriptLoop:
         self._next_count = 0
         self._tracers: tuple[Any, Any] | None = None  # of the thread and of the frame, while the exit is trapped
         self._must_reenter = False
+        self._counts = self._counts_among_youngest()
 
-    @cached_property
-    def _counts(self) -> list[ctypes.c_ssize_t]:
-        """The count of each `enumerate` around the loader. To look for them takes milliseconds."""
-        counters = [candidate for candidate in objects_around(self._is_own_generator) if type(candidate) is enumerate]
-        counts = [count_of(counter) for counter in counters if _is_sole_owner(counter, self._generator_frame_ids)]
+    def _counts_among_youngest(self) -> list[ctypes.c_ssize_t] | None:
+        """An `enumerate` is younger than its generator; None if the garbage collector has run since that was made."""
+        candidates = gc.get_objects(generation=0)
+        is_young = sum(map(self._is_own_generator, candidates)) == len(self._generator_frame_ids)
+        return self._counts_among(candidates) if is_young else None
+
+    def _counts_among(self, candidates: list[Any]) -> list[ctypes.c_ssize_t]:
+        """The count of each `enumerate` around the loader. Only these stay in the list, as references are counted."""
+        candidates[:] = [candidate for candidate in candidates if type(candidate) is enumerate]
+        counts = [count_of(counter) for counter in candidates if _is_sole_owner(counter, self._generator_frame_ids)]
         return [count for count in counts if count is not None]
 
     def _is_own_generator(self, thing: Any) -> bool:
@@ -60,6 +67,8 @@ class ScriptLoop:
     def set_count(self, number: int) -> None:
         """The generator is about to yield a batch: let `enumerate` give it this number, plus its `start`."""
         if number != self._next_count:
+            if self._counts is None:  # a pass over all objects takes tens of milliseconds
+                self._counts = self._counts_among(objects_around(self._is_own_generator))
             for count in self._counts:
                 count.value += number - self._next_count
         self._next_count = number + 1

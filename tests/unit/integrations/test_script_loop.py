@@ -42,10 +42,13 @@ def test_enumerate_counts_a_batch_once_and_break_waits_for_the_last(wrap):
     assert sys.gettrace() is tracer
 
 
-def test_enumerate_is_found_although_the_script_has_frozen_it():
-    numbers = []
-    for number, _ in enumerate(Twice()):
-        gc.freeze()
+@pytest.mark.parametrize("wrap", [enumerate, lambda batches: tqdm(enumerate(batches), disable=True)])
+@pytest.mark.parametrize("hide", [gc.freeze, lambda: gc.collect(0)])
+def test_enumerate_is_found_although_it_is_frozen_or_old(hide, wrap):
+    numbers, batches = [], wrap(Twice())
+    hide()
+    for number, _ in batches:
+        hide()
         numbers.append(number)
     assert numbers == [0, 0, 1, 1, 2, 2]
 
