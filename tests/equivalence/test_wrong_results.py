@@ -250,7 +250,8 @@ def test_another_worker_is_killed_during_the_inquiry(phase, nth, more, job: Trai
 @slow
 def test_a_worker_is_killed_while_the_job_goes_back(job: TrainJob):
     kill = {"ranks": [1], "phase": "migrate", "step": 9}  # it has just read the checkpoint, and passes the state on
-    shown = train(job, [wrong(0, 15), kill], "--elasticity.recheck=0.15", "--checkpoint.every_steps=2", workers=4)
+    shown = train(job, [wrong(0, 15), kill], "--elasticity.recheck=0.3", "--checkpoint.every_steps=2", workers=4)
+    assert "repeat steps 9 to" in shown
     assert len(job.history().faults) == 2
     assert "step 15 was the first corrupted one" in shown
     assert bits(shown) == expected_bits()
