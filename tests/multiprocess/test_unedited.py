@@ -165,6 +165,15 @@ def test_a_script_ends_as_under_torchrun(text, status, told, job: ToyJob):
     assert job.output(agent).count("Traceback") == (status == 1), "once, however often it is tried"
 
 
+def test_a_refused_script_that_should_resume_does_not_begin_at_its_first_step(job: ToyJob):
+    (job.folder / "script.py").write_text(REFUSED)
+    settings = {"ELASWAVE_SETTINGS": "--checkpoint.resume=checkpoints/step-00000100"}
+    agent = job.torchrun(2, command=["script.py"], environment=FORKED | settings)
+    assert job.ended(agent) == 1, job.story()
+    assert AGAIN not in job.output(agent)
+    assert "processes: 2" not in job.output(agent)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("parts", "status", "told"),

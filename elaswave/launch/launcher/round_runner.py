@@ -14,6 +14,7 @@ from elaswave.base.clock import SYSTEM, Deadline
 from elaswave.base.log import agent_log
 from elaswave.base.processes import describe_exit
 from elaswave.base.topology import View
+from elaswave.config.given import given_to_launcher
 from elaswave.errors import LaunchError
 from elaswave.launch.exit_report import ExitReport
 from elaswave.launch.launch_settings import OWN_PROCESSES, RANKS_PENDING, free_port
@@ -269,6 +270,8 @@ class RoundRunner:
     def _judge_last_round(self, nodes: Nodes) -> float:
         """Tell why the last round has ended; returns the delay before the next one, or ends the job."""
         if refusal := next(filter(None, map(self._refusal_of, self._ranks)), ""):
+            if _names_checkpoint():  # under torchrun the script would begin at its first step, and overwrite its files
+                _exit(refusal, 1)
             agent_log.warning("%s. The script begins again as under torchrun", refusal)
             self._was_refused = True
             self._announce(replace(self._announcement, round=0))  # the first one of the script as it is
@@ -370,6 +373,12 @@ class RoundRunner:
 def _runs_unchanged_script(rank: Rank) -> bool:
     """Whether the script of a rank's process has begun, and uses nothing elastic so far."""
     return marks.keeps_processes(rank.process.worker_id)
+
+
+def _names_checkpoint() -> bool:
+    """Whether the command resumes from a certain checkpoint."""
+    settings = {given.key: given.value for given in given_to_launcher(os.environ)}
+    return settings.get("checkpoint.resume", "") not in ("", "auto")
 
 
 def _exit(error: str, status: int) -> NoReturn:
