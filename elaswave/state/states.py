@@ -6,7 +6,7 @@ import json
 import math
 import sys
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import date, datetime, timedelta
 from enum import Enum
@@ -306,16 +306,42 @@ def _unpack(value: Any, tensor_of: Callable[..., torch.Tensor]) -> Any:
     return body
 
 
-def _buffers_for(skeleton: Any) -> list[tuple[torch.Tensor, bool]]:
+def _tensors_in(skeleton: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[tuple[Any, ...], list[Any]]]:
+    """The path and the description of each tensor of a packed value, in the order of `pack`."""
+    kind, body, *more = skeleton
+    if kind == "tensor":
+        yield path, [body, *more]
+    elif kind == "dict":
+        for key, item in body if more == [None] else [([], more[0]), *body]:  # no key is a list
+            yield from _tensors_in(item, (*path, key))
+    elif kind in ("list", "tuple"):
+        for index, item in enumerate(body):
+            yield from _tensors_in(item, (*path, index))
+
+
+def _buffers_for(skeleton: Any, reusable: Mapping[str, torch.Tensor] = {}) -> list[tuple[torch.Tensor, bool]]:
     """Memory for the tensors of a packed value, and whether they were on a device."""
     buffers = list[tuple[torch.Tensor, bool]]()
-
-    def make(kind: str, shape: list[int], stride: list[int], was_on_device: bool) -> torch.Tensor:
-        buffers.append((torch.empty_strided(shape, stride, dtype=getattr(torch, kind)), was_on_device))
-        return buffers[-1][0]
-
-    _unpack(skeleton, make)
+    for place in _tensors_in(skeleton):
+        _, (kind, shape, stride, was_on_device) = place
+        buffer = reusable.get(repr(place)) if reusable else None
+        if buffer is None:
+            buffer = torch.empty_strided(shape, stride, dtype=getattr(torch, kind))
+        buffers.append((buffer, was_on_device))
     return buffers
+
+
+def _reusable_tensors(value: Any) -> dict[str, torch.Tensor]:
+    """By path and description, the large tensors on the host that have their memory to themselves."""
+    tensors = list[torch.Tensor]()
+    places = [*_tensors_in(pack(value, tensors))]
+    num_users = Counter(tensor.untyped_storage().data_ptr() for tensor in tensors if type(tensor) is torch.Tensor)
+    return {
+        repr(place): tensor
+        for place, tensor in zip(places, tensors, strict=True)
+        if type(tensor) is torch.Tensor and tensor.is_cpu and num_users[tensor.data_ptr()] == 1
+        if MESSAGE_BYTES <= tensor.nbytes == tensor.untyped_storage().nbytes()
+    }
 
 
 def _memory(tensor: torch.Tensor) -> torch.Tensor:
@@ -331,7 +357,10 @@ def broadcast(group: Group, value: Any, source: int, device: torch.device = CPU)
 
 
 def send_to(group: Group, value: Any, source: int, receivers: Sequence[int]) -> Any:
-    """As `broadcast`, to some members; only these and `source` call this."""
+    """As `broadcast`, to some members; only these and `source` call this.
+
+    A receiver may pass an outdated value. Its large tensors are overwritten by those at the same place of the new one.
+    """
 
     def pass_on(message: torch.Tensor) -> None:
         if group.rank == source:
@@ -339,7 +368,7 @@ def send_to(group: Group, value: Any, source: int, receivers: Sequence[int]) -> 
         else:
             group.shift([], [(source, message)])
 
-    return _transfer(group, value, source, CPU, pass_on)
+    return _transfer(group, value, source, CPU, pass_on, outdated=value)
 
 
 def all_gather(group: Group, value: Any, device: torch.device = CPU) -> list[Any]:
@@ -364,7 +393,12 @@ def _unpack_on(device: torch.device, skeleton: Any, buffers: Sequence[tuple[torc
 
 
 def _transfer(
-    group: Group, value: Any, source: int, device: torch.device, pass_on: Callable[[torch.Tensor], None]
+    group: Group,
+    value: Any,
+    source: int,
+    device: torch.device,
+    pass_on: Callable[[torch.Tensor], None],
+    outdated: Any = None,
 ) -> Any:
     """`pass_on` fills a tensor of each receiver with that of the source."""
     tensors = list[torch.Tensor]()
@@ -382,7 +416,7 @@ def _transfer(
     pass_on(data)
     skeleton = json.loads(data.numpy().tobytes())
     if group.rank != source:
-        buffers = _buffers_for(skeleton)
+        buffers = _buffers_for(skeleton, _reusable_tensors(outdated))
         tensors = [buffer for buffer, _ in buffers]
     for parts in _messages(tensors):
         host_parts = group.mesh.read(parts)

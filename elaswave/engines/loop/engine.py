@@ -73,6 +73,12 @@ class ReplicatedEngine(LoopEngine):
     def state_to_send(self) -> dict[str, Any]:
         return state_of(self.loop) | {"holders": [holders.state_dict() for holders in self._holders]}
 
+    def outdated_state(self) -> dict[str, Any]:
+        kept = self.loop.kept
+        large = torch.nn.Module | torch.optim.Optimizer
+        own_states = [thing.state_dict() if isinstance(thing, large) else None for thing in kept.objects]
+        return {"beside": kept.extra_state(), "kept": own_states}
+
     def adopt_state(self, sent: Mapping[str, Any]) -> None:
         load_state(self.loop, sent)
         self.member.checkpoints.saved_step = sent["saved"]

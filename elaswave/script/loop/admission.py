@@ -233,7 +233,7 @@ class Admission:
         choose_denormals(self._member, Denormals(denormals))
         agreements = 0
         if world.rank in joining:
-            state = states.send_to(world, None, source, joining)
+            state = states.send_to(world, engine.outdated_state(), source, joining)
             engine.adopt_state(state)
             agreements = state["agreed"]
         workers.agreements = agreements

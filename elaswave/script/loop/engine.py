@@ -137,6 +137,10 @@ class LoopEngine(Engine):
         """What the first worker sends to new ones, within `whole_state`."""
         raise NotImplementedError
 
+    def outdated_state(self) -> dict[str, Any]:
+        """Of a new worker: parts of its own `state_to_send`, whose memory takes the state that it receives."""
+        return {}
+
     def adopt_state(self, sent: Mapping[str, Any]) -> None:
         """Continue with the `state_to_send` of another worker."""
         raise NotImplementedError
