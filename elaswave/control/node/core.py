@@ -184,6 +184,9 @@ class NodeCore:
         self._tell_coordinator(now, Coordinator.connected, self.hello(), self.failover.own_address[0])
         self.advance(now)
 
+    def renew_wait(self, now: float) -> None:
+        self._tell_coordinator(now, Coordinator.renew_wait)
+
     def stop_job(self, now: float) -> None:
         self._to_primary(now, msg.StopJob())
 

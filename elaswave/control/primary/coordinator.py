@@ -39,6 +39,11 @@ class Timers:
             self.starting_s = 0.0
         self.lacks_workers_since = since
 
+    def renew_wait(self, now: float) -> None:
+        if self.lacks_workers_since is not None:
+            self.lacks_workers_since = now
+            self.starting_s = 0.0
+
     def resumed(self, now: float) -> None:
         if self.takeover_until is not None:
             self.takeover_until = now + self.timeouts.takeover_s
@@ -223,6 +228,11 @@ class Coordinator:
         self._registry.resumed(now)
         self._timers.resumed(now)
         return self._with_decisions(now, [])
+
+    def renew_wait(self, now: float) -> list[Action]:
+        """The wait for workers begins anew, as the script runs without them."""
+        self._timers.renew_wait(now)
+        return []
 
     def tick(self, now: float) -> list[Action]:
         has_work = self._registry.standings_changed(now) or self._timers or self._quarantine.waiting or self._complaints

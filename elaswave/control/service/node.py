@@ -324,6 +324,10 @@ class NodeService:
         """Expect a started process to connect; it is killed when it takes too long, or is stopped."""
         self._post_to_thread(lambda core, now: core.workers.expect(now, worker_id, pid))
 
+    def renew_wait(self) -> None:
+        """Keep a job of this node alone from ending for a lack of workers."""
+        self._post_to_thread(lambda core, now: core.renew_wait(now))
+
     def forget(self, worker_id: str) -> None:
         """Report that a process has ended; the caller is its parent, and has reaped it."""
         self._post_to_thread(lambda core, now: core.workers.death_sign(now, worker_id, Evidence.LAUNCHER))

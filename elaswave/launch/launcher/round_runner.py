@@ -144,12 +144,15 @@ class RoundRunner:
         return [rank for rank in self._ranks.active if rank not in exit_codes]
 
     def _renew_expectations(self) -> None:
-        """Keep the service from ending these processes for coming late: they never join the job."""
-        renew_after_s = self._ranks.service.timeouts.start_timeout_s / 2
+        """Keep the service from ending these processes, or the job, for coming late: they never join it."""
+        timeouts = self._ranks.service.timeouts
+        renew_after_s = min(timeouts.start_timeout_s, timeouts.wait_for_workers_s) / 2
         if SYSTEM.monotonic() - self._expectations_renewed_s >= renew_after_s and self.keeps_processes:
             self._expectations_renewed_s = SYSTEM.monotonic()
             for rank in self._living_ranks:
                 self._ranks.expect_to_join(rank.process)
+            if not self.has_peers:
+                self._ranks.service.renew_wait()
 
     def _watch_round(self) -> None:
         nodes = self._peers.nodes()

@@ -506,3 +506,13 @@ def test_a_successor_compares_newcomers_with_the_members_even_if_their_node_is_g
     primary.gets(Coordinator.gone, "c")
     actions = primary.gets(Coordinator.gone, "d")
     assert sent(actions, msg.Turned)["b"].turn is msg.Turn.REFUSED
+
+
+@pytest.mark.parametrize("coming", [0, 1])
+def test_a_job_whose_script_runs_without_workers_does_not_end_for_their_lack(coming):
+    primary = Primary(timeouts=Timeouts(start_timeout_s=10, wait_for_workers_s=10))
+    primary.connects("a", report=msg.Report(expected_workers=1, coming=coming))
+    for _ in range(4):
+        assert not sent(primary.runs(6), msg.Turned)
+        primary.gets(Coordinator.renew_wait)
+    assert "has waited 10 s" in sent(primary.runs(11), msg.Turned)["a"].reason
