@@ -27,6 +27,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from elaswave.base.patches import Patch
 from elaswave.config import ENDLESS
+from elaswave.engines.selection import loop_for_kept_models
 from elaswave.errors import ConfigError
 from elaswave.integrations import launched
 from elaswave.integrations.launched import role
@@ -259,10 +260,11 @@ class TrainerStrategy(SingleDeviceStrategy):
         if len(loaders) != 1:
             why = "pair the data sets in one loader, by torch.utils.data.StackDataset"
             raise ConfigError("train_dataloader", f"{len(loaders)} loaders", why)
-        progress = Progress(trainer, is_sharded=not loop_of(job).engine.computes_alone)
+        job.keep(self.lightning_module)
+        progress = Progress(trainer, is_sharded=not loop_for_kept_models(job).engine.computes_alone)
         schedulers = [config.scheduler for config in self.lr_scheduler_configs]
         scaler = getattr(self.precision_plugin, "scaler", None)
-        job.keep(self.lightning_module, *self.optimizers, *schedulers, progress, *([scaler] if scaler else []))
+        job.keep(*self.optimizers, *schedulers, progress, *([scaler] if scaler else []))
         epoch = self.__resume(saved[0], loaders[0].loader) if saved else None
         limits = [trainer.max_steps] if trainer.max_steps >= 0 else []
         limits += [fit.max_epochs * fit.max_batches] if (fit.max_epochs or -1) >= 0 else []

@@ -25,6 +25,7 @@ from transformers.trainer import SCHEDULER_NAME
 from transformers.trainer_callback import ExportableState
 from transformers.utils.logging import set_verbosity
 
+from elaswave.engines.selection import loop_for_kept_models
 from elaswave.errors import ConfigError
 from elaswave.integrations import launched
 from elaswave.integrations.launched import role
@@ -41,6 +42,7 @@ from elaswave.integrations.trl import rollouts
 from elaswave.job import Job, loop_of
 from elaswave.launch import successor
 from elaswave.run.run_folder import current_run_folder
+from elaswave.script.kept import is_sharded
 from elaswave.script.loop.position import go_on
 from elaswave.script.loop.step import Step
 
@@ -155,6 +157,8 @@ class Elastic(_AnyTrainer):
         ends_job = not self.__has_given_job and self.__sharding is None
         if not self.__has_given_job:
             self.__job = self.job = self.__join()
+        if self.__sharding is None and not any(map(is_sharded, self.model.parameters())):
+            loop_for_kept_models(self.__job)  # before the loop is set up: another engine has another loop
         role.follow_job(self.__job, self.__take_over)
         with self.__job if ends_job else nullcontext():
             self.__is_best_loaded = False

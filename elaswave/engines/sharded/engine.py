@@ -138,6 +138,7 @@ class ShardedEngine(LoopEngine):
     def give_way_to(self, other: LoopEngine) -> None:
         """The script knows `fully_shard`, and has not used it."""
         self._leave_torch()
+        other.loop.on_stop = self.loop.on_stop
         other.loop.kept.buffer_rules = self.kept.buffer_rules
         for thing, copies in self._keep_calls:
             other.keep(thing, copies)

@@ -1,0 +1,58 @@
+"""A project that knows `fully_shard` may train without it: the job changes its engine, and forgets nothing."""
+
+import pytest
+import torch
+from support.lazy import Lazy
+from torch import nn
+from torch.utils.data import DataLoader
+
+from elaswave.engines import selection
+from elaswave.integrations import launched
+from elaswave.job import loop_of
+from elaswave.script.replay.inspection import Inspector
+
+pytestmark = pytest.mark.filterwarnings("ignore")
+transformers, lightning = Lazy("transformers"), Lazy("lightning")
+elastic_transformers, elastic_lightning = (
+    Lazy(f"elaswave.integrations.{name}") for name in ("transformers", "lightning")
+)
+DATA = [{"x": torch.ones(2)}] * 4
+
+
+class Model(nn.Linear):
+    def forward(self, x):
+        return {"loss": super().forward(x).sum()}
+
+
+def under_transformers(job, folder):
+    arguments = transformers.TrainingArguments(folder, max_steps=2, save_strategy="no", report_to=[], use_cpu=True)
+    elastic_transformers.Trainer(Model(2, 1), arguments, train_dataset=DATA, job=job).train()
+
+
+def under_lightning(job, folder):
+    class Module(lightning.LightningModule):
+        def training_step(self, batch):
+            return self.model(**batch)
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters())
+
+    module = Module()
+    module.model = Model(2, 1)
+    strategy = elastic_lightning.TrainerStrategy(job=job)
+    quiet = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False}
+    lightning.Trainer(accelerator="cpu", strategy=strategy, max_epochs=1, **quiet).fit(module, DataLoader(DATA))
+
+
+@pytest.mark.parametrize("train", [under_transformers, under_lightning])
+def test_the_loop_that_trains_is_the_one_that_was_set_up(train, tmp_path, monkeypatch):
+    set_up = []
+    monkeypatch.setattr(Inspector, "follow_framework", lambda inspector, *_: set_up.append(inspector))
+    monkeypatch.setattr(selection, "_knows_fully_shard", lambda: True)
+    selection.sharded_engine()  # imports FSDP
+    with launched.join(3) as job:
+        job.on_stop(str)
+        assert not loop_of(job).engine.computes_alone
+        train(job, str(tmp_path))
+        assert loop_of(job).engine.computes_alone
+        assert (set_up, loop_of(job).on_stop) == ([loop_of(job).inspector], str)
