@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from support import pretended
-from support.training import MiniJob, Starter, digests, fault
+from support.training import MiniJob, Starter, digests, fault, with_standbys
 
 from elaswave.run.event_files import Follower
 from elaswave.run.events import Kind
@@ -64,6 +64,17 @@ def test_layers_with_lost_workers_and_flipped_bits_have_the_bits_of_the_cpu(
     causes = {event["cause"] for event in events if event["kind"] == Kind.RECOVERY}
     assert any("the live state of shards [0] of step 1" in cause for cause in causes)
     assert any("units of the weights of step 2 are damaged" in cause for cause in causes)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("collectives", ["nccl", "links"])
+def test_standbys_take_over_there(there: Starter, tmp_path: Path, collectives: str):
+    """Over the links, a failure right after a commit rolls the survivors' shards back by a step."""
+    with MiniJob(there, tmp_path / "cpu", workers=1, overrides=["--training.device=cpu"]) as job:
+        expected = digests(job.wait())
+    faults = fault([1], "backward", 2) + fault([2], "snapshot", 4) + fault([3], "commit", 5)
+    overrides = ["--parallelism.stages=2", f"--elasticity.collectives={collectives}"]
+    assert with_standbys(there, tmp_path / "run", faults, *overrides)[0] == expected
 
 
 @pytest.mark.slow

@@ -3,39 +3,16 @@
 Every step is bitwise identical to that of one worker without failures.
 """
 
-import tomllib
 from itertools import product
-from pathlib import Path
 
 import pytest
-from support.training import MiniJob, Starter, as_soon_as, digests, fault
+from support.training import fault, with_standbys
 
 from elaswave.config import SnapshotMode
-from elaswave.faults.orders import release
-from elaswave.run.event_files import Follower
 from elaswave.run.events import Kind, Phase, StepPart
 
 WORKERS = 4
-HELD_S = 150
-PATIENT = (f"--elasticity.hang_s={HELD_S}", f"--elasticity.collective_timeout_s={2 * HELD_S}")
 GRIDS = [2, *(pytest.param(stages, marks=pytest.mark.slow) for stages in (1, 4))]
-
-
-def run(starter: Starter, folder: Path, faults: str, *overrides: str) -> tuple[dict[int, str], list[dict]]:
-    """The first step is held until there is a standby for every victim; returns digests and events."""
-    standbys = sum(len(entry["ranks"]) for entry in tomllib.loads(faults)["fault"] if entry["what"] == "kill")
-    faults = fault([0], "forward", 1, what="hold", for_s=HELD_S) + faults
-    with MiniJob(starter, folder, faults=faults, overrides=[*PATIENT, *overrides], replace=False) as job:
-        for number in range(standbys):
-            job.spawn(WORKERS + number, ELASWAVE_SPARE="1")
-
-        def are_ready() -> bool:
-            return sum(event["kind"] == Kind.SPARE for event in Follower(folder).drain()) >= standbys
-
-        with as_soon_as(are_ready, lambda: release(folder, 0)):
-            history = job.wait()
-        assert job.statuses.count(-9) == standbys
-    return digests(history), Follower(folder).drain()
 
 
 @pytest.mark.parametrize("mode", [SnapshotMode.STATE, pytest.param(SnapshotMode.GRADIENT, marks=pytest.mark.slow)])
@@ -43,14 +20,16 @@ def run(starter: Starter, folder: Path, faults: str, *overrides: str) -> tuple[d
 @pytest.mark.parametrize("stages", GRIDS)
 def test_in_every_part_of_a_step(starter, folder, reference, stages, parts, mode):
     faults = "".join(fault([(number + 1) % WORKERS], part, number + 2) for number, part in enumerate(parts))
-    trained, events = run(starter, folder, faults, f"--parallelism.stages={stages}", f"--snapshot.mode={mode}")
+    trained, events = with_standbys(
+        starter, folder, faults, f"--parallelism.stages={stages}", f"--snapshot.mode={mode}"
+    )
     assert trained == reference
     assert {event["choice"] for event in events if event["kind"] == Kind.RECOVERY and event["lost"]} == {"swap"}
 
 
 def test_survivors_send_no_snapshot_that_its_holder_has(starter, folder, reference):
     """At the vote all snapshots are complete. With one for each shard, only the victim's neighbour sends again."""
-    trained, events = run(starter, folder, fault([1], "vote", 4), "--snapshot.copies=1")
+    trained, events = with_standbys(starter, folder, fault([1], "vote", 4), "--snapshot.copies=1")
     assert trained == reference
     sent = {(event["step"], event["rank"]): event["copied_bytes"] for event in events if "copied_bytes" in event}
     assert sum(sent[4, rank] > sent[3, rank] for rank in (0, 2, 3)) == 1
@@ -62,14 +41,16 @@ def test_survivors_send_no_snapshot_that_its_holder_has(starter, folder, referen
 def test_another_failure_before_the_next_commit(starter, folder, reference, first, point, second):
     """The second victim is a survivor, or the replacement."""
     step = 4 if first is StepPart.COMMIT and not isinstance(point, Phase) else 3
-    trained, _ = run(starter, folder, fault([1], first) + fault([second], point, step), "--parallelism.stages=2")
+    trained, _ = with_standbys(
+        starter, folder, fault([1], first) + fault([second], point, step), "--parallelism.stages=2"
+    )
     assert trained == reference
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("part", StepPart)
 def test_two_at_once(starter, folder, reference, part):
-    assert run(starter, folder, fault([1, 2], part), "--parallelism.stages=2")[0] == reference
+    assert with_standbys(starter, folder, fault([1, 2], part), "--parallelism.stages=2")[0] == reference
 
 
 @pytest.mark.slow
@@ -77,4 +58,4 @@ def test_two_at_once(starter, folder, reference, part):
 @pytest.mark.parametrize("point", [StepPart.BACKWARD, Phase.MIGRATE])
 def test_with_a_flipped_bit_at_a_survivor(starter, folder, reference, target, point):
     faults = fault([1], "vote") + fault([3], point, what="flip", target=target)
-    assert run(starter, folder, faults, "--parallelism.stages=2", "--snapshot.scrub_steps=1")[0] == reference
+    assert with_standbys(starter, folder, faults, "--parallelism.stages=2", "--snapshot.scrub_steps=1")[0] == reference

@@ -2,27 +2,44 @@
 
 import json
 import os
+import signal
 import threading
 import time
+import tomllib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
 from elaswave.base.clock import Deadline
 from elaswave.faults.checker import check, violations
+from elaswave.faults.orders import release
 from elaswave.lab.bench import miniature
 from elaswave.lab.bench.miniature import SECRET, WAIT_TIMEOUT_S
 from elaswave.run.event_files import Follower
 from elaswave.run.events import Kind, Phase
 from elaswave.run.monitor.history import History
 
-__all__ = ["ROOT", "SECRET", "TINY", "MiniJob", "Starter", "as_soon_as", "digests", "fault", "wait_until"]
+__all__ = [
+    "ROOT",
+    "SECRET",
+    "TINY",
+    "MiniJob",
+    "Starter",
+    "as_soon_as",
+    "digests",
+    "fault",
+    "wait_until",
+    "with_standbys",
+]
 
 LOOK_S = 0.01
 """Between two looks at a job."""
 
 LONG_LEASE_S = 10.0
 """Where no process is stopped, nothing waits for a lease to end, and a busy machine must not let one run out."""
+
+HELD_S = 150
+"""Longer than a busy machine takes to start standbys."""
 
 ROOT = Path(__file__).parents[2]
 TINY = """
@@ -124,3 +141,21 @@ def digests(history: History) -> dict[int, str]:
     for commit in history.commits:
         assert found.setdefault(commit.step, str(commit.digest)) == commit.digest, f"step {commit.step}: digests differ"
     return found
+
+
+def with_standbys(starter: Starter, folder: Path, faults: str, *overrides: str) -> tuple[dict[int, str], list[dict]]:
+    """Digests and events of a job of four workers, whose first step is held until every victim has a standby."""
+    standbys = sum(len(entry["ranks"]) for entry in tomllib.loads(faults)["fault"] if entry["what"] == "kill")
+    faults = fault([0], "forward", 1, what="hold", for_s=HELD_S) + faults
+    patient = [f"--elasticity.hang_s={HELD_S}", f"--elasticity.collective_timeout_s={2 * HELD_S}"]
+    with MiniJob(starter, folder, faults=faults, overrides=[*patient, *overrides], replace=False) as job:
+        for number in range(standbys):
+            job.spawn(4 + number, ELASWAVE_SPARE="1")
+
+        def are_ready() -> bool:
+            return sum(event["kind"] == Kind.SPARE for event in Follower(folder).drain()) >= standbys
+
+        with as_soon_as(are_ready, lambda: release(folder, 0)):
+            history = job.wait()
+        assert job.statuses.count(-signal.SIGKILL) == standbys
+    return digests(history), Follower(folder).drain()

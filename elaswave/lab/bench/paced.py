@@ -81,8 +81,10 @@ class PacedLayer(nn.Module):
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:  # (batch, sequence, width) -> the same
         clock = _Clock(self._layer_s)
+        # a backward pass doesn't get to an input without a gradient, so the first layer sleeps at its output
+        at_output = clock.begin if x.requires_grad else partial(clock.sleep, self._backward)
         x = _Border.apply(x, clock.begin, partial(clock.end, self._backward))
-        return _Border.apply(self.compute(x), partial(clock.end, 1), clock.begin)
+        return _Border.apply(self.compute(x), partial(clock.end, 1), at_output)
 
     def compute(self, x: torch.Tensor) -> torch.Tensor:
         raise NotImplementedError
@@ -127,6 +129,10 @@ class _Clock:
     def end(self, times: int) -> None:
         """Sleep until the pass has taken so many times what a forward takes."""
         DEVICE.sleep_until_done(self._began_s, times * self._layer_s)
+
+    def sleep(self, times: int) -> None:
+        self.begin()
+        self.end(times)
 
 
 class _Border(torch.autograd.Function):

@@ -19,7 +19,13 @@ NO_FIGURE = "no figure"
 NOT_MEASURED = "not measured"
 PACED = "measured; layers sleep"
 FAILED = f"2x6, {jobs.FAILURE}"  # the paper's 96 devices as 12 nodes
-RECOVERIES = {LOOP: "own loop", SHARDED: "sharded", PIPELINE: "pipeline", TORCHFT_TUNED: "torchft", RESTART: "restart"}
+RECOVERIES = {
+    LOOP: "own loop",
+    SHARDED: "sharded",
+    PIPELINE: "pipeline",
+    TORCHFT_TUNED: "tuned torchft",
+    RESTART: "restart",
+}
 
 
 @dataclass(slots=True, kw_only=True)
@@ -84,12 +90,14 @@ def _deviation(result: Result) -> str:
 
 
 def _snapshots(result: Result) -> str:
-    added = {
-        millions: metrics["added_step_ms"].median
+    measured = {
+        millions: metrics
         for millions in result.config["sizes"]
         if (metrics := result.contenders.get(f"{snapshot.DEFAULT}, {sizes.label(millions)}"))
     }
-    return f"{added[max(added)]:.0f} ms more a step at {sizes.label(max(added))} parameters"
+    millions = max(measured)
+    step_ms, cpu_ms = (measured[millions][f"added_{metric}"].median for metric in snapshot.TIMES)
+    return f"{sizes.label(millions)} parameters: {step_ms:.0f} ms more a step, {cpu_ms:.0f} ms of a worker's processor"
 
 
 CLAIMS = (

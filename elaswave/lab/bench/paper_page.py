@@ -1,7 +1,6 @@
 """A part of `paper`: the page with the claims, and plots of the results behind them."""
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import astuple
 
 from elaswave.base.formatting import duration, percent
 from elaswave.lab.bench import sizes, snapshot
@@ -27,15 +26,18 @@ def page(claims: Sequence[Claim], results: Sequence[Stored]) -> str:
         drawn = [part for result in ordered if result.bench == bench for part in draw(result)]
         return drawn or [empty("not measured")]
 
-    rows = [[*astuple(claim)[:-1], el("code", claim.command)] for claim in claims]
+    rows = [[claim.what, claim.paper, _ours(claim)] for claim in claims]
     lost = "Beyond healthy steps, until the replacement has taken part in a step. The limit is the time to copy the "
     lost += "failed worker's state once over loopback."
     phases = "From the kill to the survivors' next step; redo is the rest of the step that was hit."
-    share = "As a share of what the workers could do. Real jobs, whose layers sleep for their modelled time."
+    share = (
+        "As a share of what the workers could do, going by the same job when it is healthy. Real jobs, whose layers "
+    )
+    share += "sleep for their modelled time. With DVFS, or with fewer workers on the same cores, it may exceed 100 %."
     main = el(
         "main",
         el("header", el("h1", TITLE), el("p", LEAD, class_="lead")),
-        section("Claims", "", table(HEADER, rows, left=range(len(HEADER)), strong=[2])),
+        section("Claims", "", table(HEADER[:3], rows, left=range(3))),
         section("Time lost by a kill", lost, *charts("mttr", _time_lost)),
         section("Recovery by phase", phases, LEGEND, *charts("mttr", _phases)),
         section("Throughput", share, *charts("throughput", _throughput)),
@@ -43,6 +45,11 @@ def page(claims: Sequence[Claim], results: Sequence[Stored]) -> str:
         section("Method and targets", "", *map(_details, results)),
     )
     return document(TITLE, main)
+
+
+def _ours(claim: Claim) -> Markup:
+    """All that is long in one cell, as only the last column wraps."""
+    return el("div", el("strong", claim.ours), f" ({claim.how})", el("div", el("code", claim.command)))
 
 
 def _of_case(result: Stored, case: str) -> dict[str, Metrics]:

@@ -56,8 +56,8 @@ PACED = tuple(replace(case, grid=replace(case.grid, micro_batches=case.grid.micr
 UNIT_S = 0.024  # a layer's forward: so long that what messages and waking up cost is little beside it, on two cores too
 MACHINE = Overheads(message=0.1, update=1.0)  # what messages and updates take there, in units of a layer's forward
 DEVIATION_GOAL = 0.03
-JOB_GRIDS = {"2x6": PAPER, "4x1": Grid(replicas=4, stages=1, layers=4, micro_batches=42)}
-JOB_GOAL = 0.9
+JOB_GRIDS = {"2x6": PAPER, "4x1": Grid(replicas=4, stages=1, layers=4, micro_batches=48)}
+JOB_GOAL = 0.97
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -72,7 +72,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def duration_s(arguments: argparse.Namespace) -> float:
     if arguments.jobs:
-        return sum(220 if JOB_GRIDS[name].stages > 1 else 70 for name in arguments.jobs)
+        return sum(180 if JOB_GRIDS[name].stages > 1 else 80 for name in arguments.jobs)
     return 30 + 30 * (not arguments.no_emulation) + 240 * (not arguments.no_pacing)
 
 
@@ -96,6 +96,7 @@ def time_jobs(grids: Sequence[str], schedule: Schedule) -> Result:
         notes=[
             f"real jobs whose layers sleep: {1e3 * paced.DEVICE_LAYER_S:g} ms in forward, twice that in backward",
             "share_of_bound: micro-batches per second over those of the same job when healthy, per healthy worker",
+            "what is not sleep shares this machine's cores: it favours fewer workers, whose share may exceed 1",
             f"one worker becomes slow, then fails permanently; then {jobs.JOINERS} workers join",
             "DVFS: the simulated clocks set the pace of the layers, and may rise by a tenth",
             "policies: our versions of these systems' plans after a failure, on our engine",

@@ -28,7 +28,9 @@ def rates(name, grid, schedule, starter):
 
 
 def turns(jobs, **size):
-    return {name: {"step_ms": [ms], "cpu_per_worker_ms": [1.0]} for name, ms in zip(jobs, (40.0, 47.0), strict=True)}
+    return {
+        name: {"step_ms": [ms], "cpu_per_worker_ms": [ms * 4 / 7]} for name, ms in zip(jobs, (40.0, 47.0), strict=True)
+    }
 
 
 @pytest.fixture
@@ -58,9 +60,9 @@ def test_the_page_is_made_of_stored_results(folder, capsys):
     ours = [line.split(" | ")[2] for line in table.splitlines()[2:]]
     assert ours == [
         *("1.38x", "not measured", "2.00x", *["not measured"] * 4),
-        "100M parameters: own loop 500 ms, sharded 600 ms, pipeline 100 ms, torchft 2.75 s",
+        "100M parameters: own loop 500 ms, sharded 600 ms, pipeline 100 ms, tuned torchft 2.75 s",
         "1.10x the throughput after a failure",
-        "7 ms more a step at 10M parameters",
+        "10M parameters: 7 ms more a step, 4 ms of a worker's processor",
     ]
     assert "`elaswave bench throughput --jobs 2x6`" in table
     page = (folder / "paper.html").read_text()
