@@ -18,7 +18,7 @@ from elaswave.base.files import write_file
 from elaswave.errors import BenchError, ConfigError
 from elaswave.lab.bench import paper_claims, paper_page, train
 from elaswave.lab.bench.paper_claims import Stored
-from elaswave.lab.bench.result import PROGRESS, STOPPED, Result, Spread, Target
+from elaswave.lab.bench.result import PROGRESS, STOPPED, Result, Spread, Target, at_least
 from elaswave.launch import bootstrap
 from elaswave.run import run_folder
 
@@ -144,6 +144,9 @@ def _write(folder: Path, failures: list[str], *, prints_table: bool) -> Result:
     return Result(
         bench="paper",
         config={"commands": [result.command for result in results]},
-        targets=[target for result in results for target in result.targets],
+        targets=[
+            at_least("claims that were measured", sum(bool(claim.command) for claim in claims), len(claims)),
+            *(target for result in results for target in result.targets),
+        ],
         notes=[*failures, f"the page with plots: {folder / PAGE}; the table: {folder / TABLE}"],
     )

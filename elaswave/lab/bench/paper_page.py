@@ -30,9 +30,7 @@ def page(claims: Sequence[Claim], results: Sequence[Stored]) -> str:
     lost = "Beyond healthy steps, until the replacement has taken part in a step. The limit is the time to copy the "
     lost += "failed worker's state once over loopback."
     phases = "From the kill to the survivors' next step; redo is the rest of the step that was hit."
-    share = (
-        "As a share of what the workers could do, going by the same job when it is healthy. Real jobs, whose layers "
-    )
+    share = "As a share of what the workers could do, going by our healthy job without DVFS. Real jobs, whose layers "
     share += "sleep for their modelled time. With DVFS, or with fewer workers on the same cores, it may exceed 100 %."
     main = el(
         "main",

@@ -33,7 +33,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def duration_s(arguments: argparse.Namespace) -> float:
     steps = arguments.repetitions * (arguments.steps + 1) + 3
-    return sum(3 + 2 * steps * (0.02 + 0.012 * millions) for millions in arguments.sizes) or 5 + steps * 1.5
+    return (
+        sum(8 + 0.3 * millions + 2 * steps * (0.02 + 0.012 * millions) for millions in arguments.sizes)
+        or 5 + steps * 1.5
+    )
 
 
 def run(arguments: argparse.Namespace) -> Result:

@@ -95,7 +95,7 @@ def time_jobs(grids: Sequence[str], schedule: Schedule) -> Result:
         },
         notes=[
             f"real jobs whose layers sleep: {1e3 * paced.DEVICE_LAYER_S:g} ms in forward, twice that in backward",
-            "share_of_bound: micro-batches per second over those of the same job when healthy, per healthy worker",
+            "share_of_bound: micro-batches per second over those of our healthy job without DVFS, per healthy worker",
             "what is not sleep shares this machine's cores: it favours fewer workers, whose share may exceed 1",
             f"one worker becomes slow, then fails permanently; then {jobs.JOINERS} workers join",
             "DVFS: the simulated clocks set the pace of the layers, and may rise by a tenth",
@@ -109,19 +109,18 @@ def time_jobs(grids: Sequence[str], schedule: Schedule) -> Result:
             grid = JOB_GRIDS[name]
             rivals = (jobs.TORCHFT_POLICY, jobs.RECYCLE_POLICY, jobs.WITH_DVFS) if grid.stages > 1 else (jobs.TORCHFT,)
             capacities = jobs.capacities(grid.ranks)
-            ours: Mapping[str, float] = {}
+            rates: dict[tuple[str, str], float] = {}  # by contender and phase
             for contender in (OURS, *rivals):
                 if contender == jobs.TORCHFT and importlib.util.find_spec("torchft") is None:
                     result.notes.append("left out: torchft, which is not installed: pip install -e .[bench]")
                     continue
-                rates = jobs.measure(contender, grid, schedule, starter)
-                ours = ours or rates
-                for phase, rate in rates.items():
-                    share = rate / rates[jobs.HEALTHY] * grid.ranks / capacities[phase]
+                for phase, rate in jobs.measure(contender, grid, schedule, starter):
+                    rates[contender, phase] = rate
+                    share = rate / rates[OURS, jobs.HEALTHY] * grid.ranks / capacities[phase]
                     figures = {"micro_batches_per_s": rate, "share_of_bound": share}
                     result.contenders |= summary({f"{contender}, {name}, {phase}": figures})
                     if contender != OURS:
-                        result.ratios[f"{OURS} / {contender}, {name}, {phase}"] = spread(ours[phase] / rate)
+                        result.ratios[f"{OURS} / {contender}, {name}, {phase}"] = spread(rates[OURS, phase] / rate)
                     elif phase != jobs.HEALTHY:
                         result.targets.append(at_least(f"share of the bound, {name}, {phase}", share, JOB_GOAL))
     return result

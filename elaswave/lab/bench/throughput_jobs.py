@@ -9,7 +9,7 @@ As a program, this is a worker of ElasWave's jobs.
 import signal
 import sys
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
 from statistics import median
@@ -112,39 +112,37 @@ class MiniatureJob(LoggedJob):
         self._job.add_node()
 
 
-def measure(name: str, grid: Grid, schedule: Schedule, starter: Starter) -> dict[str, float]:
-    """Micro-batches per second of one job, by phase; raises BenchError if it doesn't get through them."""
+def measure(name: str, grid: Grid, schedule: Schedule, starter: Starter) -> Iterator[tuple[str, float]]:
+    """Each phase of one job, and its micro-batches per second; raises BenchError if it doesn't get through them."""
     contender = PACED_CONTENDERS[name]
     config = config_of(grid, schedule, contender)
     if contender.is_torchft:
         job = CONTENDERS[TORCHFT_DEFAULT].make(config, grid.ranks, 1)  # tuned, it times out on the straggler
     else:
         job = MiniatureJob(config, grid.ranks, starter)
-    rates = {}
     with Processes() as processes:
 
-        def time_phase(phase: str, workers: int) -> None:
+        def time_phase(phase: str, workers: int) -> tuple[str, float]:
             PROGRESS.tell(f"{grid.replicas}x{grid.stages}, {name}: {phase}")
             since = time.time()
             step_s = processes.wait(lambda: settled_step_s(job.commits(), since, workers, phase), TIMEOUT_S, phase)
             # each replica of torchft keeps its batch, so the global batch follows their number
-            rates[phase] = grid.micro_batches * (workers / grid.ranks if contender.is_torchft else 1) / step_s
+            return phase, grid.micro_batches * (workers / grid.ranks if contender.is_torchft else 1) / step_s
 
         job.start(processes, FaultKind.NODE)
-        time_phase(HEALTHY, grid.ranks)
+        yield time_phase(HEALTHY, grid.ranks)
         pids = {commit.slot: commit.pid for commit in job.commits()}
         for pid in pids.values():
             processes.watch(pid)
         if not contender.meets_failure_only:
             processes.send(pids[VICTIM], paced.HALF_SPEED)
-            time_phase(STRAGGLER, grid.ranks)
+            yield time_phase(STRAGGLER, grid.ranks)
         job.strike(processes, FaultKind.NODE, {VICTIM: pids[VICTIM]})
-        time_phase(FAILURE, grid.ranks - 1)
+        yield time_phase(FAILURE, grid.ranks - 1)
         if not contender.meets_failure_only:
             for _ in range(JOINERS):
                 job.strike(processes, FaultKind.JOIN, {})
-            time_phase(SCALE_OUT, grid.ranks - 1 + JOINERS)
-    return rates
+            yield time_phase(SCALE_OUT, grid.ranks - 1 + JOINERS)
 
 
 def settled_step_s(commits: Sequence[LoggedCommit], since: float, workers: int, phase: str) -> float | None:

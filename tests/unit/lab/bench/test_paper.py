@@ -24,7 +24,8 @@ def once(job, workers, blow, repetition, raw):
 
 
 def rates(name, grid, schedule, starter):
-    return dict.fromkeys(throughput_jobs.capacities(grid.ranks), RATES[name]) | {throughput_jobs.HEALTHY: 12.0}
+    for phase in throughput_jobs.capacities(grid.ranks):
+        yield phase, 12.0 if phase == throughput_jobs.HEALTHY else RATES[name]
 
 
 def turns(jobs, **size):
