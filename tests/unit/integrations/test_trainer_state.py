@@ -7,7 +7,7 @@ from support.lazy import Lazy
 from torch import nn
 
 trainer_state = Lazy("elaswave.integrations.trainer.progress")
-elastic, callbacks = Lazy("elaswave.integrations.transformers"), Lazy("transformers.trainer_callback")
+callbacks = Lazy("transformers.trainer_callback")
 
 
 def trainer() -> SimpleNamespace:
@@ -28,5 +28,7 @@ def test_of_other_models_only_those_that_have_changed_are_sent():
 
 
 def test_a_new_main_worker_also_opens_the_progress_bar_of_a_library():
-    assert elastic._is_built_in(type("OfLibrary", (callbacks.ProgressCallback,), {})())
-    assert not elastic._is_built_in(type("OfScript", (callbacks.TrainerCallback, callbacks.ExportableState), {})())
+    from elaswave.integrations.transformers import _is_built_in
+
+    assert _is_built_in(type("OfLibrary", (callbacks.ProgressCallback,), {})())
+    assert not _is_built_in(type("OfScript", (callbacks.TrainerCallback, callbacks.ExportableState), {})())
