@@ -172,6 +172,7 @@ def install(per_node: int) -> None:
         current_device_index=_returning(0),
         set_device_index=_returning(None),
         get_memory_info=_returning((MEMORY_BYTES, MEMORY_BYTES)),
+        memory_allocated=_returning(0),
         max_memory_allocated=_returning(0),
         memory_reserved=_returning(0),
     )
