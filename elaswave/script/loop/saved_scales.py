@@ -4,6 +4,7 @@ The last digits of a step depend on them. So a script that loads such a file, an
 goes on with the bits of a run without a stop.
 """
 
+import json
 from collections.abc import Iterable, Sequence
 from typing import Any
 
@@ -20,11 +21,14 @@ def with_scales(value: Any, steps_done: int, exponents: Sequence[int]) -> Any:
         return value
     if value.keys() == {"state", "param_groups"} and type(value["param_groups"]) is list and value["param_groups"]:
         first_group, *other_groups = value["param_groups"]
-        return value | {"param_groups": [{**first_group, KEY: [steps_done, *exponents]}, *other_groups]}
+        # In a key without a leaf: torch's `set_optimizer_state_dict` may flatten a state, and fail on unknown leaves.
+        mark = {json.dumps([steps_done, *exponents]): {}}
+        return value | {"param_groups": [{**first_group, KEY: mark}, *other_groups]}
     return {key: with_scales(part, steps_done, exponents) for key, part in value.items()}
 
 
 def take_scales(optimizers: Iterable[Optimizer], steps_done: int) -> list[int] | None:
     """Remove the scales from optimizers that have loaded some; returns those that were saved after so many steps."""
     marks = [group.pop(KEY) for optimizer in optimizers for group in optimizer.param_groups if KEY in group]
-    return next((exponents for saved_after, *exponents in marks if saved_after == steps_done), None)
+    rows = [mark if isinstance(mark, list) else json.loads(*mark) for mark in marks if mark]  # older files have lists
+    return next((exponents for saved_after, *exponents in rows if saved_after == steps_done), None)

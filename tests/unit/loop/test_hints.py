@@ -13,6 +13,7 @@ from torch.utils.data import DataLoader
 import elaswave
 import elaswave as ew
 from elaswave.errors import ConfigError
+from elaswave.script.loop.saved_scales import take_scales, with_scales
 
 
 @contextmanager
@@ -199,3 +200,20 @@ def test_a_resumed_run_never_loads_an_older_file_in_place_of_one_that_is_gone(tm
     with pytest.raises(FileNotFoundError):
         part(4)
     assert "one path in all processes" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+def test_torch_loads_a_distributed_optimizer_state_that_the_job_has_saved(is_full):
+    from torch.distributed.checkpoint import state_dict as dcp
+
+    model = nn.Linear(2, 1)
+    optimizer = torch.optim.AdamW(model.parameters())
+    options = dcp.StateDictOptions(full_state_dict=is_full)
+    saved = with_scales(dcp.get_optimizer_state_dict(model, optimizer, options=options), 4, [-3, 5])
+    dcp.set_optimizer_state_dict(model, optimizer, saved, options=options)
+    assert take_scales([optimizer], 4) == (None if is_full else [-3, 5])
+
+
+def test_scales_are_found_in_the_files_of_earlier_releases():
+    optimizer = torch.optim.SGD([{"params": nn.Linear(2, 1).parameters(), "elaswave_scales": [4, -3, 5]}])
+    assert take_scales([optimizer], 4) == [-3, 5]
