@@ -47,7 +47,8 @@ def page(claims: Sequence[Claim], results: Sequence[Stored]) -> str:
 
 def _ours(claim: Claim) -> Markup:
     """All that is long in one cell, as only the last column wraps."""
-    return el("div", el("strong", claim.ours), f" ({claim.how})", el("div", el("code", claim.command)))
+    method = [f" ({claim.how})", el("div", el("code", claim.command))] if claim.command else []
+    return el("div", el("strong", claim.ours), *method)
 
 
 def _of_case(result: Stored, case: str) -> dict[str, Metrics]:
