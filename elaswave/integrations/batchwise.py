@@ -12,6 +12,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from elaswave.config import Config, ScriptState
+from elaswave.engines.selection import loop_for_kept_models
 from elaswave.errors import ConfigError
 from elaswave.integrations import launched
 from elaswave.integrations.launched import role
@@ -112,7 +113,8 @@ class BatchwiseTraining:
         workers = launched.initial_workers()
         saved = self._resumed_state
         self._resumed_state = None
-        self._epochs_begun = self._epochs_begun or loop_of(job).first_index  # see `Job.resume_epoch`
+        loop = loop_for_kept_models(job)
+        self._epochs_begun = self._epochs_begun or loop.first_index  # see `Job.resume_epoch`
         resumes_within_epoch = saved is not None and skipped > 0
         epoch = self._epochs_begun - 1 if resumes_within_epoch else self._epochs_begun
         start = {"loop": epoch, "before": job.step, "step": job.step, "place": (epoch, skipped * workers)}
@@ -125,7 +127,7 @@ class BatchwiseTraining:
         if saved is not None or skipped:
             bookmark.resume(loader, start)
         self._epochs_begun = epoch + 1
-        loop_of(job).script.visible_every = workers
+        loop.script.visible_every = workers
         steps = job.steps(loader, batches_per_step=self.accumulate * workers, epochs=1, epoch=epoch)
         self._is_training = True
         try:
@@ -138,7 +140,7 @@ class BatchwiseTraining:
             self._step = None
             self._is_training = False
             self.is_step_complete = True
-            loop_of(job).script.visible_every = 0
+            loop.script.visible_every = 0
 
     def _check_skipped(self, batch: int, skipped: int) -> None:
         """Check that a script which goes on with steps of another size has counted with that size.
@@ -238,8 +240,9 @@ class BatchwiseTraining:
     def resume(self, state: dict[str, Any]) -> None:
         self._resumed_state = state
         self._epochs_begun = state["epochs"]
-        loop_of(self.job).gradients.resume(state["exponents"])
-        loop_of(self.job).trackers.resume(state.get("trackers", {}), logs=role.is_main())
+        loop = loop_for_kept_models(self.job)
+        loop.gradients.resume(state["exponents"])
+        loop.trackers.resume(state.get("trackers", {}), logs=role.is_main())
 
 
 def write_position(folder: Path, state: dict[str, Any]) -> None:

@@ -56,3 +56,18 @@ def test_the_loop_that_trains_is_the_one_that_was_set_up(train, tmp_path, monkey
         train(job, str(tmp_path))
         assert loop_of(job).engine.computes_alone
         assert (set_up, loop_of(job).on_stop) == ([loop_of(job).inspector], str)
+
+
+def test_the_first_epoch_of_accelerate_knows_how_many_workers_the_script_expects(monkeypatch):
+    monkeypatch.setattr(selection, "_knows_fully_shard", lambda: True)
+    selection.sharded_engine()
+    with launched.join(3) as job:
+        accelerator = Lazy("elaswave.integrations.accelerate").Accelerator(cpu=True, job=job)
+        model = Model(2, 1)
+        model, optimizer, loader = accelerator.prepare(model, torch.optim.SGD(model.parameters()), DataLoader(DATA))
+        seen = set()
+        for batch in loader:
+            accelerator.backward(model(**batch)["loss"])
+            optimizer.step()
+            seen.add((loop_of(job).engine.computes_alone, loop_of(job).script.visible_every))
+    assert seen == {(True, launched.initial_workers())}
