@@ -31,7 +31,8 @@ FRAMEWORK_CLASSES = Patch(
     reads=("sys:meta_path",),
     reason=(
         "In an unedited script, `Trainer`, `Seq2SeqTrainer` and `Accelerator` become their elastic subclasses: in "
-        "all modules that know them, and as the bases of other classes."
+        "all modules that know them, and as the bases of other classes. Their methods show the framework's signatures "
+        "and source, and their modules get its global names, for libraries that compile these methods anew."
     ),
     tested="python",
     switch="`ELASWAVE_OWN_PROCESSES=1`: the script keeps its processes, and all restart after a failure.",
