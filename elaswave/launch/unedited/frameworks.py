@@ -158,7 +158,18 @@ def _describe_as(plain: type, elastic: type) -> None:
     namespace.update(vars(sys.modules[plain.__module__]) | namespace)
     for name, method in inspect.getmembers_static(elastic, inspect.isfunction):
         if inspect.isfunction(replaced := inspect.getattr_static(plain, name, None)) and replaced is not method:
+            vars(method).setdefault("__signature__", _joint_signature(replaced, method))
             vars(method).setdefault("__wrapped__", replaced)
+
+
+def _joint_signature(plain: Any, elastic: Any) -> inspect.Signature:
+    """The framework's parameters, and those that the elastic method adds behind them."""
+    parameters = {**inspect.signature(plain).parameters}
+    kinds = {parameter.kind for parameter in parameters.values()} - {inspect.Parameter.KEYWORD_ONLY}
+    for name, parameter in inspect.signature(elastic).parameters.items():
+        if parameter.kind not in kinds:
+            parameters.setdefault(name, parameter)
+    return inspect.Signature(sorted(parameters.values(), key=lambda parameter: parameter.kind))
 
 
 def _watch_groups(name: str) -> None:

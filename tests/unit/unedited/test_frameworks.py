@@ -20,11 +20,11 @@ def test_a_class_is_replaced_by_name_and_below_the_classes_of_other_libraries(mo
         pass
 
     class Plain(Framework):
-        def train(self):
+        def train(self, steps=1):
             return ["plain"]
 
     class Elastic(Plain):
-        def train(self, *args):
+        def train(self, *args, job=None):
             return ["elastic", *super().train(*args)]
 
     class Inner(Plain):
@@ -42,7 +42,7 @@ def test_a_class_is_replaced_by_name_and_below_the_classes_of_other_libraries(mo
     monkeypatch.setitem(sys.modules, Plain.__module__, SimpleNamespace(helper=len))
     monkeypatch.setitem(sys.modules, Elastic.__module__, SimpleNamespace())
     frameworks.replace_class(Plain, Elastic)
-    assert str(inspect.signature(Elastic.train)) == "(self)"  # ms-swift chooses its arguments by it
+    assert str(inspect.signature(Elastic.train)) == "(self, steps=1, *args, job=None)"  # ms-swift reads it
     assert 'return ["plain"]' in inspect.getsource(Elastic.train)  # axolotl edits it, and compiles it
     assert sys.modules[Elastic.__module__].helper is len
     assert module.Known is Elastic
