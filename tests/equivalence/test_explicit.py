@@ -11,7 +11,7 @@ from support.training import fault
 SCRIPT = str(ROOT / "tests/support/explicit_script.py")
 OF_EXPLICIT_LOOPS = {
     *("fork-server", "torchrun-agent", "first-use", "late-compiler", "process-group", "generator-search"),
-    *("write-sandbox", "sandboxed-safetensors", "standby-writers"),
+    *("write-sandbox", "sandboxed-safetensors", "standby-writers", "batch-fetcher"),
 }
 
 

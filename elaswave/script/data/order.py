@@ -26,7 +26,7 @@ SAMPLER_RANK = Patch(
     replaces=("torch.distributed:is_initialized",),
     reason="A job with a sharded model has a process group. A sampler that sees it would give only one rank's batches.",
     tested="torch",
-    switch="None; it acts only while a sampler is read.",
+    switch="None; it acts only in a job with a process group, while a sampler is read.",
 )
 
 LISTED_MAX = 1 << 24  # indices; a sampler that tells of more, and of more than its data set has, is read in pieces
@@ -219,6 +219,9 @@ class SamplerReader:
 @contextmanager
 def _without_ranks() -> Iterator[None]:
     """In this context, this thread sees no process group: the job distributes the batches."""
+    if not (torch.distributed.is_available() and torch.distributed.is_initialized()):
+        yield
+        return
     SAMPLER_RANK.check()
     is_initialized = torch.distributed.is_initialized
     reader = threading.current_thread()
