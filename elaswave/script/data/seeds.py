@@ -34,7 +34,7 @@ def seed_all(seed: int, *position: int, script_generators: Iterable[Generator] =
 def keep_initial_seed(seed: int) -> None:
     """Let `torch.initial_seed()` return the script's own seed, also after the present state was saved and restored."""
     state = torch.default_generator.get_state()
-    state.numpy()[:8].view(np.uint64)[0] = seed
+    state[:8].view(torch.int64)[0] = seed - (1 << 64 if seed >= 1 << 63 else 0)
     torch.default_generator.set_state(state)
 
 

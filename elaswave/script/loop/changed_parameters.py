@@ -21,8 +21,6 @@ class RenormalizedEmbeddings:
     def __init__(self, modules: Iterable[nn.Module]) -> None:
         layers = [layer for module in modules for layer in module.modules()]
         self._layers: list[Any] = [layer for layer in layers if max_norm.limit_of(layer) is not None]
-        self.row_counts = torch.zeros(sum(len(layer.weight) for layer in self._layers), dtype=torch.int64)
-        self.has_moved = False
         self.begin()
 
     @property
@@ -34,21 +32,20 @@ class RenormalizedEmbeddings:
         self.discard_batches()
 
     def discard_batches(self) -> None:
-        if self.has_moved:
-            self.row_counts.zero_()
         self.has_moved = False
+        self.row_counts = torch.zeros(sum(len(weight) for weight in self._start_values), dtype=torch.int64)
 
     def _by_layer(self, rows: torch.Tensor) -> Iterable[tuple[Any, torch.Tensor, torch.Tensor]]:
-        first = 0
-        for layer, start_value in zip(self._layers, self._start_values, strict=True):
-            yield layer, start_value, rows[first : first + len(start_value)]
-            first += len(start_value)
+        return zip(
+            self._layers, self._start_values, rows.split([len(weight) for weight in self._start_values]), strict=True
+        )
 
+    @torch.no_grad()
     def end_batch(self, *, counts: bool) -> None:
         for layer, start_value, rows in self._by_layer(self.row_counts):
             changed = max_norm.changed_rows(layer.weight, start_value)
             if changed.any():
-                layer.weight.detach().copy_(start_value)
+                layer.weight.copy_(start_value)
                 if counts:
                     self.has_moved = True
                     rows.add_(changed.cpu())
