@@ -22,10 +22,11 @@ def check(starter: Starter, folder: Path, seed: int, *, faults: int, steps: int)
     assert played.mismatches == 0
     assert played.loss_deviation == 0.0
     assert played.tally["faults"]
+    assert bool(played.tally["swaps"]) == bool(case.schedule.standbys)
 
 
 @pytest.mark.parametrize(
-    ("seed", "faults", "steps"), [(659, 3, 6), *(pytest.param(seed, 4, 9, marks=pytest.mark.slow) for seed in (2, 9))]
+    ("seed", "faults", "steps"), [(1538, 3, 6), *(pytest.param(seed, 4, 9, marks=pytest.mark.slow) for seed in (2, 9))]
 )
 def test_a_few_wounds(starter: Starter, folder: Path, seed: int, faults: int, steps: int) -> None:
     check(starter, folder, seed, faults=faults, steps=steps)
@@ -38,8 +39,9 @@ def test_many_wounds(starter: Starter, folder: Path, seed: int) -> None:
 
 
 def test_seeds_go_through_all_that_a_job_can_be() -> None:
-    cases = [case_of(seed, faults=12) for seed in range(1, 25)]
-    assert {case.grid for case in cases} == set(GRIDS)
+    cases = [case_of(seed, faults=12) for seed in range(1, 29)]
+    assert {case.grid for case in cases[:20] if case.schedule.standbys} == set(GRIDS)
+    assert {case.grid for case in cases[:20] if not case.schedule.standbys} == set(GRIDS)
     for grid in (grid for grid in GRIDS if not grid.loop):
         mine = [case for case in cases if case.grid == grid]
         assert {case.model for case in mine} == {case.model for case in cases}

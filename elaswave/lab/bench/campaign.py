@@ -22,6 +22,8 @@ from elaswave.run.monitor.runs import read_history
 STEPS = 24
 RUN_TIMEOUT_S = 300.0
 SUSPICION_S = 2.0
+STANDBYS = (0, 2, 2, 0, 0)  # by seed; no other choice has a period of five, so all of them are made with and without
+LOOPS = {"sharded": "FSDP2", "loop": "own loop"}
 MODELS: Mapping[str, Mapping[str, Mapping[str, Any]]] = {
     "gpt": {},
     "tied gpt": {"model": {"tied": True}},
@@ -32,23 +34,26 @@ MODELS: Mapping[str, Mapping[str, Mapping[str, Any]]] = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobShape:
-    """`loop`: the script has a training loop of its own, and FSDP2 shards the model over all workers."""
-
     stages: int
     replicas: int
-    loop: bool = False
+    program: str = "layers"  # see `train.program`
+
+    @property
+    def loop(self) -> bool:
+        """Whether the script has a training loop of its own."""
+        return self.program != "layers"
 
     @property
     def workers(self) -> int:
         return self.stages * self.replicas
 
     def __str__(self) -> str:
-        return f"{self.stages}x{self.replicas}" if not self.loop else f"FSDP2 over {self.replicas}"
+        return f"{self.stages}x{self.replicas}" if not self.loop else f"{LOOPS[self.program]} over {self.replicas}"
 
 
 GRIDS = (
     *(JobShape(stages=s, replicas=r) for s, r in ((2, 2), (4, 2), (2, 3), (1, 4), (4, 1))),
-    JobShape(stages=1, replicas=4, loop=True),
+    *(JobShape(stages=1, replicas=4, program=program) for program in LOOPS),
 )
 TEXT_MODELS = "gpt", "tied gpt"  # that loops train
 IN_LOOP = {"backward": "forward", "vote": "reduce", "step": "snapshot", "gather": "commit"}
@@ -64,15 +69,16 @@ class Case:
     schedule: FaultSchedule
 
     @property
-    def identity(self) -> tuple[str, Precision, bool]:
-        return self.model, self.config.training.precision, self.grid.loop
+    def identity(self) -> tuple[str, Precision, str]:
+        return self.model, self.config.training.precision, self.grid.program
 
     def __str__(self) -> str:
+        words = [f"{self.grid} with standbys" if self.schedule.standbys else str(self.grid), self.model]
         if self.grid.loop:
-            return f"{self.grid}, {self.model}, {self.config.elasticity.transport}"
+            return ", ".join([*words, str(self.config.elasticity.transport)])
         parallel = self.config.parallelism
         snapshot = self.config.snapshot
-        words = [str(self.grid), self.model, str(self.config.training.precision), f"ZeRO {parallel.zero_layout}"]
+        words += [str(self.config.training.precision), f"ZeRO {parallel.zero_layout}"]
         words += [str(parallel.schedule)] if parallel.stages > 1 else []
         words += [f"{parallel.virtual_stages} chunks per stage"] if parallel.virtual_stages > 1 else []
         words += ["fluid"] if parallel.fluid else []
@@ -102,7 +108,8 @@ def case_of(seed: int, *, faults: int, steps: int = STEPS) -> Case:
         "transport": rng.choice([Transport.AUTO, Transport.AUTO, Transport.TCP]),
     }
     config = from_mapping(values)
-    schedule = random_faults(seed, grid.workers, steps, faults=faults, copies=config.snapshot.copies)
+    standbys = STANDBYS[seed % len(STANDBYS)]
+    schedule = random_faults(seed, grid.workers, steps, faults=faults, copies=config.snapshot.copies, standbys=standbys)
     if grid.loop:
         phases = [{"phase": IN_LOOP.get(str(fault.phase), fault.phase)} for fault in schedule.faults]
         schedule.faults = [fault.model_copy(update=phase) for fault, phase in zip(schedule.faults, phases, strict=True)]
@@ -150,7 +157,7 @@ def reference_of(starter: Starter, folder: Path, case: Case) -> History:
 
 
 def _program(case: Case, config: Config, folder: Path) -> dict[str, Any]:
-    words, variables = train.program("sharded" if case.grid.loop else "layers", config, folder)
+    words, variables = train.program(case.grid.program, config, folder)
     return {"script": ("-m", *words), "variables": variables}
 
 

@@ -22,12 +22,14 @@ class Conductor:
     """Starts workers, tells nodes to leave, and only then lets go of those who are held.
 
     `tally`: how often what was done to the run: "faults", which are "kills" and "hangs", and how many of them
-    "in_recovery"; "leaves"; "joins", without replacements; "unplanned" ends of workers. `points`: how often faults
-    struck where, such as "kill at forward".
+    "in_recovery"; "leaves"; "joins", without replacements; "swaps", where a standby took a victim's place; "unplanned"
+    ends of workers. `points`: how often faults struck where, such as "kill at forward".
     """
 
     def __init__(self, job: MiniJob, schedule: FaultSchedule) -> None:
         self._job = job
+        self._num_standbys = schedule.standbys
+        self._ready_standbys = set[int]()  # pids, also of those that have a rank by now
         self._starts = list(schedule.starts)
         self._leaves = list(schedule.leaves)
         # by the number of a fault, the step in which it holds workers until all that is to happen outside by then has
@@ -70,6 +72,8 @@ class Conductor:
                 self._committed.add(int(event["pid"]))
             elif kind == Kind.JOINED:
                 self._ranks[int(event["pid"])] = int(event["rank"])
+            elif kind == Kind.SPARE:
+                self._ready_standbys.add(int(event["pid"]))
             elif kind == Kind.FAULT and event["what"] != What.HOLD:
                 self._victims[int(event["target_pid"])] = int(event["step"])
                 how = "kills" if event["what"] == What.KILL else "hangs"
@@ -88,13 +92,20 @@ class Conductor:
         arriving = pid in self._started_later and pid not in self._committed
         if planned:
             self._steps_with_losses.add(self._victims[pid])
-        if arriving or not planned:
+        if pid in self._job.standbys:  # it has taken a place and failed there, before its predecessor's end was seen
+            self._job.standbys.remove(pid)
+        elif self._num_standbys and (standby := self._job.standby_for(local_rank)) is not None:
+            self._started_later.add(standby)
+            self.tally["swaps"] += 1
+        elif arriving or not planned:
             self._started_later.add(self._job.spawn(local_rank))
         else:
             self._free_local_ranks[self._ranks[pid]] = local_rank
 
     def _do_what_is_due(self) -> None:
         view = self._job.service.view
+        if len(self._job.standbys) < self._num_standbys and not (view and view.finished):
+            self._job.add_standby()
         if view is None or view.finished:
             return
         for start in list(self._starts):
@@ -114,7 +125,7 @@ class Conductor:
             self._leaves.remove(leave)
             for pid in [member.pid for member in view.members if member.rank == leave.rank]:
                 self._job.leave(pid)
-        if self._job.all_have_joined:
+        if self._job.all_have_joined and self._job.standbys <= self._ready_standbys:
             first = min((item.step for item in (*self._starts, *self._leaves)), default=self._step + 2)
             for number in [n for n, step in self._holds.items() if step <= self._step + 1 and step < first]:
                 del self._holds[number]

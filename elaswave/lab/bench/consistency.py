@@ -30,7 +30,7 @@ DEVIATION_RUNS = 4
 WRONG = 12
 HEALTHY_STEPS = 10_000
 COST_STEPS = 300
-COUNTS = ("kills", "hangs", "in_recovery", "leaves", "joins", "unplanned")
+COUNTS = ("kills", "hangs", "in_recovery", "leaves", "joins", "swaps", "unplanned")
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -147,10 +147,11 @@ def faulty_processors(folder: Path, arguments: argparse.Namespace, findings: wro
 
 
 def summary_line(run: CaseResult) -> str:
-    kills, hangs, in_recovery, leaves, joins, _ = (run.tally[name] for name in COUNTS)
+    kills, hangs, in_recovery, leaves, joins, swaps, _ = (run.tally[name] for name in COUNTS)
     return (
         f"seed {run.case.seed} ({run.case}): {kills} kills, {hangs} hangs, {in_recovery} of them in recoveries, "
-        f"{leaves} leaves, {joins} joins, {f'FAILED: {run.failure.splitlines()[0]}' if run.failure else 'equal'}"
+        f"{swaps} replaced by standbys, {leaves} leaves, {joins} joins, "
+        f"{f'FAILED: {run.failure.splitlines()[0]}' if run.failure else 'equal'}"
     )
 
 

@@ -20,7 +20,7 @@ from elaswave.control.service.node import NodeService
 from elaswave.errors import BenchError
 from elaswave.faults.scenario import FAULTS
 from elaswave.lab.bench.forked import FORK, Child
-from elaswave.launch import bootstrap, successor
+from elaswave.launch import arrival, bootstrap, successor
 from elaswave.launch.launch_settings import TRAINER_MODULE
 from elaswave.launch.launcher.fork_server import AdoptedProcess, ForkServer
 from elaswave.launch.launcher.started_script import StartedScript
@@ -107,6 +107,7 @@ class MiniJob:
         self._nodes: dict[int, NodeService] = {}
         self._free_local_rank = workers - guests
         self.running: dict[int, int] = {}  # local rank of each worker that has not ended, by pid; nodes share none
+        self.standbys: set[int] = set()  # pids of those that have no local rank yet
         self.statuses: list[int] = []
         self._last_started: dict[int, tuple[str, dict[str, str]]] = {}  # worker id and variables, by local rank
 
@@ -127,12 +128,28 @@ class MiniJob:
         for _ in range(self._guests):
             self.add_node()
 
+    def _unused_local_rank(self) -> int:
+        self._free_local_rank += 1
+        return self._free_local_rank - 1
+
     def add_node(self) -> int:
-        local_rank = self._free_local_rank
-        self._free_local_rank = self._free_local_rank + 1
+        local_rank = self._unused_local_rank()
         self._nodes[local_rank] = self._make_node(self.service.address, 1)
         self._nodes[local_rank].start()
         return self.spawn(local_rank)
+
+    def add_standby(self) -> None:
+        self.standbys.add(self.spawn(self._unused_local_rank(), **{arrival.SPARE: "1"}))
+
+    def standby_for(self, local_rank: int) -> int | None:
+        """The pid of the standby that takes the place of a worker that has ended; only the first node has any."""
+        activated = self.service.spare_pid_for(local_rank) if self._nodes[local_rank] is self.service else None
+        if activated is None or (pid := activated[0]) not in self.running:
+            return None
+        self.standbys.remove(pid)
+        self._last_started[local_rank] = self._last_started[self.running[pid]]
+        self.running[pid] = local_rank
+        return pid
 
     def spawn(self, local_rank: int, **env: str) -> int:
         node = self._nodes.get(local_rank, self.service)
@@ -148,10 +165,11 @@ class MiniJob:
 
     @property
     def all_have_joined(self) -> bool:
-        """Every worker that runs is a member, and every node with a worker has told its workers so."""
+        """Every worker that runs is a member or a standby, and every node with a worker has told its workers so."""
+        workers = self.running.keys() - self.standbys
         nodes = {self._nodes.get(local_rank, self.service) for local_rank in self.running.values()}
         views = [node.view for node in (self.service, *nodes)]
-        return all(view and self.running.keys() <= {member.pid for member in view.members} for view in views)
+        return all(view and workers <= {member.pid for member in view.members} for view in views)
 
     def leave(self, pid: int) -> bool:
         """Have the node of a worker leave the job; false when the job would not survive that or it is leaving."""

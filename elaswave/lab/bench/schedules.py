@@ -50,36 +50,42 @@ class Leave:
 
 @dataclass(slots=True, kw_only=True)
 class FaultSchedule:
-    """What happens in a run; the last `guests` workers have a node of their own each."""
+    """What happens in a run; the last `guests` workers have a node of their own each, and the first node `standbys`."""
 
     workers: int
     guests: int
     steps: int
+    standbys: int = 0
     faults: list[Fault] = field(default_factory=list)
     starts: list[Start] = field(default_factory=list)
     leaves: list[Leave] = field(default_factory=list)
 
 
-def random_faults(seed: int, workers: int, steps: int, *, faults: int, copies: int = 2) -> FaultSchedule:
+def random_faults(
+    seed: int, workers: int, steps: int, *, faults: int, copies: int = 2, standbys: int = 0
+) -> FaultSchedule:
     """Draw a schedule; seeds in a row go through all points of steps and recoveries.
 
     At no time are more members lost than copies make up for: what is lost from one commit to the next counts
     together. One member is never lost. Needs at least 2 workers and 4 steps.
     """
-    writer = _ScheduleWriter(random.Random(f"{seed} {workers} {steps}"), seed, workers, steps, faults, copies)
+    guests = 0 if standbys else min(GUESTS_MAX, workers - 2)  # a standby replaces only workers of its own node
+    plan = FaultSchedule(workers=workers, guests=guests, steps=steps, standbys=standbys)
+    writer = _ScheduleWriter(random.Random(f"{seed} {workers} {steps}"), seed, plan, faults, copies)
     for step in range(1, steps + 1):
         writer.step = step
         writer.write()
-    return writer.plan
+    return plan
 
 
 class _ScheduleWriter:
-    def __init__(self, rng: random.Random, seed: int, workers: int, steps: int, wanted: int, copies: int) -> None:
+    def __init__(self, rng: random.Random, seed: int, plan: FaultSchedule, wanted: int, copies: int) -> None:
+        workers = plan.workers
         self.rng = rng
         self.seed = seed
         self.wanted = wanted
         self.copies = copies
-        self.plan = FaultSchedule(workers=workers, guests=min(GUESTS_MAX, workers - 2), steps=steps)
+        self.plan = plan
         self.step = 0
         self.num_faults = 0
         self.leaving_until = 0
@@ -90,7 +96,7 @@ class _ScheduleWriter:
         self.coming = set[int]()  # ranks for which a worker has been started that may be a member or not
         self.recovering = False  # this step begins with a recovery that no loss has caused
         self.in_doubt = False  # somebody who comes may be lost on arrival, and then comes a step later
-        self.replaces_promptly = self.rng.random() < 0.6
+        self.replaces_promptly = self.rng.random() < 0.6 or plan.standbys > 0
 
     @property
     def losses_allowed(self) -> int:
@@ -113,6 +119,8 @@ class _ScheduleWriter:
         if self.step == 1:
             if draw < START_SHARE and self.wanted:
                 self._strike(recovering=True)
+            elif self.plan.standbys:
+                self._hold()  # until they are ready
         elif (
             self.coming
             and not self.is_near_end

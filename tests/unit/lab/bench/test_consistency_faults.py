@@ -56,10 +56,12 @@ def audit(schedule: FaultSchedule, copies: int) -> int:
     return lost
 
 
-@given(SEEDS, WORKERS, STEPS, FAULTS, COPIES)
+@given(SEEDS, WORKERS, STEPS, FAULTS, COPIES, st.integers(0, 2))
 @settings(deadline=None)
-def test_no_schedule_loses_the_job(seed: int, workers: int, steps: int, faults: int, copies: int) -> None:
-    schedule = random_faults(seed, workers, steps, faults=faults, copies=copies)
+def test_no_schedule_loses_the_job(
+    seed: int, workers: int, steps: int, faults: int, copies: int, standbys: int
+) -> None:
+    schedule = random_faults(seed, workers, steps, faults=faults, copies=copies, standbys=standbys)
     assert audit(schedule, copies) <= len(strikes_of(schedule)) <= faults
 
 
