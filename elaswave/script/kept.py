@@ -256,11 +256,11 @@ class Kept:
 
     def start_digest(self, read: Read = fetch_all) -> Digests:
         """As `digest`, without waiting: it is the `total` of the result."""
-        weights = {name: flat(parameter) for name, parameter in self._module_parameters().items()}
+        weights: dict[str, torch.Tensor] = {**self._module_parameters()}
         others = {name: weights.pop(name) for name in [*weights] if weights[name].dtype is not torch.float32}
         digests = start_digest_of_all(weights, read)
         for name, weight in others.items():  # one at a time, as the copies of all may not fit into memory
-            digests.add("", None, {name: weight.float()})
+            digests.add("", None, {name: flat(weight).float()})
         return digests
 
     def add_digests(self, digests: Digests) -> None:

@@ -6,6 +6,7 @@ CPU unless stated otherwise.
 
 import ctypes
 import struct
+from array import array
 from collections.abc import Sequence
 from itertools import pairwise
 
@@ -69,13 +70,15 @@ def to_float(sums: torch.Tensor, out: torch.Tensor, exponent: int = 0) -> None:
 
 def largest(tensors: Sequence[torch.Tensor]) -> list[float]:
     """The largest magnitude in each of some float32 tensors; nan if it contains NaN."""
-    magnitudes = np.zeros(len(tensors), np.float32)
     compiled = load(LOOPS)
     if compiled is None:
         return [float(tensor.abs().max()) if tensor.numel() else 0.0 for tensor in tensors]
-    sizes = np.array([tensor.numel() for tensor in tensors], np.int64)
-    addresses = np.array([_address(tensor, torch.float32, tensor.numel()) for tensor in tensors], np.int64)
-    compiled.elaswave_largest(addresses.ctypes.data, sizes.ctypes.data, len(tensors), magnitudes.ctypes.data)
+    sizes = array("q", [tensor.numel() for tensor in tensors])
+    addresses = array("q", [_address(tensor, torch.float32, size) for tensor, size in zip(tensors, sizes, strict=True)])
+    magnitudes = array("f", [0.0] * len(tensors))
+    compiled.elaswave_largest(
+        addresses.buffer_info()[0], sizes.buffer_info()[0], len(tensors), magnitudes.buffer_info()[0]
+    )
     return magnitudes.tolist()
 
 
@@ -125,7 +128,7 @@ def weigh(values: torch.Tensor, pieces: torch.Tensor, weights: torch.Tensor) -> 
     last. A partly covered word is filled with 0.
     """
     if load(LOOPS) is None:
-        return _weigh(values.detach().view(torch.uint8).numpy(), pieces, weights)
+        return _weigh(values.detach().view(-1).view(torch.uint8).numpy(), pieces, weights)
     return _weigh_in_c(_address(values, values.dtype, values.numel()), values.nbytes, pieces.numpy(), weights)
 
 

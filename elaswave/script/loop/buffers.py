@@ -163,7 +163,7 @@ class Buffers:
 
     def own_sums(self) -> torch.Tensor:
         return torch.cat(
-            [*(statistics.total_on_host.view(-1) for statistics in self._statistics), self._embeddings.row_counts]
+            [*(statistics.total_on_host.view(-1) for statistics in self._statistics), *self._embeddings.row_counts]
         )
 
     @torch.no_grad()
@@ -171,10 +171,10 @@ class Buffers:
         """Set the buffers to the step's result; `total`: of all workers' `own_sums`, None if nothing has changed."""
         if total is not None:
             sizes = [statistics.total.numel() for statistics in self._statistics]
-            *parts, rows = total.split([*sizes, len(self._embeddings.row_counts)])
-            for statistics, part in zip(self._statistics, parts, strict=True):
+            parts = total.split([*sizes, *map(len, self._embeddings.row_counts)])
+            for statistics, part in zip(self._statistics, parts, strict=False):
                 statistics.commit(part.view(2, -1), batches)
-            self._embeddings.commit(rows)
+            self._embeddings.commit(parts[len(sizes) :])
         parameter_values = list[torch.Tensor]()
         for index, value in sorted(first.items()):
             if index < len(self._refs):

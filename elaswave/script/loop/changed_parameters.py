@@ -15,7 +15,7 @@ class RenormalizedEmbeddings:
     """The embeddings with `max_norm` in a loop's modules; see `state.max_norm`.
 
     Attributes:
-        row_counts: for each row of all of them, the number of this worker's batches that have renormalised it.
+        row_counts: for each of them and each row, the number of this worker's batches that have renormalised it.
     """
 
     def __init__(self, modules: Iterable[nn.Module]) -> None:
@@ -33,27 +33,21 @@ class RenormalizedEmbeddings:
 
     def discard_batches(self) -> None:
         self.has_moved = False
-        self.row_counts = torch.zeros(sum(len(weight) for weight in self._start_values), dtype=torch.int64)
+        self.row_counts = [torch.zeros(len(weight), dtype=torch.int64) for weight in self._start_values]
 
-    def _by_layer(self, rows: torch.Tensor) -> Iterable[tuple[Any, torch.Tensor, torch.Tensor]]:
-        return zip(
-            self._layers, self._start_values, rows.split([len(weight) for weight in self._start_values]), strict=True
-        )
-
-    @torch.no_grad()
     def end_batch(self, *, counts: bool) -> None:
-        for layer, start_value, rows in self._by_layer(self.row_counts):
+        for layer, start_value, rows in zip(self._layers, self._start_values, self.row_counts, strict=True):
             changed = max_norm.changed_rows(layer.weight, start_value)
             if changed.any():
-                layer.weight.copy_(start_value)
+                layer.weight.detach().copy_(start_value)
                 if counts:
                     self.has_moved = True
                     rows.add_(changed.cpu())
 
     @torch.no_grad()
-    def commit(self, rows: torch.Tensor) -> None:
+    def commit(self, row_counts: Sequence[torch.Tensor]) -> None:
         """Renormalise the rows whose count, summed over all workers, is not 0."""
-        for layer, _, counts in self._by_layer(rows):
+        for layer, counts in zip(self._layers, row_counts, strict=True):
             looked_up = counts.nonzero().view(-1)
             if len(looked_up) and (limit := max_norm.limit_of(layer)) is not None:
                 max_norm.renormalize(layer.weight, looked_up, limit)

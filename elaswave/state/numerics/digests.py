@@ -43,15 +43,15 @@ def digest(ranges: Sequence[tuple[int, int]], tensors: Mapping[str, torch.Tensor
 
 
 def digest_of_all(tensors: Mapping[str, torch.Tensor], read: Read = fetch_all) -> int:
-    """Digest of flat tensors that all begin at position 0, on any device; `read` waits for the device once."""
+    """Digest of whole tensors of real numbers, on any device; `read` waits for the device once."""
     return start_digest_of_all(tensors, read).total
 
 
 def start_digest_of_all(tensors: Mapping[str, torch.Tensor], read: Read = fetch_all) -> "Digests":
     """As `digest_of_all`, without waiting: it is the `total` of the result."""
     digests = Digests(read)
-    on_host = {name: tensor for name, tensor in tensors.items() if tensor.is_cpu}
-    digests.add("", None, {name: tensor for name, tensor in tensors.items() if not tensor.is_cpu})
+    on_host = {name: tensor.contiguous() for name, tensor in tensors.items() if tensor.is_cpu}
+    digests.add("", None, {name: flat(tensor) for name, tensor in tensors.items() if not tensor.is_cpu})
     if on_host:  # in one call
         pieces, owners = _pieces_of_all(
             tuple((name, tensor.numel(), tensor.itemsize) for name, tensor in on_host.items())
