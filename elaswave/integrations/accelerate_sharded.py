@@ -55,7 +55,7 @@ WRAPPINGS = {
 def take_plugins(arguments: dict[str, Any]) -> "ShardedModels | None":
     """Remove what asks for sharding from the arguments of an `Accelerator`, which would shard by itself."""
     if (models := _read_plugins(arguments)) is not None:
-        keep_weights_in_files()
+        keep_weights_in_files(models.sharding)
     return models
 
 

@@ -47,8 +47,8 @@ def choose_device(args: Any) -> torch.device:
 def post_init(args: Any) -> None:
     """The configs of TRL call this before they derive their own sizes."""
     launched.hide_launcher()  # from here on, a refusal lets an unedited script keep its own processes
-    if take_sharding(args):  # DeepSpeed would start with the arguments, or with the next model
-        keep_weights_in_files()
+    if sharding := take_sharding(args):  # DeepSpeed would start with the arguments, or with the next model
+        keep_weights_in_files(sharding)
     if isinstance(args.output_dir, str):  # a script may name it by the time at which its process starts
         args.output_dir = launched.name_of_main_worker(args.output_dir)
     _post_init(args)

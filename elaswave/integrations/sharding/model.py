@@ -19,7 +19,7 @@ from elaswave.engines.sharded.grid import Grid, fit_grid
 from elaswave.errors import ConfigError
 from elaswave.integrations import launched
 from elaswave.integrations.sharding.fsdp1 import WrapPolicy
-from elaswave.integrations.sharding.pretrained import warn_if_held_whole
+from elaswave.integrations.sharding.pretrained import end_loading, warn_if_held_whole
 from elaswave.integrations.sharding.request import Sharding, Wrapping
 from elaswave.job import Job
 from elaswave.launch import successor
@@ -74,6 +74,7 @@ def shard_model(
         optimizers: made for the whole parameters; they get the sharded ones, and must have no state yet.
         wrap_policy: a framework's own wrapping policy, in place of that in `sharding`.
     """
+    end_loading()
     if isinstance(model, fsdp.FSDPModule):
         return
     if any(isinstance(module, fsdp.FSDPModule) for module in model.modules()):

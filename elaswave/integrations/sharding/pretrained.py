@@ -2,14 +2,15 @@
 
 `from_pretrained` maps safetensors files, which takes no memory. But a weight that it converts (to another dtype, by
 fusing experts, by quantizing) is a new tensor. Here each of these moves to a file as soon as it is complete, one for
-all processes of a node. The model remains an ordinary one on the CPU, bitwise identical to a plain load.
+all processes of a node. So does a weight that the script casts later. The model remains an ordinary one on the CPU,
+bitwise identical to a plain load.
 """
 
 import hashlib
 import os
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cache, partial, wraps
 from pathlib import Path
 from typing import Any
@@ -22,6 +23,9 @@ from elaswave.base.files import write_file
 from elaswave.base.formatting import size
 from elaswave.base.log import log
 from elaswave.base.patches import Patch
+from elaswave.errors import ConfigError
+from elaswave.integrations.sharding.request import Sharding
+from elaswave.integrations.sharding.variables import read_variables
 from elaswave.launch import seal
 from elaswave.launch.import_hooks import AfterImport
 from elaswave.run.run_folder import current_run_folder
@@ -32,25 +36,51 @@ CONVERTED_WEIGHTS = Patch(
     replaces=(
         "transformers.core_model_loading:WeightRenaming.convert",
         "transformers.core_model_loading:WeightConverter.convert",
+        "transformers.modeling_utils:PreTrainedModel.from_pretrained",
+        "torch.nn:Parameter.data",
     ),
     reason=(
-        "Every process would hold all weights that `from_pretrained` casts, fuses or quantizes, and the main worker "
-        "all that `save_pretrained` splits."
+        "Every process would hold all weights that `from_pretrained` casts, fuses, quantizes or puts on a GPU, or "
+        "that the script casts before they are sharded; and the main worker all that `save_pretrained` splits."
     ),
     tested="transformers",
     switch="Only in a script that asks for FSDP or ZeRO; `ELASWAVE_OWN_PROCESSES=1` leaves it as it is.",
 )
 
-LOADING = "transformers.core_model_loading"
+MODELS = "transformers.modeling_utils"
+CONVERSIONS = "transformers.core_model_loading"
+TENSOR_DATA: Any = torch.Tensor.data  # the descriptor
 
+_awaited: Sharding | None = None  # the script has asked for it, and no model has been sharded since
 _is_saving = False
 
 
-@cache
-def keep_weights_in_files() -> None:
+def keep_weights_in_files(sharding: Sharding) -> None:
     """For the models that are loaded from now on; call it as soon as a script asks for sharding."""
+    global _awaited
+    _awaited = sharding
     os.environ.setdefault("HF_DEACTIVATE_ASYNC_LOAD", "1")  # its threads would convert all weights in advance
-    AfterImport([LOADING], _replace_conversions).begin()
+    watch_loading()
+    _watch_conversions()
+
+
+def end_loading() -> None:
+    """A model is being sharded: from now on, weights go where the script puts them."""
+    global _awaited
+    _awaited = None
+    if "data" in vars(nn.Parameter):
+        del nn.Parameter.data
+
+
+@cache
+def watch_loading() -> None:
+    """A script may load its model before it makes a framework's objects, when only variables ask for sharding."""
+    AfterImport([MODELS], _replace_loading).begin()
+
+
+@cache
+def _watch_conversions() -> None:
+    AfterImport([CONVERSIONS], _replace_conversions).begin()
 
 
 @contextmanager
@@ -62,6 +92,32 @@ def spilling_conversions() -> Iterator[None]:
         yield
     finally:
         _is_saving = False
+
+
+def _replace_loading(name: str) -> None:
+    CONVERTED_WEIGHTS.check()
+    kind = sys.modules[name].PreTrainedModel
+    load = kind.from_pretrained.__func__
+
+    @wraps(load)
+    def from_pretrained(*arguments: Any, **options: Any) -> Any:
+        with suppress(ConfigError):  # the framework's integration reports it
+            if (sharding := read_variables(os.environ)) is not None:
+                keep_weights_in_files(sharding)
+        if _awaited is not None:
+            nn.Parameter.data = property(TENSOR_DATA.__get__, _set_data)
+            if _awaited.efficient_loading:  # frameworks name a GPU, as they see neither FSDP nor ZeRO-3
+                options.pop("device_map", None)
+        return load(*arguments, **options)
+
+    kind.from_pretrained = classmethod(from_pretrained)
+
+
+def _set_data(parameter: nn.Parameter, value: torch.Tensor) -> None:
+    """`Module.to` casts by this assignment, too."""
+    is_cast = isinstance(value, torch.Tensor) and value.dtype != parameter.dtype
+    stays_in_file = is_cast and regions_of([parameter]) != [None]
+    TENSOR_DATA.__set__(parameter, moved_to_file(value, _store_for_node) if stays_in_file else value)
 
 
 def _replace_conversions(name: str) -> None:
@@ -106,6 +162,6 @@ def warn_if_held_whole(model: nn.Module) -> None:
     if 2 * held_bytes > sum(parameter.nbytes for parameter in parameters):
         log.warning(
             f"each process holds {size(held_bytes)} of {type(model).__name__} until it is sharded, as these weights "
-            "are not mapped from files: load it by from_pretrained after sharding is configured, with its final dtype, "
-            "and don't copy or move it"
+            "are not mapped from files: load it by from_pretrained after sharding is configured, and don't copy or "
+            "move it"
         )

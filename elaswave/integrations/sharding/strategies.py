@@ -47,7 +47,7 @@ class ShardingStrategy:
     parallelize: Callable[[nn.Module, DeviceMesh], nn.Module] | None = None
 
     def __post_init__(self) -> None:
-        keep_weights_in_files()
+        keep_weights_in_files(self.sharding)
 
     def mesh(self, job: Job, device: torch.device) -> DeviceMesh:
         mesh = mesh_of(job, self.sharding, device)

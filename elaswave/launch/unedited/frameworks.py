@@ -73,6 +73,8 @@ INTEGRATION_MODULES = {
 
 TORCHTITAN = "torchtitan.trainer"  # needs no Accelerate, and sees its launcher
 TORCHTITAN_INTEGRATION = f"{INTEGRATIONS}.torchtitan.trainer"
+MODELS = "transformers.modeling_utils"
+PRETRAINED = f"{INTEGRATIONS}.sharding.pretrained"
 C10D = "torch.distributed.distributed_c10d"  # the module that creates process groups
 DEEPSPEED_COMM = "deepspeed.comm.comm"  # the module that does so for DeepSpeed
 
@@ -94,6 +96,7 @@ def install(*, uses_accelerate: bool, creates_group: bool) -> None:
         _exit_if_ranks_are_pending()
     else:
         make_elastic_on_import()
+        AfterImport([MODELS], lambda _: importlib.import_module(PRETRAINED).watch_loading()).begin()
         AfterImport([TORCHTITAN, TORCHTITAN_INTEGRATION], _install_torchtitan).begin()
 
 

@@ -3,6 +3,7 @@
 import gc
 import inspect
 import tempfile
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -10,6 +11,7 @@ import torch
 from support.lazy import needs
 
 from elaswave.errors import ConfigError
+from elaswave.integrations.sharding.request import Sharding
 from elaswave.state import mapped_tensors
 from elaswave.state.mapped_tensors import regions_of, spill
 
@@ -19,20 +21,30 @@ pytestmark = needs("dev", "transformers")
 @pytest.fixture
 def pretrained(monkeypatch: pytest.MonkeyPatch, tmp_path: Path):
     """The module; its patch is undone after the test."""
-    from transformers import core_model_loading
+    from transformers import PreTrainedModel, core_model_loading
 
     from elaswave.integrations.sharding import pretrained
 
     for kind in (core_model_loading.WeightRenaming, core_model_loading.WeightConverter):
         monkeypatch.setattr(kind, "convert", inspect.unwrap(kind.convert))
+    monkeypatch.setattr(PreTrainedModel, "from_pretrained", vars(PreTrainedModel)["from_pretrained"])
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     monkeypatch.setenv("HF_DEACTIVATE_ASYNC_LOAD", "1")
-    caches = pretrained.keep_weights_in_files, pretrained._folder_of_node, mapped_tensors._warn_once
-    for cached in caches:  # other tests of this process ask for sharding, too
-        cached.cache_clear()
+    caches = pretrained.watch_loading, pretrained._watch_conversions, pretrained._folder_of_node
+
+    def reset():  # other tests of this process ask for sharding, too
+        pretrained.end_loading()
+        for cached in (*caches, mapped_tensors._warn_once):
+            cached.cache_clear()
+
+    reset()
     yield pretrained
-    for cached in caches:
-        cached.cache_clear()
+    reset()
+
+
+def unmapped(model):
+    names, parameters = zip(*model.named_parameters(), strict=True)
+    return [name for name, region in zip(names, regions_of(parameters), strict=True) if region is None]
 
 
 def test_cast_and_fused_weights_are_those_of_a_plain_load(pretrained, tmp_path: Path, capsys, monkeypatch):
@@ -46,14 +58,10 @@ def test_cast_and_fused_weights_are_those_of_a_plain_load(pretrained, tmp_path: 
         torch.manual_seed(0)
         return kind.from_pretrained(tmp_path / "model", dtype=torch.float32)
 
-    def unmapped(model):
-        names, parameters = zip(*model.named_parameters(), strict=True)
-        return [name for name, region in zip(names, regions_of(parameters), strict=True) if region is None]
-
     plain = load(MixtralForSequenceClassification)
     pretrained.warn_if_held_whole(plain)
     assert "each process holds" in capsys.readouterr().err
-    pretrained.keep_weights_in_files()
+    pretrained.keep_weights_in_files(Sharding())
     with_new_head = load(MixtralForSequenceClassification)
     tied = load(MixtralForCausalLM)
     pretrained.warn_if_held_whole(tied)
@@ -72,6 +80,33 @@ def test_cast_and_fused_weights_are_those_of_a_plain_load(pretrained, tmp_path: 
     without_room = load(MixtralForSequenceClassification)
     torch.testing.assert_close(without_room.state_dict(), plain.state_dict(), rtol=0, atol=0)
     assert capsys.readouterr().err.count("No space left on device); set TMPDIR") == 1
+
+
+def test_a_framework_that_sees_no_sharding_holds_no_weights(pretrained, tmp_path: Path, monkeypatch):
+    """axolotl asks by variables and loads before it makes its arguments; LLaMA-Factory names a GPU, and casts."""
+    from support.pretrained_script import make_model
+    from transformers import AutoModelForCausalLM
+
+    make_model("llama").half().save_pretrained(tmp_path / "model")
+    pretrained.watch_loading()
+    load = partial(AutoModelForCausalLM.from_pretrained, tmp_path / "model", dtype=torch.bfloat16)
+    plain = load().float()
+    assert len(unmapped(plain)) == len([*plain.parameters()])
+
+    with monkeypatch.context() as variables:
+        variables.setenv("ACCELERATE_USE_FSDP", "true")
+        with pytest.raises(ValueError, match="nowhere"):
+            load(device_map="nowhere")
+        variables.setenv("FSDP_CPU_RAM_EFFICIENT_LOADING", "true")
+        model = load(device_map="nowhere")
+    assert unmapped(model) == []
+    assert unmapped(model.float()) == []
+    torch.testing.assert_close(model.state_dict(), plain.state_dict(), rtol=0, atol=0)
+
+    pretrained.end_loading()
+    assert unmapped(model.double()) == unmapped(plain)
+    with pytest.raises(ValueError, match="nowhere"):
+        load(device_map="nowhere")
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.uint8, torch.bool])
