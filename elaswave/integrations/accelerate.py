@@ -201,7 +201,7 @@ class Accelerator(accelerate.Accelerator):
         return super().clip_grad_norm_(*args, **more)
 
     def get_state_dict(self, model: Any, unwrap: bool = True) -> Any:
-        """See accelerate. With a sharded model all workers call this, and only the main process gets the weights."""
+        """See accelerate. With a sharded model only the main process gets the weights."""
         if self.__sharded is None:
             return super().get_state_dict(model, unwrap)
         return self.__sharded.whole_weights(self.unwrap_model(model))
@@ -236,14 +236,18 @@ class Accelerator(accelerate.Accelerator):
         if not self.is_main_process:
             if not role.is_in_extra_batch:
                 self.project_configuration.iteration += 1  # the number of the next automatically named folder
+            role.pass_barrier()
             return output_dir
         is_new = output_dir is not None and not os.path.exists(output_dir)
         writing = launched.atomic_folder(Path(output_dir)) if is_new else nullcontext(output_dir)
         with role.working_alone(), writing as target, self.__without_sharded_states():
             folder = Path(super().save_state(target and str(target), *args, **more))
             if staging is not None:
-                _move_entries(staging, folder)
+                _link_entries(staging, folder)
             write_position(folder, self.__training.state())
+        role.pass_barrier()  # until here, a successor would need the staged files
+        if staging is not None:
+            shutil.rmtree(staging)
         return Path(output_dir) if is_new else folder
 
     def __stage_sharded_states(self, output_dir: str | None) -> Path | None:
@@ -251,7 +255,8 @@ class Accelerator(accelerate.Accelerator):
         if self.__sharded is None or role.is_in_extra_batch:
             return None
         is_named = output_dir is not None and not self.project_configuration.automatic_checkpoint_naming
-        staging = (Path(output_dir).parent if is_named else Path(self.project_dir)) / STAGING_FOLDER
+        parent = Path(output_dir).parent if is_named else Path(self.project_dir)
+        staging = parent / f"{STAGING_FOLDER}-{self.__job.step}"  # one left by a failure shares a checkpoint's files
         self.__sharded.save(staging, self._models, self._optimizers)
         return staging
 
@@ -294,11 +299,14 @@ class Accelerator(accelerate.Accelerator):
             tracker.finish()
 
 
-def _move_entries(source: Path, target: Path) -> None:
+def _link_entries(source: Path, target: Path) -> None:
     for entry in source.iterdir():
         shutil.rmtree(target / entry.name, ignore_errors=True)
-        shutil.move(entry, target / entry.name)
-    source.rmdir()
+        (target / entry.name).unlink(missing_ok=True)
+    try:
+        shutil.copytree(source, target, copy_function=os.link, dirs_exist_ok=True)
+    except shutil.Error:  # a file system without hard links
+        shutil.copytree(source, target, dirs_exist_ok=True)
 
 
 def _take_sharded_models(arguments: dict[str, Any]) -> "ShardedModels | None":

@@ -44,6 +44,7 @@ from elaswave.integrations.sharding.variables import (
 )
 from elaswave.integrations.sharding.zero import DEFAULT_CLIP_NORM, read_zero
 from elaswave.job import Job
+from elaswave.script.loop.main_tasks import JointTask, main_tasks
 
 WRAPPINGS = {
     None: Wrapping.ROOT_ONLY,
@@ -120,6 +121,7 @@ class ShardedModels:
         self.gradient_norm: torch.Tensor | None = None
         self._wrap_policy = wrap_policy
         self._schedules = list[LRScheduler]()  # that the config has asked for
+        self._gathers = dict[nn.Module, JointTask]()
 
     def configure(self, accelerator: Any) -> None:
         """Before a job is joined, so that an unedited script can keep its processes if this raises ConfigError."""
@@ -154,6 +156,7 @@ class ShardedModels:
         for model in (given for given in objects if isinstance(given, nn.Module)):
             shard_model(model, self.sharding, self._mesh, optimizers=optimizers, wrap_policy=self._wrap_policy)
             prepare_exports(model, self._job)
+            self._gathers[model] = JointTask("get_state_dict", partial(_whole_weights, model))
         for owner in (given for given in (*objects, *real.values()) if isinstance(given, nn.Module | Optimizer)):
             accept_whole_state(owner)
         for dummy in (given for given in objects if isinstance(given, DummyScheduler)):
@@ -191,7 +194,12 @@ class ShardedModels:
         return DeepSpeedSchedulerWrapper(scheduler, optimizer)
 
     def whole_weights(self, model: nn.Module) -> dict[str, Any]:
-        return get_model_state_dict(model, options=StateDictOptions(full_state_dict=True, cpu_offload=True))
+        """Only the main worker gets them."""
+        if model not in self._gathers:
+            return _whole_weights(model)
+        weights = dict[str, Any]()
+        main_tasks.do_jointly(self._gathers[model], lambda: weights.update(_whole_weights(model)))
+        return weights
 
     def save(self, folder: Path, models: Sequence[nn.Module], optimizers: Sequence[AcceleratedOptimizer]) -> None:
         """All workers call this."""
@@ -221,6 +229,10 @@ class ShardedModels:
         if self.sharding.clip_norm:
             parameters = [parameter for model in models for parameter in model.parameters()]
             self.gradient_norm = nn.utils.clip_grad_norm_(parameters, self.sharding.clip_norm)
+
+
+def _whole_weights(model: nn.Module) -> dict[str, Any]:
+    return get_model_state_dict(model, options=StateDictOptions(full_state_dict=True, cpu_offload=True))
 
 
 def _files_of(

@@ -110,10 +110,13 @@ def test_a_sharded_model_saves_itself_as_a_whole_one_does(has_adapters, warm: St
 
 
 @pytest.mark.slow
-def test_save_pretrained_on_one_worker_alone_is_refused(warm: Starter, tmp_path: Path):
-    with pytest.raises(BenchError, match="all workers must call save_pretrained"):
+def test_the_main_worker_alone_saves_the_model_but_no_state_of_shards(warm: Starter, tmp_path: Path):
+    with pytest.raises(BenchError, match="all workers must call save_pretrained with a state_dict of shards"):
         train(warm, tmp_path, {"fsdp": True, "max_steps": 1}, 2, EXPORTS="main")
-    assert not (tmp_path / "out/final/own").exists()
+    saved = tmp_path / "out/final"
+    own, expected = (load_file(folder / "model.safetensors") for folder in (saved / "own", saved))
+    torch.testing.assert_close(own, expected, rtol=0, atol=0)
+    assert not (saved / "given").exists()
 
 
 @pytest.mark.slow
@@ -165,7 +168,7 @@ CASES = {
     "two trainings with ZeRO-2": (
         {"deepspeed": zero(2), "first_training": {"max_steps": 3, "save_strategy": "no"}, "max_steps": 6},
         "loss 4 other, update 5 main",
-        {},
+        {"COMPLETE_AT": "4"},
     ),
 }
 

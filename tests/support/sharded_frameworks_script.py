@@ -57,6 +57,19 @@ def finish(model, *more):
     sys.stdout.write(f"\nbits {hashlib.sha256(weights).hexdigest()[:12]} {kinds}\nvalues {more}\n")
 
 
+def export(accelerator, model, step):
+    """As scripts for ZeRO-1 and 2 do, in which every process has all weights; then as those for FSDP."""
+    folder = Path(OUT, "exports", str(step))
+    if accelerator.is_main_process:
+        folder.mkdir(parents=True, exist_ok=True)
+        reach(accelerator.job, "asked", step)
+        model.save_pretrained(folder / "alone.pt")
+        reach(accelerator.job, "saved", step)
+        model.save_pretrained(folder / "given.pt", state_dict=accelerator.get_state_dict(model))
+    accelerator.wait_for_everyone()
+    model.save_pretrained(folder / "all.pt", accelerator.is_main_process, accelerator.get_state_dict(model))
+
+
 def with_accelerate():
     """As Accelerate's example for a DeepSpeed config."""
     from accelerate import Accelerator, DeepSpeedPlugin, FullyShardedDataParallelPlugin
@@ -101,6 +114,8 @@ def with_accelerate():
             if accelerator.sync_gradients:
                 done += 1
                 reach(accelerator.job, "end", done)
+                if done == 2:
+                    export(accelerator, model, done)
         model.eval()
         outputs = []
         for x, _ in test:
@@ -109,6 +124,8 @@ def with_accelerate():
             reach(accelerator.job, "evaluation", done)
         results.append(torch.cat(outputs).sum().item())
         accelerator.save_state(f"{OUT}/step-{done}")
+        reach(accelerator.job, "state", done)
+        export(accelerator, model, done)
     accelerator.end_training()
     accelerator.save_model(model, f"{OUT}/final")
     accelerator.unwrap_model(model).save_pretrained(f"{OUT}/own.pt", is_main_process=accelerator.is_main_process)

@@ -15,6 +15,7 @@ from elaswave.engines.sharded.kept import ShardedKept
 from elaswave.errors import LaunchError
 from elaswave.integrations.sharding.states import write_on_main
 from elaswave.job import Job, loop_of
+from elaswave.script.loop.main_tasks import JointTask, main_tasks
 
 SHARDED_EXPORTS = Patch(
     name="sharded-exports",
@@ -28,15 +29,18 @@ SHARDED_EXPORTS = Patch(
 
 
 def prepare_exports(model: nn.Module, job: Job) -> None:
-    """A model has been sharded: from now on, all workers call these methods of it and of its parts together."""
-    for name, replacement in REPLACEMENTS.items():
-        for module in _modules_with(name, model):
-            setattr(module, name, partial(replacement, job, module))
+    """A model has been sharded: from now on, these methods of it and of its parts act for all workers together."""
+    SHARDED_EXPORTS.check()
+    for module in _modules_with("save_pretrained", model):
+        task = JointTask("save_pretrained", partial(write_whole_model, job, module, lambda: None))
+        vars(module)["save_pretrained"] = partial(_save_pretrained, job, task, module)
+    for module in _modules_with("merge_and_unload", model):
+        vars(module)["merge_and_unload"] = partial(_merge_and_unload, job, module)
 
 
 def end_exports(model: nn.Module) -> None:
     """A model is no longer sharded."""
-    for name in REPLACEMENTS:
+    for name in ("save_pretrained", "merge_and_unload"):
         for module in _modules_with(name, model):
             vars(module).pop(name, None)
 
@@ -67,8 +71,7 @@ def has_adapters(model: Any) -> bool:
     return hasattr(type(model), "peft_config") or getattr(model, "_hf_peft_config_loaded", False)
 
 
-def _save_pretrained(job: Job, model: Any, /, *args: Any, **options: Any) -> None:
-    SHARDED_EXPORTS.check()
+def _save_pretrained(job: Job, task: JointTask, model: Any, /, *args: Any, **options: Any) -> None:
     save = type(model).save_pretrained
     state = signature(save).bind(model, *args, **options).arguments.get("state_dict", options.get("state_dict"))
     if not any(isinstance(value, DTensor) for value in (model.state_dict() if state is None else state).values()):
@@ -77,10 +80,10 @@ def _save_pretrained(job: Job, model: Any, /, *args: Any, **options: Any) -> Non
     if "is_main_process" in options:  # the script has asked before the gathers, in which that worker may fail
         options["is_main_process"] = True
     write = partial(save, model, *args, **options)
-    _check_all_call(job, "save_pretrained")
     if state is None:
-        write_whole_model(job, model, write)
+        main_tasks.do_jointly(task, partial(write_whole_model, job, model, write))
     else:
+        _check_all_call(job, "save_pretrained with a state_dict of shards")
         write_on_main(job, state, lambda whole: write(state_dict=whole))
 
 
@@ -90,14 +93,11 @@ def _merge_and_unload(job: Job, model: Any, /, *args: Any, **options: Any) -> An
     return type(model).merge_and_unload(model, *args, **options)
 
 
-REPLACEMENTS = {"save_pretrained": _save_pretrained, "merge_and_unload": _merge_and_unload}
-
-
 def _check_all_call(job: Job, method: str) -> None:
     try:
         job.on_main(lambda: None)
     except LaunchError as error:
-        why = "as each has only a shard of the model: move it out of `if is_main_process:`. Only the main one writes"
+        why = "as each has only a shard of the model: call it outside of `if`. Only the main one writes"
         raise LaunchError(f"with FSDP or ZeRO, all workers must call {method}, {why}") from error
 
 

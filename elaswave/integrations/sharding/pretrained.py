@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache, partial, wraps
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import nn
@@ -49,7 +49,7 @@ CONVERTED_WEIGHTS = Patch(
 
 MODELS = "transformers.modeling_utils"
 CONVERSIONS = "transformers.core_model_loading"
-TENSOR_DATA: Any = torch.Tensor.data  # the descriptor
+TENSOR_DATA = vars(torch._C.TensorBase)["data"]
 
 _awaited: Sharding | None = None  # the script has asked for it, and no model has been sharded since
 _is_saving = False
@@ -69,7 +69,7 @@ def end_loading() -> None:
     global _awaited
     _awaited = None
     if "data" in vars(nn.Parameter):
-        del nn.Parameter.data
+        del cast(Any, nn.Parameter).data
 
 
 @cache
@@ -105,7 +105,7 @@ def _replace_loading(name: str) -> None:
             if (sharding := read_variables(os.environ)) is not None:
                 keep_weights_in_files(sharding)
         if _awaited is not None:
-            nn.Parameter.data = property(TENSOR_DATA.__get__, _set_data)
+            cast(Any, nn.Parameter).data = property(TENSOR_DATA.__get__, _set_data)
             if _awaited.efficient_loading:  # frameworks name a GPU, as they see neither FSDP nor ZeRO-3
                 options.pop("device_map", None)
         return load(*arguments, **options)

@@ -7,8 +7,11 @@ fails before, the first survivor is told "yes", or lets a successor do the task:
 
 The main worker never waits for this. It tells the others how far it is, and answers those that it would keep waiting
 while it waits for them. So a script in which only some workers ask, or pass a barrier, can't deadlock.
+
+If its task needs the others, as it does for the weights of a sharded model, those that wait take part: `JointTask`.
 """
 
+import itertools
 import os
 import struct
 import sys
@@ -16,6 +19,7 @@ import threading
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -38,6 +42,7 @@ if TYPE_CHECKING:
 
 WAITS_TAG = 0x5A07  # of a note to the main worker: the section in which the sender waits for it
 REACHED_TAG = 0x5A08  # of a note from the main worker: its position
+JOINT_TAG = 0x5A0A  # the same, and the number of the joint task that it begins there
 
 # A section is the part of the script between two agreements of the workers. A position is a section and the number of
 # barriers passed in it. As bytes, positions compare like numbers.
@@ -54,6 +59,29 @@ WITHOUT_SETUP = (
 LEFT_OUT = "what only the main worker does in step {step} is left out, as its successor can't repeat that step here"
 
 
+_task_numbers = itertools.count()
+
+
+@dataclass(frozen=True)
+class JointTask:
+    """Needs all workers, although a script may call it on the main one alone. All make these in the same order.
+
+    Attributes:
+        name: of the call, for messages.
+        assist: what the others do if only the main worker calls it.
+    """
+
+    name: str
+    assist: Callable[[], object]
+    number: int = field(default_factory=_task_numbers.__next__)
+
+    def __post_init__(self) -> None:
+        _joint_tasks[self.number] = self
+
+
+_joint_tasks = weakref.WeakValueDictionary[int, JointTask]()
+
+
 class MainTasks:
     """This process's part; it outlasts the trainings of its script."""
 
@@ -67,6 +95,7 @@ class MainTasks:
         self._is_alone = False
         self._leads_after_training = 0  # this worker has taken over after so many trainings
         self._stands_in_for = ""  # a main worker whose tasks this one does, although a successor is coming
+        self._assisted = list[int]()  # joint tasks, by number, while this worker waited at `_last_claim_position`
         self._told = ""
 
     def follow(self, loop: "Loop") -> None:
@@ -132,11 +161,45 @@ class MainTasks:
             return
         self._last_claim_position = position
         self._do_all_wait = do_all_wait
+        self._assisted.clear()
         with suppress(DeadlineExceeded):
             if (stay := current_stay()) is not None:
                 self._wait_after_training(stay, position)
             elif (loop := self._loop()) is not None and (do_all_wait or _is_next_in_line(loop)):
                 self._wait_in_training(loop, position)
+
+    # -- tasks for which the main worker needs the others ---------------------------------------------------------
+
+    def do_jointly(self, task: JointTask, work: Callable[[], object]) -> None:
+        """The script calls a joint task: do `work`, unless this worker has assisted in that call while it waited."""
+        loop = self._loop()
+        position = self._position()
+        is_claimed = position == self._last_claim_position
+        if loop is None or loop.index < 0 or loop.is_computing:
+            work()
+        elif is_claimed and not loop.is_main and task.number in self._assisted:
+            self._assisted.remove(task.number)
+        else:
+            self._take_part(loop, task, work)
+            if is_claimed and loop.is_main:  # the others still wait, in another section
+                self._last_claim_position = self._position() or b""
+
+    def _take_part(self, loop: "Loop", task: JointTask, work: Callable[[], object]) -> None:
+        """A replay leaves it out, as a new worker doesn't come to a call that only the main one makes."""
+        note = (self._position() or b"") + task.number.to_bytes(8)
+
+        def meet() -> None:
+            for worker_id in loop.workers.group.peers if loop.is_main else ():
+                loop.member.mesh.send_note(worker_id, JOINT_TAG, note)
+            loop.workers.gather(f"calls {task.name}", None)
+
+        if not loop.is_catching_up:
+            with suppress(PeerLost):  # the step will be repeated, and the call with it
+                loop.workers.run_together(meet)
+        loop.close_left_step()
+        if not loop.is_catching_up:
+            with loop.replay.unrecorded():
+                work()
 
     # -- while the main worker's successor is on its way ---------------------------------------------------------
 
@@ -281,16 +344,23 @@ class MainTasks:
             mesh.send_note(loop.main_id, WAITS_TAG, self._section)
             try:
                 mesh.wait(
-                    lambda: _has_passed(mesh, loop.main_id, position),
+                    partial(_has_answered, mesh, loop.main_id, position),
                     timeout_s=PATIENCE_SHARE * mesh.timeout_s,
                     what=lambda: "what the main process does alone",
                     needs=lambda: [loop.main_id],
                 )
-                return
             except PeerLost:
                 if loop.engine.abandon_step():  # it will be repeated, and the question with it
                     return
                 loop.workers.recover()
+                continue
+            if (task := _task_begun(mesh, loop.main_id, position)) is None:
+                return
+            self._take_part(loop, task, task.assist)
+            self._assisted.append(task.number)
+            position = self._last_claim_position = self._position() or b""
+            if not position:  # the step is abandoned
+                return
 
     def _wait_after_training(self, stay: Stay, position: bytes) -> None:
         """No view is entered until the next training, so each worker finds the one that leads by itself."""
@@ -340,6 +410,15 @@ def _is_next_in_line(loop: "Loop") -> bool:
 
 def _has_passed(mesh: Mesh, worker_id: str, position: bytes) -> bool:
     return mesh.notes_with(REACHED_TAG).get(worker_id, b"") > position
+
+
+def _task_begun(mesh: Mesh, worker_id: str, position: bytes) -> JointTask | None:
+    note = mesh.notes_with(JOINT_TAG).get(worker_id, b"")
+    return _joint_tasks.get(int.from_bytes(note[len(position) :])) if note.startswith(position) else None
+
+
+def _has_answered(mesh: Mesh, worker_id: str, position: bytes) -> bool:
+    return _has_passed(mesh, worker_id, position) or _task_begun(mesh, worker_id, position) is not None
 
 
 def _has_finished(view: View, worker_id: str) -> bool:
