@@ -97,6 +97,10 @@ class Engine:
     def release(self) -> None:
         """Stop waiting for an interrupted step or transfer. Data that has arrived stays valid."""
 
+    def patience_for_standby_s(self) -> float:
+        """Unless it `takes_newcomers`: how long a recovery waits for the view with a failed worker's replacement."""
+        return 0.0
+
     def make_plan(self, before: View | None, view: View) -> Mapping[str, GroupSpec]:
         """Assign work and state to the members of a view; returns the process groups needed besides the world.
 

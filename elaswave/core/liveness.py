@@ -66,8 +66,8 @@ class Liveness:
         self._where = f"{point} of step {step + 1}"
         self._waiting = False
         is_new = self.is_last or self._is_new
-        losses = self._losses if step == self._step else 0
-        limit_s = patience_s(self._settings, self._steps_s, point, is_new=is_new, losses=min(losses, LOSSES_MAX))
+        losses = min(self.losses_after(step), LOSSES_MAX)
+        limit_s = patience_s(self._settings, self._steps_s, point, is_new=is_new, losses=losses)
         self._client.report_progress(step, str(point), limit_s)
         self._is_new = False
 
@@ -90,9 +90,13 @@ class Liveness:
         """The worker holds other layers than before, which may have to be compiled."""
         self._steps_s.clear()
 
+    def losses_after(self, step: int) -> int:
+        """The failures in the step after `step`, so far."""
+        return self._losses if step == self._step else 0
+
     def count_loss(self, step: int) -> None:
         """Count a failure in the step after `step`; raises LaunchError after too many in a row."""
-        self._losses = self._losses + 1 if step == self._step else 1
+        self._losses = self.losses_after(step) + 1
         self._step = step
         if 0 < self._settings.tries <= self._losses:
             raise LaunchError(

@@ -19,6 +19,7 @@ from elaswave.core.replacements import (
     make_room_if_chosen,
     merge_timings,
     wait_for_replacements,
+    wait_for_standby,
 )
 from elaswave.errors import PeerLost, Unrecoverable
 from elaswave.launch import bootstrap
@@ -88,6 +89,8 @@ def _enter_view(
     with member.phase(Phase.RELINK, phases_s):
         _relink(member, view, groups, is_same_view=is_same_view)
         if engine.takes_newcomers and not is_intact and (newer_view := _compare_measurements(member, recovery, view)):
+            return newer_view
+        if not engine.takes_newcomers and (newer_view := wait_for_standby(member, view)):
             return newer_view
     fields = engine.restore(phases_s, is_intact=is_intact)  # RESTORE, MIGRATE, RESUME
 

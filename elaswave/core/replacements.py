@@ -140,6 +140,18 @@ def wait_for_replacements(member: "Member", view: View, limit_s: float) -> View 
             member.client.wait_view(member.newest_epoch(), Deadline(POLL_S, member.recorder.clock))
 
 
+def wait_for_standby(member: "Member", view: View) -> View | None:
+    """The view with a failed worker's replacement, which can replay from then on; None if it takes too long.
+
+    Only after the first failure in a step: replacements that fail, too, would interrupt it again and again. Collective.
+    """
+    if not view.coming:
+        return None
+    own_row = [member.liveness.losses_after(member.step), round(1e6 * member.engine.patience_for_standby_s())]
+    losses, limits_us = zip(*gather_rows(member.world(), own_row), strict=True)
+    return wait_for_replacements(member, view, min(limits_us) / 1e6) if max(losses) <= 1 else None
+
+
 def make_room_if_chosen(client: "Client", *, is_last: bool, at_once: bool) -> None:
     """Leave the job if the main worker's node is gone, and its successor needs this worker's device.
 

@@ -1,7 +1,7 @@
 """How a new member of a loop gets the state.
 
-It replays steps that the others have done, see `replay`. Between two steps it gets the lines of the journal that it
-lacks, and the state when it has replayed all.
+It replays steps that the others have done, see `replay`. It gets most lines of the journal with its first view. Between
+two steps it gets those that it lacks, and the state when it has replayed all.
 """
 
 from collections.abc import Collection, Sequence
@@ -166,7 +166,7 @@ class Admission:
         self.ready_signals = {}
         self._expects_signals = fewest_lines < of_source.journal_lines
         if self._expects_signals:
-            self._pass_lines(fewest_lines)
+            self._pass_lines(fewest_lines, len(replay.journal))
         up_to_date = [peer for peer in self._new_members() if progress[peer].journal_lines == of_source.journal_lines]
         joining = [peer for peer in up_to_date if progress[peer].can_join]
         has_all_lines = replay.journal.position >= of_source.journal_lines
@@ -176,23 +176,31 @@ class Admission:
             compares_scripts = of_source.has_replayed or any(progress[peer].has_replayed for peer in joining)
             self._admit(joining, compares_scripts=compares_scripts, compares_data=of_source.has_job_begun)
 
-    def _pass_lines(self, first_line: int) -> None:
+    def _pass_lines(self, first_line: int, stop_line: int, *, is_resuming: bool = False) -> None:
         replay = self._loop.replay
-        own_excerpt = replay.journal.excerpt(first_line, len(replay.journal)) if self._workers.is_first else None
+        own_excerpt = replay.journal.excerpt(first_line, stop_line) if self._workers.is_first else None
         excerpt = states.broadcast(self._member.world(), own_excerpt, self._source())
         if not self._workers.has_state:
-            replay.receive(first_line, excerpt)
+            replay.receive(first_line, excerpt, is_resuming=is_resuming)
 
-    def share_inherited_lines(self) -> None:
-        """In a recovery: if the run is resuming, all members get the lines at once, and replay at the same time."""
+    def share_lines(self) -> None:
+        """In a recovery: new members get lines at once, and replay while the others go on, or resume.
+
+        They get none that the next inspection may let them skip.
+        """
         if not self._new_members():
             return
-        replay = self._loop.replay
-        has_lines = self._workers.is_first and replay.is_resuming and replay.has_inherited
-        own_excerpt = replay.journal.excerpt(0, len(replay.journal)) if has_lines else None
-        excerpt = states.broadcast(self._member.world(), own_excerpt, self._source())
-        if excerpt is not None and not self._workers.has_state:
-            replay.receive(0, excerpt, is_resuming=True)
+        loop = self._loop
+        replay = loop.replay
+        is_resuming = replay.is_resuming and replay.has_inherited
+        own_lines = len(replay.journal)
+        if self._workers.has_state and not is_resuming:
+            own_lines = loop.inspector.num_settled_lines if self._member.has_committed_step else 0
+        lines, resuming = zip(*gather_json(self._member.world(), [own_lines, is_resuming]), strict=True)
+        fewest_lines = min(lines[peer] for peer in self._new_members())
+        source = self._source()
+        if fewest_lines < lines[source]:
+            self._pass_lines(fewest_lines, lines[source], is_resuming=resuming[source])
 
     def _admit(self, joining: Sequence[int], *, compares_scripts: bool, compares_data: bool) -> None:
         """Give the state to new members that have replayed all steps."""

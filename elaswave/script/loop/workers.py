@@ -244,7 +244,7 @@ class ActiveWorkers:
         self.regroup(self.in_order(active, self.main_among(active, *mains)))
         if self.all_begin:
             self.loop_index = max(gather_json(member.world(), start_training(loop) if self.has_state else 0))
-        loop.admission.share_inherited_lines()
+        loop.admission.share_lines()
 
     def _continue_from_newest_agreement(self, reports: Mapping[str, Any]) -> None:
         """Batches that a member has computed before an agreement that others have passed are in the sums already."""

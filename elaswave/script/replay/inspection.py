@@ -94,6 +94,11 @@ class Inspector:
             self._budget = self._budget or Budget(began_s=self._clock.monotonic())
 
     @property
+    def num_settled_lines(self) -> int:
+        """The lines of the journal that no later inspection lets a replay skip, if it can't already."""
+        return len(self._loop.replay.journal) if self._last is None else self._last.line
+
+    @property
     def _can_inspect(self) -> bool:
         """Whether the script is asking for a step that is neither the first nor beyond the last one of its loop."""
         loop = self._loop

@@ -95,6 +95,8 @@ class Newcomer:
     def _stand_by(self, client: NodeClient) -> None:
         """Wait before the first step for a rank, and leave a fork that does the same; raises Dismissed."""
         _close_writers()
+        if self._loop.replay.is_recorded:
+            self._loop.replay.shortcuts.prepare()
         while True:
             if client.local_rank is None:
                 understudy.announce_copy()

@@ -30,6 +30,10 @@ class Shortcuts:
     def __init__(self) -> None:
         self._taken = ExitStack()
 
+    def prepare(self) -> None:
+        """Do the slow part of the first `begin` in advance."""
+        _Sleep.skip(_Sleep.is_skipped)
+
     def begin(self) -> None:
         self.end()
         _Sleep.skip(True)
