@@ -58,6 +58,16 @@ class Timeouts:
         return self.suspicion_s * 1.5
 
     @property
+    def failover_s(self) -> float:
+        """After this time of searching, the nodes of a running job have a primary."""
+        return 3 * self.takeover_s
+
+    @property
+    def minority_wait_s(self) -> float:
+        """How long a minority leaves the witness to a majority, which must notice the cut, fail over and take over."""
+        return self.failover_s + 2 * self.takeover_s
+
+    @property
     def claim_s(self) -> float:
         """How often the primary contacts seed addresses that are not in its roster."""
         return self.grace_s / 4

@@ -185,7 +185,8 @@ def take_rank(member: Member) -> None:
         facts = {**versions(member.device_kind), **facts}
         deadline = Deadline(patience_for_others_s(config))
         address = {**mesh.address, **entry.address_entries(member)}
-        client.join(address=address, config_digest=config_digest, versions=facts, deadline=deadline)
+        resumes = member.restart.follows_lost_state
+        client.join(address=address, config_digest=config_digest, versions=facts, deadline=deadline, resumes=resumes)
     else:
         mesh.timeout_s = config.elasticity.collective_timeout_s
     member.has_committed_step = has_begun(member.run_folder)  # perhaps while this worker waited as a spare

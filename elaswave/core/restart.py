@@ -66,6 +66,11 @@ class Restart:
         return self._folder is not None
 
     @property
+    def follows_lost_state(self) -> bool:
+        """Whether the job goes back to a checkpoint by itself after a failure that the snapshots don't cover."""
+        return self._member.config.checkpoint.resume == folders.AUTO and self._member.checkpoints.are_on
+
+    @property
     def checkpoint(self) -> str:
         """The one that the request names, which is of the script's first training; empty if there is none."""
         return self.request.checkpoint if self.request and not self._member.training_index else ""
@@ -96,7 +101,7 @@ class Restart:
         """Go back to the newest checkpoint if the job resumes by itself; otherwise raise the error."""
         member = self._member
         checkpoints = member.checkpoints
-        resumes = member.config.checkpoint.resume == folders.AUTO and checkpoints.are_on and not member.training_index
+        resumes = self.follows_lost_state and not member.training_index
         if not (resumes and self.is_possible and member.has_committed_step and member.view is not None):
             raise error
         self.follow_others()

@@ -194,7 +194,13 @@ class NodeClient(NodeClientCore):
             pass  # the next read reports the reason
 
     def join(
-        self, *, address: Mapping[str, object], config_digest: str, versions: Mapping[str, str], deadline: Deadline
+        self,
+        *,
+        address: Mapping[str, object],
+        config_digest: str,
+        versions: Mapping[str, str],
+        deadline: Deadline,
+        resumes: bool = False,
     ) -> View:
         """Offer this worker as a member; returns the first view that contains it. A spare waits without a deadline.
 
@@ -202,7 +208,9 @@ class NodeClient(NodeClientCore):
         configuration or versions differ from the job's, Dismissed when the job is finished, LaunchError when it has
         failed, and Fenced when the node declared this worker dead.
         """
-        self._send(msg.Join(address=dict(address), config_digest=config_digest, versions=dict(versions)))
+        self._send(
+            msg.Join(address=dict(address), config_digest=config_digest, versions=dict(versions), resumes=resumes)
+        )
         if is_spare():
             self._wait_activated()
             deadline = Deadline(deadline.timeout_s)

@@ -12,13 +12,13 @@ from elaswave.faults.hosts import Hosts, address
 SAY_HOST = "import os; print(os.stat('/proc/self/ns/net').st_ino)"
 
 
-def start(job: TrainJob, hosts: Hosts) -> dict[int, int]:
+def start(job: TrainJob, hosts: Hosts, *overrides: str) -> dict[int, int]:
     """An agent with one worker on every host; returns the pids of the workers, by host."""
     seeds = ",".join(f"{address(host)}:{job.port}" for host in range(3))
     options = [f"--rdzv-endpoint={seeds}", f"--rdzv-id={job.run_id}", "--nnodes=3:8", "--nproc-per-node=1"]
     options += ["--rdzv-backend=elaswave", "--max-restarts=100", "--monitor-interval=0.05"]
     for host in range(3):
-        job.start([TORCHRUN_THERE, hosts._path(host), "", "", *options, *job.command()])
+        job.start([TORCHRUN_THERE, hosts._path(host), "", "", *options, *job.command(*overrides)])
     pids = job.wait_size(3)
     job.wait_running(1, 3)
     return {host: job.workers_of(pids, host)[0] for host in range(3)}
@@ -46,6 +46,25 @@ def test_the_smaller_part_stops_and_the_larger_goes_on(job: TrainJob, hosts: Hos
     assert {pids[host] for host in others} < set(again.values())
     view = job.wait_members(list(again.values()), since)
     job.wait_running(view["epoch"], 3, since)
+    job.finish(unharmed, [0, 0, 0])
+
+
+@pytest.mark.slow
+def test_of_three_single_hosts_that_resume_by_themselves_one_goes_on(
+    job: TrainJob, hosts: Hosts, unharmed: dict[int, str]
+):
+    """All live, and race for the witness."""
+    pids = start(job, hosts, "--checkpoint.every_steps=4", "--checkpoint.resume=auto")
+    since = job.poll()
+    hosts.router.cut([[0], [1], [2]])
+    [winner] = job.wait_size(1, since).values()
+    job.wait_running(job.wait_members([winner], since)["epoch"], 1, since)
+    for pid in set(pids.values()) - {winner}:
+        job.wait_dead(pid)
+    assert len({event["node_id"] for event in job.events[since:] if event["kind"] == "view"}) == 1
+
+    hosts.router.heal([[0], [1], [2]])
+    assert winner in job.wait_size(3, since).values()
     job.finish(unharmed, [0, 0, 0])
 
 

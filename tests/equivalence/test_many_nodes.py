@@ -12,6 +12,7 @@ from support import warm
 from support.torchrun_job import ROOT, TrainJob
 from support.training import TINY, fault
 
+from elaswave.base.processes import children
 from elaswave.cli.report import facts
 from elaswave.faults.checker import check, digests, violations
 from elaswave.run.monitor.runs import read_history
@@ -95,6 +96,44 @@ def test_all_nodes_but_one_leave_together_and_later_fail_together(job: TrainJob,
     assert 0 < went_back["to"] <= went_back["step"] < went_back["to"] + 8
     job.finish(unharmed, [0, 0, 0, 0, *[-signal.SIGKILL] * 3])
     assert build_report(job.history()).failures == ()
+
+
+@slow
+@pytest.mark.parametrize("has_primary", [False, True])
+@pytest.mark.parametrize("engine", ["pipeline", "loop", "sharded"])
+def test_most_nodes_vanish_in_silence_and_return_later(job: TrainJob, engine: str, has_primary: bool):
+    """An own loop has its whole state on the node that is left; the others go back to their checkpoint."""
+    words = job.command() if engine == "pipeline" else [SCRIPT]
+    variables = {"STEPS": "400" if engine == "loop" else "150"} | ({"SHARDED": "1"} if engine == "sharded" else {})
+    command = [*words, *RESUMES, "--snapshot.copies=1"]
+    environment = {**variables, "SLOW_UNTIL": str(job.folder / "hurry")}
+    for _ in range(3):
+        job.torchrun(1, "3:8", command=command, environment=environment)
+    pids = job.wait_size(3)
+    job.wait("checkpoint")
+    primary = next(agent for agent in job.agents if agent.pid == job.wait("view")["pid"])
+    others = [agent for agent in job.agents if agent is not primary]
+    vanishing = [primary, others[0]] if has_primary else others
+    frozen = [pid for agent in vanishing for pid in (agent.pid, *children(agent.pid))]
+    [survivor] = set(pids.values()) - set(frozen)
+
+    since = job.poll()
+    for pid in frozen:
+        os.kill(pid, signal.SIGSTOP)
+    job.wait_running(job.wait_members([survivor], since)["epoch"], 1, since)
+    assert "most workers are unreachable" in job.output(job.agent_of(survivor))
+    assert any(event["kind"] == "went_back" for event in job.events) == (engine != "loop")
+
+    since = job.poll()
+    for pid in frozen:
+        os.kill(pid, signal.SIGCONT)
+    for pid in set(pids.values()) - {survivor}:
+        job.wait_dead(pid)
+    job.wait_running(job.wait_members(list(job.wait_size(3, since).values()), since)["epoch"], 3, since)
+    job.hurry()
+    assert [job.ended(agent) for agent in job.agents] == [0, 0, 0], job.story()
+    assert digests(job.run_folder) == digests_alone(job.folder / "alone", *words, **variables)
+    assert violations(check(job.run_folder, over=False)) == []
 
 
 @slow

@@ -1,4 +1,7 @@
-"""A job that is cut in two: the larger part goes on within a bound, the smaller part never does, and ends."""
+"""A job that is cut in two: one part goes on within a bound, and the other ends.
+
+That is the larger part; in a job that resumes by itself, the smaller one if the larger doesn't take the witness.
+"""
 
 import pytest
 from support.simulation.scenario import Fault, Kind, Scenario, draw, shrink
@@ -24,17 +27,17 @@ def job(seed: int, hosts: tuple[int, ...], faults: tuple[Fault, ...] = (), **opt
     return Scenario(seed=seed, hosts=hosts, faults=faults, **{**fixed, **options})
 
 
-def cut_in_two(world: World, side: int, kind: Kind = Kind.CUT) -> tuple[list, list]:
+def cut_in_two(world: World, side: int, kind: Kind = Kind.CUT, lasts_s: float = 100.0) -> tuple[list, list]:
     """Form, cut the hosts in `side` (as bits) off from the others; returns the workers of both."""
     for host in world.scenario.hosts:
         world.add_node(host)
     world.let_pass(10.0, lambda: world.checker.committed_max > 2)
-    inside = {f"h{host}" for host in range(8) if side >> host & 1}
+    inside = {f"h{host}" for host in range(10) if side >> host & 1}
     parts = ([], [])
     for worker in world.workers.values():
         parts[worker.node.host not in inside].append(worker)
     world.restarts = False
-    world.inflict(Fault(kind=kind, gap_s=0.0, which=side, lasts_s=100.0))
+    world.inflict(Fault(kind=kind, gap_s=0.0, which=side, lasts_s=lasts_s))
     return parts
 
 
@@ -61,6 +64,53 @@ def test_of_two_halves_one_goes_on_with_a_witness_and_none_without(storage):
         going_on = [all(not worker.dead and worker.step > before + 1 for worker in part) for part in parts]
         assert sum(going_on) == storage, world.describe()
         assert sum(all(worker.dead for worker in part) for part in parts) == 2 - storage
+
+
+def goes_on(world: World, part: list, since_step: int) -> bool:
+    return all(not worker.dead and worker.step > since_step + 1 for worker in part)
+
+
+@pytest.mark.parametrize("kind", [Kind.FREEZE, Kind.CUT_FROM_ALL])
+@pytest.mark.parametrize(("hosts", "side"), [(3, 0b011), (3, 0b110), (5, 0b01011), (10, 0b0111111011)])
+def test_a_minority_that_resumes_goes_on_if_the_others_vanish(hosts, side, kind):
+    world = World(job(side, tuple(range(hosts)), shared_storage=True, resumes=True))
+    majority, minority = cut_in_two(world, side, kind, lasts_s=25.0)
+    before = world.checker.committed_max
+    world.let_pass(24.0, lambda: goes_on(world, minority, before))
+    assert goes_on(world, minority, before), world.describe()
+    world.let_pass(35.0, lambda: all(worker.dead for worker in majority))
+    assert all(worker.dead and worker.step <= before + 1 for worker in majority), world.describe()
+    assert goes_on(world, minority, before), world.describe()
+
+
+@pytest.mark.parametrize("side", [0b00011, 0b11000])
+def test_a_living_majority_takes_the_witness_first(side):
+    world = World(job(side, tuple(range(5)), shared_storage=True, resumes=True))
+    minority, majority = cut_in_two(world, side)
+    before = world.checker.committed_max
+    world.let_pass(GO_ON_S)
+    assert goes_on(world, majority, before), world.describe()
+    world.let_pass(TIMEOUTS.minority_wait_s)
+    assert all(worker.dead and worker.step <= before + 1 for worker in minority), world.describe()
+
+
+def test_a_majority_that_returns_while_the_minority_waits_loses_nothing():
+    world = World(job(1, (0, 1, 2), shared_storage=True, resumes=True))
+    parts = cut_in_two(world, 0b110, Kind.FREEZE, lasts_s=TIMEOUTS.minority_wait_s / 2)
+    before = world.checker.committed_max
+    world.let_pass(TIMEOUTS.minority_wait_s + 2.0)
+    assert all(goes_on(world, part, before) for part in parts), world.describe()
+
+
+@pytest.mark.parametrize("unshared", [0, 1])
+@pytest.mark.parametrize("side", [0b001, 0b110])
+def test_if_a_node_has_other_storage_only_a_majority_goes_on(unshared, side):
+    world = World(job(1, (0, 1, 2), shared_storage=True, resumes=True, unshared=(unshared,)))
+    _, others = cut_in_two(world, side, Kind.FREEZE)
+    before = world.checker.committed_max
+    world.let_pass(GO_ON_S)
+    assert goes_on(world, others, before) == (len(others) == 2), world.describe()
+    assert len(others) == 2 or "all nodes share" in str(others[0].error)
 
 
 def test_a_cut_that_heals_before_a_lease_runs_out_costs_nobody():

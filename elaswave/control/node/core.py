@@ -69,6 +69,7 @@ class NodeCore:
     is_told_to_stop: bool = False  # by a node that stops the whole job
     _primary_address: msg.Address | None = None
     _primary_heard_at: float = 0.0
+    _lacks_witness: bool | None = None  # None until that matters
     _next_heartbeat_at: float = 0.0
     _ticked_at: float = 0.0
     _watched_nodes: set[str] = field(default_factory=set)
@@ -133,10 +134,13 @@ class NodeCore:
         reachable = self.coordinator is not None or self._primary_address is not None
         if self.workers.report_is_due and reachable and self.error is None:
             self.workers.report_is_due = False
-            self._to_primary(now, self.workers.report())
+            self._to_primary(now, self._report())
             self._pass_on_worker_actions(now)
         if self.error is None and not self.finished:
             self._search_for_primary(now)
+
+    def _report(self) -> msg.Report:
+        return replace(self.workers.report(), lacks_witness=bool(self._lacks_witness))
 
     def _pass_on_worker_actions(self, now: float) -> None:
         while self.workers.actions:
@@ -194,7 +198,7 @@ class NodeCore:
         return msg.NodeHello(
             version=msg.VERSION,
             node=self.entry,
-            report=self.workers.report(),
+            report=self._report(),
             roster=self.failover.roster,
             view=self.view,
             max_nodes=self.limits.terms.max_nodes,
@@ -255,6 +259,9 @@ class NodeCore:
                     self.failover.found_primary()
             case msg.Roster():
                 self.failover.roster = message
+                if message.witness_decides and self._lacks_witness is None and self.coordinator is None:
+                    self._lacks_witness = self.witness(f"{message.lineage}-{self.entry.node_id}") is None
+                    self.workers.report_is_due |= self._lacks_witness
                 for entry in message.nodes:
                     same_host = entry.host_id == self.entry.host_id and entry.node_id != self.entry.node_id
                     if same_host and entry.pid and entry.node_id not in self._watched_nodes:
@@ -312,7 +319,7 @@ class NodeCore:
                     ]
                 case primary.Drop(node_id):
                     self._close_peers(node_id)
-                case primary.Published() | primary.RecordEvent():
+                case primary.Published() | primary.RecordEvent() | primary.Warn():
                     self.actions.append(action)
         self._pass_on_worker_actions(now)
 

@@ -64,6 +64,7 @@ class Failover:
     _tried: set[msg.Address] = field(default_factory=set)
     _must_defer: bool = False  # a node that takes precedence over this one has answered in this round
     _in_round: bool = False
+    _rounds: int = 0  # of this search
     _retry_at: float = 0.0
     _retry_s: float = RETRY_MIN_S
     _claimed_address: msg.Address | None = None
@@ -89,6 +90,7 @@ class Failover:
             self._retry_at = now
             self._retry_s = RETRY_MIN_S
             self._in_round = False
+            self._rounds = 0
 
     def resumed(self, now: float, duration_s: float) -> None:
         """This process was suspended for `duration_s`: that time doesn't count as searching."""
@@ -134,6 +136,7 @@ class Failover:
             if now < self._retry_at:
                 return None
             self._in_round = True
+            self._rounds += 1
             self._must_defer = False
             self._tried = set()
             self._job_may_run = False
@@ -191,9 +194,10 @@ class Failover:
         return None
 
     def _reason_to_give_up(self, now: float) -> ElasWaveError | None:
-        failover_s = 3 * self.timeouts.takeover_s  # by then the nodes of a running job have a primary
+        failover_s = self.timeouts.failover_s
         if self._roster_entries():
-            is_late = now - self._searching_since >= failover_s
+            # Many silent nodes make a round long. Whoever has answered in the first one may be the primary by now.
+            is_late = now - self._searching_since >= failover_s and self._rounds > 1
             return Fenced(f"no primary answered within {failover_s:g} s{self._problem_list}") if is_late else None
         if self.former_peers and now - self._job_may_run_at >= failover_s:
             return LaunchError(

@@ -17,13 +17,6 @@ class SaveStacks:
     text: str
 
 
-@dataclass(frozen=True, slots=True)
-class Warn:
-    """A line for the terminal and for the run's events."""
-
-    message: str
-
-
 @dataclass(slots=True)
 class Waiters:
     """The workers that have reported to be blocked by one worker, with the time of their last report."""

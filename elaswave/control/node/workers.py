@@ -5,9 +5,9 @@ from dataclasses import dataclass, field, replace
 
 from elaswave.base.topology import View
 from elaswave.control.detector import Evidence, Timeouts, examine_worker
-from elaswave.control.node.hangs import SaveStacks, Warn, describe_hang
+from elaswave.control.node.hangs import SaveStacks, describe_hang
 from elaswave.control.node.worker import Worker
-from elaswave.control.primary.membership import RecordEvent, lowest_free
+from elaswave.control.primary.membership import RecordEvent, Warn, lowest_free
 from elaswave.control.protocol import messages as msg
 from elaswave.run.event_fields import Death, SilenceFields, Spare
 

@@ -24,6 +24,7 @@ class Timers:
     timeouts: Timeouts
     lacks_workers_since: float | None  # since when the job has had too few workers to run
     takeover_until: float | None = None  # for the known nodes to reconnect after a failover
+    minority_until: float | None = None  # for a majority to take the witness, if there is one
     # for further changes to share a view with a loss, or with any other change
     loss_due: float | None = None
     join_due: float | None = None
@@ -47,6 +48,8 @@ class Timers:
     def resumed(self, now: float) -> None:
         if self.takeover_until is not None:
             self.takeover_until = now + self.timeouts.takeover_s
+        if self.minority_until is not None:
+            self.minority_until = now + self.timeouts.minority_wait_s
 
     def is_taking_over(self, now: float, *, awaited: bool) -> bool:
         """Whether to wait for nodes; ends once all have reconnected or are known to be dead (`awaited` is False)."""
@@ -63,13 +66,22 @@ class Timers:
             self.loss_due = now + self.timeouts.heartbeat_s / 2
         elif self.loss_due is None:
             self.loss_due = now + self.timeouts.loss_coalesce_s
+        if not membership.is_eligible_minority(changes):
+            self.minority_until = None
+        elif self.minority_until is None:
+            self.minority_until = now + self.timeouts.minority_wait_s
         if not changes.any:
             self.join_due = None
         elif self.join_due is None:
             self.join_due = now + self.timeouts.join_coalesce_s
-        return replace(state, loss_due=self.loss_due or 0.0, join_due=self.join_due or 0.0)
+        return replace(state, loss_due=self._earliest_loss, join_due=self.join_due or 0.0)
+
+    @property
+    def _earliest_loss(self) -> float:
+        return max(self.loss_due or 0.0, self.minority_until or 0.0)
 
     def published(self, now: float, view: View) -> None:
+        self.minority_until = None
         self.loss_due = None
         self.join_due = None
         self._set_lacking_since((self.lacks_workers_since or now) if view.paused else None)
@@ -91,7 +103,7 @@ class Timers:
     def next_deadline(self) -> float | None:
         if self.takeover_until is not None:
             return self.takeover_until
-        return self.join_due if self.loss_due is None else self.loss_due
+        return self.join_due if self.loss_due is None else self._earliest_loss
 
     def __bool__(self) -> bool:
         times = (self.takeover_until, self.loss_due, self.join_due, self.lacks_workers_since)
@@ -276,6 +288,7 @@ class Coordinator:
         dead_but_connected = self._registry.forget_dead(nodes_of(newest))
         actions += [membership.Drop(node_id) for node_id in dead_but_connected]  # they may rejoin as new nodes
         if newest is not None:
+            self._check_witness_is_shared()
             actions += self._registry.distribute_roster(self._roster(), newest)
             actions += self._registry.catch_up(newest)
             actions += self._admission.turn_away(newest, self._registry.workers(of_connected=True))
@@ -287,7 +300,26 @@ class Coordinator:
         state = self._complaints.with_unreachable(now, state)
         state, quarantine_events = self._quarantine.with_waiting(now, state)
         actions += quarantine_events
-        return self._timers.with_due_times(now, state, may_lose_more_nodes=self._registry.may_lose_more_nodes(now))
+        was_minority = self._timers.minority_until is not None
+        state = self._timers.with_due_times(now, state, may_lose_more_nodes=self._registry.may_lose_more_nodes(now))
+        if self._timers.minority_until is not None and not was_minority:
+            message = (
+                f"most workers are unreachable; the others continue in {self.timeouts.minority_wait_s:g} s, unless "
+                "those are alive, and take the witness file first"
+            )
+            actions.append(membership.Warn(message))
+        return state
+
+    def _take_witness(self) -> bool | None:
+        roster = self.replicated.roster
+        return self.witness(f"{roster.lineage}-{roster.claims + 1}")
+
+    def _check_witness_is_shared(self) -> None:
+        """If some node lacks it, majorities decide again. The witness is taken from all who don't learn of that."""
+        roster = self.replicated.roster
+        is_lacking = any(node.report.lacks_witness for node in self._registry.nodes.values())
+        if roster.witness_decides and is_lacking and self._timers.loss_due is None and self._take_witness():
+            self.replicated.roster = replace(roster, witness_decides=False, claims=roster.claims + 1)
 
     def _publish(self, now: float, state: MembershipState, view: View, actions: list[Action]) -> bool:
         previous = state.view
@@ -295,10 +327,10 @@ class Coordinator:
         took_witness = False
         if previous is None:
             # shows after a partition whether both sides see the same storage
-            self.witness(f"{replicated.roster.lineage}-0")
+            has_witness = self.witness(f"{replicated.roster.lineage}-0") is True
+            replicated.roster = replace(replicated.roster, witness_decides=has_witness and membership.all_resume(state))
         else:
-            witness = f"{replicated.roster.lineage}-{replicated.roster.claims + 1}"
-            refusal, took_witness = membership.decide_split(membership.changes_in(state), lambda: self.witness(witness))
+            refusal, took_witness = membership.decide_split(membership.changes_in(state), self._take_witness)
             if refusal:
                 self._end(msg.Turn.FENCED, refusal, actions)  # this side, as the other one may continue
                 return False
@@ -310,7 +342,9 @@ class Coordinator:
         self._failures.published(view)
         follows = 0 if previous is None else previous.epoch
         actions.append(membership.Published(view, follows))  # recorded before any node acts on it
-        actions += self._registry.distribute_roster(self._roster(), view)
+        members = () if previous is None else previous.members
+        evicted_nodes = {member.node_id for member in members if member.worker_id in state.evicted}
+        actions += self._registry.distribute_roster(self._roster(), view, evicted_nodes)
         actions += self._registry.catch_up(view, previous)
         self._registry.record_seen_epoch(self.node_id, view.epoch)
         return True

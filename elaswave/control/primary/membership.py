@@ -45,6 +45,7 @@ class MembershipState:
     # ids of workers that also count for the quorum, until enough of them have seen the newest view; empty: its members
     # alone decide
     electorate: frozenset[str] = frozenset()
+    witness_decides: bool = False  # see `decide_split`
 
 
 class Status(StrEnum):
@@ -67,6 +68,9 @@ class Changes:
     unreachable: frozenset[str] = frozenset()  # members that must reconnect
     addresses: Mapping[str, Mapping[str, object]] = field(default_factory=dict)  # new ones of members, by worker id
     has_news_of_main: bool = False  # it has become known, or so has that its successor doesn't come
+    witness_decides: bool = False  # see `decide_split`
+    # members are evicted, or the primary is new: though all are reachable, some node may live on with another view
+    may_diverge: bool = False
 
     @property
     def lost(self) -> bool:
@@ -88,8 +92,15 @@ def changes_in(state: MembershipState) -> Changes:
         return Changes(statuses={}, joiners=())
     statuses = {member.worker_id: status_of(member, state) for member in view.members}
     electors = {worker_id: statuses.get(worker_id, Status.UNKNOWN) for worker_id in state.electorate}
+    of_members = Changes(
+        statuses=statuses,
+        joiners=(),
+        electors=electors,
+        witness_decides=state.witness_decides,
+        may_diverge=bool(state.evicted) or state.term != view.term,
+    )
     if view.finished or Status.FINISHED in statuses.values():
-        return Changes(statuses=statuses, joiners=(), electors=electors)
+        return of_members
     joiners = tuple(
         (node, worker)
         for node, worker in _ready_workers(state)
@@ -97,10 +108,9 @@ def changes_in(state: MembershipState) -> Changes:
     )
     unreachable = frozenset(worker_id for worker_id in state.unreachable if statuses.get(worker_id) is Status.ALIVE)
     addresses = _new_addresses(view, state)
-    return Changes(
-        statuses=statuses,
+    return replace(
+        of_members,
         joiners=joiners,
-        electors=electors,
         unreachable=unreachable,
         addresses=addresses,
         has_news_of_main=_succession(state, view.members) != (view.main, view.successor),
@@ -196,6 +206,13 @@ class Published:
     follows: int
 
 
+@dataclass(frozen=True, slots=True)
+class Warn:
+    """A line for the terminal and for the run's events."""
+
+    message: str
+
+
 class RecordEvent:
     """Record an event; takes what `Recorder.emit` takes."""
 
@@ -206,7 +223,7 @@ class RecordEvent:
         self.fields: Mapping[str, Any] = fields
 
 
-Event = Published | RecordEvent
+Event = Published | RecordEvent | Warn
 Action = Send | Drop | Event
 
 
@@ -447,27 +464,50 @@ def seen_by_most(electorate: frozenset[str], seen: Collection[str]) -> bool:
     return 2 * len(electorate & set(seen)) > len(electorate)
 
 
+def all_resume(state: MembershipState) -> bool:
+    return all(worker.join.resumes for _, worker in _ready_workers(state))
+
+
+def is_eligible_minority(changes: Changes) -> bool:
+    """Whether this side has no quorum, but may continue if it takes the witness.
+
+    It needs a member of every view that the others may have: they can't commit a step with it, nor drop it without the
+    same witness.
+    """
+    is_needed_by_others = Status.ALIVE in (changes.electors or changes.statuses).values()
+    return changes.witness_decides and is_needed_by_others and quorum(changes) is Quorum.STOP
+
+
 def decide_split(changes: Changes, take_witness: Callable[[], bool | None]) -> tuple[str, bool]:
     """Prevent split brain: only one side of a network partition may continue.
 
     A majority takes the witness, too, where there is one: the other side may count the members of an older view.
+    Where the witness decides, in a job that resumes by itself and whose nodes share its storage, a minority may
+    continue, too, as the others may have vanished. So there no side continues without the witness, however large.
+
     Returns why this side may not, empty if it may, and whether it has taken the witness. `take_witness` returns True:
     taken now, False: the other side has it, None: there is no witness.
     """
     alive = changes.count(Status.ALIVE)
     unknown = changes.count(Status.UNKNOWN)
-    if not unknown:
+    if not unknown and not (changes.witness_decides and changes.may_diverge):
         return "", False
-    verdict = quorum(changes)
-    if verdict is Quorum.STOP:
+    verdict = quorum(changes) if unknown else Quorum.GO
+    if verdict is Quorum.STOP and not is_eligible_minority(changes):
         why = f"it reaches {alive} workers, and {unknown} unreachable ones may continue without it"
         if alive > unknown:
             why = "too few members of the previous view are reachable, and the others may not know the newest view and "
             why += "continue without this side"
+        if not changes.witness_decides:
+            why += (
+                ". A minority continues with checkpoints and checkpoint.resume=auto, if all nodes share the run folder"
+            )
         return f"this side has no quorum: {why}", False
     took_witness = take_witness()
     if took_witness is False:
         return "the unreachable workers have taken the witness file and continue without this side", False
+    if took_witness is None and changes.witness_decides:
+        return "the witness file can't be created in the folder of runs, and unreachable workers may have it", False
     if took_witness is None and verdict is Quorum.WITNESS:
         why = f"only half of the workers ({alive}) are reachable and there is no witness file to decide"
         return f"{why}; put the run folder on storage that all nodes share, or use an odd number of nodes", False

@@ -166,11 +166,11 @@ class NodeRegistry:
         node.sent_epoch = view.epoch
         return [Send(node.entry.node_id, news)]
 
-    def distribute_roster(self, roster: msg.Roster, view: View) -> list[Send]:
+    def distribute_roster(self, roster: msg.Roster, view: View, evicted_nodes: Collection[str] = ()) -> list[Send]:
         if roster == self._sent_roster:
             return []
         self._sent_roster = roster
-        member_nodes = nodes_of(view)
+        member_nodes = nodes_of(view).difference(evicted_nodes)
         return [send for _, node in self.connected() for send in self._send_roster(node, member_nodes, roster, view)]
 
     def greet(self, node_id: str, view: View | None) -> list[Send]:
@@ -181,7 +181,7 @@ class NodeRegistry:
     def _send_roster(
         self, node: KnownNode, member_nodes: Collection[str], roster: msg.Roster, view: View
     ) -> list[Send]:
-        """The roster; a node that has an older view, and no members in this one, gets this view first.
+        """The roster; a node that has an older view, and is not among `member_nodes`, gets this view first.
 
         With its older view and this roster, it would count the witness taken against it as its own, and take the next
         one. New nodes need the roster first: a node must not have a view without knowing the lineage of its job.
@@ -211,8 +211,8 @@ class ReplicatedState:
 
     def follow(self, roster: msg.Roster) -> None:
         term = max(self.roster.term, roster.term + 1)
-        claims = max(self.roster.claims, roster.claims)
-        self.roster = replace(roster, term=term, claims=claims)
+        newer = max(roster, self.roster, key=lambda known: known.claims)
+        self.roster = replace(roster, term=term, claims=newer.claims, witness_decides=newer.witness_decides)
 
     def start_from(self, view: View, node_index: int) -> bool:
         """Continue from this view; false if it isn't newer than the known one. `node_index`: of the primary."""
@@ -234,11 +234,13 @@ class ReplicatedState:
             next_epoch=self.last_epoch + 1,
             term=self.roster.term,
             electorate=self.roster.electorate,
+            witness_decides=self.roster.witness_decides,
         )
 
     def record_view(self, state: MembershipState, view: View, *, took_witness: bool) -> None:
         if self.view is not None:
-            electorate = frozenset() if took_witness else membership.electorate_after(state, view)
+            is_decided = took_witness and membership.changes_in(state).count(membership.Status.UNKNOWN)
+            electorate = frozenset() if is_decided else membership.electorate_after(state, view)
             staying = [member for member in self.view.members if view.rank_of(member.worker_id) == member.rank]
             taken_ranks = set(view.ranks())
             all_vacancies = membership.vacancies_after(state, staying)

@@ -17,7 +17,7 @@ from elaswave.base.topology import View, ViewMember
 from elaswave.control.protocol.codec import from_json, to_json
 from elaswave.errors import Dismissed, ElasWaveError, Fenced, LaunchError, ProtocolError, RefusedError
 
-VERSION = 9  # both ends of a connection must have the same version
+VERSION = 10  # both ends of a connection must have the same version
 NO_EPOCH = -1  # stands for the epoch of a view where there is none, or none is known
 
 _ID = re.compile(r"[0-9a-f]{12}")
@@ -141,6 +141,7 @@ class Join(Message):
     address: Mapping[str, object] = field(default_factory=dict)
     config_digest: str = ""
     versions: Mapping[str, str] = field(default_factory=dict)
+    resumes: bool = False  # it goes back to a checkpoint by itself if the state is lost, so any workers can continue
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -167,6 +168,7 @@ class Report(Message):
     coming: int = 0  # how many processes live that are not ready yet, and may load data or a model for long
     main: str = ""  # the last local worker that has sent `IsMain`, also if it has ended
     no_successor_for: str = ""  # a main worker whose successor this node will not start
+    lacks_witness: bool = False  # the node can't create witness files where the job has formed
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -207,6 +209,7 @@ class Roster(Message):
     primary: str = ""  # node id of the sender
     nodes: tuple[NodeEntry, ...] = ()  # in the order in which they take over
     claims: int = 0  # how many witness files this job has taken
+    witness_decides: bool = False  # see `primary.membership.decide_split`; once it is false, it stays so
     vacancies: tuple[Vacancy, ...] = ()  # ranks that wait for a replacement
     term: int = 0  # how often the primary has changed
     # workers that also count for the quorum after a partition, see `primary.membership.MembershipState`

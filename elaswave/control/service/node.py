@@ -18,9 +18,9 @@ from elaswave.base.topology import View
 from elaswave.control.detector import Evidence, Timeouts
 from elaswave.control.node.core import Action, CloseLink, ClosePeer, NodeCore, ToPeer, ToPrimary, WatchNode
 from elaswave.control.node.failover import Dial, Failover
-from elaswave.control.node.hangs import SaveStacks, Warn
+from elaswave.control.node.hangs import SaveStacks
 from elaswave.control.node.workers import Kill, NodeWorkers, ToWorker
-from elaswave.control.primary.membership import JobLimits, Published, RecordEvent
+from elaswave.control.primary.membership import JobLimits, Published, RecordEvent, Warn
 from elaswave.control.protocol.messages import NODES_MAX, Failed, Fate, Join, NodeEntry, Terms, WorkerRecord
 from elaswave.control.protocol.tls import Tls
 from elaswave.control.service import reactor, tcp

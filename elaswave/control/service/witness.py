@@ -1,7 +1,8 @@
-"""The witness file, which decides which half of a job goes on after a network partition."""
+"""The witness file, which decides which side of a job goes on after a network partition."""
 
 import os
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 WITNESS_FOLDER = "witness"
@@ -14,7 +15,7 @@ def file_witness(run_folder: Path | None, owner: str) -> Callable[[str], bool | 
     shared storage. Creating a file exclusively is atomic on local file systems and on NFS from version 3 on.
 
     Names are LINEAGE-NUMBER. Number 0 is created when the job forms; a node that doesn't see it has other storage, and
-    no witness.
+    no witness. A node finds that out by taking LINEAGE-NODE_ID, for which no other competes.
     """
 
     def take(name: str) -> bool | None:
@@ -31,7 +32,7 @@ def file_witness(run_folder: Path | None, owner: str) -> Callable[[str], bool | 
             return False
         except OSError:
             return None
-        with os.fdopen(descriptor, "w") as file:
+        with suppress(OSError), os.fdopen(descriptor, "w") as file:  # the name counts, also on a full disk
             file.write(owner + "\n")
         return True
 

@@ -14,6 +14,7 @@ from elaswave.run.monitor.history import History, Membership, RecordedFault
 
 HEALTHY_STEPS = 50  # number of steps before a fault whose median is the time of a healthy step
 NOTICED_LEASES = 3  # a silent node is left out within this many leases, also if it has led the job
+MINORITY_LEASES = 7.5  # a minority waits this much longer before it continues
 _NEVER = float("inf")
 Commits = Mapping[str, Sequence[Commit]]  # by worker
 Phases = Mapping[str, Sequence[Span]]  # by worker
@@ -279,7 +280,8 @@ def _silence_start_t(history: History, workers: set[str]) -> float | None:
         if workers & (before.worker_ids() - view.worker_ids()) and CUT_OFF in view.reason:
             lease_s = history.setting("elasticity", "suspicion_s") or Elasticity().suspicion_s
             committed_t = [commit.t for commit in history.commits if commit.t < view.t]
-            return max([view.t - NOTICED_LEASES * lease_s, *committed_t])
+            is_minority = 2 * len(before.worker_ids() & view.worker_ids()) < len(before.members)
+            return max([view.t - (NOTICED_LEASES + MINORITY_LEASES * is_minority) * lease_s, *committed_t])
     return None
 
 

@@ -470,7 +470,8 @@ def is_milestone(step: int, newest: int, every_steps: int, count: int) -> bool:
 def prune(written: Path, keep: int, stays: Callable[[int, int], bool] = lambda step, newest: False) -> None:
     """Delete all but the newest `keep` checkpoints, those of other runs first; and older unfinished ones.
 
-    `stays`: spares further ones of the same run.
+    `stays`: spares further ones of the same run. Its later ones always stay: the writer may have been suspended, while
+    the job has continued without it.
     """
     parent = written.parent
     runs, incomplete = _runs_by_checkpoint(parent)
@@ -478,7 +479,7 @@ def prune(written: Path, keep: int, stays: Callable[[int, int], bool] = lambda s
     steps = sorted(runs, key=lambda path: (runs[path] == run, path.name == written.name))
     newest = step_of(written)
     for old in steps[:-keep]:
-        if runs[old] != run or not stays(step_of(old), newest):
+        if runs[old] != run or not (step_of(old) > newest or stays(step_of(old), newest)):
             remove(old)
     if is_remote(parent):
         for path in incomplete:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from support.simulation.requests import WaitControl
@@ -48,11 +47,9 @@ class SimAgent:
     def fileno(self) -> None:
         """The node is heard in every wait, see `SimWorker`."""
 
-    def join(
-        self, *, address: Mapping[str, Any], config_digest: str, versions: Mapping[str, str], deadline: Deadline
-    ) -> View:
+    def join(self, *, deadline: Deadline, **offer: Any) -> View:
         """As `Agent.join`."""
-        self._worker.say(Join(address=dict(address), config_digest=config_digest, versions=dict(versions)))
+        self._worker.say(Join(**offer))
         if self._worker.spare:
             self._worker.wait(WaitControl(lambda: self.core.local_rank is not None, "be needed", None))
         self._worker.wait(

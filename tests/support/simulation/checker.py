@@ -113,6 +113,10 @@ class Checker:
         if version < self.committed_max - 1 and not gone_on:  # else it hears late what all said before they went on
             raise Violation(f"step {self.committed_max} was committed, view {view.epoch} begins from {version}")
 
+    def saved_step(self, worker: Any) -> int | None:
+        """As if every step had a checkpoint; None for another life of the job, which doesn't go back to these."""
+        return self.committed_max if worker.node.life in self._lives_with_commits else None
+
     def _check_branch(self, life: str, epoch: int) -> None:
         """Views in which members have gone on are links of one chain."""
         for other in [known for its_life, known in self._restored if its_life == life]:

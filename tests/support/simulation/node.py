@@ -98,7 +98,7 @@ class SimNode(Process):
                 timeouts=world.timeouts,
             ),
             lineage=world.new_id(),
-            witness=world.witness,
+            witness=lambda name: world.witness(host, name),
         )
         self._tick_s = world.timeouts.heartbeat_s / TICKS_PER_HEARTBEAT / drift
         self._dial_timeout_s = max(0.5, world.timeouts.suspicion_s / 2)

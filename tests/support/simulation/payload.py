@@ -58,9 +58,11 @@ class Marker:
 
 
 @cache
-def config_of(steps: int, wait_for_workers_s: float) -> Config:
+def config_of(steps: int, wait_for_workers_s: float, *, resumes: bool) -> Config:
     """Settings of a job."""
-    return from_mapping({"training": {"steps": steps}, "elasticity": {"wait_for_workers_s": wait_for_workers_s}})
+    checkpoint = {"every_steps": 1, "resume": "auto", "folder": "simulated"} if resumes else {}
+    elasticity = {"wait_for_workers_s": wait_for_workers_s}
+    return from_mapping({"training": {"steps": steps}, "elasticity": elasticity, "checkpoint": checkpoint})
 
 
 def member_of(worker: SimWorker) -> Member:
@@ -68,7 +70,7 @@ def member_of(worker: SimWorker) -> Member:
     world: Any = worker.world
     agent: Any = worker.agent
     mesh: Any = worker.mesh
-    config = config_of(world.steps, world.timeouts.wait_for_workers_s)
+    config = config_of(world.steps, world.timeouts.wait_for_workers_s, resumes=world.scenario.resumes)
     member = Member(config, agent, mesh, Recorder(clock=Clock(worker)))
     marker: Any = Marker(world)
     member.run_folder, member.identity = marker, {}
@@ -208,6 +210,7 @@ class Arithmetic(Engine):
             member.has_committed_step,
             number,
             member.step,
+            worker.world.checker.saved_step(worker) if worker.world.scenario.resumes else None,
         )
         rows = self._tell("survey", row)
         assert len({row[2] for row in rows.values()}) == 1, "members disagree about the number of the new layout"
@@ -215,10 +218,11 @@ class Arithmetic(Engine):
             member.has_committed_step or any(row[1] for row in rows.values()) or worker.world.began
         )
         decision = choose({peer: row[0] for peer, row in rows.items()})
-        if not isinstance(decision, RestorePlan) and member.has_committed_step:
+        saved_steps = [row[4] for row in rows.values() if row[4] is not None]
+        if not isinstance(decision, RestorePlan) and member.has_committed_step and not saved_steps:
             self._tell("lost")
             raise Unrecoverable(f"shards {decision.shards} of step {decision.version} are gone")
-        version = decision.version if isinstance(decision, RestorePlan) else 0
+        version = decision.version if isinstance(decision, RestorePlan) else max(saved_steps, default=0)
         self._tell("truth", version)
         self._tell("weights")
         domains = tuple(member.node_id for member in view.members)
@@ -236,8 +240,8 @@ class Arithmetic(Engine):
         state.held, state.pending, state.sources = new, True, sources
         member.set_step(version)
         if not isinstance(decision, RestorePlan):
-            new.own = [0]
-            self._ship_copies(0)
+            new.own = [version]
+            self._ship_copies(version)
         return {}
 
     def _migrate(self, decision: RestorePlan, new: Held) -> list[str]:

@@ -18,12 +18,23 @@ class Kind(StrEnum):
     CUT = "cut"
     CUT_ONE_WAY = "cut one way"
     RESET = "reset"
+    FREEZE = "freeze hosts"
+    CUT_FROM_ALL = "cut, also from the storage"
 
 
 SURVIVABLE = (Kind.KILL_WORKER, Kind.STOP_WORKER, Kind.RESET, Kind.KILL_WORKER, Kind.ADD_NODE)
-WILD = (*Kind, Kind.KILL_WORKER, Kind.KILL_NODE, Kind.CUT, Kind.STOP_NODE, Kind.ADD_NODE)
+OF_HOSTS = (Kind.FREEZE, Kind.CUT_FROM_ALL)
+WILD = (
+    *(kind for kind in Kind if kind not in OF_HOSTS),
+    Kind.KILL_WORKER,
+    Kind.KILL_NODE,
+    Kind.CUT,
+    Kind.STOP_NODE,
+    Kind.ADD_NODE,
+)
 GAPS_S = (0.0, 0.003, 0.02, 0.1, 0.4, 1.0, 2.5)
 LASTS_S = (0.05, 0.3, 0.8, 1.6, 3.0, 6.0)
+LONG_S = (7.0, 9.0, 10.5, 12.0, 20.0)  # around the time after which a minority takes the witness
 CALM_S = 6.0
 
 
@@ -58,6 +69,8 @@ class Scenario:
         skewed: clocks differ, and do not run at the same pace.
         lossy: share of packets between hosts that are lost.
         twice: share of messages between nodes that arrive twice.
+        resumes: the job goes back to a checkpoint by itself.
+        unshared: hosts that have storage of their own, though the others share theirs.
     """
 
     seed: int
@@ -75,13 +88,16 @@ class Scenario:
     faults: tuple[Fault, ...]
     lossy: float = 0.0
     twice: float = 0.0
+    resumes: bool = False
+    unshared: tuple[int, ...] = ()
 
     def __str__(self) -> str:
         shape = (
             f"seed {self.seed}: nodes on hosts {list(self.hosts)} x {self.workers} workers + {self.spares} spares, "
             f"{self.seeds} seeds, {'a' if self.shared_storage else 'no'} witness, at least {self.min_workers} workers, "
             f"{self.copies} copies, {self.steps} steps, {'skewed clocks, ' if self.skewed else ''}"
-            f"latency up to {self.slow_s:g} s, {self.lossy:.0%} lost, {self.twice:.0%} twice"
+            f"latency up to {self.slow_s:g} s, {self.lossy:.0%} lost, {self.twice:.0%} twice, "
+            f"{'resumes' if self.resumes else 'does not resume'}, own storage on {list(self.unshared)}"
         )
         return "\n  ".join([shape, *map(str, self.faults)])
 
@@ -96,7 +112,7 @@ def draw(seed: int) -> Scenario:
     workers = random.choice((1, 1, 2, 2, 3) if nodes < 4 else (1, 1, 1, 2))
     seeds = random.choice((1, 2))
     kinds = SURVIVABLE if survivable else WILD
-    return Scenario(
+    scenario = Scenario(
         seed=seed,
         survivable=survivable,
         hosts=hosts,
@@ -122,6 +138,22 @@ def draw(seed: int) -> Scenario:
         lossy=random.choice((0.0, 0.0, 0.01, 0.04)),
         twice=random.choice((0.0, 0.0, 0.05)),
     )
+    return _resuming(scenario, random) if seed % 6 == 5 else scenario
+
+
+def _resuming(scenario: Scenario, random: Random) -> Scenario:
+    """The same job resumes by itself, and some of its hosts vanish for long."""
+    faults = list(scenario.faults)
+    for _ in range(random.choice((1, 1, 2))):
+        vanishing = Fault(
+            kind=random.choice((*OF_HOSTS, *OF_HOSTS, Kind.CUT, Kind.CUT_ONE_WAY)),
+            gap_s=random.choice(GAPS_S) * (0.5 + random.random()),
+            which=random.randrange(1, 64),
+            lasts_s=random.choice(LONG_S) * (0.9 + 0.2 * random.random()),
+        )
+        faults.insert(random.randint(0, len(faults)), vanishing)
+    unshared = (random.randrange(len(scenario.hosts) + 1),) if random.random() < 0.25 else ()
+    return replace(scenario, resumes=True, shared_storage=True, unshared=unshared, faults=tuple(faults), steps=24)
 
 
 def _smaller(scenario: Scenario) -> Iterator[Scenario]:

@@ -50,7 +50,8 @@ class World:
         self.workers: dict[str, SimWorker] = {}
         self._by_pid: dict[int, SimWorker] = {}
         self._listening: dict[Address, SimNode] = {}
-        self._witnesses: set[str] = set()
+        self._witnesses: set[tuple[str, str]] = set()  # the storage, and the name
+        self._without_storage: set[str] = set()
         self._names: set[str] = set()
         self._pids = 100
 
@@ -68,13 +69,16 @@ class World:
         self._pids += 1
         return self._pids
 
-    def witness(self, name: str) -> bool | None:
+    def witness(self, host: str, name: str) -> bool | None:
         """As `file_witness`."""
-        if not self.scenario.shared_storage:
+        storage = host if host in {f"h{number}" for number in self.scenario.unshared} else "shared"
+        lineage, _, number = name.rpartition("-")
+        has_formed_there = number == "0" or (storage, f"{lineage}-0") in self._witnesses
+        if not self.scenario.shared_storage or host in self._without_storage or not has_formed_there:
             return None
-        if name in self._witnesses:
+        if (storage, name) in self._witnesses:
             return False
-        self._witnesses.add(name)
+        self._witnesses.add((storage, name))
         return True
 
     def is_stopped(self, pid: int) -> bool:
@@ -180,6 +184,16 @@ class World:
             case Kind.CUT | Kind.CUT_ONE_WAY:
                 self._cut(fault)
                 undo(fault.lasts_s, self.network.heal)
+            case Kind.CUT_FROM_ALL:
+                self._cut(fault)
+                self._without_storage |= self._side(fault)
+                undo(fault.lasts_s, self.network.heal)
+                undo(fault.lasts_s, self._without_storage.clear)
+            case Kind.FREEZE:
+                for frozen in (node for node in nodes if node.host in self._side(fault)):
+                    for process in (frozen, *frozen.workers.values()):
+                        process.pause()
+                        undo(fault.lasts_s, process.resume)
             case Kind.RESET:
                 ends = [end for end in self.network.ends() if isinstance(end.process, SimNode)]
                 if ends:
@@ -200,14 +214,17 @@ class World:
         elif not node.dead:
             self.engine.after(0.1, self._left, node, latest)
 
-    def _cut(self, fault: Fault) -> None:
+    def _side(self, fault: Fault) -> set[str]:
         hosts = sorted({node.host for node in self.nodes})
-        side = {host for index, host in enumerate(hosts) if fault.which >> index & 1}
+        return {host for index, host in enumerate(hosts) if fault.which >> index & 1}
+
+    def _cut(self, fault: Fault) -> None:
+        hosts, side = {node.host for node in self.nodes}, self._side(fault)
         for one in hosts:
             for other in hosts:
                 if one in side and other not in side:
                     self.network.cuts.add((one, other))
-                    if fault.kind is Kind.CUT:
+                    if fault.kind is not Kind.CUT_ONE_WAY:
                         self.network.cuts.add((other, one))
 
     # -- running -----------------------------------------------------------------------------------------------

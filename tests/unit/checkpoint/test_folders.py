@@ -87,6 +87,12 @@ def test_only_older_checkpoints_of_the_same_run_are_spared(tmp_path: Path):
     assert steps_in(tmp_path) == [20, 40]
 
 
+def test_a_writer_that_the_job_has_left_behind_deletes_no_later_checkpoint(tmp_path: Path):
+    made(tmp_path, 10, 20, 30, run="20260102-000000-a")
+    folders.prune(folders.path_of_step(tmp_path, 20), keep=1)
+    assert steps_in(tmp_path) == [20, 30]
+
+
 def test_a_clock_that_was_set_back_costs_no_new_checkpoint(tmp_path: Path):
     made(tmp_path, 50, 60, run="20260102-000000-a")
     made(tmp_path, 10, run="20260101-000000-a")

@@ -415,6 +415,55 @@ def test_reconnects_count_for_a_limited_time(leases, size):
     assert len(complain(primary, "wc").members) == size
 
 
+def resuming(*names):
+    """A job in which the witness decides; a name that is given twice has two workers."""
+    primary = Primary(min_nodes=len(set(names)))
+    for name in dict.fromkeys(names):
+        workers = report(*(f"w{name}" * (number + 1) for number in range(names.count(name)))).workers
+        workers = tuple(replace(worker, join=msg.Join(resumes=True)) for worker in workers)
+        primary.connects(name, report=msg.Report(workers=workers, expected_workers=len(workers)))
+    return primary
+
+
+def test_a_minority_waits_for_a_majority_to_take_the_witness_and_anew_after_a_suspension():
+    primary = resuming(*"abc")
+    primary.beating -= {"b", "c"}
+    primary.runs(TIMEOUTS.minority_wait_s)
+    primary.gets(Coordinator.resumed)
+    primary.runs(TIMEOUTS.suspicion_s + TIMEOUTS.minority_wait_s - TICK_S)
+    assert primary.witnesses == ["job-0"]
+    primary.runs(TICK_S)
+    assert primary.witnesses == ["job-0", "job-1"]
+    assert primary.views[-1].worker_ids() == ("wa",)
+
+
+def test_an_evicted_worker_can_never_be_a_minority_that_goes_on():
+    """Its node may miss the view. It must not have the new count of witnesses then."""
+    primary = resuming(*"abcc")
+    for _ in range(RECONNECTS_MAX):
+        complain(primary, "wc")
+    primary.hears("a", msg.Suspect(worker_id="wc", why="closed"))
+    to_its_node = [type(message) for message in sent_to("c", primary.runs(TIMEOUTS.reconnect_s))]
+    assert primary.views[-1].worker_ids() == ("wa", "wb", "wcwc")
+    assert primary.witnesses == ["job-0", "job-1"]
+    assert to_its_node[:2] == [msg.NewView, msg.Roster]
+
+
+def test_a_new_primary_takes_the_witness_from_nodes_that_only_the_old_one_knew():
+    primary = Primary("b", view=view(1, "ab"), roster=roster("ab", witness_decides=True))
+    primary.gets(Coordinator.gone, "a")
+    primary.reconnects("b", view(1, "ab"))
+    assert (len(primary.views), primary.witnesses) == (1, ["job-1"])
+
+
+def test_a_node_without_the_witness_ends_its_rule_for_good():
+    primary = resuming(*"ab")
+    assert sent(primary.connects("c"), msg.Roster)["b"].witness_decides
+    told = sent(primary.hears("c", report("wc", lacks_witness=True)), msg.Roster)["b"]
+    assert (told.witness_decides, told.claims) == (False, 1)
+    assert not sent(primary.gets(Coordinator.gone, "c"), msg.Roster)["b"].witness_decides
+
+
 def test_a_complaint_about_a_node_that_the_primary_misses_too_brings_no_view_of_its_own():
     primary = formed()
     primary.hears("a", msg.Suspect(worker_id="wc", why="closed"))

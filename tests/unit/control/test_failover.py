@@ -138,7 +138,8 @@ def test_a_member_that_finds_nobody_is_fenced():
     failover = search(own_address=C, seed_index=None, roster=known, node_id="c")
     failover.found_primary()
     failover.lost_primary(5.0)
-    assert isinstance(run(failover, 60.0, {B: "alive"})[-1], Fenced)
+    assert run(failover, 60.0, {B: "alive"}) == [Dial(A), Dial(B)], "however long that took, B is asked again"
+    assert isinstance(run(failover, 61.0, {B: "alive"})[-1], Fenced)
 
 
 def test_a_member_that_was_stopped_has_not_searched_meanwhile():

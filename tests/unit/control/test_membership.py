@@ -212,6 +212,22 @@ def test_a_split_job_goes_on_once(alive, unknown, witness, goes, took):
     assert took_witness is took
 
 
+@pytest.mark.parametrize("witness", [True, False, None])
+@pytest.mark.parametrize(
+    ("alive", "unknown", "may_diverge"), [(1, 5, False), (2, 2, False), (5, 1, False), (3, 0, True)]
+)
+def test_where_the_witness_decides_nothing_else_does(alive, unknown, may_diverge, witness):
+    changes = replace(found_with(alive, 0, unknown), witness_decides=True, may_diverge=may_diverge)
+    refusal, took_witness = decide_split(changes, lambda: witness)
+    assert (refusal == "") is took_witness is (witness is True)
+
+
+@pytest.mark.parametrize("counts", [(0, 2, 0, 0), (1, 2, 0, 2)])
+def test_a_side_that_the_others_do_not_need_leaves_the_witness_alone(counts):
+    refusal, _ = decide_split(replace(voted(*counts), witness_decides=True), pytest.fail)
+    assert "no quorum" in refusal
+
+
 def voted(alive, unknown, electors_alive, electors_unknown):
     found = found_with(alive, 0, unknown)
     statuses = [Status.ALIVE] * electors_alive + [Status.UNKNOWN] * electors_unknown

@@ -3,6 +3,7 @@
 import pytest
 from support.events import DETECT_GAP_S, PHASES_S, STEP_S, Kill, MadeUpRun
 
+from elaswave.control.detector import Timeouts
 from elaswave.run.monitor.history import build_history
 from elaswave.run.monitor.recoveries import changes, recoveries
 
@@ -47,8 +48,12 @@ def test_without_any_sign_the_survivors_first_phase_counts():
     assert one.phases_s["detect"] == pytest.approx(PHASES_S["detect"], abs=1e-6)
 
 
-@pytest.mark.parametrize(("silent_s", "counted_s"), [(2.0, 2.0), (600.0, 6.0)], ids=["in a step", "in an evaluation"])
-def test_the_time_in_which_a_silent_host_is_not_noticed_counts(silent_s, counted_s):
+@pytest.mark.parametrize(
+    ("silent_s", "counted_s", "left"),
+    [(2.0, 2.0, None), (600.0, 6.0, None), (600.0, 6.0 + Timeouts().minority_wait_s, 1)],
+    ids=["in a step", "in an evaluation", "a minority is left"],
+)
+def test_the_time_in_which_a_silent_host_is_not_noticed_counts(silent_s, counted_s, left):
     run = MadeUpRun(kills=[Kill(rank=2, step=8, fault_event=False, death_event=False)])
     noticed = only(run)
     fault_t = only(MadeUpRun(kills=[Kill(rank=2, step=8)])).fault_t
@@ -57,6 +62,7 @@ def test_the_time_in_which_a_silent_host_is_not_noticed_counts(silent_s, counted
             event.update({key: event[key] + silent_s for key in ("t", "t0", "t1") if key in event})
         if event["kind"] == "view" and event["epoch"] == noticed.epoch:
             event["reason"] = "cut off rank 2: node 0123456789ab does not respond"
+            event["members"] = event["members"][:left]
     one = only(run)
     assert one.fault_time_source == "silence"
     assert one.mttr_s == pytest.approx(noticed.mttr_s + counted_s, abs=STEP_S)
