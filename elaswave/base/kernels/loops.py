@@ -129,16 +129,16 @@ def weigh(values: torch.Tensor, pieces: torch.Tensor, weights: torch.Tensor) -> 
     """
     if load(LOOPS) is None:
         return _weigh(values.detach().view(-1).view(torch.uint8).numpy(), pieces, weights)
-    return _weigh_in_c(_address(values, values.dtype, values.numel()), values.nbytes, pieces.numpy(), weights)
+    return _weigh_in_c(_address(values, values.dtype, values.numel()), values.nbytes, pieces, weights)
 
 
-def _weigh_in_c(first: int, num_bytes: int, pieces: np.ndarray, weights: torch.Tensor) -> int:
+def _weigh_in_c(first: int, num_bytes: int, pieces: torch.Tensor, weights: torch.Tensor) -> int:
     compiled = load(LOOPS)
     total = ctypes.c_uint64()
-    pieces = np.ascontiguousarray(pieces)
     assert compiled is not None
     words = _address(weights, torch.int64, weights.numel()), weights.numel()
-    if not compiled.elaswave_weigh(first, num_bytes, *words, pieces.ctypes.data, len(pieces), ctypes.byref(total)):
+    piece_table = _address(pieces, torch.int64, pieces.numel()), pieces.numel() // 4
+    if not compiled.elaswave_weigh(first, num_bytes, *words, *piece_table, ctypes.byref(total)):
         raise _outside(num_bytes, weights)
     return total.value
 
@@ -170,7 +170,7 @@ def weigh_all(tensors: Sequence[torch.Tensor], pieces: np.ndarray, owners: np.nd
     end = max(address + tensor.nbytes for address, tensor in zip(addresses, tensors, strict=True))
     moved = pieces.copy()
     moved[:, 2:] += np.array([address - first for address in addresses])[owners, None]
-    return _weigh_in_c(first, end - first, moved, weights)
+    return _weigh_in_c(first, end - first, torch.from_numpy(moved), weights)
 
 
 def _outside(num_bytes: int, weights: torch.Tensor) -> ValueError:

@@ -1,5 +1,6 @@
 """Every object that the script can reach, and how to read and set what it holds without running its code."""
 
+import logging
 import socket
 import sys
 import sysconfig
@@ -317,6 +318,7 @@ def _objects_in(reached: Reached, parts_left: int) -> list[tuple[str, Any]]:
 @cache
 def _can_be_reached(kind: type) -> bool:
     is_closed = issubclass(kind, (types.ModuleType, types.FrameType, Enum, np.generic, *SYSTEM_RESOURCES))
+    is_closed |= kind is logging.Manager  # leads from any logger to all of the process
     # Groups, meshes and shards differ by rank, and the engine makes them anew.
     foreign = next(base for base in kind.__mro__ if not is_of_product(base.__module__))  # which an engine may extend
     is_of_rank = str(foreign.__module__).startswith("torch.distributed") and not issubclass(kind, torch.nn.Module)

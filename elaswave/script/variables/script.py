@@ -65,7 +65,8 @@ class Script:
         whole = [
             thing.values if isinstance(thing, KeptValues) else thing for thing in kept.objects if not _has_more(thing)
         ]
-        return {id(thing) for thing in (*tensors, *kept.parameters(), *kept.optimizers, *whole)}
+        optimizers = [part for thing in kept.optimizers for part in (thing, getattr(thing, "state", thing))]
+        return {id(thing) for thing in (*tensors, *kept.parameters(), *optimizers, *whole)}
 
     def small_values(self, read_max: int) -> Values:
         return self.changes.small_values(self._roots(), self._kept_ids(), read_max)

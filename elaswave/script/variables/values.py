@@ -131,7 +131,9 @@ class Values:
         if issubclass(type(thing), rng.GENERATOR_TYPES):
             return short_digest(rng.state_text(thing)) if has_state(thing) else UNKNOWN
         if issubclass(type(thing), Optimizer):  # whose state has tensors for keys
-            return _digest_of_optimizer(thing, self._read_max) if self._reads_optimizers else short_digest("")
+            if not self._reads_optimizers:
+                return short_digest("")
+            return _digest_of_optimizer(thing, self._read_max, self.left_out)
         if is_immutable(thing):
             return short_digest(repr(thing))
         if isinstance(reached.entries, list) and issubclass(type(thing), set | frozenset):
@@ -182,10 +184,14 @@ def _digest_of_array(array: Any, read_max: int) -> int:
     return short_digest(f"{form} {digest(((0, flat.numel()),), {'': flat})}")
 
 
-def _digest_of_optimizer(optimizer: Optimizer, read_max: int) -> int:
+def _digest_of_optimizer(optimizer: Optimizer, read_max: int, left_out: Collection[int]) -> int:
+    """Unknown for a wrapper that adds nothing to the state of a kept optimizer: new workers get that anyway."""
     tensors = list[torch.Tensor]()
     try:
-        skeleton = states.pack(optimizer.state_dict(), tensors)
+        state = optimizer.state_dict()
+        if state.keys() == {"state", "param_groups"} and id(getattr(optimizer, "state", optimizer)) in left_out:
+            return UNKNOWN
+        skeleton = states.pack(state, tensors)
     except (ConfigError, AttributeError):
         return UNKNOWN
     if not all(map(is_plain, tensors)):

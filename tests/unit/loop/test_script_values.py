@@ -7,6 +7,7 @@ import datetime
 import enum
 import itertools
 import json
+import logging
 import pathlib
 import random
 import sys
@@ -24,6 +25,7 @@ from elaswave.errors import ConfigError
 from elaswave.run.events import Recorder
 from elaswave.script.kept import Kept
 from elaswave.script.variables.changes import Changes, differing_columns, format_paths
+from elaswave.script.variables.script import Script
 from elaswave.script.variables.undo import Undo
 from elaswave.script.variables.values import UNKNOWN, Values, digest_of
 from elaswave.state import states
@@ -234,3 +236,29 @@ def test_a_parameter_group_that_the_script_holds_stays_that_of_its_optimizer():
     group["lr"] = 0.5
     kept.load(state)
     assert (group is optimizer.param_groups[0], group["lr"]) == (True, 0.1)
+
+
+class Wrapper(torch.optim.Optimizer):
+    def __init__(self, inner, **more):
+        self.inner, self.more = inner, more
+
+    state = property(lambda self: self.inner.state)
+
+    def state_dict(self):
+        return self.inner.state_dict() | self.more
+
+
+def test_a_wrapper_of_a_kept_optimizer_is_read_only_if_it_adds_to_the_state():
+    kept, inner, other = Kept(), *(torch.optim.Adam(nn.Linear(1, 1).parameters()) for _ in range(2))
+    kept.add(inner)
+    held = SimpleNamespace(plain=Wrapper(inner), counting=Wrapper(inner, count=1), of_other=Wrapper(other))
+    script = Script(ScriptState.SHARE, Changes(ScriptState.SHARE), kept, Recorder())
+    values = Values({"": held}, script._kept_ids()).by_path
+    assert [name for name in vars(held) if values[name].digest != UNKNOWN] == ["counting", "of_other"]
+
+
+def test_a_logger_does_not_lead_to_all_others():
+    logger, unrelated = logging.getLogger("held.by.the.script"), logging.getLogger("unrelated")
+    values = Values({"": SimpleNamespace(logger=logger)}).by_path
+    assert "logger.level" in values
+    assert not any(value.thing is unrelated for value in values.values())
