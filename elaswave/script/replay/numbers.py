@@ -40,6 +40,7 @@ TENSOR_READS = Patch(
 METHODS = tuple(target.rpartition(".")[2] for target in TENSOR_READS.replaces)
 DEPTH = 6  # callers that make up a call site: a library asks for all its numbers in one line
 ELEMENTS_MAX = 1 << 18  # that are noted between two events; a new worker computes further ones itself
+DEVICE_MESHES = "torch.distributed.device_mesh"  # reads from tensors where this very worker is among the others
 Noted = Mapping[str, list[Any]]  # values by call site, in the order in which they were given
 
 
@@ -70,7 +71,7 @@ class Numbers:
         self._given = None if noted is None else {call_site: deque(values) for call_site, values in noted.items()}
 
     def ask(self, tensor: torch.Tensor, caller: FrameType, compute: Callable[[], Any]) -> Any:
-        if threading.get_ident() != self._thread:
+        if threading.get_ident() != self._thread or caller.f_globals.get("__name__") == DEVICE_MESHES:
             return compute()
         self.is_active = False  # a subclass or mode of torch calls the method again
         try:

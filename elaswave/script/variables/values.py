@@ -26,6 +26,7 @@ SAMPLE = 1 << 14  # elements
 ENTRIES_MAX = 1 << 20  # of a longer container, too
 UNKNOWN = 0  # in place of a digest: the value isn't compared by this path
 UNSENDABLE = object()
+HOOK_OPTIONS = ("_hooks_with_kwargs", "_hooks_always_called")  # a module's tables, by numbers that each process counts
 
 
 @dataclass(slots=True)
@@ -124,6 +125,8 @@ class Values:
     def _digest_of_whole(self, reached: Reached) -> int | None:
         """Of an object that is one value; None for others."""
         thing = reached.thing
+        if reached.path.endswith(HOOK_OPTIONS):
+            return UNKNOWN
         if issubclass(type(thing), ARRAYS):
             if self._reads_results and type(thing) is torch.Tensor:
                 thing = thing.detach()

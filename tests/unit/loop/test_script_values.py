@@ -262,3 +262,16 @@ def test_a_logger_does_not_lead_to_all_others():
     values = Values({"": SimpleNamespace(logger=logger)}).by_path
     assert "logger.level" in values
     assert not any(value.thing is unrelated for value in values.values())
+
+
+def test_a_hook_keeps_its_options_where_the_others_have_counted_more_hooks():
+    def add_hook(script):
+        script.model.register_forward_pre_hook(lambda _, args, kwargs: None, with_kwargs=True)
+
+    survivor, newcomer = (SimpleNamespace(model=torch.nn.Linear(1, 1)) for _ in range(2))
+    of_survivor, of_newcomer = Changes(ScriptState.SHARE), Changes(ScriptState.SHARE)
+    for changes, script in ((of_survivor, survivor), (of_newcomer, newcomer)):
+        changes.begin({"": script}, ())
+        add_hook(script)
+    of_newcomer.restore(sent(of_survivor.stored({"": survivor}, ())), {"": newcomer}, (), None)
+    assert newcomer.model._forward_pre_hooks_with_kwargs.keys() == newcomer.model._forward_pre_hooks.keys()
