@@ -13,7 +13,7 @@ PIP := $(BIN)/python -m pip install -qq --disable-pip-version-check
 COMPILE = $(BIN)/python -m compileall -q elaswave  # where PYTHONDONTWRITEBYTECODE is set, each worker would do it
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test lint docs mutants matrix clusters bench gpu clean
+.PHONY: help demo test lint docs mutants matrix clusters automodel bench gpu clean
 
 help:  ## list the targets
 	@sed -n 's/^\([a-z]*\):.*## /  make \1	/p' $(MAKEFILE_LIST)
@@ -42,6 +42,10 @@ matrix: .venv/.stamp-run  ## kill a worker with every engine and framework, on o
 
 clusters: .venv/.stamp-dev  ## run the recipes under a real Slurm, S3 server and kube-apiserver, as root; ONLY picks some
 	@PYTHONPATH=tests $(BIN)/python -m support.clusters --folder '$(CLUSTERS)' '$(ONLY)'
+
+automodel: .venv/.stamp-dev  ## test with NeMo Automodel, which needs a transformers of its own
+	@$(PIP) --no-deps --upgrade --target .venv/automodel/site-packages nemo-automodel==0.7.0 transformers==5.18.0 torchao==0.18.0
+	@PYTHONPATH=$(CURDIR)/.venv/automodel/site-packages $(BIN)/python -m pytest -m slow tests/equivalence/test_automodel.py
 
 bench: .venv/.stamp-bench  ## measure what the README claims
 	@for name in mttr communicator snapshot migration consistency overhead planner throughput continual; do $(BIN)/elaswave bench $$name || exit; done

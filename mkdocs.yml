@@ -48,6 +48,7 @@ nav:
           - lightning.md
           - deepspeed.md
           - torchtitan.md
+          - automodel.md
           - reinforcement.md
           - unedited.md
       - Your own loop:

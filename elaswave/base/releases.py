@@ -42,6 +42,7 @@ TESTED = {
     "deepspeed": Releases((0, 19), (0, 19)),
     "trl": Releases((1, 20), (1, 20)),
     "torchtitan": Releases((0, 3), (0, 3)),
+    "nemo-automodel": Releases((0, 7), (0, 7)),
     "safetensors": Releases((0, 4), (0, 8)),
     "triton": Releases((3, 9), (3, 9)),
 }

@@ -1,1 +1,1 @@
-"""torchtitan's trainer on the sharded engine; importing `trainer` makes its configs build the elastic one."""
+"""torchtitan's trainer on the sharded engine; `trainer.install` makes its configs build the elastic one."""

@@ -33,6 +33,7 @@ from elaswave.integrations.torchtitan.data import RankStream
 from elaswave.job import Job, join
 from elaswave.launch.arrival import initial_workers, starts_as_main
 from elaswave.launch.unedited import marks
+from elaswave.launch.unedited.frameworks import replace_class
 from elaswave.script.loop.step import Step
 
 TORCHTITAN_TRAINER = Patch(
@@ -282,4 +283,6 @@ def _keep_buffers_plain(model: nn.Module) -> None:
                 vars(module)[name] = buffer
 
 
-PlainTrainer.Config._owner = Trainer
+def install() -> None:
+    PlainTrainer.Config._owner = Trainer
+    replace_class(PlainTrainer, Trainer)

@@ -71,8 +71,12 @@ INTEGRATION_MODULES = {
 }
 """By a framework's module: the module with the classes that replace its own. They are installed in this order."""
 
-TORCHTITAN = "torchtitan.trainer"  # needs no Accelerate, and sees its launcher
-TORCHTITAN_INTEGRATION = f"{INTEGRATIONS}.torchtitan.trainer"
+OWN_LOOPS = {
+    "torchtitan.trainer": f"{INTEGRATIONS}.torchtitan.trainer",
+    "nemo_automodel.recipes.llm.train_ft": f"{INTEGRATIONS}.automodel.recipe",
+}
+"""The same for frameworks that need no Accelerate, and see their launcher."""
+
 MODELS = "transformers.modeling_utils"
 PRETRAINED = f"{INTEGRATIONS}.sharding.pretrained"
 C10D = "torch.distributed.distributed_c10d"  # the module that creates process groups
@@ -97,7 +101,7 @@ def install(*, uses_accelerate: bool, creates_group: bool) -> None:
     else:
         make_elastic_on_import()
         AfterImport([MODELS], lambda _: importlib.import_module(PRETRAINED).watch_loading()).begin()
-        AfterImport([TORCHTITAN, TORCHTITAN_INTEGRATION], _install_torchtitan).begin()
+        AfterImport([*OWN_LOOPS, *OWN_LOOPS.values()], _install_own_loop).begin()
 
 
 def make_elastic_on_import(*modules: str) -> None:
@@ -130,15 +134,15 @@ def _plain_class(kind: type) -> type:
     return next(base for base in reversed(kind.__mro__) if base.__name__ == kind.__name__)
 
 
-def _install_torchtitan(name: str) -> None:
-    """Its trainer changes much from release to release, so any other keeps its processes."""
-    if name != TORCHTITAN:
+def _install_own_loop(name: str) -> None:
+    """Such a loop changes much from release to release, so any other keeps its processes."""
+    if name not in OWN_LOOPS:
         return
-    module: Any = sys.modules[name]
-    if TESTED["torchtitan"].include(release_of(installed("torchtitan") or "0.0")):
-        replace_class(module.Trainer, importlib.import_module(TORCHTITAN_INTEGRATION).Trainer)
+    package = name.partition(".")[0].replace("_", "-")
+    if TESTED[package].include(release_of(installed(package) or "0.0")):
+        importlib.import_module(OWN_LOOPS[name]).install()
     elif starts_as_main():
-        log.warning(f"not elastic with this torchtitan: pip install '{TESTED['torchtitan'].requirement('torchtitan')}'")
+        log.warning(f"not elastic with this {package}: pip install '{TESTED[package].requirement(package)}'")
 
 
 def replace_class(plain: type, elastic: type) -> None:

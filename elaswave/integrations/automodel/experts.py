@@ -1,0 +1,69 @@
+"""NeMo Automodel's mixtures of experts, sharded like all other weights."""
+
+from typing import Any
+
+import torch
+from nemo_automodel.components.moe import layers, state_dict_utils
+from torch import nn
+from torch.distributed.tensor import DTensor
+
+from elaswave.base.patches import Patch
+from elaswave.engines.sharded.torch_fsdp import part_of
+from elaswave.script.loop.step import Step
+
+AUTOMODEL_EXPERTS = Patch(
+    name="automodel-experts",
+    replaces=(
+        "nemo_automodel.components.moe.layers:get_world_size_safe",
+        "nemo_automodel.components.moe.state_dict_utils:get_expert_slice_for_rank",
+    ),
+    reason=(
+        "Each worker computes all experts, without DeepEP. Where the workers don't divide the experts, checkpoints "
+        "must follow FSDP2's shards."
+    ),
+    tested="nemo-automodel",
+    switch="`ELASWAVE_OWN_PROCESSES=1`: Automodel keeps its processes, and all start again after a failure.",
+)
+
+
+def compute_locally(config: Any) -> None:
+    """Call it before the model is built."""
+    AUTOMODEL_EXPERTS.check()
+    if config.get("model.backend.dispatcher"):
+        config.set_by_dotted("model.backend.dispatcher", "torch")
+    layers.get_world_size_safe = lambda: 1  # without a setting, DeepEP is the default for several workers
+    state_dict_utils.get_expert_slice_for_rank = _own_experts
+
+
+def _own_experts(weights: torch.Tensor, count: int) -> tuple[torch.Tensor, int, int]:
+    """This worker's weights, the number of its first expert, and that behind its last one."""
+    if not isinstance(weights, DTensor):
+        return weights, 0, count
+    numbers = part_of(torch.arange(count), weights).tolist() or [count]
+    local = weights.to_local()
+    return local, numbers[0], numbers[0] + len(local)
+
+
+class Routers:
+    """Updates the biases of a model's routers from the tokens of a whole step."""
+
+    def __init__(self, model: nn.Module) -> None:
+        self._model: Any = model
+        gates = (module for module in model.modules() if isinstance(module, layers.Gate))
+        self._gates = [gate for gate in gates if gate.bias_update_factor > 0]
+
+    def end_batch(self, step: Step) -> None:
+        if self._gates:
+            step.collect([gate._cumulative_expert_load for gate in self._gates])
+        for gate in self._gates:
+            gate._cumulative_expert_load = None
+
+    def update(self, step: Step) -> None:
+        if not (self._gates and hasattr(self._model, "update_moe_gate_bias")):
+            return
+        for gate, loads in zip(self._gates, zip(*step.collected, strict=True), strict=True):
+            gate._cumulative_expert_load = None if loads[0] is None else sum(loads)
+            gate.e_score_correction_bias_master = None  # a copy of the bias, which no other worker could restore
+        self._model.update_moe_gate_bias()
+        for gate in self._gates:
+            gate._cumulative_expert_load = None

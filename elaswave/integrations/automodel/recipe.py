@@ -1,0 +1,306 @@
+"""NeMo Automodel builds its model, data and optimizer as ever; the steps are those of a job.
+
+The recipe sees one data-parallel rank, whose batches the job shares out.
+"""
+
+import logging
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any
+from unittest.mock import patch
+
+import torch
+import torch.distributed as dist
+from nemo_automodel.components.checkpoint import checkpointing
+from nemo_automodel.components.loggers.log_utils import RankFilter
+from nemo_automodel.components.loggers.metric_logger import MetricsSample
+from nemo_automodel.components.models.llama.rope_utils import LlamaRotaryEmbedding
+from nemo_automodel.components.training.rng import init_all_rng
+from nemo_automodel.recipes.llm import train_ft
+from nemo_automodel.recipes.llm.train_ft import TrainFinetuneRecipeForNextTokenPrediction as PlainRecipe
+from torch import nn
+from torch.nn.utils import clip_grad_norm_
+from torch.utils.data import DataLoader, IterableDataset
+
+from elaswave.base.clock import SYSTEM
+from elaswave.base.log import log
+from elaswave.base.patches import Patch
+from elaswave.config import Config, Elasticity, ScriptState, Training
+from elaswave.engines.sharded.engine import ShardedEngine
+from elaswave.errors import ConfigError
+from elaswave.integrations.automodel import experts, settings
+from elaswave.integrations.automodel.checkpoints import Checkpoints, stored_position
+from elaswave.job import join
+from elaswave.launch.arrival import starts_as_main
+from elaswave.launch.unedited import marks
+from elaswave.script.loop.step import Step
+
+AUTOMODEL_RECIPE = Patch(
+    name="automodel-recipe",
+    replaces=(
+        "nemo_automodel.recipes.llm.train_ft:TrainFinetuneRecipeForNextTokenPrediction.__new__",
+        "nemo_automodel.components.loggers.log_utils:RankFilter.filter",
+        "nemo_automodel.components.checkpoint.checkpointing:_new_gloo_process_group",
+        "nemo_automodel.components.training.rng:init_all_rng",
+        "nemo_automodel.components.distributed.fsdp2:fsdp2_sharding_enabled",
+        "nemo_automodel._transformers.auto_model:get_world_size_safe",
+        "nemo_automodel._transformers.infrastructure:_should_load_before_shard",
+        "nemo_automodel._transformers.infrastructure:broadcast_tp_replicas",
+    ),
+    reads=(
+        "nemo_automodel.recipes.llm.train_ft:TrainFinetuneRecipeForNextTokenPrediction._forward_backward_step",
+        "nemo_automodel.recipes._dist_utils:parse_distributed_section",
+    ),
+    reason=(
+        "NeMo Automodel's recipe for language models becomes its elastic subclass. Each worker builds the same model "
+        "by itself, on any number of workers, and whichever is the main one logs."
+    ),
+    tested="nemo-automodel",
+    switch="`ELASWAVE_OWN_PROCESSES=1`: Automodel keeps its processes, and all start again after a failure.",
+)
+
+AUTOMODEL_RECIPE.check()
+
+SAME_MODEL_EVERYWHERE = {
+    "components.training.rng.init_all_rng": lambda seed, ranked=False: init_all_rng(seed),
+    "_transformers.infrastructure.broadcast_tp_replicas": lambda *_: 0,
+    # A single worker would draw other random numbers, and not shard.
+    "components.distributed.fsdp2.fsdp2_sharding_enabled": lambda mesh: True,
+    "_transformers.auto_model.get_world_size_safe": lambda: max(2, dist.get_world_size()),
+    "_transformers.infrastructure._should_load_before_shard": lambda **_: False,
+}
+
+
+class Recipe(PlainRecipe):
+    """Survives the failure of workers."""
+
+    def setup(self) -> None:
+        marks.note_elastic()
+        # All that a step changes is kept, so a new worker replays nothing.
+        elasticity = Elasticity(script_state=ScriptState.EXPLICIT)
+        job = self._job = join(Config(elasticity=elasticity, training=Training(seed=self.cfg.get("seed", 42))))
+        job.member.checkpoints.script_advice = "Start the job again: it resumes from Automodel's newest checkpoint"
+        job.mesh()
+        assert isinstance(job.member.engine, ShardedEngine)
+        self._engine = job.member.engine
+        self._checkpoints = Checkpoints(self, job, self._engine)
+        self._position = dict[str, Any]()
+        self._has_trackers = starts_as_main()
+        if starts_as_main():
+            log.info("; ".join(["NeMo Automodel trains elastically", *settings.changes(self.cfg)]))
+        checkpointing._new_gloo_process_group = lambda *_, **__: None  # the job's group takes its place
+        RankFilter.filter = _is_shown
+        logging.disable(logging.NOTSET)  # Automodel's command has turned logging off by the first rank
+        experts.compute_locally(self.cfg)
+        self.cfg.checkpoint.is_async = False
+        self.cfg.step_scheduler.preemption_signal = None  # the job stops all workers after the same step
+        with ExitStack() as patches:
+            for target, replacement in SAME_MODEL_EVERYWHERE.items():
+                patches.enter_context(patch(f"nemo_automodel.{target}", replacement))
+            super().setup()
+        self.mesh_context.process_group = None  # the default one, which is another after each failure
+        self._routers = experts.Routers(self.model_parts[0])
+
+    def _create_distributed_setup(self) -> Any:
+        self.dist_env.device = self._job.device
+        self.dist_env.is_main = starts_as_main()
+        return settings.distributed_setup(self.cfg, self._job.device)
+
+    def _get_dp_group(self, include_cp: bool = False) -> None:
+        return None
+
+    def _get_dp_group_size(self, include_cp: bool = False) -> int:
+        return 1
+
+    def _get_dp_rank(self, include_cp: bool = False) -> int:
+        return 0
+
+    def load_checkpoint(self, restore_from: str | None = None) -> None:
+        self.untrack_state("dataloader", "rng")  # the job's position decides on both
+        super().load_checkpoint(restore_from)
+
+    def _load_checkpoint_tracked_state(self, ckpt_dir: str) -> Any:
+        self._position = stored_position(ckpt_dir)
+        return super()._load_checkpoint_tracked_state(ckpt_dir)
+
+    # -- the loop --------------------------------------------------------------------------------------------------
+
+    def run_train_validation_loop(self) -> None:
+        schedule = self.step_scheduler
+        loader = _for_job(self.dataloader)
+        validation_loaders = {name: _for_job(given) for name, given in self.val_dataloaders.items()}
+        (model,) = self.model_parts
+        _keep_caches_out_of_state(model)
+        model.train()
+        self.timestamp = SYSTEM.monotonic()
+        with self._job as job:
+            job.keep(model, *self.optimizer, *(self.lr_scheduler or ()))
+            if self.cfg.checkpoint.enabled:
+                self._engine.save_together = self._checkpoints.save_at_stop
+            steps = min(schedule.max_steps, schedule.num_epochs * schedule.epoch_len)
+            after = self._position or schedule.step
+            for step in job.steps(loader, batches_per_step=schedule.grad_acc_steps, steps=steps, after=after):
+                schedule.step = step.number - 1
+                schedule.set_epoch(step.epoch)
+                self._take_step(step)
+                if not self._is_abandoned:
+                    self._end_step(step, validation_loaders)
+        for logger in self._file_loggers:
+            logger.close()
+
+    @property
+    def _is_abandoned(self) -> bool:
+        """A worker has failed: this step's numbers are worthless, and it comes again."""
+        return self._engine.loop.step_is_abandoned
+
+    def _take_step(self, step: Step) -> None:
+        (model,) = self.model_parts
+        for batch in step:
+            self._compute(batch, step, is_train=True)
+            self._routers.end_batch(step)
+        with self._unless_abandoned():
+            train_ft.synchronize_tp_replica_gradients(self.model_parts, self.device_mesh)
+        self._norm = clip_grad_norm_(model.parameters(), self.max_grad_norm)
+        for optimizer in self.optimizer:
+            optimizer.step()
+            optimizer.zero_grad()
+        for scheduler in self.lr_scheduler or ():
+            scheduler.step(1)
+        if not self._is_abandoned:
+            self._routers.update(step)
+
+    @contextmanager
+    def _unless_abandoned(self) -> Iterator[None]:
+        """Automodel checks what its collectives return, which is worthless after a failure."""
+        try:
+            yield
+        except RuntimeError:
+            if not self._is_abandoned:
+                raise
+
+    def _compute(self, batch: dict[str, Any], shared: Any, *, is_train: bool) -> None:
+        """The mean loss of a batch, weighed by its labels: that is Automodel's sum over all, divided by all labels."""
+        labels = batch["labels"]
+        count = train_ft._count_label_tokens(labels, train_ft._get_loss_ignore_index(self.loss_fn))
+        flops = self.mfu_calculator and self.mfu_calculator.get_flops(batch["input_ids"])
+        shared.weigh(count)
+        shared.log(labels=count, tokens=labels.numel() - train_ft.count_tail_padding(labels), flops=flops or 0)
+        losses = list[torch.Tensor]()
+        self._forward_backward_step(
+            0, batch, loss_buffer=losses, num_label_tokens=max(1, count), num_batches=1, is_train=is_train
+        )
+        shared.log(loss=losses[0])
+
+    def _end_step(self, step: Step, validation_loaders: dict[str, DataLoader[Any]]) -> None:
+        schedule = self.step_scheduler
+        self._follow_main_worker()
+        self.log_train_metrics(self._sample(loss=_loss_of(step), grad_norm=float(self._norm), **self._speed(step)))
+        validation_losses = dict[str, float]()
+        for name, loader in validation_loaders.items() if schedule.is_val_step else ():
+            evaluation = self._validate(loader)
+            if self._is_abandoned:
+                return
+            loss = validation_losses[name] = _loss_of(evaluation)
+            sample = self._sample(val_loss=loss, num_label_tokens=round(evaluation.total("labels")))
+            self.log_val_metrics(name, sample, self.metric_logger_valid[name])
+        self._checkpoints.training_loss = _loss_of(step)
+        if schedule.is_ckpt_step and self.cfg.checkpoint.enabled:
+            self._checkpoints.save(validation_losses)
+        self._maybe_collect_garbage()
+
+    @torch.no_grad()
+    def _validate(self, loader: DataLoader[Any]) -> Any:
+        (model,) = self.model_parts
+        model.eval()
+        evaluation = self._job.share(loader)
+        for batch in evaluation:
+            self._compute(batch, evaluation, is_train=False)
+        model.train()
+        return evaluation
+
+    # -- metrics ---------------------------------------------------------------------------------------------------
+
+    @property
+    def _file_loggers(self) -> list[Any]:
+        return [self.metric_logger_train, *self.metric_logger_valid.values()]
+
+    def _sample(self, **metrics: Any) -> MetricsSample:
+        metrics |= {"lr": self.optimizer[0].param_groups[0]["lr"], "mem": torch.cuda.max_memory_allocated() / 2**30}
+        return MetricsSample(step=self.step_scheduler.step, epoch=self.step_scheduler.epoch, metrics=metrics)
+
+    def _speed(self, step: Step) -> dict[str, Any]:
+        """Per device, of those that there are now."""
+        began_s, self.timestamp = self.timestamp, SYSTEM.monotonic()
+        seconds = self.timestamp - began_s
+        workers = dist.get_world_size()
+        tokens = round(step.total("tokens"))
+        teraflops = step.total("flops") / 1e12
+        return {
+            "tps": tokens / seconds,
+            "tps_per_gpu": tokens / seconds / workers,
+            "mfu": train_ft.calculate_mfu(teraflops, workers, seconds, self.mfu_calculator.reference_mfu)
+            if teraflops
+            else None,
+            "num_tokens_per_step": tokens,
+            "num_label_tokens": round(step.total("labels")),
+        }
+
+    def _follow_main_worker(self) -> None:
+        """Any worker may become the main one, which is torch's rank 0."""
+        config = self.cfg
+        is_main = self.dist_env.is_main = dist.get_rank() == 0
+        for logger in self._file_loggers:
+            logger.rank = dist.get_rank()
+            logger.buffer_size = 1  # a buffer would be gone with its worker
+            logger._fp.reconfigure(line_buffering=True)
+        if self._has_trackers or not is_main:
+            return
+        self._has_trackers = True
+        name = train_ft._get_model_name(config.model)
+        if config.wandb is not None:
+            config.wandb.build(run_config=config.to_dict(), model_name=name)
+        if config.mlflow is not None:
+            run_config = config.to_yaml_dict(use_orig_values=True)
+            config.mlflow.build(checkpoint_dir=config.get("checkpoint.checkpoint_dir"), run_config=run_config)
+        if config.comet is not None:
+            self.comet_logger = config.comet.build(model_name=name)
+
+
+def _loss_of(shared: Any) -> float:
+    """As Automodel's, 0 without any labels."""
+    return shared["loss"] if shared.total("labels") else 0.0
+
+
+def _for_job(loader: Any) -> DataLoader[Any]:
+    """The same batches; a job refuses a `DistributedSampler` that it sees, though this one is for a single rank."""
+    if isinstance(loader.dataset, IterableDataset):
+        why = "is iterable, which is not elastic with NeMo Automodel; set ELASWAVE_OWN_PROCESSES=1"
+        raise ConfigError("dataset", type(loader.dataset).__name__, why)
+    names = ("batch_sampler", "collate_fn", "num_workers", "pin_memory", "persistent_workers", "prefetch_factor")
+    return DataLoader(loader.dataset, **{name: getattr(loader, name) for name in names})
+
+
+def _keep_caches_out_of_state(model: nn.Module) -> None:
+    """A job puts buffers back after each batch, but not the length that a module has noted for them."""
+    for module in model.modules():
+        if isinstance(module, LlamaRotaryEmbedding):
+            for name in ("_cos_cache", "_sin_cache", "_freqs_cache"):
+                vars(module)[name] = module._buffers.pop(name)
+
+
+def _is_shown(_: RankFilter, record: logging.LogRecord) -> bool:
+    """Automodel's filter turns all logging off for good, also on a worker that becomes the main one."""
+    return not dist.is_initialized() or dist.get_rank() == 0
+
+
+def _new_recipe(kind: type, *arguments: Any, **options: Any) -> Any:
+    """The elastic recipe, if it can do all that is asked for."""
+    config = next(iter((*arguments, *options.values())), None)
+    refused = ", ".join(settings.refusals(config)) if kind is PlainRecipe else f"the recipe {kind.__name__}"
+    if refused and starts_as_main():
+        log.warning(f"not elastic: {refused}; see docs/automodel.md")
+    return object.__new__(kind if refused else Recipe)
+
+
+def install() -> None:
+    PlainRecipe.__new__ = staticmethod(_new_recipe)

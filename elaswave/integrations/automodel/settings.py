@@ -1,0 +1,82 @@
+"""What becomes of a config of NeMo Automodel: what is refused, and the device mesh for the present workers."""
+
+from collections.abc import Iterator
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from nemo_automodel.components.distributed.config import DistributedSetup
+from nemo_automodel.components.distributed.mesh import MeshContext
+from nemo_automodel.recipes._dist_utils import parse_distributed_section
+from torch.distributed.device_mesh import init_device_mesh
+from torch.utils.data import IterableDataset
+
+from elaswave.engines.sharded.grid import Grid, fit_grid
+from elaswave.errors import ConfigError
+
+DEGREES = ("distributed.pp_size", "distributed.cp_size")
+FEATURES = (
+    *("fp8.enabled", "qat.enabled", "quantization", "model.backend.te_fp8", "model.backend.cuda_graph"),
+    *("distributed.enable_async_tensor_parallel", "domain_mixture", "embedding_row_repair", "prewarm"),
+    *("moe_metrics.enabled", "tool_call_eval.run_on_fsdp2", "step_scheduler.start_step", "step_scheduler.start_epoch"),
+    *("distributed.moe.mp_policy", "distributed.moe.lm_head_precision"),
+)
+CHOICES = {
+    "distributed.strategy": ("fsdp2",),
+    "step_scheduler.preemption_signal": ("sigterm",),
+    "dataloader.dataloader_type": (),  # of Megatron's data sets, which rank 0 builds for the others
+}
+AXES = ("pp", "dp_replicate", "dp_shard", "cp", "tp")
+JOINT_AXES = {"dp": AXES[1:3], "dp_shard_cp": AXES[2:4], "dp_cp": AXES[1:4]}
+
+
+def refusals(config: Any) -> Iterator[str]:
+    """Names what keeps a recipe from being elastic."""
+    yield from (f"{key} = {config.get(key)}" for key in DEGREES if (config.get(key) or 1) > 1)
+    yield from (key for key in FEATURES if config.get(key))
+    for key, accepted in CHOICES.items():
+        if (value := config.get(key)) and str(value).lower() not in accepted:
+            yield f"{key} = {value}"
+    yield from (
+        f"{key} = magi" for key in ("model.attn_implementation", "model.backend.attn") if config.get(key) == "magi"
+    )
+    if all((config.get(f"distributed.{key}") or 1) > 1 for key in ("ep_size", "tp_size")):
+        yield "distributed.ep_size with tp_size"
+    optimizer = config.get("optimizer._target_")
+    if not getattr(optimizer, "__module__", "").startswith("torch.optim."):
+        yield f"the optimizer {getattr(optimizer, '__name__', optimizer)}"
+    for key in ("dataset", "validation_dataset"):
+        kind = config.get(f"{key}._target_")
+        if config.get(f"{key}.streaming") or (isinstance(kind, type) and issubclass(kind, IterableDataset)):
+            yield f"an iterable {key}"
+
+
+def changes(config: Any) -> Iterator[str]:
+    """What users must know to differ from plain Automodel."""
+    if (config.get("distributed.ep_size") or 1) > 1:
+        yield "experts are sharded like all other weights, without expert parallelism"
+    if config.get("checkpoint.is_async"):
+        yield "checkpoints are written synchronously"
+
+
+def distributed_setup(config: Any, device: torch.device) -> DistributedSetup:
+    """As Automodel's own, but with as many shards as there are workers for."""
+    given = parse_distributed_section(config.distributed.to_dict())
+    workers = dist.get_world_size()
+    partners = given["tp_size"]
+    replicas = given["dp_replicate_size"] or 1
+    if workers % partners:
+        raise ConfigError(
+            "distributed.tp_size", partners, f"can't divide {workers} workers; give one of their divisors"
+        )
+    shards = max(1, (given["dp_size"] or workers // partners) // replicas)
+    grid = fit_grid(Grid(replicas, shards, partners), workers)
+    mesh = init_device_mesh(device.type, (1, grid.replicas, grid.shards, 1, partners), mesh_dim_names=AXES)
+    for name, axes in JOINT_AXES.items():
+        mesh[axes]._flatten(name)
+    return DistributedSetup(
+        # With a group, Automodel neither makes one of gloo to wait in, nor broadcasts what each worker can read.
+        mesh_context=MeshContext(device_mesh=mesh, process_group=dist.group.WORLD),
+        strategy_config=given["strategy_config"],
+        activation_checkpointing=given["activation_checkpointing"],
+    )

@@ -1,0 +1,181 @@
+"""NeMo Automodel survives failures with the bits of one worker, and trains what it trains alone; `make automodel`."""
+
+import json
+import os
+import random
+import re
+import signal
+from contextlib import closing
+from importlib.util import find_spec
+from pathlib import Path
+
+import pytest
+import torch
+import yaml
+from safetensors.torch import load_file
+from support.torchrun_job import ROOT, TrainJob
+from support.training import fault
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(not find_spec("nemo_automodel"), reason="see `make automodel`")]
+
+SCRIPT = str(ROOT / "tests/support/automodel_script.py")
+COMPONENTS = "nemo_automodel.components"
+SIZES = {"vocab_size": 64, "hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 2, "head_dim": 8}
+HEADS = {"num_attention_heads": 4, "num_key_value_heads": 2}
+EXPERTS = {"n_routed_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 16, "first_k_dense_replace": 1}
+LORA = f"--peft._target_={COMPONENTS}._peft.lora.PeftConfig", "--peft.target_modules=*_proj", "--peft.dropout=0.1"
+
+
+@pytest.fixture(scope="module")
+def data(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Two models, and questions for four steps of an epoch, of which the last is shorter."""
+    from tokenizers import Tokenizer, models, pre_tokenizers
+    from transformers import AutoConfig, AutoModelForCausalLM, PreTrainedTokenizerFast
+
+    folder = tmp_path_factory.mktemp("data")
+    words = ["<s>", "</s>", *(f"w{number}" for number in range(62))]
+    splitter = Tokenizer(models.WordLevel({word: number for number, word in enumerate(words)}, unk_token="w0"))
+    splitter.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
+    tokenizer = PreTrainedTokenizerFast(tokenizer_object=splitter, bos_token="<s>", eos_token="</s>", pad_token="w1")
+    torch.manual_seed(0)
+    for kind, options in {"llama": {}, "glm4_moe": EXPERTS}.items():
+        config = AutoConfig.for_model(kind, **SIZES, **HEADS, **options)
+        AutoModelForCausalLM.from_config(config).bfloat16().save_pretrained(folder / kind)
+        tokenizer.save_pretrained(folder / kind)
+    chance = random.Random(0)
+    (folder / "text").mkdir()
+    for split, count in {"train": 28, "validation": 8}.items():
+        texts = [" ".join(chance.choices(words[4:12], k=chance.randint(1, 12))) for _ in range(count)]
+        rows = [{"context": text, "question": "w2", "answers": {"text": [text]}} for text in texts]
+        (folder / f"text/{split}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    return folder
+
+
+class Automodel:
+    """Runs a recipe; each name has a folder of checkpoints of its own."""
+
+    def __init__(self, folder: Path, data: Path, *options: str, model: str = "llama") -> None:
+        questions = {"_target_": f"{COMPONENTS}.datasets.llm.squad.make_squad_dataset", "dataset_name": f"{data}/text"}
+        recipe = {
+            "recipe": "TrainFinetuneRecipeForNextTokenPrediction",
+            "model": {
+                "_target_": "nemo_automodel.NeMoAutoModelForCausalLM.from_pretrained",
+                "pretrained_model_name_or_path": str(data / model),
+            },
+            "dist_env": {"backend": "gloo"},
+            "distributed": {"strategy": "fsdp2"},
+            "step_scheduler": {"global_batch_size": 8, "local_batch_size": 2, "max_steps": 9, "val_every_steps": 3},
+            "loss_fn": {"_target_": f"{COMPONENTS}.loss.masked_ce.MaskedCrossEntropy"},
+            "dataset": questions | {"split": "train"},
+            "validation_dataset": questions | {"split": "validation"},
+            "optimizer": {"_target_": "torch.optim.AdamW", "lr": 0.01},
+            "lr_scheduler": {"lr_warmup_steps": 2, "lr_decay_steps": 9, "wd_incr_steps": 9},
+        }
+        (folder / "recipe.yaml").write_text(yaml.safe_dump(recipe))
+        self.folder = folder
+        self._words = [SCRIPT, str(folder / "recipe.yaml"), *options]
+        self._environment = {"HF_HOME": str(data / "cache"), "HF_HUB_OFFLINE": "1", "ELASWAVE_SPARES": "0"}
+        self._environment["PYTHONPATH"] = ":".join([str(ROOT), os.environ.get("PYTHONPATH", "")])
+        self._runs = 0
+
+    def train(self, name, workers, *options, faults=(), status=0, meanwhile=None, **environment) -> str:
+        self._runs += 1
+        with closing(TrainJob(self.folder / f"job-{self._runs}")) as job:
+            if faults:
+                (job.folder / "faults.toml").write_text("".join(fault(*entry) for entry in faults))
+                environment["ELASWAVE_FAULTS"] = str(job.folder / "faults.toml")
+            command = [*self._words, f"--checkpoint.checkpoint_dir={self.folder / name}", *options]
+            agent = job.torchrun(workers, command=command, environment=self._environment | environment)
+            if meanwhile:
+                meanwhile(job, agent)
+            assert job.ended(agent, timeout_s=280) == status, job.story()
+            assert not faults or len(job.history().faults) == len(faults), job.story()
+            return job.output(agent)
+
+    def logged(self, name: str) -> dict:
+        """By step and name; a step that was repeated may be there twice."""
+        rows = [json.loads(line) for path in (self.folder / name).glob("*.jsonl") for line in path.open()]
+        names = ("loss", "val_loss", "grad_norm", "lr", "epoch", "num_label_tokens")
+        return {(row["step"], "loss" in row, key): row[key] for row in rows for key in names if key in row}
+
+    def weights(self, name: str) -> dict:
+        """Whole ones, or the adapter."""
+        folder = self.folder / name / "LATEST/model"
+        (path,) = *folder.glob("consolidated/*.safetensors"), *folder.glob("adapter_model.safetensors")
+        return load_file(path)
+
+    def check_same(self, name: str, other: str) -> None:
+        assert self.logged(name) == self.logged(other) != {}
+        torch.testing.assert_close(self.weights(name), self.weights(other), rtol=0, atol=0)
+
+
+def test_it_trains_as_plain_automodel_and_survives_failures_in_checkpoints(tmp_path: Path, data: Path):
+    from transformers import AutoModelForCausalLM
+
+    run = Automodel(tmp_path, data, "--distributed.activation_checkpointing=true")
+    assert "keeps its 2 processes" in run.train("plain", 2, ELASWAVE_OWN_PROCESSES="1")
+    run.train("alone", 1)
+    assert run.logged("alone") == pytest.approx(run.logged("plain"), rel=0.02)
+
+    shown = run.train("hit", 3, AUTOMODEL_KILLS="1:save_model:3 0:publish:7")
+    assert len([*(tmp_path / "hit").glob("killed-*")]) == 2
+    assert "step 8 | epoch 2" in shown
+    run.check_same("hit", "alone")
+    _, report = AutoModelForCausalLM.from_pretrained(
+        tmp_path / "hit/LATEST/model/consolidated", output_loading_info=True
+    )
+    assert not any(report.values())
+
+    run.train("resumed", 2, f"--checkpoint.restore_from={tmp_path}/hit/epoch_0_step_3")
+    assert min(run.logged("resumed"))[0] == 4
+    torch.testing.assert_close(run.weights("resumed"), run.weights("alone"), rtol=0, atol=0)
+    run.train("from_plain", 1, f"--checkpoint.restore_from={tmp_path}/plain/epoch_0_step_3")
+    later = {key: value for key, value in run.logged("plain").items() if key[0] > 3}
+    assert run.logged("from_plain") == pytest.approx(later, rel=0.02)
+
+
+def test_an_adapter_gets_a_replacement_and_a_stopped_job_resumes(tmp_path: Path, data: Path):
+    from peft import PeftModel
+    from transformers import AutoModelForCausalLM
+
+    def stop(job: TrainJob, agent) -> None:
+        since = job.events.index(job.wait("fault", timeout_s=200))
+        job.wait_running(job.wait("joined", since, timeout_s=200)["epoch"], 2, since)
+        agent.send_signal(signal.SIGTERM)
+
+    rarely = "--step_scheduler.save_checkpoint_every_epoch=false", "--step_scheduler.ckpt_every_steps=5000"
+    run = Automodel(tmp_path, data, *LORA, *rarely, "--step_scheduler.num_epochs=5000")
+    endless = "--step_scheduler.max_steps=5000"
+    shown = run.train("hit", 2, endless, faults=[([0], "forward", 3)], status=128 + signal.SIGTERM, meanwhile=stop)
+    (step,) = {*re.findall(r"The same command resumes from \S+_step_(\d+)", shown)}
+    for name in ("hit", "alone"):
+        run.train(name, 1, f"--step_scheduler.max_steps={int(step) + 3}")
+    run.check_same("hit", "alone")
+    model = PeftModel.from_pretrained(
+        AutoModelForCausalLM.from_pretrained(data / "llama"), tmp_path / "hit/LATEST/model"
+    )
+    assert all(weight.any() for name, weight in model.named_parameters() if "lora_" in name)
+
+
+@pytest.mark.parametrize(
+    ("model", "option", "least"),
+    [
+        ("llama", "--distributed.dp_replicate_size=2", 1),
+        ("llama", "--distributed.tp_size=2", 2),
+        ("glm4_moe", "--distributed.ep_size=4", 1),
+    ],
+)
+def test_other_layouts_survive_and_resume_on_other_workers(model, option, least, tmp_path: Path, data: Path):
+    run = Automodel(tmp_path, data, option, model=model)
+    run.train("few", least)
+    run.train("hit", 4, faults=[([1], "forward", 2)])
+    run.check_same("hit", "few")
+    run.train("resumed", max(least, 3 // least), f"--checkpoint.restore_from={tmp_path}/hit/epoch_0_step_3")
+    torch.testing.assert_close(run.weights("resumed"), run.weights("few"), rtol=0, atol=0)
+
+
+def test_what_is_refused_is_named_and_keeps_its_processes(tmp_path: Path, data: Path):
+    run = Automodel(tmp_path, data, "--step_scheduler.start_step=7", "--step_scheduler.preemption_signal=SIGUSR1")
+    shown = run.train("plain", 2)
+    assert "not elastic: step_scheduler.start_step, step_scheduler.preemption_signal = SIGUSR1" in shown
+    assert "keeps its 2 processes" in shown

@@ -1,0 +1,53 @@
+"""`python -m nemo_automodel.cli.app` on a CPU, with stand-ins for the GPU that NeMo Automodel expects.
+
+AUTOMODEL_KILLS, as `1:save_model:3`: that rank is killed after this part of the checkpoint of step 3.
+"""
+
+import os
+import signal
+import sys
+from pathlib import Path
+
+import nemo_automodel.components.models.glm4_moe.model  # noqa: F401
+import torch
+from nemo_automodel.cli.app import main
+from nemo_automodel.components.checkpoint.checkpointing import Checkpointer
+from nemo_automodel.components.checkpoint.lifecycle import CheckpointLifecycle
+from nemo_automodel.recipes.llm import train_ft  # noqa: F401
+
+CPU = torch.device("cpu")
+
+
+class TorchOnCpu:
+    """For modules that make a device of `cuda` and the current one."""
+
+    def __getattr__(self, name):
+        return (lambda *_: CPU) if name == "device" else getattr(torch, name)
+
+
+def kill_after(rank, method, step):
+    kind = CheckpointLifecycle if method == "publish" else Checkpointer
+    plain = getattr(kind, method)
+
+    def run(self, *arguments, **options):
+        plain(self, *arguments, **options)
+        folder = Path(self.config.checkpoint_dir)
+        mark = folder / f"killed-{method}"
+        if torch.distributed.get_rank() == int(rank) and any(folder.glob(f"*_step_{step}")) and not mark.exists():
+            mark.touch()
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    setattr(kind, method, run)
+
+
+torch.cuda.current_device = lambda: CPU
+torch.cuda.reset_peak_memory_stats = lambda: None
+torch.cuda.max_memory_allocated = lambda: 0
+for name, module in list(sys.modules.items()):
+    if name.startswith("nemo_automodel.") and name.endswith((".auto_model", ".model")):
+        module.torch = TorchOnCpu()
+for kill in os.environ.get("AUTOMODEL_KILLS", "").split():
+    kill_after(*kill.split(":"))
+
+if __name__ == "__main__":
+    main()
