@@ -3,6 +3,7 @@
 That follows a failure that the in-memory snapshots don't cover, silent data corruption, and a failed replay. The
 script's own state must go back, too: its counters, schedulers and hooks. A resumed run has that right, so all workers
 end, and their agents start them again. A file in the run folder tells these where to resume, until they commit a step.
+In a script with several trainings, the earlier ones resume from the checkpoints of their last steps.
 """
 
 import json
@@ -10,19 +11,22 @@ import os
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from elaswave.base.clock import Deadline
 from elaswave.base.files import write_file
 from elaswave.base.log import worker_log
 from elaswave.base.topology import View
+from elaswave.core.checkpoints import Checkpoints
 from elaswave.errors import DeadlineExceeded, Unrecoverable
 from elaswave.launch import arrival, seal
 from elaswave.launch.bootstrap import EXIT_GOES_BACK
 from elaswave.launch.launch_settings import FOLLOWED_VARIABLE
 from elaswave.run.event_fields import Left, WentBack
-from elaswave.run.events import GOES_BACK
-from elaswave.run.run_folder import GOING_BACK_FILE, LOST_STATES_FOLDER
+from elaswave.run.event_files import JsonlSink
+from elaswave.run.events import GOES_BACK, Recorder
+from elaswave.run.run_folder import GOING_BACK_FILE, LOST_STATES_FOLDER, of_all_trainings
 from elaswave.state.checkpoint import folders
 
 if TYPE_CHECKING:
@@ -34,6 +38,7 @@ class Request:
     """What the workers that end tell those that are started in their place."""
 
     checkpoint: str  # or a folder of checkpoints; empty: as `checkpoint.resume` says
+    training: int = 0  # index of the script's training that the checkpoint is of
     old_workers: Sequence[str]  # the ids of those that end
     num_workers: int  # that are started
     review: Mapping[str, Any] = field(default_factory=dict)  # for `recheck.going_back`
@@ -58,7 +63,8 @@ class Restart:
     def __init__(self, member: "Member") -> None:
         self._member = member
         self._folder = None if member.client.fileno() is None else arrival.first_folder()
-        self.request = self._read_request()
+        request = self._read_request()
+        self.request = None if request is None or member.client.worker_id in request.old_workers else request
 
     @property
     def is_possible(self) -> bool:
@@ -72,8 +78,13 @@ class Restart:
 
     @property
     def checkpoint(self) -> str:
-        """The one that the request names, which is of the script's first training; empty if there is none."""
-        return self.request.checkpoint if self.request and not self._member.training_index else ""
+        """Where this training resumes after a restart; empty: as `checkpoint.resume` says."""
+        if self.request is None:
+            return ""
+        if self.request.training == self._member.training_index:
+            return self.request.checkpoint
+        checkpoints = self._member.checkpoints
+        return "" if checkpoints.newest() is None else str(checkpoints.folder)
 
     # -- the workers that end ----------------------------------------------------------------------------------
 
@@ -100,38 +111,50 @@ class Restart:
     def after_lost_state(self, error: Unrecoverable) -> NoReturn:
         """Go back to the newest checkpoint if the job resumes by itself; otherwise raise the error."""
         member = self._member
-        checkpoints = member.checkpoints
-        resumes = self.follows_lost_state and not member.training_index
-        if not (resumes and self.is_possible and member.has_committed_step and member.view is not None):
+        has_trained = member.has_committed_step or member.training_index
+        if not (self.follows_lost_state and self._folder is not None and has_trained and member.view is not None):
             raise error
         self.follow_others()
+        *earlier_folders, run_folder = of_all_trainings(self._folder)
+        training = len(earlier_folders)
+        checkpoints, recorder = self._of_training(training, run_folder)
         checkpoints.wait(checkpoints.stop_estimate.timeout_s / 2)
         newest = checkpoints.newest()
         step = 0 if newest is None else folders.step_of(newest)
         origin = checkpoints.origin if newest is None else checkpoints.folder  # in a folder, damaged ones are skipped
         ids = member.view.worker_ids()
         try:
-            is_first, earlier_tries = self._count_try(step)
+            is_first, earlier_tries = self._count_try(run_folder, step)
             if 0 < member.config.elasticity.tries <= earlier_tries:
                 error.add_note(
                     f"elaswave: the job has gone back to step {step} {earlier_tries} times (elasticity.tries)"
                 )
                 raise error
-            self.ask(Request(checkpoint=str(origin or ""), old_workers=[*ids], num_workers=len(ids)))
+            self.ask(Request(checkpoint=str(origin or ""), training=training, old_workers=[*ids], num_workers=len(ids)))
         except OSError:
             raise error from None
         if is_first:
             where = f"the checkpoint of step {step}" if step else "its beginning, as it has written no checkpoint"
-            message = f"the failed workers held all snapshots of some state; the job goes back to {where}"
+            who = f"training {training + 1}" if training else "the job"
+            message = f"the failed workers held all snapshots of some state; {who} goes back to {where}"
             fields = {"step": member.step, "to": step, "epoch": member.entered_epoch}
-            member.recorder.emit(WentBack, message=message, has_lost_state=True, **fields)
+            recorder.emit(WentBack, message=message, has_lost_state=True, **fields)
             tell_user(message)
         self.end_process()
 
-    def _count_try(self, step: int) -> tuple[bool, int]:
+    def _of_training(self, training: int, run_folder: Path) -> tuple[Checkpoints, Recorder]:
+        """Its checkpoints and events. If all workers have failed in it, the new ones are still in the first."""
+        member = self._member
+        if training == member.training_index:
+            return member.checkpoints, member.recorder
+        recorder = Recorder((JsonlSink(run_folder, worker_id=member.client.worker_id),), member.recorder.identity)
+        checkpoints = Checkpoints(member.config, run_folder, recorder)
+        checkpoints.set_training(training)
+        return checkpoints, recorder
+
+    def _count_try(self, run_folder: Path, step: int) -> tuple[bool, int]:
         """Whether this worker is the first to go back from its view, and how often the job went to `step` before."""
-        assert self._folder is not None
-        folder = self._folder / LOST_STATES_FOLDER
+        folder = run_folder / LOST_STATES_FOLDER
         folder.mkdir(exist_ok=True)
         mark = folder / f"step-{step}-view-{self._member.entered_epoch}"
         earlier_tries = sum(other != mark for other in folder.glob(f"step-{step}-*"))

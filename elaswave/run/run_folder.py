@@ -201,10 +201,14 @@ def find_run(name: str | Path, parent: str | Path = RUNS) -> Path:
     raise ConfigError("run", str(name), f"there is no such run here or in {parents[-1]}/; {remedy}")
 
 
-def of_newest_training(folder: Path) -> Path:
-    """The run folder of the last training that a script has begun, from that of its first."""
+def of_all_trainings(folder: Path) -> list[Path]:
+    """The run folders of the trainings that a script has begun, from that of its first."""
     later = (folder.with_name(f"{folder.name}{LATER_TRAINING}{number}") for number in count(2))
-    return [folder, *takewhile(Path.is_dir, later)][-1]
+    return [folder, *takewhile(Path.is_dir, later)]
+
+
+def of_newest_training(folder: Path) -> Path:
+    return of_all_trainings(folder)[-1]
 
 
 def describe_trainings(folder: Path) -> str:

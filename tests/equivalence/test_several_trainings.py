@@ -2,14 +2,18 @@
 
 import re
 import shutil
+from contextlib import closing
 from functools import cache
 from pathlib import Path
 
+import pytest
 from support import warm
 from support.torchrun_job import ROOT, TrainJob
 from support.training import fault
 
-from elaswave.faults.checker import check, violations
+from elaswave.faults.checker import check, digests, violations
+from elaswave.run.monitor.runs import read_history
+from elaswave.run.run_folder import of_all_trainings
 
 SCRIPT = str(ROOT / "tests/support/sweep_script.py")
 
@@ -53,6 +57,42 @@ def test_each_training_has_the_bits_of_one_process_whichever_loses_workers(job: 
         "step-00000004",
         "training-2/step-00000009",
     ]
+
+
+RESUMES = ["--checkpoint.every_steps=5", "--checkpoint.resume=auto", "--snapshot.copies=0"]
+
+
+def steps_gone_back_to(job: TrainJob, **variables: str) -> list[list[int]]:
+    """For each training; also checks that all have the bits of one worker."""
+    folders = of_all_trainings(job.run_folder)
+    assert [violations(check(folder, over=False)) for folder in folders] == [[], [], []]
+    with closing(TrainJob(job.folder / "healthy", variables)) as healthy:
+        assert healthy.ended(healthy.torchrun(1, command=[SCRIPT, "sweep"])) == 0
+        assert [*map(digests, folders)] == [*map(digests, of_all_trainings(healthy.run_folder))]
+    return [[event.to for event in read_history(folder).went_back] for folder in folders]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_folder", [False, True])
+def test_later_trainings_whose_workers_all_fail_go_back_to_their_own_checkpoints(job: TrainJob, has_folder: bool):
+    (job.folder / "faults.toml").write_text(fault([0, 1], "forward", 8) + fault([0, 1], "forward", 12))
+    environment = {"ELASWAVE_FAULTS": str(job.folder / "faults.toml"), "CREW": "2", "ELASWAVE_SPARES": "1"}
+    command = [SCRIPT, "sweep", *RESUMES, *[f"--checkpoint.folder={job.folder / 'saved'}"] * has_folder]
+    agent = job.torchrun(2, command=command, environment=environment)
+    assert job.ended(agent) == 0, job.story()
+    assert told(job.output(agent)) == alone("sweep"), job.story()
+    assert steps_gone_back_to(job) == [[], [5], [10]]
+
+
+@pytest.mark.slow
+def test_a_later_training_that_lacks_a_shard_goes_back_with_the_node_that_is_left(job: TrainJob):
+    (job.folder / "faults.toml").write_text(fault([1], "forward", 12))
+    environment = {"ELASWAVE_FAULTS": str(job.folder / "faults.toml"), "SHARDED": "1"}
+    for restarts in (100, 0):
+        job.torchrun(1, "2", command=[SCRIPT, "sweep", *RESUMES], environment=environment, restarts=restarts)
+        job.wait("node")
+    assert [job.ended(agent) for agent in job.agents] == [0, 1], job.story()
+    assert steps_gone_back_to(job, SHARDED="1") in ([[], [], [5]], [[], [], [10]]), "shards are written asynchronously"
 
 
 def test_a_new_worker_that_differs_is_left_out_and_the_others_go_on(job: TrainJob, tmp_path: Path):

@@ -2,7 +2,7 @@
 
 Usage: sweep_script.py sweep|game [SETTINGS]. `game`: one training whose data depend on what the script has done so far.
 With `CREW`, workers wait in the first step of each training until there are so many. A game then goes on until a view
-with the number `UNTIL`.
+with the number `UNTIL`. With `SHARDED`, FSDP2 shards the model of the last training.
 """
 
 import hashlib
@@ -21,9 +21,14 @@ import elaswave as ew
 def train(number: int, loops: int, steps: int, *, plays: bool = False) -> None:
     torch.manual_seed(number)
     net = nn.Linear(4, 4)
-    optimizer = torch.optim.Adam(net.parameters(), lr=0.01 * (number + 1))
+    is_sharded = "SHARDED" in os.environ and number == 2
     place, done = torch.ones(16, 4), 0
     with ew.join(ew.load_config(None, ["--run.progress=false", *sys.argv[2:]])) as job:
+        if is_sharded:
+            from torch.distributed.fsdp import fully_shard
+
+            fully_shard(net)
+        optimizer = torch.optim.Adam(net.parameters(), lr=0.01 * (number + 1))
         job.keep(net, optimizer, {"kind": np.int64(number)})
         while done < loops or (plays and view_of(job) < int(os.environ.get("UNTIL", "0"))):
             with torch.no_grad():
@@ -39,7 +44,7 @@ def train(number: int, loops: int, steps: int, *, plays: bool = False) -> None:
             done += 1
             if plays and done == loops:
                 say(number, job, net)
-    if not plays:
+    if not (plays or is_sharded):
         assert job.step == loops * steps  # also in a worker that came later
         say(number, job, net)
 

@@ -10,6 +10,7 @@ import os
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from enum import IntEnum
 from functools import cache, partial
 from pathlib import Path
@@ -158,8 +159,10 @@ class Fallback:
             view = self._member.view
             if self._can_restart_job and view is not None and _mark(mode):
                 ids = [*view.worker_ids()]
-                checkpoint = restart.request.checkpoint if restart.request else ""
-                restart.ask(Request(checkpoint=checkpoint, old_workers=ids, num_workers=len(ids)))
+                request = Request(checkpoint="", old_workers=ids, num_workers=len(ids))
+                if (earlier := restart.request) is not None:
+                    request = replace(request, checkpoint=earlier.checkpoint, training=earlier.training)
+                restart.ask(request)
                 self._tell(message)
                 restart.end_process()
         elif _is_plain_script():
