@@ -49,6 +49,11 @@ class Timeouts:
         return cls(**settings.model_dump(include={field.name for field in fields(cls)}))
 
     @property
+    def longest_pause_s(self) -> float:
+        """How long a worker is left alone whose end would cost the state; the others don't wait much longer."""
+        return UNKNOWN_SHARE * self.collective_timeout_s
+
+    @property
     def reconnect_s(self) -> float:
         return self.suspicion_s / 4
 

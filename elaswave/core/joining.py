@@ -78,7 +78,8 @@ class SoloClient:
     def ignore(self, *_: object, **__: object) -> None:
         """A no-op: a job of one process has no peers and no agent."""
 
-    on_readable = report_progress = report_waiting = report_awaited = suspect = depart = report_error = ignore
+    on_readable = suspect = depart = ignore
+    report_progress = report_waiting = report_awaited = report_holders = report_error = ignore
 
     def ask_to_leave(self, signal: int) -> None:
         """Handle a termination signal: this process exits after the current step."""

@@ -45,7 +45,7 @@ class Liveness:
 
     Attributes:
         check_peers: called with the workers that are waited for; raises if they will never come.
-        is_last: no other member has the state, so this one must not be killed for being slow.
+        is_last: no other member has the state.
     """
 
     def __init__(self, settings: Elasticity, client: "Client") -> None:
@@ -65,9 +65,8 @@ class Liveness:
         """The worker has reached a point of the step after `step`."""
         self._where = f"{point} of step {step + 1}"
         self._waiting = False
-        is_new = self.is_last or self._is_new
         losses = min(self.losses_after(step), LOSSES_MAX)
-        limit_s = patience_s(self._settings, self._steps_s, point, is_new=is_new, losses=losses)
+        limit_s = patience_s(self._settings, self._steps_s, point, is_new=self._is_new, losses=losses)
         self._client.report_progress(step, str(point), limit_s)
         self._is_new = False
 

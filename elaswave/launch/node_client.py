@@ -113,6 +113,7 @@ class NodeClient(NodeClientCore):
         self._life_mutex = life_mutex
         self._inbox: collections.deque[msg.Message] = collections.deque()
         self._pulse = msg.Pulse()
+        self._holders: msg.Holders | None = None
         self._is_standing_by = False
         self._lock = threading.Lock()
         self._stopping = threading.Event()
@@ -291,6 +292,12 @@ class NodeClient(NodeClientCore):
     def report_waiting(self, waits: bool) -> None:
         """Report with the next heartbeat whether this worker waits for others: then it doesn't count as hung."""
         self._pulse = replace(self._pulse, points=self._pulse.points + 1, waiting=waits)
+
+    def report_holders(self, worker_ids: tuple[str, ...], failures_max: int) -> None:
+        """Report who has the state, so that the node doesn't end a worker that the job can't do without."""
+        if (holders := msg.Holders(worker_ids=worker_ids, failures_max=failures_max)) != self._holders:
+            self._holders = holders
+            self._send(holders)
 
     def report_training_ended(self) -> None:
         """Report that a training has ended, and the script may now take as long as it likes."""

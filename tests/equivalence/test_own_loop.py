@@ -181,6 +181,33 @@ def test_a_loop_is_left_and_gone_on_with(job: TrainJob, tmp_path: Path):
     )
 
 
+PAUSES = """
+import ctypes, sys, torch
+import elaswave as ew
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+with ew.join() as job:
+    job.keep(model, optimizer)
+    for step in job.steps(torch.utils.data.DataLoader(torch.ones(8, 4), 2), batches_per_step=2, steps=4):
+        for batch in step:
+            model(batch).sum().backward()
+        optimizer.step()
+        if step.number == 2:
+            ctypes.PyDLL(None).sleep(4)  # keeps the interpreter lock, as a garbage collection does
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("nodes", "workers"), [(1, 1), (1, 2), (2, 1)])
+def test_workers_that_all_pause_for_longer_than_their_lease_are_left_running(job: TrainJob, nodes: int, workers: int):
+    (job.folder / "train.py").write_text(PAUSES)
+    for _ in range(nodes):
+        job.torchrun(workers, str(nodes), options=["--rdzv-conf=suspicion_s=1,heartbeat_s=0.1"], command=["train.py"])
+    assert [job.ended(agent) for agent in job.agents] == [0] * nodes, job.story()
+    assert not job.history().deaths
+    assert "the state might be lost with it: its lease ran out at train.py:13" in job.output(job.agents[0])
+
+
 def test_a_weight_that_a_script_changes_on_one_worker_only_is_named(job: TrainJob):
     agent = job.torchrun(2, command=[SCRIPT, "stray"])
     assert job.ended(agent) == 1, job.story()

@@ -1,7 +1,10 @@
-"""What a node knows about one of its workers."""
+"""What a node knows about one of its workers, and whether the job can do without it."""
 
+from collections.abc import Collection
 from dataclasses import dataclass, field
 
+from elaswave.base.topology import View
+from elaswave.control.detector import Evidence, Timeouts
 from elaswave.control.node.hangs import Waiters
 from elaswave.control.protocol import messages as msg
 
@@ -34,6 +37,7 @@ class Worker:
     progress: msg.Pulse = field(default_factory=msg.Pulse)
     progressed_at: float = 0.0
     waiters: Waiters = field(default_factory=Waiters)
+    holders: msg.Holders | None = None  # None while it has no state
     hangs: int = 0
     warned_at_points: int = -1  # `progress.points` when the node has last warned that it hangs
 
@@ -57,3 +61,27 @@ class Worker:
             replaces=self.replaces,
             member=self.rank >= 0,
         )
+
+
+def can_do_without(
+    now: float,
+    worker: Worker,
+    verdict: Evidence,
+    local_workers: Collection[Worker],
+    ended_ids: Collection[str],
+    view: View | None,
+    timeouts: Timeouts,
+) -> bool:
+    """Whether the state survives the end of a worker, with that of all others that have failed, or are silent, too.
+
+    All workers run the same script, so they may pause together, as in a garbage collection.
+    """
+    if worker.holders is None or view is None:
+        return True
+    local_holders = [other for other in local_workers if other.holders is not None and not other.has_ended]
+    silent_ids = [other.worker_id for other in local_holders if now - other.heard_at >= timeouts.suspicion_s / 2]
+    if verdict is Evidence.LEASE and len(silent_ids) == len(local_holders) and not worker.waiters.at(now):
+        return False  # nothing shows that those on other nodes are awake
+    staying = set(worker.holders.worker_ids) - view.departed
+    survivors = staying.intersection(view.worker_ids()) - {worker.worker_id, *silent_ids, *ended_ids}
+    return bool(survivors) and len(staying - survivors) <= worker.holders.failures_max

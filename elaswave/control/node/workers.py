@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, replace
 from elaswave.base.topology import View
 from elaswave.control.detector import Evidence, Timeouts, examine_worker
 from elaswave.control.node.hangs import SaveStacks, describe_hang
-from elaswave.control.node.worker import Worker
+from elaswave.control.node.worker import Worker, can_do_without
 from elaswave.control.primary.membership import RecordEvent, Warn, lowest_free
 from elaswave.control.protocol import messages as msg
 from elaswave.run.event_fields import Death, SilenceFields, Spare
@@ -166,6 +166,8 @@ class NodeWorkers:
                 worker.progress = message
                 self._note_progress(worker)
                 worker.ends_script |= worker.is_main and message.stage == msg.RESTS
+            case msg.Holders():
+                worker.holders = message
             case msg.IsMain():
                 worker.is_main = True
                 self._main = worker_id
@@ -508,27 +510,34 @@ class NodeWorkers:
         if verdict is None:
             return
         silent_s = still_s if verdict is Evidence.HUNG else now - worker.heard_at
+        why = str(verdict)
         if verdict is Evidence.HUNG:
             point = f"{worker.progress.stage} of step {worker.progress.step + 1}"
-            how_long = f"{still_s:.3g} s since {point} began; elasticity.hang_s is the least limit"
-            self._on_hang(now, worker, f"{verdict} ({how_long})", silent_s)
-        elif verdict is Evidence.LEASE:
-            self._on_hang(now, worker, str(verdict), silent_s, is_silent=True)
+            why += f" ({still_s:.3g} s since {point} began; elasticity.hang_s is the least limit)"
+        is_needed = silent_s < self.timeouts.longest_pause_s and not can_do_without(
+            now, worker, verdict, self._workers.values(), self._fates, self._view, self.timeouts
+        )
+        if is_needed or verdict in (Evidence.HUNG, Evidence.LEASE):
+            self._on_hang(now, worker, why, silent_s, is_silent=verdict is Evidence.LEASE, is_needed=is_needed)
         else:
-            self._declare_dead(now, worker, str(verdict), silent_s)
+            self._declare_dead(now, worker, why, silent_s)
 
-    def _on_hang(self, now: float, worker: Worker, why: str, silent_s: float, *, is_silent: bool = False) -> None:
+    def _on_hang(
+        self, now: float, worker: Worker, why: str, silent_s: float, *, is_silent: bool = False, is_needed: bool = False
+    ) -> None:
         """Save the stacks; then end the worker, or warn once for each point at which it hangs."""
-        if worker.warned_at_points == worker.progress.points:
+        only_warns = is_needed or self.timeouts.on_hang == "warn"
+        if only_warns and worker.warned_at_points == worker.progress.points:
             return
         worker.hangs += 1
         name = f"rank-{worker.rank}-pid-{worker.pid}-hang-{worker.hangs}"
         own_stacks = self.stacks_of(worker.pid, is_silent)
         evidence, saved = describe_hang(name, why, own_stacks, worker.waiters.at(now), self._view)
         self.actions += saved
-        if self.timeouts.on_hang == "warn":
+        if only_warns:
             worker.warned_at_points = worker.progress.points
-            self.actions.append(Warn(f"rank {worker.rank} (pid {worker.pid}) is left running: {evidence}"))
+            because = ", as the state might be lost with it" * is_needed
+            self.actions.append(Warn(f"rank {worker.rank} (pid {worker.pid}) is left running{because}: {evidence}"))
         else:
             self._declare_dead(now, worker, evidence, silent_s)
 

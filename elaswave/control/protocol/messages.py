@@ -1,6 +1,7 @@
 """All messages of the control plane, and the validation of received ones.
 
-worker --> node      WorkerHello, Standby, IsMain, Join, Pulse, Suspect, Await, Depart, Failed, NoSuccessor, Bye
+worker --> node      WorkerHello, Standby, IsMain, Join, Pulse, Holders, Suspect, Await, Depart, Failed,
+                     NoSuccessor, Bye
 node   --> worker    WorkerWelcome, Activate, Spares, Succession, NewView, LeaveSoon, Turned
 node   --> primary   NodeHello, Report, Pulse, Suspect, Await, Failed, Resend, StopJob, Bye
 primary --> node     NodeWelcome, Redirect, Roster, NewView, Turned, Pulse, StopJob
@@ -298,6 +299,14 @@ class IsMain(Message):
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NoSuccessor(Message):
     """The worker can't make room for the main worker's successor."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Holders(Message):
+    """The workers that have the state with the sender, and how many of them may fail at once; sent when it changes."""
+
+    worker_ids: tuple[str, ...]
+    failures_max: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

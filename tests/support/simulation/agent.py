@@ -65,6 +65,9 @@ class SimAgent:
     def report_progress(self, step: int, stage: str, patience_s: float = 0.0) -> None:
         """The step rides on heartbeats; nobody hangs here but whole processes."""
 
+    def report_holders(self, worker_ids: tuple[str, ...], failures_max: int) -> None:
+        """Not passed on: a process that is stopped here is to be ended."""
+
     def suspect(self, peer: str) -> None:
         """The link to another worker broke."""
         self._worker.say(Suspect(worker_id=peer, why="link broke"))

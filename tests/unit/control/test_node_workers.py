@@ -18,6 +18,7 @@ from elaswave.control.protocol.messages import (
     Depart,
     Failed,
     Fate,
+    Holders,
     Join,
     LeaveSoon,
     NewView,
@@ -483,6 +484,54 @@ def stand_still(node: Node, seconds: int, points: int = 1) -> None:
 
 def actions_of(node: Node, *kinds: type) -> list:
     return [action for action in node.workers.actions if isinstance(action, kinds)]
+
+
+def holding(local: str, elsewhere: str, failures_max: int) -> Node:
+    node = Node()
+    for worker_id in local:
+        node.join(worker_id)
+        holders = Holders(worker_ids=tuple(local + elsewhere), failures_max=failures_max)
+        node.workers.on_message(node.now, worker_id, holders)
+    node.view(*local, *elsewhere)
+    return node
+
+
+def pause(node: Node, seconds: float, *, awake: str = "", is_awaited: bool = True) -> list[str]:
+    """Returns whom the node has killed meanwhile."""
+    for _ in range(round(seconds)):
+        node.now += 1
+        for worker_id in awake:
+            node.workers.on_message(node.now, worker_id, Pulse(points=1, patience_s=3.0 * (worker_id == "a")))
+        if is_awaited:
+            node.workers.awaited(node.now, AWAITS_A)
+        node.workers.tick(node.now)
+    return [chr(kill.pid) for kill in actions_of(node, Kill)]
+
+
+@pytest.mark.parametrize("how", ["silent", "stopped", "hung"])
+@pytest.mark.parametrize(
+    ("failures_max", "still_there", "is_ended"),
+    [(2, "xyz", True), (2, "xy", True), (2, "x", False), (4, "x", True), (4, "", False), (0, "xyz", False)],
+)
+def test_a_worker_that_the_state_depends_on_may_pause_for_long(how, failures_max, still_there, is_ended):
+    node = holding("a", "xyz", failures_max)
+    node.view("a", *still_there, "n")  # a new worker has no state
+    node.stopped = {ord("a")} if how == "stopped" else set()
+    awake = "a" if how == "hung" else ""
+    assert pause(node, TIMEOUTS.longest_pause_s - 1, awake=awake) == ["a"] * is_ended
+    assert ["state might be lost" in warning.message for warning in actions_of(node, Warn)] == [True] * (not is_ended)
+    assert pause(node, 2, awake=awake) == ["a"]
+
+
+@pytest.mark.parametrize(("awake", "ended"), [("", ""), ("d", ""), ("cd", "ab"), ("bcd", "a")])
+def test_workers_that_pause_together_are_ended_only_if_snapshots_cover_all_of_them(awake, ended):
+    assert pause(holding("abcd", "", 2), 20, awake=awake) == [*ended]
+
+
+def test_a_node_whose_workers_all_pause_ends_none_until_another_one_waits():
+    node = holding("a", "x", 2)
+    assert pause(node, 20, is_awaited=False) == []
+    assert pause(node, 1) == ["a"]
 
 
 def test_stacks_are_saved_before_a_hung_worker_is_killed_and_its_line_is_named(node: Node):

@@ -43,9 +43,6 @@ def test_a_slow_batch_is_no_hang_where_its_time_is_not_known():
     assert limits(heard) == [300, 8, 300, 8, *[300] * 6, 8, 8], "after some shapes, a new one is nothing special"
     liveness.note_loading(4)
     assert limits(heard) == [300]
-    liveness.is_last = True
-    liveness.note_point(4, StepPart.FORWARD)
-    assert limits(heard) == [300], "with it the state would be lost"
 
 
 def test_who_repeats_a_step_that_others_were_too_slow_for_gets_more_time():
