@@ -30,7 +30,7 @@ from elaswave.errors import ConfigError
 from elaswave.integrations import launched
 from elaswave.integrations.launched import role
 from elaswave.integrations.releases import check_releases
-from elaswave.integrations.trainer.arguments import check_arguments
+from elaswave.integrations.trainer.arguments import check_arguments, check_assigned_methods
 from elaswave.integrations.trainer.checkpoint_shards import finished_checkpoint, shards_in
 from elaswave.integrations.trainer.evaluation import evaluate
 from elaswave.integrations.trainer.progress import Progress, other_modules
@@ -81,6 +81,7 @@ class Elastic(_AnyTrainer):
     def __init__(self, model: Any = None, args: Any = None, *rest: Any, job: Job | None = None, **more: Any) -> None:
         args = TrainingArguments("tmp_trainer") if args is None else args
         check_arguments(args)
+        check_assigned_methods()
         self.__sharding = take_sharding(args)
         self.__sharded_files: Any = None  # once the model is sharded
         self.__job: Any = job
@@ -153,6 +154,7 @@ class Elastic(_AnyTrainer):
 
     def train(self, resume_from_checkpoint: Any = None, *args: Any, **more: Any) -> Any:
         """See transformers. Every worker calls this equally often."""
+        check_assigned_methods()
         resume = finished_checkpoint(resume_from_checkpoint, self.args.output_dir)
         ends_job = not self.__has_given_job and self.__sharding is None
         if not self.__has_given_job:

@@ -1,10 +1,11 @@
-"""Training arguments that are not elastic."""
+"""Training arguments, and changes to the Trainer's class, that are not elastic."""
 
 from collections.abc import Callable
 from typing import Any
 
 from elaswave.errors import ConfigError
 from elaswave.integrations import launched
+from elaswave.launch.unedited.assigned_methods import move_assigned_methods
 
 REFUSED: dict[str, tuple[Callable[[Any], Any], str]] = {
     "auto_find_batch_size": (bool, "a step must be the same on every worker; set per_device_train_batch_size"),
@@ -33,3 +34,10 @@ def check_arguments(args: Any) -> None:
     if args.n_gpu > 1:
         why = "start one worker for each GPU, with torchrun --nproc-per-node, or choose one by CUDA_VISIBLE_DEVICES"
         raise ConfigError("TrainingArguments.n_gpu", args.n_gpu, why)
+
+
+def check_assigned_methods() -> None:
+    """What a library has assigned to the Trainer's class runs within the elastic methods, if these call their base."""
+    if "_run_epoch" in move_assigned_methods():
+        why = "would replace the elastic loop; change training_step, or use a callback"
+        raise ConfigError("Trainer._run_epoch", "assigned", why)

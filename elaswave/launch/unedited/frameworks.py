@@ -23,6 +23,7 @@ from elaswave.launch.exit_report import is_worker, this_worker
 from elaswave.launch.import_hooks import AfterImport
 from elaswave.launch.launch_settings import OWN_PROCESSES, RANKS_PENDING
 from elaswave.launch.unedited import collectives, marks, progress
+from elaswave.launch.unedited.assigned_methods import watch_assignments
 from elaswave.launch.unused_settings import warn_without_job
 from elaswave.run.run_folder import current_run_folder
 
@@ -32,7 +33,8 @@ FRAMEWORK_CLASSES = Patch(
     reason=(
         "In an unedited script, `Trainer`, `Seq2SeqTrainer` and `Accelerator` become their elastic subclasses: in "
         "all modules that know them, and as the bases of other classes. Their methods show the framework's signatures "
-        "and source, and their modules get its global names, for libraries that compile these methods anew."
+        "and source, and their modules get its global names, for libraries that compile these methods anew. "
+        "A method that is assigned to a Trainer's class moves to the framework's, where the elastic one calls it."
     ),
     tested="python",
     switch="`ELASWAVE_OWN_PROCESSES=1`: the script keeps its processes, and all restart after a failure.",
@@ -124,6 +126,7 @@ def _install_integration(name: str) -> None:
     for elastic in [getattr(integration, exported) for exported in integration.__all__]:
         if (plain := _plain_class(elastic)) is not elastic:
             replace_class(plain, elastic)
+            watch_assignments(plain, elastic)
     if name == "transformers.trainer":  # the Trainer has joined the job itself, and needs accelerate's own
         trainer: Any = sys.modules[name]
         trainer.Accelerator = _plain_class(trainer.Accelerator)

@@ -31,7 +31,7 @@ BATCH_FETCHER = Patch(
     reads=("torch.utils.data._utils.fetch:_MapDatasetFetcher",),
     reason="Samples are read as by a DataLoader, also where a library has replaced that class, as axolotl for packing.",
     tested="torch",
-    switch="None; it changes nothing.",
+    switch="Only for data sets with indices; use an `IterableDataset`.",
 )
 
 PROBES = 4  # samples hashed into the identity of a data set, together with its length

@@ -26,7 +26,7 @@ SAMPLER_RANK = Patch(
     replaces=("torch.distributed:is_initialized",),
     reason="A job with a sharded model has a process group. A sampler that sees it would give only one rank's batches.",
     tested="torch",
-    switch="None; it acts only in a job with a process group, while a sampler is read.",
+    switch="Only while a job with a process group reads a sampler; give it an `IterableDataset`, which has none.",
 )
 
 LISTED_MAX = 1 << 24  # indices; a sampler that tells of more, and of more than its data set has, is read in pieces

@@ -10,7 +10,7 @@ from support.lazy import Lazy
 
 from elaswave.errors import ConfigError
 from elaswave.launch.launcher.started_script import StartedScript
-from elaswave.launch.unedited import frameworks
+from elaswave.launch.unedited import assigned_methods, frameworks
 
 elastic_lightning, lightning = Lazy("elaswave.integrations.lightning"), Lazy("lightning")
 
@@ -48,6 +48,41 @@ def test_a_class_is_replaced_by_name_and_below_the_classes_of_other_libraries(mo
     assert module.Known is Elastic
     assert OfLibrary().train() == ["library", "elastic", "plain"]
     assert Inner().train() == ["plain"]
+
+
+def test_what_a_library_assigns_runs_within_the_elastic_method(monkeypatch: pytest.MonkeyPatch):
+    class Plain:
+        def evaluate(self):
+            return ["plain"]
+
+    class Mixin:
+        def evaluate(self):
+            return ["elastic", *super().evaluate()]
+
+    class Elastic(Mixin, Plain):
+        pass
+
+    def wrap(word):
+        before = Elastic.evaluate
+        Elastic.evaluate = lambda self: [word, *before(self)]
+        return before
+
+    def calls():
+        assigned_methods.move_assigned_methods()
+        return " ".join(Elastic().evaluate())
+
+    monkeypatch.setattr(assigned_methods, "_overrides", [])
+    assigned_methods.watch_assignments(Plain, Elastic)
+    assert calls() == "elastic plain"
+    Elastic.evaluate = lambda _: ["compiled"]  # as axolotl does
+    assert calls() == calls() == "elastic compiled"
+    original = wrap("first")
+    wrap("second")
+    assert calls() == "elastic second first compiled"
+    wrap("third")
+    assert calls() == "elastic third second first compiled"
+    Elastic.evaluate = original
+    assert calls() == "elastic compiled"
 
 
 @pytest.mark.parametrize(
