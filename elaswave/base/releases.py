@@ -44,6 +44,8 @@ TESTED = {
     "torchtitan": Releases((0, 3), (0, 3)),
     "nemo-automodel": Releases((0, 7), (0, 7)),
     "safetensors": Releases((0, 4), (0, 8)),
+    "bitsandbytes": Releases((0, 50), (0, 51)),
+    "torchao": Releases((0, 17), (0, 17)),
     "triton": Releases((3, 9), (3, 9)),
 }
 """What is patched or subclassed; the first word is the name of its package."""

@@ -189,6 +189,17 @@ def test_qlora_survives_a_failure(storage, warm: Starter, tmp_path: Path):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("package", "optim"), [("bitsandbytes", "paged_adamw_8bit"), ("torchao", "adamw_torch_4bit")])
+def test_a_quantized_optimizer_survives_failures_and_resumes(package, optim, warm: Starter, tmp_path: Path):
+    if not find_spec(package):
+        pytest.skip(f"needs pip install {package}")
+    arguments = {"fsdp": True, "optim": optim, "family": "wide", "max_steps": 5, "eval_strategy": "no"}
+    output = check_against_one_process(warm, tmp_path, arguments, "update 2 other, loss 4 main", COMPLETE_AT="2")
+    resumed = train(warm, tmp_path / "resumed", arguments | {"resume": str(tmp_path / "wounded/out/checkpoint-2")}, 2)
+    assert {*re.findall(r"bits \w+", resumed)} == {*re.findall(r"bits \w+", output)}
+
+
+@pytest.mark.slow
 def test_sharding_changes_no_bit_unless_it_clips(warm: Starter, tmp_path: Path):
     arguments = {"max_grad_norm": 0, "optim": "adamw_torch", "eval_strategy": "no", "max_steps": 3}
     sharded = train(warm, tmp_path / "sharded", arguments | {"fsdp": True}, 2)

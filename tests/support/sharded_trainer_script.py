@@ -34,6 +34,7 @@ WORDS = 41  # no number of workers divides it
 SIZES = {"hidden_size": 32, "intermediate_size": 64, "num_attention_heads": 2, "num_key_value_heads": 1, "head_dim": 16}
 FAMILIES = {
     "llama": {"tie_word_embeddings": True, "attention_dropout": 0.1},
+    "wide": {"model_type": "llama", "intermediate_size": 128},  # so that optimizers quantize its state
     "qwen3_moe": {
         "num_experts": 4,
         "num_experts_per_tok": 2,
@@ -113,7 +114,7 @@ def tiny_model(family):
     if folder := os.environ.get("PRETRAINED"):
         return AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
     tokens = {"vocab_size": WORDS, "pad_token_id": 0, "bos_token_id": 1, "eos_token_id": 1}
-    config = AutoConfig.for_model(family, num_hidden_layers=2, **SIZES, **tokens, **FAMILIES[family])
+    config = AutoConfig.for_model(**{"model_type": family, "num_hidden_layers": 2} | SIZES | tokens | FAMILIES[family])
     model = AutoModelForCausalLM.from_config(config)
     if DEVICE is not None:  # FSDP2 can't move a model to the pretended accelerator
         model.to(DEVICE).tie_weights()

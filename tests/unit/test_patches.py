@@ -22,6 +22,7 @@ LOOKS_INSIDE = re.compile(
 SETTINGS = ("sys.argv", "sys.excepthook", "sys.last_value", "tempfile.tempdir", "os.environ", "torch.backends.")
 SETTINGS += ("torch.utils.deterministic.",)
 """What Python and torch offer to be set."""
+OPTIONAL = ("triton", "nemo-automodel", "bitsandbytes", "torchao")
 PARTS = {
     "base/plugins.py": "finds only elaswave's own modules, under their old names",
     "launch/import_hooks.py": "its callers declare what they do with it",
@@ -111,7 +112,7 @@ assert not in_use and not [*changed_attributes()], (in_use, [*changed_attributes
 @pytest.mark.slow
 def test_all_targets_are_there():
     """Every other test of a patch checks its targets, too. Only `kernels/test_in_triton.py` can import Triton."""
-    missing = "{patch.missing_target() for _, patch in declared_patches() if patch.package != 'triton'}"
+    missing = f"{{patch.missing_target() for _, patch in declared_patches() if patch.package not in {OPTIONAL}}}"
     command = [
         sys.executable,
         "-c",

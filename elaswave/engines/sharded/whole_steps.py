@@ -7,6 +7,7 @@ own optimizer, and sends the new shards back. Between steps all is sharded, so s
 import heapq
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -18,6 +19,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from elaswave.config import Numerics
 from elaswave.engines.sharded import torch_fsdp
 from elaswave.engines.sharded.grid import Grid
+from elaswave.engines.sharded.quantized_optimizers import Quantizer, quantizer_of
 from elaswave.engines.sharded.torch_fsdp import leaf_of, own_rows, rows_of, with_rows
 from elaswave.errors import ConfigError
 from elaswave.script.kept import is_sharded
@@ -61,6 +63,7 @@ class WholeSteps:
     def __init__(self, engine: "ShardedEngine") -> None:
         self._engine = engine
         self._hooks = dict[Optimizer, tuple[Any, Any]]()
+        self._quantizers = dict[Optimizer, Quantizer]()
         self._endings = list[Callable[[], None]]()  # several if a step calls that of its base class
         self._early_hook = register_optimizer_step_pre_hook(self._before_hooks)
 
@@ -76,9 +79,13 @@ class WholeSteps:
     def admit(self, optimizer: Optimizer) -> None:
         """Take over an optimizer unless it can step shards; raises ConfigError if it can't step parameters apart."""
         exactly = self._engine.member.config.training.numerics is not Numerics.FAST
-        if optimizer in self or not _sharded_parameters(optimizer) or steps_by_row(optimizer, exactly=exactly):
+        if optimizer in self or not _sharded_parameters(optimizer):
             return
-        if not steps_whole(optimizer):
+        if (quantizer := quantizer_of(optimizer)) is not None:
+            self._quantizers[optimizer] = quantizer
+        elif steps_by_row(optimizer, exactly=exactly):
+            return
+        elif not steps_whole(optimizer):
             why = (
                 "can't step each parameter of a sharded model by itself, as it needs all gradients together, a "
                 "closure, random numbers, collectives or state outside of its state_dict: use AdamW or Muon"
@@ -102,7 +109,7 @@ class WholeSteps:
             why = "needs whole parameters, and so the other workers: call it within job.steps"
             raise ConfigError("optimizer.step()", type(optimizer).__name__, why)
         engine.check_all_do(f"steps {type(optimizer).__name__}")
-        step = WholeStep(engine, optimizer)
+        step = WholeStep(engine, optimizer, self._quantizers.get(optimizer))
         step.begin()
         self._endings.append(step.end)
 
@@ -110,9 +117,10 @@ class WholeSteps:
 class WholeStep:
     """One step of an optimizer. If the other workers can't answer, it changes no weights."""
 
-    def __init__(self, engine: "ShardedEngine", optimizer: Optimizer) -> None:
+    def __init__(self, engine: "ShardedEngine", optimizer: Optimizer, quantizer: Quantizer | None) -> None:
         self._engine = engine
         self._optimizer = optimizer
+        self._quantizer = quantizer
         self._grid = engine.grid
         self._rank = engine.kept.rank
         self._groups = [group["params"] for group in optimizer.param_groups]
@@ -123,21 +131,23 @@ class WholeStep:
         ]
         self._steppers = assign([parameter.numel() for parameter in self._parameters], self._grid.size)
         self._wholes = dict[int, nn.Parameter]()  # by number among `_parameters`
-        self._end_check: Callable[[], None] | None = None
+        self._after_step = ExitStack()
 
     def begin(self) -> None:
         optimizer = self._optimizer
         is_checked = self._engine.is_live and self._engine.loop.rechecks.checks_updates
         self._engine.communicate(partial(self._gather, min(VOTES if is_checked else 1, self._grid.size)))
-        whole_of = {self._parameters[number]: whole for number, whole in self._wholes.items()}
-        for group, parameters in zip(optimizer.param_groups, self._groups, strict=True):
-            shown = (whole_of.get(parameter, parameter) for parameter in parameters)
-            group["params"] = [parameter for parameter in shown if not is_sharded(parameter)]
         if is_checked and self._engine.is_live:
             by_stepper = defaultdict[int, dict[int, nn.Parameter]](dict)
             for number, whole in self._wholes.items():
                 by_stepper[self._steppers[number]][number] = whole
-            self._end_check = self._engine.neighbours.verify(optimizer, by_stepper)
+            self._after_step.callback(self._engine.neighbours.verify(optimizer, by_stepper))
+        whole_of = {self._parameters[number]: whole for number, whole in self._wholes.items()}
+        if self._quantizer is not None:
+            self._after_step.enter_context(self._quantizer.stepping(whole_of))
+        for group, parameters in zip(optimizer.param_groups, self._groups, strict=True):
+            shown = (whole_of.get(parameter, parameter) for parameter in parameters)
+            group["params"] = [parameter for parameter in shown if not is_sharded(parameter)]
         for parameter in self._parameters:
             torch_fsdp.watch(parameter, partial(_refuse_use, optimizer))
 
@@ -145,8 +155,7 @@ class WholeStep:
         optimizer = self._optimizer
         for parameter in self._parameters:
             torch_fsdp.unwatch(parameter)
-        if self._end_check is not None:
-            self._end_check()
+        self._after_step.close()
         for group, parameters in zip(optimizer.param_groups, self._groups, strict=True):
             group["params"] = parameters
         new_states = {number: optimizer.state.pop(whole, {}) for number, whole in self._wholes.items()}
@@ -223,12 +232,16 @@ class WholeStep:
 
     def _make_missing_states(self) -> None:
         """Scripts and checkpoints expect a state after the first step: make it from this worker's shards alone."""
-        for group in self._optimizer.param_groups:
-            for parameter in [parameter for parameter in group["params"] if is_sharded(parameter)]:
+        for number, group in enumerate(self._optimizer.param_groups):
+            for index, parameter in enumerate(group["params"]):
                 entries = self._optimizer.state.get(parameter, {}).values()
-                if parameter.grad is None or any(isinstance(value, torch.Tensor) for value in entries):
+                if not is_sharded(parameter) or parameter.grad is None or any(map(torch.is_tensor, entries)):
                     continue
-                state = step_apart(self._optimizer, group, *self._as_whole(parameter, _among_zeros))
+                whole, state = self._as_whole(parameter, _among_zeros)
+                if self._quantizer is None:
+                    state = step_apart(self._optimizer, group, whole, state)
+                else:
+                    state = self._quantizer.first_state(whole, number, index)
                 for name, sharded in self._adopt_outline(parameter, self._outline(state, parameter)):
                     own_rows(sharded).copy_(torch_fsdp.part_of(state[name], sharded))
 

@@ -24,7 +24,7 @@ REFUSED_OF_TRL = {
     "cast_lm_head_to_fp32": (True, "would convert a sharded layer; leave it out"),
 }
 """By argument: the value that is refused for a sharded model, and why."""
-QUANTIZING_OPTIMIZERS = re.compile(r"\dbit|bnb|ademamix", re.IGNORECASE)  # those of bitsandbytes and torchao
+REFUSED_OPTIMIZERS = re.compile(r"ademamix|galore\w+8bit", re.IGNORECASE)  # every worker would hold their whole state
 
 
 def take_sharding(args: Any) -> Sharding | None:
@@ -41,8 +41,8 @@ def take_sharding(args: Any) -> Sharding | None:
     for name, (refused, why) in REFUSED_OF_TRL.items():
         if getattr(args, name, None) is refused:
             raise ConfigError(f"TrainingArguments.{name}", refused, why)
-    if sharding.optimizer is None and QUANTIZING_OPTIMIZERS.search(str(args.optim)):
-        why = "optimizers of bitsandbytes and torchao are not elastic with a sharded model; use adamw_torch_fused"
+    if sharding.optimizer is None and REFUSED_OPTIMIZERS.search(str(args.optim)):
+        why = "has a state that can't be sharded; use adamw_torch_fused or adamw_8bit"
         raise ConfigError("TrainingArguments.optim", str(args.optim), why)
     if sharding.clip_norm is not None:
         args.max_grad_norm = sharding.clip_norm

@@ -202,8 +202,8 @@ def test_training_arguments_hide_their_sharding_from_transformers_and_keep_it_in
     ("given", "named"),
     [
         ({"fsdp": True, "fp16": True}, "fp16"),
-        ({"fsdp": True, "optim": "paged_adamw_32bit"}, "paged_adamw_32bit.*bitsandbytes"),
-        ({"deepspeed": ZERO3, "optim": "adamw_torch_8bit"}, "adamw_torch_8bit.*torchao"),
+        ({"fsdp": True, "optim": "paged_ademamix_32bit"}, "paged_ademamix_32bit.*can't be sharded"),
+        ({"deepspeed": ZERO3, "optim": "galore_adamw_8bit"}, "galore_adamw_8bit.*can't be sharded"),
         ({"fsdp": True, "fsdp_config": '{"xla": true}'}, "xla"),
         ({"fsdp": True, "deepspeed": ZERO3}, "excludes deepspeed"),
         ({"deepspeed": "missing.json"}, "missing.json.*cannot be read"),

@@ -81,11 +81,11 @@ class Noisy(Flagged):
         super().step()
 
 
-def trained(make_optimizer, *, shards=True, prepare=lambda model, optimizer: None):
+def trained(make_optimizer, *, shards=True, prepare=lambda model, optimizer: None, width=7):
     """The weights and the optimizer's state after three steps."""
     torch.manual_seed(0)
     with ew.join(ew.load_config(None, ["--run.progress=false"])) as job:
-        model = nn.Sequential(nn.Linear(9, 7, bias=False), nn.Linear(7, 1, bias=False))
+        model = nn.Sequential(nn.Linear(9, width, bias=False), nn.Linear(width, 1, bias=False))
         optimizer = make_optimizer((fully_shard(model) if shards else model).parameters())
         prepare(model, optimizer)
         job.keep(model, optimizer)
@@ -160,3 +160,30 @@ def test_the_sources_of_a_worker_have_each_element_once(grid, divided_dim):
         for source in sources(leaf, grid, rank):
             shard_in(counts, leaf, grid, source).add_(1)
         assert counts.eq(1).all()
+
+
+def with_32_bits(model, _optimizer):
+    """As the Trainer asks for embeddings."""
+    manager = pytest.importorskip("bitsandbytes.optim").GlobalOptimManager.get_instance()
+    manager.initialize()
+    manager.register_module_override(model[1], "weight", {"optim_bits": 32})
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("_as_in_a_new_process")
+@pytest.mark.parametrize(
+    ("name", "prepare"),
+    [
+        ("bitsandbytes.optim:AdamW8bit", with_32_bits),
+        ("torchao.optim:AdamW8bit", with_hooks),
+        ("torchao.optim:AdamW4bit", with_hooks),
+    ],
+)
+def test_a_quantized_state_gives_the_weights_of_a_plain_model(name, prepare):
+    module, kind = name.split(":")
+    train = partial(trained, getattr(pytest.importorskip(module), kind), prepare=prepare, width=4096)
+    expected, _ = train(shards=False)
+    weights, state = train()
+    torch.testing.assert_close(weights, expected, rtol=0, atol=0)
+    codes = [value for value in torch.utils._pytree.tree_leaves(state[0]) if getattr(value, "shape", ()) == (4096, 9)]
+    assert [value.dtype for value in codes] == [torch.uint8] * 2

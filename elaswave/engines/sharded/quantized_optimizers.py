@@ -1,0 +1,138 @@
+"""Optimizers that quantize their state in blocks: those of bitsandbytes, and torchao's Adam in 8 and 4 bits.
+
+Blocks span the rows of several workers, so `whole_steps` steps whole parameters, with the bits of one process. No trial
+would tell that: these optimizers quantize only large parameters. Between steps the codes are sharded like their
+parameter, and every worker has the scales of all blocks.
+"""
+
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from torch import nn
+
+from elaswave.base.patches import Patch
+
+BITSANDBYTES_SETTINGS = Patch(
+    name="bitsandbytes-settings",
+    replaces=("bitsandbytes.optim.optimizer:Optimizer8bit.get_config",),
+    reason=(
+        "Settings of single parameters, such as 32 bits for embeddings, would be lost while the optimizer steps whole "
+        "copies of sharded ones. Paging is turned off."
+    ),
+    tested="bitsandbytes",
+    switch="Only for such an optimizer of a sharded model; use one of torch.",
+)
+
+TORCHAO_STATES = Patch(
+    name="torchao-states",
+    reads=("torchao.optim.adam:_AdamBase._new_buffer",),
+    reason="Quantized moments can't be sharded: between steps, the state has their codes and scales as plain tensors.",
+    tested="torchao",
+    switch="Only for such an optimizer of a sharded model; use one of torch.",
+)
+
+TORCHAO_CLASSES = ("Adam8bit", "AdamW8bit", "Adam4bit", "AdamW4bit")
+MOMENTS = ("exp_avg", "exp_avg_sq", "max_exp_avg_sq")  # only the first is signed, and only AMSGrad has the last
+CODES, SCALES = "_codes", "_scales"  # follow the name of a moment
+
+Wholes = Mapping[nn.Parameter, nn.Parameter]  # that this worker steps, by sharded parameter
+
+
+class Bitsandbytes:
+    """Its state has plain tensors; but it knows parameters by their identity and position."""
+
+    def __init__(self, optimizer: Any) -> None:
+        BITSANDBYTES_SETTINGS.check()
+        self._optimizer = optimizer
+        optimizer.is_paged = False  # it would keep the whole state of the first step for good
+
+    @contextmanager
+    def stepping(self, wholes: Wholes) -> Iterator[None]:
+        """Enter it while the optimizer's groups still have the sharded parameters."""
+        optimizer = self._optimizer
+        if not optimizer.initialized:
+            optimizer.check_overrides()
+            optimizer.initialized = True
+        settings = {
+            wholes.get(parameter, parameter): optimizer.get_config(number, index, group)
+            for number, group in enumerate(optimizer.param_groups)
+            for index, parameter in enumerate(group["params"])
+        }
+        optimizer.get_config = lambda _, index, group: settings[group["params"][index]]
+        yield
+        del optimizer.get_config
+
+    def first_state(self, whole: nn.Parameter, number: int, index: int) -> dict[str, Any]:
+        """Of the parameter with this `index` in the group with this `number`."""
+        self._optimizer.init_state(self._optimizer.param_groups[number], whole, number, index)
+        return self._optimizer.state.pop(whole)
+
+
+class Torchao:
+    """Its moments are subclasses of tensors. Their parts are kept as bytes, which no cast by torch changes."""
+
+    def __init__(self, optimizer: Any) -> None:
+        TORCHAO_STATES.check()
+        self._optimizer = optimizer
+        optimizer.register_load_state_dict_post_hook(_undo_casts)
+        _undo_casts(optimizer)
+
+    @contextmanager
+    def stepping(self, wholes: Wholes) -> Iterator[None]:
+        states = self._optimizer.state
+        for whole in wholes.values():
+            state = states[whole]
+            for name in [name for name in MOMENTS if name + CODES in state]:
+                state[name] = self._new_moment(whole, name)
+                _fill(state[name], state.pop(name + CODES), state.pop(name + SCALES))
+        yield
+        states.update({whole: _in_parts(states[whole]) for whole in wholes.values()})
+
+    def first_state(self, whole: nn.Parameter, number: int, _index: int) -> dict[str, Any]:
+        names = MOMENTS if self._optimizer.param_groups[number]["amsgrad"] else MOMENTS[:-1]
+        return _in_parts({"step": torch.tensor(0.0), **{name: self._new_moment(whole, name) for name in names}})
+
+    def _new_moment(self, whole: nn.Parameter, name: str) -> Any:
+        return self._optimizer._new_buffer(whole, name == MOMENTS[0])
+
+
+Quantizer = Bitsandbytes | Torchao
+
+
+def quantizer_of(optimizer: Any) -> Quantizer | None:
+    """None for all other optimizers, also for subclasses of these, and for those that round at random."""
+    kind = type(optimizer)
+    if kind.__module__.startswith("bitsandbytes.optim."):
+        return Bitsandbytes(optimizer)
+    is_of_torchao = any(kind is getattr(sys.modules.get("torchao.optim"), name, None) for name in TORCHAO_CLASSES)
+    return Torchao(optimizer) if is_of_torchao and not optimizer.bf16_stochastic_round else None
+
+
+def _in_parts(state: Mapping[str, Any]) -> dict[str, Any]:
+    """With one byte for each element, so that codes of 4 bits have the shape of their parameter, too."""
+    parts = {name: value for name, value in state.items() if not hasattr(value, "codes")}
+    for name in [name for name in MOMENTS if name in state and name not in parts]:
+        moment = state[name]
+        codes = moment.codes
+        if codes.numel() < moment.numel():
+            codes = torch.stack([codes >> 4, codes & 0xF], dim=-1)
+        parts |= {name + CODES: codes.view(moment.shape), name + SCALES: moment.scale.view(torch.uint8)}
+    return parts
+
+
+def _fill(moment: Any, codes: torch.Tensor, scales: torch.Tensor) -> None:
+    """The inverse of `_in_parts`."""
+    if moment.codes.numel() < moment.numel():
+        high, low = codes.view(-1, 2).unbind(-1)
+        codes = high << 4 | low
+    moment.codes.copy_(codes)
+    moment.scale.view(torch.uint8).copy_(scales)
+
+
+def _undo_casts(optimizer: Any) -> None:
+    """`load_state_dict` gives all tensors the dtype of their parameter."""
+    for state in optimizer.state.values():
+        state.update({name: value.byte() for name, value in state.items() if name.endswith((CODES, SCALES))})
