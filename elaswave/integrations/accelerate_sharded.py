@@ -25,6 +25,7 @@ from elaswave.integrations.sharding.exports import prepare_exports
 from elaswave.integrations.sharding.fsdp import read_fsdp
 from elaswave.integrations.sharding.model import mesh_of, shard_model
 from elaswave.integrations.sharding.optimizers import make_optimizer, make_scheduler
+from elaswave.integrations.sharding.pickling import pickle_whole_weights
 from elaswave.integrations.sharding.pretrained import keep_weights_in_files
 from elaswave.integrations.sharding.request import FP16_REFUSAL, Sharding, Wrapping
 from elaswave.integrations.sharding.states import (
@@ -156,6 +157,8 @@ class ShardedModels:
         for model in (given for given in objects if isinstance(given, nn.Module)):
             shard_model(model, self.sharding, self._mesh, optimizers=optimizers, wrap_policy=self._wrap_policy)
             prepare_exports(model, self._job)
+            if self.sharding.ends_whole:
+                pickle_whole_weights(model, self._job)
             self._gathers[model] = JointTask("get_state_dict", partial(_whole_weights, model))
         for owner in (given for given in (*objects, *real.values()) if isinstance(given, nn.Module | Optimizer)):
             accept_whole_state(owner)
@@ -232,7 +235,11 @@ class ShardedModels:
 
 
 def _whole_weights(model: nn.Module) -> dict[str, Any]:
-    return get_model_state_dict(model, options=StateDictOptions(full_state_dict=True, cpu_offload=True))
+    """Tied weights become one tensor, which is saved once."""
+    weights = get_model_state_dict(model, options=StateDictOptions(full_state_dict=True, cpu_offload=True))
+    wholes = dict[nn.Parameter, Any]()
+    named = model.named_parameters(remove_duplicate=False)
+    return weights | {name: wholes.setdefault(parameter, weights[name]) for name, parameter in named if name in weights}
 
 
 def _files_of(

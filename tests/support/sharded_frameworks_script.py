@@ -66,7 +66,11 @@ def export(accelerator, model, step):
         model.save_pretrained(folder / "alone.pt")
         reach(accelerator.job, "saved", step)
         model.save_pretrained(folder / "given.pt", state_dict=accelerator.get_state_dict(model))
+        if KIND == "zero2":
+            torch.save(model.state_dict(), folder / "pickled.pt")
     accelerator.wait_for_everyone()
+    if KIND == "zero2":
+        accelerator.save(model.state_dict(), folder / "saved.pt")
     model.save_pretrained(folder / "all.pt", accelerator.is_main_process, accelerator.get_state_dict(model))
 
 
@@ -84,10 +88,13 @@ def with_accelerate():
     plugins = {
         "fsdp1": lambda: {"fsdp_plugin": FullyShardedDataParallelPlugin(auto_wrap_policy=ModuleWrapPolicy({Block}))},
         "zero": lambda: {"deepspeed_plugin": DeepSpeedPlugin({"zero_optimization": {"stage": 3}, **sections})},
+        "zero2": lambda: {"deepspeed_plugin": DeepSpeedPlugin(zero_stage=2)},
         "variables": dict,
     }
     accelerator = Accelerator(cpu=True, **plugins[KIND]())
     model, plugin = Net(), accelerator.state.deepspeed_plugin
+    if KIND == "zero2":
+        model.last.weight = model.first.weight
     if plugin is not None and "optimizer" in plugin.deepspeed_config:
         optimizer = DummyOptim(model.parameters(), lr=1e-2)
         scheduler = DummyScheduler(optimizer, warmup_num_steps=6)

@@ -21,6 +21,7 @@ from transformers.utils import CONFIG_NAME, SAFE_WEIGHTS_NAME
 from elaswave.engines.sharded import state_files
 from elaswave.engines.sharded.engine import ShardedEngine
 from elaswave.integrations.sharding.exports import has_adapters, prepare_exports, write_whole_model
+from elaswave.integrations.sharding.pickling import pickle_whole_weights
 from elaswave.integrations.sharding.request import Sharding
 from elaswave.integrations.sharding.states import accept_whole_state
 from elaswave.integrations.sharding.variables import show_plugins
@@ -46,6 +47,8 @@ class ShardedFiles:
         self.is_writing = False
         self.check_frozen: Callable[[], None] = lambda: None
         prepare_exports(trainer.model, job)
+        if sharding.ends_whole:
+            pickle_whole_weights(trainer.model, job)
         if sharding.origin.startswith("FSDP"):  # scripts choose a type before `save_model`, which writes whole weights
             show_plugins(trainer.accelerator, fsdp_plugin=SimpleNamespace(set_state_dict_type=lambda *_, **__: None))
         accept_whole_state(trainer.model)
