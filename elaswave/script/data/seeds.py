@@ -1,6 +1,5 @@
 """Random numbers belong to a batch, whichever worker computes it: generators are seeded by place in the script."""
 
-import ctypes
 import random
 from collections.abc import Iterable, Iterator
 from typing import Any
@@ -35,7 +34,7 @@ def seed_all(seed: int, *position: int, script_generators: Iterable[Generator] =
 def keep_initial_seed(seed: int) -> None:
     """Let `torch.initial_seed()` return the script's own seed, also after the present state was saved and restored."""
     state = torch.default_generator.get_state()
-    ctypes.c_uint64.from_address(state.data_ptr()).value = seed  # its first word
+    state[:8].view(torch.int64)[0] = seed - (1 << 64 if seed >= 1 << 63 else 0)
     torch.default_generator.set_state(state)
 
 
