@@ -20,11 +20,12 @@ from elaswave.base import ranges
 from elaswave.base.device import PendingRead, Read
 from elaswave.engines.sharded.optimizers import StepCallbacks
 from elaswave.engines.sharded.pinned_shards import ArrivingShards, PinnedMemory
-from elaswave.engines.sharded.shards import CopyRoute, ShardRows, SplitState, layout, packed_on_device
+from elaswave.engines.sharded.shards import CopyRoute, ShardRows, SplitState, layout, packed, packed_on_device
 from elaswave.engines.sharded.torch_fsdp import has_step_hooks, leaf_of, memory_of
 from elaswave.engines.sharded.twins import StepDigests, Twins, add_digest, outvoted, trained_parameters
 from elaswave.state.numerics.digests import Digests
 from elaswave.state.states import ShardedLeaf
+from elaswave.state.zero.layout import Layout
 
 if TYPE_CHECKING:
     from elaswave.engines.sharded.engine import ShardedEngine
@@ -149,12 +150,28 @@ class Neighbours:
     def _exchange_gradients(self, own_gradients: Sequence[torch.Tensor]) -> dict[int, ShardRows]:
         """Returns those of the owners of the copies, by rank."""
         grid = self._engine.grid
-        leaves = [leaf_of(gradient, grid.partners) for gradient in own_gradients]
-        own_shard = packed_on_device(own_gradients)
-        gradients = {owner: ShardRows.empty(leaves, grid, owner, own_shard.device) for owner in self._copies}
+        leaves = tuple(leaf_of(gradient, grid.partners) for gradient in own_gradients)
+        if own_gradients[0].is_cpu:
+            own_memory, *memories = self._memory_on_host(layout(leaves, grid), [self._rank, *self._copies])
+            own_shard = packed(own_gradients, lambda _: own_memory)
+            gradients = {
+                owner: ShardRows(memory, leaves, grid, owner)
+                for owner, memory in zip(self._copies, memories, strict=True)
+            }
+        else:
+            own_shard = packed_on_device(own_gradients)
+            gradients = {owner: ShardRows.empty(leaves, grid, owner, own_shard.device) for owner in self._copies}
         sends = [(holder, own_shard) for holder in self._holders()]
         self._engine.shift(own_shard.device, sends, [(owner, rows.shard) for owner, rows in gradients.items()])
         return gradients
+
+    def _memory_on_host(self, cut_as: Layout, ranks: Sequence[int]) -> Sequence[torch.Tensor]:
+        """For the shards of these ranks: that which this worker's next snapshot will take, as its pages exist."""
+        rows = self._engine.rows
+        snapshot = rows.committed()
+        sizes = [cut_as.size(snapshot.grid.part_of(rank)) for rank in ranks]
+        memory = rows.memory.empty(max(sum(sizes), snapshot.layout.size(snapshot.own_part)))
+        return memory[: sum(sizes)].split(sizes)
 
     def verify(
         self, optimizer: torch.optim.Optimizer, parameters: Mapping[int, Mapping[int, nn.Parameter]]
