@@ -132,7 +132,7 @@ class Step(SharedBatches):
         forms_before = forms_in(caller)
         loop.is_computing = True
         try:
-            yield from self._compute_and_reduce(sums)
+            yield from loop.replayed.probed(self._compute_and_reduce(sums), caller)
         finally:
             loop.is_computing = False
         if loop.step_is_abandoned:
@@ -142,7 +142,8 @@ class Step(SharedBatches):
             return
         loop.assignment.end()
         self.whole = True
-        loop.replay.record(ReplayKind.PASS, lambda: [*self._journal_results(), forms_in(caller) != forms_before])
+        findings = forms_in(caller) != forms_before, loop.replayed.may_count(caller)
+        loop.replay.record(ReplayKind.PASS, lambda: [*self._journal_results(), *findings])
         loop.once.learn(self._once_samples)
         loop.seed_generators(self.number, self.passes, AFTER_BATCHES)
         loop.engine.after_batches()

@@ -26,7 +26,7 @@ def forms_in(frame: FrameType | None) -> list[Any]:
 
 
 class CountingProbe:
-    """Finds out what workers have no time for: whether a loop counts in any object that the script fills.
+    """Finds out whether a loop counts in any object that the script fills; that takes too long for every step.
 
     Args:
         script_objects: gives these objects.

@@ -185,8 +185,20 @@ class ReplayedSteps:
 
     def _script_needs_batch(self, caller: FrameType) -> bool:
         event = self._loop.replay.peek()
-        has_counted = event is None or event.kind != ReplayKind.PASS or event.values[3:] != [False]
-        return has_counted or self._probes.may_count(caller) or self._is_thorough
+        findings = event.values[3:] if event is not None and event.kind == ReplayKind.PASS else []
+        has_counted = findings[:1] != [False]
+        may_count = findings[1:] != [False] and self.may_count(caller)  # older journals lack the workers' probe
+        return has_counted or may_count or self._is_thorough
+
+    def probed(self, batches: Iterator[Any], caller: FrameType | None) -> Iterator[Any]:
+        """On a worker: its batches of a pass. If it probes the script's loop, a replay needs no batch for that."""
+        loop = self._loop
+        if caller is None or is_of_product(caller.f_globals.get("__name__")) or not loop.replay.is_recorded:
+            return batches
+        return self._probes.hand_out(batches, caller) if loop.assignment.missing() else batches
+
+    def may_count(self, caller: FrameType | None) -> bool:
+        return caller is None or self._probes.may_count(caller)
 
     def _stand_ins(self, step: "Step") -> Iterator[Any]:
         """The loop's first batch, as often as a script sees one: its variables exist then, and no list is empty."""

@@ -157,7 +157,7 @@ def test_a_replay_leaves_out_sleeps(monkeypatch):
     assert slept == [0, 1]
 
 
-@pytest.mark.parametrize(("habit", "batches"), [("none", 2), ("deep counter", 10), ("late variable", 3), ("list", 10)])
+@pytest.mark.parametrize(("habit", "batches"), [("none", 1), ("deep counter", 10), ("late variable", 2), ("list", 10)])
 def test_a_resumed_run_computes_batches_only_where_the_script_relies_on_them(habit, batches, tmp_path, monkeypatch):
     def train(steps, *settings):
         torch.manual_seed(0)
