@@ -55,6 +55,11 @@ class Timings:
     def note_step(self, seconds: float) -> None:
         self._steps_s.append(seconds)
 
+    @property
+    def step_s(self) -> float:
+        """0 before the first step."""
+        return median(self._steps_s or [0.0])
+
     def note_view(self, view: View) -> None:
         """A view has arrived: note which ranks became free and which were taken again."""
         before = self._newest_view

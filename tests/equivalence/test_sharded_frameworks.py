@@ -11,7 +11,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 from support.lazy import needs
-from support.training import ROOT, MiniJob, Starter
+from support.training import ROOT, MiniJob, Starter, fault
 
 from elaswave.launch.launcher.started_script import StartedScript
 
@@ -37,17 +37,26 @@ def warm() -> Iterator[Starter]:
         yield starter
 
 
-def train(warm: Starter, folder: Path, words: list[str], workers: int, die: str = "", *resume: str, **variables) -> str:
+def train(
+    warm: Starter,
+    folder: Path,
+    words: list[str],
+    workers: int,
+    die: str = "",
+    *resume: str,
+    faults: str = "",
+    **variables,
+) -> str:
     """The output of a job with the steps of three workers, in which all that were to die have died."""
     (folder / "marks").mkdir(parents=True)
     script = [SCRIPT, *words, str(folder / "out"), *resume]
     variables |= {"ELASWAVE_WORKERS": "3", "DIE": die, "MARKS": str(folder / "marks")}
     with closing(StartedScript(script)) as started:  # as an agent does, so that the script becomes elastic
         variables |= started.variables()
-        with MiniJob(warm, folder / "run", workers=workers, script=script, variables=variables) as job:
+        with MiniJob(warm, folder / "run", workers=workers, script=script, faults=faults, variables=variables) as job:
             job.wait(300)
     output = (folder / "run/workers.log").read_text()
-    assert job.statuses.count(-signal.SIGKILL) == len([*filter(None, die.split(","))]), output
+    assert job.statuses.count(-signal.SIGKILL) == len([*filter(None, die.split(","))]) + bool(faults), output
     assert "Traceback" not in output, output
     return output
 
@@ -89,3 +98,15 @@ def test_a_script_survives_failures_and_resumes_with_the_bits_of_one_process(wor
 
     resumed = train(warm, tmp_path / "resumed", words, 2, "", str(tmp_path / "wounded/out/step-3"), **variables)
     assert {*BITS.findall(resumed)} == {*BITS.findall(alone)}, resumed
+
+
+@slow
+@pytest.mark.parametrize("words", ["accelerate zero", "lightning full", "fabric full"])
+@pytest.mark.parametrize("step", [4, 5])
+def test_survivors_that_wait_for_the_replacement_have_the_bits_of_one_process(words, step, warm, tmp_path):
+    """They hear of the first failure before their first batch of a step, at an epoch's start or within it."""
+    alone = train(warm, tmp_path / "alone", words.split(), 1)
+    faults = fault([2], "snapshot", step) + fault([0, 1], "snapshot", step, what="hold", for_s=2)
+    wounded = train(warm, tmp_path / "wounded", words.split(), 3, "end 7 other", faults=faults, SWAPS="60")
+    assert {*BITS.findall(wounded)} == {*BITS.findall(alone)}, wounded
+    assert {*VALUES.findall(wounded)} == {*VALUES.findall(alone)}, wounded

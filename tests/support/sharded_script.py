@@ -309,4 +309,5 @@ def main():
             sys.stdout.write(f"bits {found}\n")
 
 
-main()
+if __name__ == "__main__":
+    main()

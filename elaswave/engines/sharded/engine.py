@@ -7,6 +7,7 @@ nothing. Then the others restore the state after the last step, cut for one work
 
 import gc
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import astuple
 from functools import partial
 from itertools import compress
 from typing import Any, TypeVar
@@ -29,6 +30,7 @@ from elaswave.engines.sharded.process_group import JobGroup
 from elaswave.engines.sharded.rows import CommittedRows
 from elaswave.engines.sharded.shards import copy_routes, split_state
 from elaswave.engines.sharded.sums import Reduce
+from elaswave.engines.sharded.swap import Swap
 from elaswave.engines.sharded.torch_fsdp import Unit
 from elaswave.engines.sharded.whole_steps import WholeSteps
 from elaswave.engines.sharded.whole_tensors import Gather, WholeTensors
@@ -73,6 +75,7 @@ class ShardedEngine(LoopEngine):
         self.syncs_within_batch = set[Any]()
         self.rows = CommittedRows(self)
         self.neighbours = Neighbours(self)
+        self.swap = Swap(self)
         self.whole_tensors = WholeTensors(self, self.kept)
         self.whole_steps = WholeSteps(self)
         self.kept.whole_steps = self.whole_steps
@@ -156,12 +159,18 @@ class ShardedEngine(LoopEngine):
 
         def share() -> None:
             workers.gather(f"begins training loop {loop.index + 1}, with {len(kept.objects)} kept objects", None)
-            unsharded, tensors, _ = split_state(kept.states(loop.num_shared), self.grid.partners)
-            unsharded = states.broadcast(workers.group, unsharded if workers.is_first else None, 0)
-            kept.load(states.replace_marks(unsharded, lambda number, _: tensors[number]), loop.num_shared)
+            self.share_unsharded(source=0, takes=True, start=loop.num_shared)
 
         if len(kept.objects) > loop.num_shared:
             workers.run_together(share)
+
+    def share_unsharded(self, *, source: int, takes: bool, start: int = 0) -> None:
+        """Broadcast all but the sharded tensors of the kept objects from number `start` on; `takes`: and load it."""
+        group = self.loop.workers.group
+        unsharded, tensors, _ = split_state(self.kept.states(start), self.grid.partners)
+        unsharded = states.broadcast(group, unsharded if group.rank == source else None, source)
+        if takes:
+            self.kept.load(states.replace_marks(unsharded, lambda number, _: tensors[number]), start)
 
     @property
     def is_main(self) -> bool | None:
@@ -250,6 +259,10 @@ class ShardedEngine(LoopEngine):
         self.has_begun = True  # also in a replay, where torch's process group answers alone
         if not self.loop.replay.is_on:
             self.loop.script.snapshot_before_step()
+            self.swap.begin_step()
+
+    def before_batches(self) -> None:
+        self.swap.before_batches()
 
     def _add_gradients(self, unit: Unit, rows: torch.Tensor) -> bool:
         """See `Reduce`."""
@@ -311,7 +324,9 @@ class ShardedEngine(LoopEngine):
             except PeerLost:
                 loop.step_is_abandoned = True
         if loop.step_is_abandoned:
-            self._recover_behind_step()
+            # what a framework has counted in this step is not put back, and a standby would take it over
+            with self.swap.possible_in(None if was_left or loop.inspector.follows_framework else step):
+                self._recover_behind_step()
             if self.member.step != step.number:
                 if was_left:  # the script has left its loop, and won't take the step again
                     raise self.rows.save_stranded()
@@ -320,6 +335,7 @@ class ShardedEngine(LoopEngine):
                 return None
             loop.present_step = step  # other members had all copies, so it counts after all
         loop.script.end_step(is_offered_again=False)
+        loop.admission.lacks_values = False
         self._num_repeats = 0
         return loop.close_step()
 
@@ -359,6 +375,7 @@ class ShardedEngine(LoopEngine):
         )
 
     def group_along(self, axes: str) -> Group:
+        self.swap.has_communicated |= not self.loop.is_computing
         has_all = self.grid.stride(axes)[0] == self.grid.size
         return self.loop.workers.group if has_all else self.member.mesh.group(axes)
 
@@ -393,6 +410,7 @@ class ShardedEngine(LoopEngine):
 
     def communicate(self, work: Callable[[], Result]) -> Result | None:
         """Communicate on behalf of the script, which must not see a loss; None if the others can't answer."""
+        self.swap.has_communicated |= not self.loop.is_computing
         if self.is_live:
             try:
                 return work()
@@ -451,7 +469,8 @@ class ShardedEngine(LoopEngine):
         loop.buffers.end_batch(None)  # undoes what the interrupted batch has changed
         self.rows.is_within_batches = True
         try:
-            loop.workers.recover(within_step=True)
+            with self.swap.possible_in(loop.present_step if self.swap.can_be_followed else None):
+                loop.workers.recover(within_step=True)
         finally:
             self.rows.is_within_batches = False
         if not loop.step_is_abandoned:
@@ -464,16 +483,26 @@ class ShardedEngine(LoopEngine):
         """Only once for a step: if it keeps losing workers, they must be replaced."""
         return self._num_repeats == 1
 
+    def patience_for_standby_s(self) -> float:
+        return self.swap.patience_s()
+
+    @property
+    def is_step_under_way(self) -> bool:
+        return self.swap.is_under_way
+
     @property
     def state_outlives_loss(self) -> bool:
         return self.rows.have_copies
 
-    def layout(self) -> list[int]:
-        return [self.script_grid.replicas, self.script_grid.shards, self.script_grid.partners]
+    def layout(self) -> list[Any]:
+        return [astuple(self.script_grid), self.swap.snapshot_sizes()]
 
     def adopt_layout(self, layout: Any) -> None:
-        self.script_grid = Grid(*layout)
+        grid, snapshot_sizes = layout
+        self.script_grid = Grid(*grid)
         self.rounds.partners = self.script_grid.partners
+        if snapshot_sizes and not self.loop.workers.has_state:
+            self.rows.memory.prepare(2 * snapshot_sizes)  # of the last step, and of the next
 
     def founders(self, worker_ids: tuple[str, ...]) -> tuple[str, ...]:
         return worker_ids
@@ -506,7 +535,9 @@ class ShardedEngine(LoopEngine):
         return [*by_part.values()]
 
     def redistribute_state(self, *, is_new_view: bool) -> None:
-        if not is_new_view:
+        if is_new_view:
+            self.swap.admit_standbys()
+        else:
             self.rows.note_first_batch()
         if is_new_view or self.rows.cut_for != self.loop.workers.ids:
             self.rows.recut()

@@ -1,12 +1,14 @@
 """Flat shards on the host: their memory, which serves step after step, and their way to the neighbours."""
 
 import mmap
+import threading
+from collections.abc import Sequence
 from contextlib import suppress
 
 import numpy as np
 import torch
 
-from elaswave.base.device import HUGE_PAGE_BYTES
+from elaswave.base.device import HUGE_PAGE_BYTES, touch_pages
 from elaswave.engines.sharded.shards import ShardVersion
 from elaswave.links.group import Group
 
@@ -16,8 +18,22 @@ class ShardMemory:
 
     def __init__(self) -> None:
         self._mappings = list[mmap.mmap]()
+        self._preparation: threading.Thread | None = None
+
+    def prepare(self, sizes: Sequence[int]) -> None:
+        """Get the pages for shards of these sizes in the background."""
+        shards = [*map(self.empty, sizes)]
+
+        def touch_all() -> None:
+            while shards:
+                touch_pages(shards.pop())
+
+        self._preparation = threading.Thread(target=touch_all, name="elaswave-pages")
+        self._preparation.start()
 
     def empty(self, num_bytes: int) -> torch.Tensor:
+        if self._preparation is not None:
+            self._preparation.join()
         if num_bytes < HUGE_PAGE_BYTES:
             return torch.empty(num_bytes, dtype=torch.uint8)
         mapping = self._unused(-(-num_bytes // HUGE_PAGE_BYTES) * HUGE_PAGE_BYTES)

@@ -297,13 +297,24 @@ class CommittedRows:
         if any(report["stranded"] for report in reports):
             raise self.save_stranded()
 
-        step_goes_on = all(report["within"] for report in reports)
-        if step_goes_on or (is_outside_steps and step_before == decision.version):
-            unsharded = own_state.unsharded
-        self._install(unsharded, own_state)
+        step_goes_on = self._engine.swap.decide(reports)
+        goes_on_here = step_goes_on and self.is_within_batches
+        if goes_on_here and self._has_same_place:
+            torch_fsdp.end_passes(self._engine.kept.units)
+            self._go_live()
+        elif goes_on_here or (is_outside_steps and step_before == decision.version):
+            self._install(own_state.unsharded, own_state)
+        else:
+            self._install(unsharded, own_state)
         self.is_restored = self.is_within_batches and not step_goes_on
         loop.step_is_abandoned = self.is_restored
         self._is_installed = True
+
+    @property
+    def _has_same_place(self) -> bool:
+        """Whether this worker's shard is the one that the script's tensors are cut for."""
+        group = self._loop.workers.group
+        return (dist.get_rank(), dist.get_world_size()) == (group.rank, group.size)
 
     @property
     def _is_intact(self) -> bool:
@@ -370,7 +381,7 @@ class CommittedRows:
         workers = self._loop.workers
         has_lost_receiver = not self._engine.whole_tensors.receivers <= {*workers.ids}
         own_report = {
-            "within": self.is_within_batches,
+            **self._engine.swap.report(),
             "stranded": is_outside_steps and (self.is_stranded or has_lost_receiver or self.has_changed(own_state)),
             "agreed": self._committed and self._committed.key,
             "weights": self._committed and self._committed.weights_digest,
@@ -442,20 +453,24 @@ class CommittedRows:
         """The rows were restored within a step that was abandoned, and the rest of its code has changed them since."""
         self._install(self.committed().unsharded, self.present_state())
 
+    def _go_live(self) -> None:
+        """The script's tensors are cut for the present members."""
+        self.cut_for = self._loop.workers.ids
+        self._loop.step_is_abandoned = False
+        self._engine.has_lost_member = False
+        self._engine.gradients.restart(proven=self.committed().step > 0)
+
     def _install(self, unsharded: Any, old_state: SplitState) -> None:
         """Put the rows that are held into the objects of the script, with the rest of the state."""
         engine = self._engine
         group = self._loop.workers.group
         snapshot = self.committed()
         aliases = engine.unkept.aliases(old_state.tensors if old_state.leaves == snapshot.leaves else [])
-        rows_move = bool(self.cut_for) or (dist.get_rank(), dist.get_world_size()) != (group.rank, group.size)
+        rows_move = bool(self.cut_for) or not self._has_same_place
         torch_fsdp.make_group(JobGroup(engine, group.rank, group.size))
         engine.meshes.renew(engine.grid, group.rank)
         torch_fsdp.recut(engine.kept.units)
-        self.cut_for = self._loop.workers.ids
-        self._loop.step_is_abandoned = False
-        engine.has_lost_member = False
-        engine.gradients.restart(proven=snapshot.step > 0)
+        self._go_live()
         unsharded = self._frozen_weights.restore(snapshot.frozen, unsharded)
         self._load(unsharded, snapshot.leaves, snapshot.shards[snapshot.own_part])
         new_tensors = self.present_state().tensors

@@ -362,16 +362,22 @@ def _stand_for(old: dist.ProcessGroup, new: dist.ProcessGroup) -> None:
         table[old] = table[new]
 
 
+def end_passes(units: Sequence[tuple[Any, Unit]]) -> None:
+    """Forget a forward or backward pass that the script may have left unfinished."""
+    for module, unit in units:
+        if (state := module._get_fsdp_state())._is_root:
+            state._reset_iter_state()
+        unit._to_sharded()
+
+
 def recut(units: Sequence[tuple[Any, Unit]]) -> None:
     """Let models belong to the present members. Their rows are zero until a state is loaded.
 
     Modules, parameters, and so what optimizers refer to, remain the same objects.
     """
     infos = dict[int, FSDPMeshInfo]()
-    for module, unit in units:
-        if (state := module._get_fsdp_state())._is_root:
-            state._reset_iter_state()
-        unit._to_sharded()
+    end_passes(units)
+    for _, unit in units:
         info = unit.mesh_info
         if id(info.mesh) not in infos:  # without replicas, whose gradients are summed together with the others
             named = {"dp_mesh_dims": info.dp_mesh_dims, "spmd_mesh": info.spmd_mesh}

@@ -5,10 +5,12 @@ two steps it gets those that it lacks, and the state when it has replayed all.
 """
 
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
 import torch
 
+from elaswave.base.clock import Deadline
 from elaswave.config import Denormals
 from elaswave.core.carrier import gather_json
 from elaswave.core.denormals import choose_denormals
@@ -35,11 +37,13 @@ class MemberProgress(NamedTuple):
     can_join: bool
     has_replayed: bool
     has_job_begun: bool
+    is_recovering: bool
 
 
 class Admission:
     """Attributes:
     ready_signals: by worker id, the receipt of a new member's message that it has replayed all it knows.
+    lacks_values: this worker has joined while the others' scripts were in the midst of a step; see `pass_values`.
     """
 
     def __init__(self, loop: "Loop", ready_signals: dict[str, PendingMessage]) -> None:
@@ -47,6 +51,7 @@ class Admission:
         self._member = loop.member
         self._workers = loop.workers
         self.ready_signals = ready_signals
+        self.lacks_values = False
         self._sends: list[PendingMessage] = []  # kept until they are complete
         self._patience_s = PATIENCE_S
         self._expects_signals = False  # new members have just come, or have just got the lines that they lacked
@@ -69,31 +74,43 @@ class Admission:
 
     def are_all_ready(self) -> bool:
         """Whether all new members have replayed what they know of the journal."""
+        self._listen_for_signals()
+        if not (self._member.has_committed_step or self._member.training_index):  # all begin together
+            self._member.world().wait(list(self.ready_signals.values()))
+        elif self._expects_signals and not self._wait_for_signals(self._patience_s):
+            self._patience_s = min(2 * self._patience_s, self._member.mesh.timeout_s / 2)
+        return not self._not_ready()
+
+    def admit_within(self, limit_s: float) -> bool:
+        """In a recovery: wait until all new members have replayed all steps, and admit them; false if they haven't."""
+        deadline = Deadline(min(limit_s, self._member.mesh.timeout_s / 2), self._member.recorder.clock)
+        while self._new_members():
+            self._listen_for_signals()
+            if not all(gather_json(self._workers.group, self._wait_for_signals(deadline.left_s()))):
+                return False
+            self.welcome()
+        return True
+
+    def _listen_for_signals(self) -> None:
         world = self._member.world()
         for peer in self._new_members():
             if world.members[peer] not in self.ready_signals:
                 self.ready_signals[world.members[peer]] = world.irecv(_signal(), peer, READY_TAG)
-        if not (self._member.has_committed_step or self._member.training_index):  # all begin together
-            world.wait(list(self.ready_signals.values()))
-        elif self._expects_signals:
-            self._wait_for_signals()
-        return not self._not_ready()
 
     def _not_ready(self) -> list[str]:
         return [worker_id for worker_id, receipt in self.ready_signals.items() if not receipt.done]
 
-    def _wait_for_signals(self) -> None:
+    def _wait_for_signals(self, timeout_s: float) -> bool:
         """New members lack a few steps at most. Without a wait they would lack further ones each time."""
         self._expects_signals = False
-        try:
+        with suppress(DeadlineExceeded):
             self._member.mesh.wait(
                 lambda: not self._not_ready(),
-                timeout_s=self._patience_s,
+                timeout_s=timeout_s,
                 what=lambda: "new workers that replay the last steps",
                 needs=self._not_ready,
             )
-        except DeadlineExceeded:
-            self._patience_s = min(2 * self._patience_s, self._member.mesh.timeout_s / 2)
+        return not self._not_ready()
 
     def welcome(self) -> None:
         """Meet the new members, all of which are ready."""
@@ -159,6 +176,7 @@ class Admission:
             can_join,
             replay.has_replayed or replay.was_resumed,
             self._member.has_committed_step,
+            not self._member.views.is_recovered,
         )
         progress = [MemberProgress(*row) for row in gather_json(world, own_progress)]
         of_source = progress[self._source()]
@@ -173,7 +191,9 @@ class Admission:
         if not self._workers.has_state and has_all_lines and world.rank not in joining:
             raise Differs(f"is not between two steps of a training loop, where the others are. {DIFFERS}")
         if joining:
-            compares_scripts = of_source.has_replayed or any(progress[peer].has_replayed for peer in joining)
+            self.lacks_values |= of_source.is_recovering and world.rank in joining
+            has_any_replayed = of_source.has_replayed or any(progress[peer].has_replayed for peer in joining)
+            compares_scripts = has_any_replayed and not of_source.is_recovering
             self._admit(joining, compares_scripts=compares_scripts, compares_data=of_source.has_job_begun)
 
     def _pass_lines(self, first_line: int, stop_line: int, *, is_resuming: bool = False) -> None:
@@ -225,6 +245,12 @@ class Admission:
         self._patience_s = PATIENCE_S
         if joins and workers.own_id not in admitted:
             raise Differs(f"has other data in training loop {loop.index + 1} than the other workers. {DIFFERS}")
+
+    def pass_values(self, lacking: Sequence[bool]) -> None:
+        """All with the state are at the same place of their scripts; `lacking`: `lacks_values` of each."""
+        survivors = [peer for peer, lacks in enumerate(lacking) if not lacks]
+        newcomers = [peer for peer, lacks in enumerate(lacking) if lacks]
+        self._loop.script.compare(self._workers.group, survivors, newcomers, self._member.device)
 
     def _pass_state(self, joining: Sequence[int]) -> None:
         """Only those that join get the state; the others have it, or aren't ready for it."""

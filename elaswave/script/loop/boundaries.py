@@ -142,7 +142,7 @@ class Boundaries:
         while True:
             try:
                 self._loop.engine.redistribute_state(is_new_view=False)
-                if decide(self._exchange_reports(activity)):
+                if self._loop.engine.is_step_under_way or decide(self._exchange_reports(activity)):
                     return
             except PeerLost:
                 if self._have_others_gone_on():
@@ -174,13 +174,17 @@ class Boundaries:
             are_ready,
             loop.inspector.is_due(),
             awaits_main,
+            loop.admission.lacks_values,
             loop.main_id == workers.own_id and changed_values,
         ]
         reports = exchange_reports(self._member, workers.group, own_report, partial(workers.gather, activity))
-        hurried, ready, due, awaiting, values = zip(*reports, strict=True)
+        hurried, ready, due, awaiting, lacking, values = zip(*reports, strict=True)
         self._awaits_main = any(awaiting)
         values_of_main = values[workers.ids.index(loop.main_id)]
         loop.script.main_values.learn(values_of_main)
+        if any(lacking):
+            loop.admission.pass_values(lacking)
+            loop.admission.lacks_values = False
         loop.rechecks.is_hurried = any(hurried)
         if any(hurried):
             self._member.agreed_epoch = self._member.entered_epoch

@@ -172,6 +172,9 @@ class LoopEngine(Engine):
     def before_step(self, step: Step) -> None:
         """The script's code of a step is about to run."""
 
+    def before_batches(self) -> None:
+        """This worker is about to compute its batches of a pass, perhaps anew; raises PeerLost."""
+
     def after_batch(self) -> None:
         """The script has computed a batch: raise PeerLost if a member was lost that took part in it."""
 
@@ -209,6 +212,11 @@ class LoopEngine(Engine):
     @property
     def is_repeating_step(self) -> bool:
         """Whether the next step is offered again after a loss; new members then wait until it counts."""
+        return False
+
+    @property
+    def is_step_under_way(self) -> bool:
+        """Whether the others wait for this new worker within the batches of the next step."""
         return False
 
     @property

@@ -178,6 +178,7 @@ class Step(SharedBatches):
         """Until every batch is in the sums once, or the step is abandoned."""
         while True:
             try:
+                self._loop.engine.before_batches()
                 yield from self._compute_batches_of_others()
                 yield from self._compute_own_batches(sums)
                 if self._finish_batches(sums):

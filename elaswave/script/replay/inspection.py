@@ -83,6 +83,10 @@ class Inspector:
         """A framework asks for the steps; the job keeps its state. `structure`: of that, what only a replay makes."""
         self._framework_structure = structure
 
+    @property
+    def follows_framework(self) -> bool:
+        return self._framework_structure is not None
+
     def note_entry(self) -> None:
         """The script begins to iterate over the steps. If it does so again in the same loop, an outer loop advances."""
         self._num_entries += 1
@@ -203,7 +207,7 @@ class Inspector:
         loop = self._loop
         with loop.replay.unrecorded():
             present = loop.script.small_values(VALUE_MAX)
-            structure = structure_of(present, loop.kept.modules, has_framework=self._framework_structure is not None)
+            structure = structure_of(present, loop.kept.modules, has_framework=self.follows_framework)
         structure |= self._structure_of_job() | (self._framework_structure or self._structure_of_stack)()
         digests = {path: value.digest for path, value in present.by_path.items()}
         return present, Inspection(loop.replay.journal.position, loop.member.step, structure, digests)
@@ -260,7 +264,7 @@ class Inspector:
         loop.move_to(skipped.step, next_batch=(epoch, number))
         present = loop.script.small_values(VALUE_MAX)
         loop.script.changes.take_skipped(present, skipped.paths, skipped.values, loop.member.device)
-        counts_steps = self._framework_structure is None and not loop.script.visible_every
+        counts_steps = not self.follows_framework and not loop.script.visible_every
         if counts_steps and enumerate in self._wrappers_at(stack.asking_place()):
             for wrapper in stack.running_wrappers(_is_running_steps):
                 if type(wrapper) is enumerate and (count := stack.count_of(wrapper)) is not None:

@@ -1,0 +1,153 @@
+"""A standby takes a failed worker's place in the very step that was hit, so that the shards keep their sizes.
+
+The survivors wait in their recovery until it has replayed the past steps. It gets its shard before the step, as any new
+worker does, and the script's values at the next place that all have in common: the loop over the batches if the others
+are in that, and otherwise the start of the repeated step.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from types import CodeType
+from typing import TYPE_CHECKING, Any
+
+from elaswave.base.device import CPU
+from elaswave.core.carrier import gather_json
+from elaswave.core.replacements import PATIENCE
+from elaswave.errors import Unrecoverable
+from elaswave.script.loop.step import Step
+from elaswave.script.variables.objects import is_of_product
+
+if TYPE_CHECKING:
+    from elaswave.engines.sharded.engine import ShardedEngine
+
+SHARD_BYTES_MIN = 16 << 20  # smaller shards are resharded twice in less time than a replay takes
+ARRIVAL_S = 0.25  # a hot standby is a member by then
+REPLAY_S = 0.5  # its replay may take so much longer than `PATIENCE` steps
+
+
+class Swap:
+    """Attributes:
+    is_under_way: the step goes on with a new worker, which has still to come to its batches.
+    has_communicated: the script has done so in this step, outside of the batches.
+    """
+
+    def __init__(self, engine: "ShardedEngine") -> None:
+        self._engine = engine
+        self._loop = engine.loop
+        self._member = engine.member
+        self.is_under_way = False
+        self.has_communicated = False
+        self._agreements = 0  # when the step began
+        self._place_of_pass = list[tuple[CodeType, int]]()  # where the script has asked for the step's first batch
+        self._step: Step | None = None  # in a recovery: the one that a standby could take part in
+        self._tried_in = 0  # the last step in which one was waited for
+        self._was_too_slow = False
+
+    # -- in every step -----------------------------------------------------------------------------------------
+
+    def begin_step(self) -> None:
+        self.has_communicated = False
+        self._agreements = self._loop.workers.agreements
+        self._place_of_pass = []
+
+    def before_batches(self) -> None:
+        """A new worker has run the step's first lines with the values of its replay: correct what came of them."""
+        loop = self._loop
+        self._place_of_pass = self._place_of_pass or self._place_in_script()
+        if not self.is_under_way:
+            return
+        lacking = loop.workers.gather("comes to the batches of its step", loop.admission.lacks_values)
+        loop.admission.pass_values(lacking)
+        self._engine.share_unsharded(source=lacking.index(False), takes=loop.admission.lacks_values)
+        loop.gradients.is_proven = True
+        self.is_under_way = False
+
+    @property
+    def can_be_followed(self) -> bool:
+        """Whether a new worker can come by itself from the step's start to where this one is, within the batches.
+
+        Lightning and Accelerate ask for further batches at a place that a new worker passes only after its first.
+        """
+        loop = self._loop
+        has_needed_others = self.has_communicated or loop.workers.agreements != self._agreements
+        may_have_branched = bool(loop.replay.numbers.noted) or not loop.replay.is_recorded
+        return not (has_needed_others or may_have_branched) and self._place_of_pass == self._place_in_script()
+
+    def _place_in_script(self) -> list[tuple[CodeType, int]]:
+        frames = self._loop.script.frames()
+        return [
+            (frame.f_code, frame.f_lineno) for frame in frames if not is_of_product(frame.f_globals.get("__name__"))
+        ]
+
+    # -- in a recovery -----------------------------------------------------------------------------------------
+
+    @contextmanager
+    def possible_in(self, step: Step | None) -> Iterator[None]:
+        """A recovery in this context may wait for a standby, which then takes part in this step, if one is given."""
+        self._step = step
+        try:
+            yield
+        finally:
+            self._step = None
+
+    @property
+    def _is_worthwhile(self) -> bool:
+        """On an accelerator a standby has no model yet. Only once in a step, as the next standby may fail, too."""
+        member = self._member
+        rows = self._engine.rows
+        if self._step is None or self._step.number == self._tried_in or self._was_too_slow:
+            return False
+        if not (member.has_committed_step and rows.have_copies and member.device == CPU):
+            return False
+        if member.client.newest_view.successor is not None:  # it comes only when all wait between two steps
+            return False
+        snapshot = rows.committed()
+        return snapshot.step + 1 == self._step.number and snapshot.layout.size(0) >= SHARD_BYTES_MIN
+
+    def patience_s(self) -> float:
+        """For the view with the standby."""
+        return ARRIVAL_S if self._is_worthwhile else 0.0
+
+    def snapshot_sizes(self) -> list[int]:
+        """The bytes of each shard that this worker holds, and a standby is about to."""
+        snapshot = self._engine.rows.committed() if self._is_worthwhile else None
+        return [*map(snapshot.layout.size, snapshot.shards)] if snapshot else []
+
+    def admit_standbys(self) -> None:
+        """If new members fill all places, wait for their replay, and admit them; all with the state call this."""
+        loop = self._loop
+        member = self._member
+        size = member.world().size
+        if size == len(loop.workers.ids):
+            return
+        assert member.view is not None
+        are_all_there = size == len(self._engine.rows.cut_for) and member.view.main in ("", *loop.workers.ids)
+        if not all(gather_json(loop.workers.group, are_all_there and self._is_worthwhile)):
+            return
+        step = self._step
+        assert step is not None
+        self._tried_in = step.number
+        loop.move_to(step.number - 1, next_batch=(step.epoch, step.batches.start))
+        self._was_too_slow = not loop.admission.admit_within(PATIENCE * member.timings.step_s + REPLAY_S)
+
+    def report(self) -> dict[str, bool]:
+        """For `decide`."""
+        loop = self._loop
+        is_new = loop.admission.lacks_values
+        is_before_step = is_new and not (loop.is_in_step or loop.step_is_abandoned)
+        return {
+            "new": is_new,
+            "within": self._engine.rows.is_within_batches or is_before_step,
+            "leads": self._step is not None,
+        }
+
+    def decide(self, reports: Sequence[Mapping[str, Any]]) -> bool:
+        """Whether the interrupted step goes on: all members are within its batches, or can come there."""
+        of_older = [report for report in reports if not report["new"]]
+        if not of_older:
+            advice = self._member.checkpoints.advice()
+            raise Unrecoverable(f"every worker that held the script's values is gone. {advice}")
+        are_all_within = all(report["within"] for report in reports)
+        has_new = len(of_older) < len(reports)
+        self.is_under_way = are_all_within and has_new and all(report["leads"] for report in of_older)
+        return self.is_under_way if has_new else are_all_within
