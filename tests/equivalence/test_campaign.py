@@ -26,7 +26,8 @@ def check(starter: Starter, folder: Path, seed: int, *, faults: int, steps: int)
 
 
 @pytest.mark.parametrize(
-    ("seed", "faults", "steps"), [(1538, 3, 6), *(pytest.param(seed, 4, 9, marks=pytest.mark.slow) for seed in (2, 9))]
+    ("seed", "faults", "steps"),
+    [(336, 3, 6), *(pytest.param(seed, 4, 9, marks=pytest.mark.slow) for seed in (2, 5, 9))],
 )
 def test_a_few_wounds(starter: Starter, folder: Path, seed: int, faults: int, steps: int) -> None:
     check(starter, folder, seed, faults=faults, steps=steps)

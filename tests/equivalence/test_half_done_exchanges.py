@@ -51,7 +51,8 @@ def test_survivors_come_together_again_with_the_bits_of_one_process(job: TrainJo
     script = job.folder / "train.py"
     script.write_text(SCRIPT)
     (expected,) = re.findall("bits .*", warm.run([str(script)], timeout_s=100).stdout)
-    agent = job.torchrun(3, command=["train.py"], environment={"ELASWAVE_SPARES": "1"})
+    no_back_off = ["--rdzv-conf=young_s=0"]
+    agent = job.torchrun(3, options=no_back_off, command=["train.py"], environment={"ELASWAVE_SPARES": "1"})
     assert job.ended(agent) == 0, job.story()
     shown = job.output(agent)
     assert re.findall("bits .*", shown) == 3 * [expected], shown

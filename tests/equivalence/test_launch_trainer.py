@@ -131,7 +131,8 @@ def test_a_second_ctrl_c_ends_at_once(session: Session):
     check_interrupted(session, terminal)
 
 
-@pytest.mark.parametrize(("columns", "turned"), [pytest.param(120, False, marks=pytest.mark.slow), (70, True)])
+@pytest.mark.slow  # `multiprocess/test_package.py` runs the demo, too
+@pytest.mark.parametrize(("columns", "turned"), [(120, False), (70, True)])
 def test_the_demo_shows_a_recovery_and_equal_bits(session: Session, columns: int, turned: bool):
     terminal = session.run("demo", size=(40, columns))
     terminal.wait_text("fault: kill rank 2", TIMEOUT_S)

@@ -22,7 +22,7 @@ def workers(history: History) -> set[str]:
     return {worker_id for view in history.views for _, worker_id, _ in view.members}
 
 
-@pytest.mark.parametrize("transport", ["tcp", "shm"])
+@pytest.mark.parametrize("transport", ["tcp", pytest.param("shm", marks=pytest.mark.slow)])
 def test_reset_connections_and_set_clocks_cost_nobody(
     starter: Starter, folder: Path, reference: dict[int, str], transport: str
 ) -> None:

@@ -54,7 +54,8 @@ def alone(starter: Starter, tmp_path_factory: pytest.TempPathFactory) -> Alone:
     return history_of
 
 
-@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (4, 6))])
+@pytest.mark.slow  # `test_campaign.py` has such a schedule, and the next test these payloads
+@pytest.mark.parametrize("seed", [1, 4, 6])
 @pytest.mark.parametrize("name", EWC_FIRST)
 def test_kills_hangs_leaves_and_joins(starter: Starter, folder: Path, alone: Alone, name: str, seed: int) -> None:
     config = payloads.short(name)

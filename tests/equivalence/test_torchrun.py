@@ -107,6 +107,7 @@ def test_an_agent_is_killed(job: TrainJob, unharmed: dict[int, str], hosts_the_c
         hurt(job, "ranks = [0]")
 
 
+@pytest.mark.slow  # in `test_hosts.py`, a coordinator is cut off and comes back
 def test_a_hung_coordinator_comes_back_as_a_node_and_the_other_agent_is_killed(job: TrainJob, unharmed: dict[int, str]):
     pids, leader, other = start_pair(job)
     kept, hung = job.workers_of(pids, other), job.workers_of(pids, leader)
@@ -155,6 +156,7 @@ def test_a_frozen_host_is_fenced_when_it_wakes(job: TrainJob, unharmed: dict[int
     assert not late
 
 
+@pytest.mark.slow  # so do those of `test_many_nodes.py`
 def test_a_late_agent_adds_ranks_and_leaves_without_a_lost_step(job: TrainJob, unharmed: dict[int, str]):
     job.torchrun(2, "1:8")
     first = job.wait_size(2)

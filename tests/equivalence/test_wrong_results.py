@@ -5,6 +5,7 @@ import json
 import re
 from contextlib import closing
 from functools import cache
+from pathlib import Path
 
 import pytest
 from rich.console import Console
@@ -154,7 +155,10 @@ def test_a_worker_whose_burn_in_is_wrong_does_not_join(job: TrainJob):
 
 @slow
 def test_another_kind_of_machine_is_no_fault(job: TrainJob):
-    train(job, [], HABIT="other kernels")
+    """A script of its own: workers of one that may set such a variable are not forked, and start slowly."""
+    other_kernels = "import os\nif os.environ['LOCAL_RANK'] == '1':\n    os.environ['MKL_CBWR'] = 'COMPATIBLE'\n"
+    (job.folder / "train.py").write_text(other_kernels + Path(SCRIPT).read_text())
+    assert job.ended(job.torchrun(3, command=["train.py"])) == 0, job.story()
     assert findings(job) in ([], [("machine", "gradients", 1)])  # only torch's builds with MKL compute other bits
     assert len([commit for commit in job.history().commits if commit.step == 24]) == 3
 

@@ -76,8 +76,8 @@ def every_operation(me: Rank) -> str:
 @pytest.mark.parametrize(
     ("members", "transport"),
     [
-        *[(1, "shm"), (2, "shm"), (2, "auto"), (2, "tcp"), (5, "mixed")],
-        *(pytest.param(*one, marks=pytest.mark.slow) for one in [(4, "shm"), (4, "auto"), (3, "tcp")]),
+        *[(1, "shm"), (2, "shm"), (2, "auto"), (2, "tcp"), (3, "mixed")],
+        *(pytest.param(*one, marks=pytest.mark.slow) for one in [(4, "shm"), (4, "auto"), (3, "tcp"), (5, "mixed")]),
     ],
 )
 def test_every_operation(members: int, transport: str) -> None:

@@ -7,9 +7,6 @@ import sys
 import time
 from pathlib import Path
 
-if os.environ.get("HABIT") == "other kernels" and os.environ.get("LOCAL_RANK") == "1":
-    os.environ["MKL_CBWR"] = "COMPATIBLE"
-
 import torch
 from torch import nn
 from torch.nn import functional as F
