@@ -311,7 +311,7 @@ class Elastic(_AnyTrainer):
                     raise ConfigError("control.should_epoch_stop", True, why)
             if self.__is_offered_again(step):
                 self.__begin_again(step, trial, ignore_keys_for_eval)
-            elif step.ends_epoch or self.control.should_training_stop:
+            elif self.__precedes_epoch(step) or self.control.should_training_stop:
                 return
         end_epoch()
 
@@ -340,6 +340,13 @@ class Elastic(_AnyTrainer):
             return False
         self.__next_step = next(self.__steps, None)
         return self.__next_step is not None and self.__next_step.number == step.number
+
+    def __precedes_epoch(self, step: Step) -> bool:
+        """Whether callbacks see an epoch begin next. A replay may have skipped steps behind this one."""
+        following = self.__next_step
+        if following is None or following.number == step.number + 1:
+            return step.ends_epoch
+        return following.batches.start == 0
 
     def __begin_again(self, step: Step, trial: Any, ignore_keys_for_eval: Any) -> None:
         """What the Trainer does before the first step of a training or an epoch was undone with that step."""

@@ -3,6 +3,7 @@
 import json
 import re
 import signal
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing
 from importlib.util import find_spec
@@ -18,6 +19,7 @@ from support.trl_runs import WoundedRun
 
 from elaswave.errors import BenchError
 from elaswave.launch.launcher.started_script import StartedScript
+from elaswave.run.monitor.runs import read_history
 
 pytestmark = needs("dev", "trl", "peft")
 
@@ -232,3 +234,18 @@ def test_a_sharded_model_learns_from_what_it_generates(servers, arguments, die, 
         run.train(die=die)
         assert run.kills == len(die.split(","))
         run.check_against_one_process()
+
+
+@pytest.mark.slow
+def test_a_replacement_that_has_skipped_the_end_of_an_epoch_begins_the_next(warm: Starter, tmp_path: Path):
+    check_against_one_process(warm, tmp_path, {"fsdp": True}, "loss 4 other", COMPLETE_AT="4")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("more", [{}, {"kind": "dpo", "lora": True, "gradient_accumulation_steps": 2}])
+def test_a_replacement_takes_part_in_the_step_whose_batches_were_hit(more, warm: Starter, tmp_path: Path):
+    """Not in an epoch's first step, which changes the weights before its batches."""
+    die = "loss 2 other, begin 4 other, loss 6 other"
+    check_against_one_process(warm, tmp_path, {"fsdp": True} | more, die, COMPLETE_AT="", SWAPS="60")
+    commits = read_history(tmp_path / "wounded/run").commits
+    assert Counter(commit.step for commit in commits) == dict.fromkeys(range(1, 7), 3)
