@@ -67,7 +67,7 @@ def train(
         ("accelerate zero", "update 1 other, loss 4 main, evaluation 6 other, end 8 other", "2 5 7"),
         ("lightning full", "update 1 other, evaluation 3 main, loss 5 other, evaluation 9 other", "2 4 7"),
         pytest.param("accelerate fsdp1", "end 3 main, update 5 other, evaluation 9 main", "4 7", marks=slow),
-        pytest.param("accelerate zero", "saved 2 main, state 3 main, asked 6 main, saved 9 main", "3 4 7", marks=slow),
+        pytest.param("accelerate zero2", "saved 2 main, state 3 main, asked 6 main, saved 9 main", "3 4 7", marks=slow),
         pytest.param("accelerate variables", "loss 1 other, end 6 other, loss 9 main", "2 7", marks=slow),
         pytest.param("lightning sharded", "end 3 other, update 4 main, end 9 main", "3 7", marks=slow),
         pytest.param("lightning by_hand", "loss 2 main, evaluation 6 other", "4", marks=slow),
@@ -90,10 +90,13 @@ def test_a_script_survives_failures_and_resumes_with_the_bits_of_one_process(wor
     if words[0] == "accelerate":
         finals = [load_file(tmp_path / name / "out/final/model.safetensors") for name in ("alone", "wounded")]
         torch.testing.assert_close(*finals, rtol=0, atol=0)
-        torch.testing.assert_close(torch.load(tmp_path / "wounded/out/own.pt"), finals[0], rtol=0, atol=0)
-        for step, name in product("2369", ("alone", "given", "all")):
+        own = torch.load(tmp_path / "wounded/out/own.pt")
+        tied = {"last.weight": finals[0]["first.weight"]} if words[1] == "zero2" else {}
+        torch.testing.assert_close(own, finals[0] | tied, rtol=0, atol=0)
+        pickles = ("pickled", "saved") if words[1] == "zero2" else ()
+        for step, name in product("2369", ("alone", "given", "all", *pickles)):
             exported = torch.load(tmp_path / f"wounded/out/exports/{step}/{name}.pt")
-            expected = finals[0] if step == "9" else torch.load(tmp_path / f"alone/out/exports/{step}/all.pt")
+            expected = own if step == "9" else torch.load(tmp_path / f"alone/out/exports/{step}/all.pt")
             torch.testing.assert_close(exported, expected, rtol=0, atol=0)
 
     resumed = train(warm, tmp_path / "resumed", words, 2, "", str(tmp_path / "wounded/out/step-3"), **variables)

@@ -193,13 +193,17 @@ class MainTasks:
                 loop.member.mesh.send_note(worker_id, JOINT_TAG, note)
             loop.workers.gather(f"calls {task.name}", None)
 
-        if not loop.is_catching_up:
-            with suppress(PeerLost):  # the step will be repeated, and the call with it
-                loop.workers.run_together(meet)
+        def agree_on(action: Callable[[], None]) -> None:
+            if not loop.is_catching_up:
+                with suppress(PeerLost):  # the step will be repeated, and the call with it
+                    loop.workers.run_together(action)
+
+        agree_on(meet)
         loop.close_left_step()
         if not loop.is_catching_up:
             with loop.replay.unrecorded():
                 work()
+        agree_on(lambda: None)  # a main worker that still waits in `work` would release those that wait for it again
 
     # -- while the main worker's successor is on its way ---------------------------------------------------------
 
