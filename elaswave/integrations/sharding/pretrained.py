@@ -106,8 +106,9 @@ def _replace_loading(name: str) -> None:
                 keep_weights_in_files(sharding)
         if _awaited is not None:
             cast(Any, nn.Parameter).data = property(TENSOR_DATA.__get__, _set_data)
-            if _awaited.efficient_loading:  # frameworks name a GPU, as they see neither FSDP nor ZeRO-3
-                options.pop("device_map", None)
+            is_on_cpu = {*map(str, tree_leaves(options.get("device_map")))} == {"cpu"}  # else bitsandbytes takes a GPU
+            if _awaited.efficient_loading and not is_on_cpu:
+                options.pop("device_map", None)  # frameworks name a GPU, as they see neither FSDP nor ZeRO-3
         return load(*arguments, **options)
 
     kind.from_pretrained = classmethod(from_pretrained)

@@ -99,6 +99,10 @@ def test_a_framework_that_sees_no_sharding_holds_no_weights(pretrained, tmp_path
             load(device_map="nowhere")
         variables.setenv("FSDP_CPU_RAM_EFFICIENT_LOADING", "true")
         model = load(device_map="nowhere")
+        maps = []
+        variables.setattr("transformers.modeling_utils.check_and_set_device_map", maps.append)
+        load(device_map={"": torch.device("cpu")})
+        assert maps == [{"": torch.device("cpu")}]
     assert unmapped(model) == []
     assert unmapped(model.float()) == []
     torch.testing.assert_close(model.state_dict(), plain.state_dict(), rtol=0, atol=0)
