@@ -78,3 +78,14 @@ def test_a_file_that_has_changed_ends_the_job_and_its_checkpoint_resumes(weights
 
     resumed = warm.run([SCRIPT, weights, f"--checkpoint.resume={tmp_path}/saved/step-00000002"], timeout_s=150)
     assert TOLD.findall(resumed.stdout) == expected[2:], resumed.stderr
+
+
+@pytest.mark.slow
+def test_a_standby_reads_its_shard_within_the_step_that_was_hit(weights: str, job: TrainJob, tmp_path: Path):
+    expected = TOLD.findall(warm.run([SCRIPT, weights], timeout_s=150).stdout)
+    faults = with_faults(tmp_path, fault([1], "forward", 2), fault([0], "forward", 8))
+    agent = job.torchrun(3, command=[SCRIPT, weights], environment=faults | {"SWAPS": "60"})
+    assert job.ended(agent) == 0, job.story()
+    assert TOLD.findall(job.output(agent)) == expected, job.story()
+    history = job.history()
+    assert (len(history.faults), len(history.commits)) == (2, 3 * 9), job.story()

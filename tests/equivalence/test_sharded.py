@@ -103,6 +103,21 @@ def test_optimizers_that_need_whole_parameters_survive_a_failure(what, workers, 
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("what", ["replicas", "rich"])
+def test_a_standby_takes_part_in_the_step_that_was_hit(what, job: TrainJob, tmp_path: Path):
+    short = {"STEPS": "6"}
+    healthy = job.torchrun(2, command=[SCRIPT, what], environment=short)
+    assert job.ended(healthy) == 0, job.story()
+    (tmp_path / "faults.toml").write_text(fault([1], "forward", 3) + fault([0], "reduce", 5))
+    wounding = {"ELASWAVE_FAULTS": str(tmp_path / "faults.toml"), "ELASWAVE_SPARES": "1", "SWAPS": "60"}
+    agent = job.torchrun(4, command=[SCRIPT, what], environment=short | wounding)
+    assert job.ended(agent) == 0, job.story()
+    assert sorted(TOLD.findall(job.output(agent))) == sorted(TOLD.findall(job.output(healthy))), job.story()
+    history = job.history()
+    assert (len(history.faults), len(history.commits)) == (2, 4 * 6), job.story()
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("what", ["replicas", "partners"])
 def test_the_main_worker_stays_rank_0_of_torch_when_the_first_rank_is_back(what, job: TrainJob, tmp_path: Path):
     """The script checks that in every step."""
