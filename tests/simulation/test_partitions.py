@@ -83,6 +83,20 @@ def test_a_minority_that_resumes_goes_on_if_the_others_vanish(hosts, side, kind)
     assert goes_on(world, minority, before), world.describe()
 
 
+@pytest.mark.parametrize("side", [0b011, 0b110])
+def test_a_majority_that_wakes_when_the_minority_has_gone_on_and_ended_does_not_go_on_again(side):
+    """On one host, the kernel tells it of that end, so nobody is unreachable."""
+    world = World(job(1, (0, 0, 0), shared_storage=True, resumes=True))
+    cut_in_two(world, side, Kind.FREEZE, lasts_s=15.0)
+    before = world.checker.committed_max
+    world.let_pass(14.0)
+    [survivor] = [node for node in world.nodes if not node.paused]
+    assert goes_on(world, [*survivor.workers.values()], before), world.describe()
+    world.kill_node(survivor)
+    world.let_pass(1.0 + GO_ON_S)
+    assert all(worker.dead for worker in world.workers.values()), world.describe()
+
+
 @pytest.mark.parametrize("side", [0b00011, 0b11000])
 def test_a_living_majority_takes_the_witness_first(side):
     world = World(job(side, tuple(range(5)), shared_storage=True, resumes=True))

@@ -69,8 +69,7 @@ class Changes:
     addresses: Mapping[str, Mapping[str, object]] = field(default_factory=dict)  # new ones of members, by worker id
     has_news_of_main: bool = False  # it has become known, or so has that its successor doesn't come
     witness_decides: bool = False  # see `decide_split`
-    # members are evicted, or the primary is new: though all are reachable, some node may live on with another view
-    may_diverge: bool = False
+    may_diverge: bool = False  # see `_may_diverge`
 
     @property
     def lost(self) -> bool:
@@ -97,7 +96,7 @@ def changes_in(state: MembershipState) -> Changes:
         joiners=(),
         electors=electors,
         witness_decides=state.witness_decides,
-        may_diverge=bool(state.evicted) or state.term != view.term,
+        may_diverge=_may_diverge(view, state),
     )
     if view.finished or Status.FINISHED in statuses.values():
         return of_members
@@ -115,6 +114,19 @@ def changes_in(state: MembershipState) -> Changes:
         addresses=addresses,
         has_news_of_main=_succession(state, view.members) != (view.main, view.successor),
     )
+
+
+def _may_diverge(view: View, state: MembershipState) -> bool:
+    """Whether some node may continue on its own, or have done so, even if no member is unreachable.
+
+    An evicted worker's node may miss the next view, a new primary may not know all nodes, and a node that has ended
+    may have continued as a minority before, while this one was suspended.
+    """
+    ended_nodes = {node_id for node_id, node in state.nodes.items() if node.standing is Standing.GONE}
+    has_lost_node = any(
+        member.node_id in ended_nodes and status_of(member, state) is Status.LOST for member in view.members
+    )
+    return bool(state.evicted) or state.term != view.term or has_lost_node
 
 
 def _succession(state: MembershipState, members: Sequence[ViewMember]) -> Succession:

@@ -18,14 +18,14 @@ class Kind(StrEnum):
     CUT = "cut"
     CUT_ONE_WAY = "cut one way"
     RESET = "reset"
-    FREEZE = "freeze hosts"
+    FREEZE = "freeze nodes"
     CUT_FROM_ALL = "cut, also from the storage"
 
 
 SURVIVABLE = (Kind.KILL_WORKER, Kind.STOP_WORKER, Kind.RESET, Kind.KILL_WORKER, Kind.ADD_NODE)
-OF_HOSTS = (Kind.FREEZE, Kind.CUT_FROM_ALL)
+VANISHING = (Kind.FREEZE, Kind.CUT_FROM_ALL)
 WILD = (
-    *(kind for kind in Kind if kind not in OF_HOSTS),
+    *(kind for kind in Kind if kind not in VANISHING),
     Kind.KILL_WORKER,
     Kind.KILL_NODE,
     Kind.CUT,
@@ -44,7 +44,7 @@ class Fault:
 
     Attributes:
         gap_s: since the fault before.
-        which: picks the victim: an index for processes, a set of hosts as bits for cuts.
+        which: picks the victim: an index for processes, a set as bits: of hosts for cuts, of nodes that freeze.
         lasts_s: until it is undone; a node that was killed comes back after it, when `again`.
     """
 
@@ -142,11 +142,11 @@ def draw(seed: int) -> Scenario:
 
 
 def _resuming(scenario: Scenario, random: Random) -> Scenario:
-    """The same job resumes by itself, and some of its hosts vanish for long."""
+    """The same job resumes by itself, and some of its nodes vanish for long."""
     faults = list(scenario.faults)
     for _ in range(random.choice((1, 1, 2))):
         vanishing = Fault(
-            kind=random.choice((*OF_HOSTS, *OF_HOSTS, Kind.CUT, Kind.CUT_ONE_WAY)),
+            kind=random.choice((*VANISHING, *VANISHING, Kind.CUT, Kind.CUT_ONE_WAY)),
             gap_s=random.choice(GAPS_S) * (0.5 + random.random()),
             which=random.randrange(1, 64),
             lasts_s=random.choice(LONG_S) * (0.9 + 0.2 * random.random()),

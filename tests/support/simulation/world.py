@@ -101,7 +101,7 @@ class World:
     def deliver_claim(self, node: SimNode, seed: Address, claim: Claim) -> None:
         """A message that has a connection of its own: it may come late, and overtake others."""
         target = self.listener(seed)
-        if target is not None and target is not node:
+        if target is not None and target is not node and not target.paused:  # which can't authenticate
             for _ in range(1 + (self.engine.random.random() < 0.1)):
                 delay_s = self.network.latency(node.host, seed[0]) * (1 + 50 * (self.engine.random.random() < 0.1))
                 target.later(delay_s, target.take_claim, claim)
@@ -190,7 +190,7 @@ class World:
                 undo(fault.lasts_s, self.network.heal)
                 undo(fault.lasts_s, self._without_storage.clear)
             case Kind.FREEZE:
-                for frozen in (node for node in nodes if node.host in self._side(fault)):
+                for frozen in (node for index, node in enumerate(nodes) if fault.which >> index & 1):
                     for process in (frozen, *frozen.workers.values()):
                         process.pause()
                         undo(fault.lasts_s, process.resume)
