@@ -116,12 +116,13 @@ def test_most_nodes_vanish_in_silence_and_return_later(job: TrainJob, engine: st
     vanishing = [primary, others[0]] if has_primary else others
     frozen = [pid for agent in vanishing for pid in (agent.pid, *children(agent.pid))]
     [survivor] = set(pids.values()) - set(frozen)
+    surviving_agent = job.agent_of(survivor)
 
     since = job.poll()
     for pid in frozen:
         os.kill(pid, signal.SIGSTOP)
     job.wait_running(job.wait_members([survivor], since)["epoch"], 1, since)
-    assert "most workers are unreachable" in job.output(job.agent_of(survivor))
+    assert "most workers are unreachable" in job.output(surviving_agent)
     assert any(event["kind"] == "went_back" for event in job.events) == (engine != "loop")
 
     since = job.poll()
