@@ -20,6 +20,9 @@ from elaswave.script.optimizer_trials import steps_alone
 from elaswave.state import states
 from elaswave.state.numerics.digests import Digests
 
+STANDBY_SHARE = 0.2
+"""Of a step, the longest wait for a standby's view. It then replays during that step, and may compute in the next."""
+
 
 class ReplicatedEngine(LoopEngine):
     """Only the state of optimizers that are kept with `copies` lies on some of the workers, see `holders`."""
@@ -109,6 +112,9 @@ class ReplicatedEngine(LoopEngine):
         return self.loop.kept.start_digest(self.loop.workers.read)
 
     # -- members come and go -----------------------------------------------------------------------------------
+
+    def patience_for_standby_s(self) -> float:
+        return STANDBY_SHARE * self.member.timings.step_s
 
     def hand_over(self, staying: tuple[str, ...]) -> Callable[[], None] | None:
         handovers = [holders.reassign(self.loop.workers.ids, staying) for holders in self._holders]
