@@ -13,6 +13,7 @@ from elaswave.base.releases import check_torch_for_fsdp
 from elaswave.core.engine import Engine
 from elaswave.core.member import Member
 from elaswave.errors import ConfigError
+from elaswave.links.process_group import ElasticProcessGroup
 
 if TYPE_CHECKING:  # an engine is imported when the script first uses it
     from elaswave.engines.layers.engine import LayersEngine
@@ -48,8 +49,8 @@ _init_process_group = dist.init_process_group
 def provide_group(member: Member) -> None:
     """Make torch's default process group one of the job's members, where a script shards its model.
 
-    So it is if the script knows `fully_shard` by name, and otherwise as soon as torch would call `init_process_group`.
-    Scripts may still do so.
+    So it is if the script knows `fully_shard` by name, or an earlier training has left its group; and otherwise as soon
+    as torch would call `init_process_group`. Scripts may still do so.
     """
 
     def begin(*arguments: Any, **options: Any) -> None:
@@ -63,7 +64,7 @@ def provide_group(member: Member) -> None:
 
     PROCESS_GROUP.check()
     device_mesh.init_process_group = distributed_c10d.init_process_group = begin
-    if "torch.distributed.fsdp" in sys.modules and _knows_fully_shard():
+    if "torch.distributed.fsdp" in sys.modules and (_has_earlier_group() or _knows_fully_shard()):
         begin()
         dist.init_process_group = begin
 
@@ -80,6 +81,10 @@ def sharded_engine() -> "type[ShardedEngine]":
     from elaswave.engines.sharded.engine import ShardedEngine
 
     return ShardedEngine
+
+
+def _has_earlier_group() -> bool:
+    return isinstance(dist.group.WORLD, ElasticProcessGroup)
 
 
 def _knows_fully_shard() -> bool:

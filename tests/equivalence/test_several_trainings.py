@@ -87,12 +87,21 @@ def test_later_trainings_whose_workers_all_fail_go_back_to_their_own_checkpoints
 @pytest.mark.slow
 def test_a_later_training_that_lacks_a_shard_goes_back_with_the_node_that_is_left(job: TrainJob):
     (job.folder / "faults.toml").write_text(fault([1], "forward", 12))
-    environment = {"ELASWAVE_FAULTS": str(job.folder / "faults.toml"), "SHARDED": "1"}
+    environment = {"ELASWAVE_FAULTS": str(job.folder / "faults.toml"), "SHARDED": "2"}
     for restarts in (100, 0):
         job.torchrun(1, "2", command=[SCRIPT, "sweep", *RESUMES], environment=environment, restarts=restarts)
         job.wait("node")
     assert [job.ended(agent) for agent in job.agents] == [0, 1], job.story()
-    assert steps_gone_back_to(job, SHARDED="1") in ([[], [], [5]], [[], [], [10]]), "shards are written asynchronously"
+    assert steps_gone_back_to(job, SHARDED="2") in ([[], [], [5]], [[], [], [10]]), "shards are written asynchronously"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("sharded", ["012", "02"])
+def test_trainings_shard_models_of_their_own_and_survive_failures(job: TrainJob, sharded: str):
+    (job.folder / "faults.toml").write_text(fault([1], "forward", 3) + fault([0], "forward", 11))
+    environment = {"ELASWAVE_FAULTS": str(job.folder / "faults.toml"), "SHARDED": sharded, "CREW": "3"}
+    assert job.ended(job.torchrun(3, command=[SCRIPT, "sweep"], environment=environment)) == 0, job.story()
+    assert steps_gone_back_to(job, SHARDED=sharded) == [[], [], []]
 
 
 def test_a_new_worker_that_differs_is_left_out_and_the_others_go_on(job: TrainJob, tmp_path: Path):

@@ -2,7 +2,7 @@
 
 Usage: sweep_script.py sweep|game [SETTINGS]. `game`: one training whose data depend on what the script has done so far.
 With `CREW`, workers wait in the first step of each training until there are so many. A game then goes on until a view
-with the number `UNTIL`. With `SHARDED`, FSDP2 shards the model of the last training.
+with the number `UNTIL`. FSDP2 shards the models of the trainings whose numbers are in `SHARDED`, from 0.
 """
 
 import hashlib
@@ -21,7 +21,7 @@ import elaswave as ew
 def train(number: int, loops: int, steps: int, *, plays: bool = False) -> None:
     torch.manual_seed(number)
     net = nn.Linear(4, 4)
-    is_sharded = "SHARDED" in os.environ and number == 2
+    is_sharded = str(number) in os.environ.get("SHARDED", "")
     place, done = torch.ones(16, 4), 0
     with ew.join(ew.load_config(None, ["--run.progress=false", *sys.argv[2:]])) as job:
         if is_sharded:

@@ -96,6 +96,8 @@ class ShardedEngine(LoopEngine):
         # until the job has begun, the rows of a spare must be the right ones
         member.client.wait_for_local_rank(until=lambda: has_begun(member.run_folder))
         rank, size = (int(torch_fsdp.launched(name)) for name in ("RANK", "WORLD_SIZE"))
+        if loop.workers.has_state:  # a later training is sharded over those that have ended the last one
+            rank, size = loop.workers.ids.index(loop.workers.own_id), len(loop.workers.ids)
         torch_fsdp.make_group(JobGroup(self, rank, size))
         if member.training_index == 0 and not isinstance(member.client, SoloClient):
             gc.freeze()  # a recovery looks for sharded tensors among all objects, most of which are of imports
@@ -108,6 +110,7 @@ class ShardedEngine(LoopEngine):
     def close(self) -> None:
         self.kept.by_row.close()
         self.whole_steps.close()
+        self.gradients.close()
         self.rows.memory.release()
         super().close()
 
@@ -219,9 +222,13 @@ class ShardedEngine(LoopEngine):
             if not any(id(parameter) in names for group in optimizer.param_groups for parameter in group["params"]):
                 why = "trains no parameter of a kept model: make it after the calls of fully_shard"
                 raise ConfigError("job.keep", type(optimizer).__name__, why)
+        if self.member.training_index and not self.has_begun:  # free the models of earlier trainings
+            gc.unfreeze()
+            gc.collect()
         unkept_name, meshes = torch_fsdp.others_of(kept.units)
         if unkept_name:
-            raise ConfigError("job.keep", unkept_name, "is sharded, but not kept: call job.keep with it, too")
+            why = "is sharded, but not kept: call job.keep with it, too; or delete it, if its training is over"
+            raise ConfigError("job.keep", unkept_name, why)
         grid = torch_fsdp.grid_of(kept.units)
         self.meshes.learn(meshes, kept.units, grid)
         if not self.has_begun:

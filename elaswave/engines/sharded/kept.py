@@ -157,8 +157,7 @@ class ShardedGradients(Gradients):
     def _make_sums(self, parameters: Sequence[nn.Parameter], exponents: Sequence[int]) -> Sums:
         parts = {id(part.sharded_param): part for _, unit in self._units() for part in unit.fsdp_params}
         size = sum(not is_sharded(parameter) for parameter in parameters)
-        if self.sharded_sums is not None:
-            self.sharded_sums.close()
+        self.close()
         sharded_parts = [parts[id(parameter)] for parameter in parameters[size:]]
         engine = self._engine
         self.sharded_sums = ShardedSums(
@@ -170,6 +169,11 @@ class ShardedGradients(Gradients):
             lambda: engine.loop.rechecks.wants_audit,
         )
         return cast(Sums, MixedSums(super()._make_sums(parameters[:size], exponents[:size]), self.sharded_sums))
+
+    def close(self) -> None:
+        """The garbage collector doesn't see through the hooks of the sums, so they would keep the model for good."""
+        if self.sharded_sums is not None:
+            self.sharded_sums.close()
 
     def restart(self, *, proven: bool) -> None:
         """Forget an interrupted comparison; all workers must know alike whether there will be another."""

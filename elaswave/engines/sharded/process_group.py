@@ -2,6 +2,7 @@
 
 import pickle
 import threading
+import weakref
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -68,10 +69,16 @@ class JobGroup(ElasticProcessGroup):
 
     def __init__(self, engine: "ShardedEngine", rank: int, size: int, axes: str | None = ALL) -> None:
         dist.ProcessGroup.__init__(self, rank, size)  # type: ignore[call-arg]  # the stubs lack this constructor
-        self._engine = engine
+        self._weak_engine = weakref.ref(engine)  # torch's caches keep groups for good, and an engine keeps its model
         self._alone = Alone(rank, size)
         self._thread = threading.get_ident()
         self._axes = axes
+
+    @property
+    def _engine(self) -> "ShardedEngine":
+        if (engine := self._weak_engine()) is None:
+            raise ConfigError("a sharded tensor", "torch.distributed", "needs the workers of a job that has ended")
+        return engine
 
     @property
     def group(self) -> "Group | Alone":  # pyrefly: ignore [bad-override]

@@ -86,7 +86,8 @@ class Boundaries:
             inherited = states.broadcast(workers.group, loop.inherited_script_state if workers.is_first else None, 0)
             state.inherit_script_state(loop, inherited)
         if not loop.engine.computes_alone:
-            workers.regroup(workers.ids)
+            workers.make_groups()  # without new members, which may still replay an earlier training
+            workers.group.barrier()
             loop.engine.redistribute_state(is_new_view=True)
         return loop_index
 

@@ -261,14 +261,17 @@ class ActiveWorkers:
 
     def regroup(self, worker_ids: tuple[str, ...]) -> None:
         """These members have the state from now on; all members call this."""
-        world = self._member.world()
         self.ids = worker_ids
         self.has_state = self.own_id in worker_ids
         self._member.liveness.is_last = worker_ids == (self.own_id,)
         this_worker.is_catching_up = not self.has_state
-        groups = {WORLD: GroupSpec(world.members)}
-        if self.has_state:
-            groups |= {ACTIVE: GroupSpec(worker_ids), **self._loop.engine.subgroups(worker_ids)}
-        self._member.mesh.regroup(groups)
+        self.make_groups()
         self._loop.admission.ready_signals = {}
-        world.barrier()
+        self._member.world().barrier()
+
+    def make_groups(self) -> None:
+        """Those that the engine needs; they can be used after a barrier."""
+        groups = {WORLD: GroupSpec(self._member.world().members)}
+        if self.has_state:
+            groups |= {ACTIVE: GroupSpec(self.ids), **self._loop.engine.subgroups(self.ids)}
+        self._member.mesh.regroup(groups)

@@ -26,11 +26,18 @@ PRIVATE = {
 }
 
 
+class Engine(SimpleNamespace):
+    """Groups refer to theirs weakly."""
+
+
+ENGINES = []
+
+
 def join(rank: int, size: int, partners: int = 1) -> None:
     loop = SimpleNamespace(replay=SimpleNamespace(is_on=False), is_computing=False)
     grid = Grid(shards=size // partners, partners=partners)
-    engine = SimpleNamespace(loop=loop, grid=grid, is_live=False, has_begun=True, check_not_ended=lambda what: None)
-    torch_fsdp.make_group(JobGroup(engine, rank, size))
+    ENGINES.append(Engine(loop=loop, grid=grid, is_live=False, has_begun=True, check_not_ended=lambda what: None))
+    torch_fsdp.make_group(JobGroup(ENGINES[-1], rank, size))
 
 
 @pytest.fixture(autouse=True)
