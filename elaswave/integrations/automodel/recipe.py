@@ -3,9 +3,12 @@
 The recipe sees one data-parallel rank, whose batches the job shares out.
 """
 
+import copy
 import logging
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
+from itertools import groupby
 from typing import Any
 from unittest.mock import patch
 
@@ -19,7 +22,8 @@ from nemo_automodel.components.training.rng import init_all_rng
 from nemo_automodel.recipes.llm import train_ft
 from nemo_automodel.recipes.llm.train_ft import TrainFinetuneRecipeForNextTokenPrediction as PlainRecipe
 from torch import nn
-from torch.nn.utils import clip_grad_norm_
+from torch.distributed.tensor import DTensor
+from torch.nn.utils import clip_grads_with_norm_, get_total_norm
 from torch.utils.data import DataLoader, IterableDataset
 
 from elaswave.base.clock import SYSTEM
@@ -154,13 +158,10 @@ class Recipe(PlainRecipe):
         return self._engine.loop.step_is_abandoned
 
     def _take_step(self, step: Step) -> None:
-        (model,) = self.model_parts
         for batch in step:
             self._compute(batch, step, is_train=True)
             self._routers.end_batch(step)
-        with self._unless_abandoned():
-            train_ft.synchronize_tp_replica_gradients(self.model_parts, self.device_mesh)
-        self._norm = clip_grad_norm_(model.parameters(), self.max_grad_norm)
+        self._norm = self._clip_gradients()
         for optimizer in self.optimizer:
             optimizer.step()
             optimizer.zero_grad()
@@ -169,14 +170,19 @@ class Recipe(PlainRecipe):
         if not self._is_abandoned:
             self._routers.update(step)
 
-    @contextmanager
-    def _unless_abandoned(self) -> Iterator[None]:
-        """Automodel checks what its collectives return, which is worthless after a failure."""
+    def _clip_gradients(self) -> torch.Tensor:
+        """Returns their norm; Automodel's own depends on the shards."""
         try:
-            yield
-        except RuntimeError:
+            train_ft.synchronize_tp_replica_gradients(self.model_parts, self.device_mesh)
+        except RuntimeError:  # it checks what its collectives return, which is worthless after a failure
             if not self._is_abandoned:
                 raise
+        trained = [parameter for parameter in self.model_parts[0].parameters() if parameter.grad is not None]
+        norm = get_total_norm([parameter.grad for parameter in trained])
+        norm = norm.to_local() if isinstance(norm, DTensor) else norm
+        for _, of_one_mesh in groupby(trained, lambda parameter: getattr(parameter, "device_mesh", None)):
+            clip_grads_with_norm_([*of_one_mesh], self.max_grad_norm, norm)
+        return norm
 
     def _compute(self, batch: dict[str, Any], shared: Any, *, is_train: bool) -> None:
         """The mean loss of a batch, weighed by its labels: that is Automodel's sum over all, divided by all labels."""
@@ -276,8 +282,14 @@ def _for_job(loader: Any) -> DataLoader[Any]:
     if isinstance(loader.dataset, IterableDataset):
         why = "is iterable, which is not elastic with NeMo Automodel; set ELASWAVE_OWN_PROCESSES=1"
         raise ConfigError("dataset", type(loader.dataset).__name__, why)
-    names = ("batch_sampler", "collate_fn", "num_workers", "pin_memory", "persistent_workers", "prefetch_factor")
-    return DataLoader(loader.dataset, **{name: getattr(loader, name) for name in names})
+    names = ("batch_sampler", "num_workers", "pin_memory", "persistent_workers", "prefetch_factor")
+    options = {name: getattr(loader, name) for name in names}
+    return DataLoader(loader.dataset, collate_fn=partial(_collate_copies, loader.collate_fn), **options)
+
+
+def _collate_copies(collate: Callable[[list[Any]], Any], samples: list[Any]) -> Any:
+    """Automodel's collator changes samples that data sets cache, so it would matter who has read them before."""
+    return collate([copy.copy(sample) for sample in samples])
 
 
 def _keep_caches_out_of_state(model: nn.Module) -> None:
