@@ -5,7 +5,6 @@ import os
 import random
 import re
 import signal
-from contextlib import closing
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -13,16 +12,16 @@ import pytest
 import torch
 import yaml
 from safetensors.torch import load_file
-from support.torchrun_job import ROOT, TrainJob
-from support.training import fault
+from support.torchrun_job import ROOT, TrainJob, run_to_end
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not find_spec("nemo_automodel"), reason="see `make automodel`")]
 
 SCRIPT = str(ROOT / "tests/support/automodel_script.py")
 COMPONENTS = "nemo_automodel.components"
-SIZES = {"vocab_size": 64, "hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 2, "head_dim": 8}
-HEADS = {"num_attention_heads": 4, "num_key_value_heads": 2}
+SIZES = {"vocab_size": 64, "hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 2}
+LATENT = {"q_lora_rank": 8, "kv_lora_rank": 8, "qk_rope_head_dim": 4, "qk_nope_head_dim": 4, "v_head_dim": 8}
 EXPERTS = {"n_routed_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 16, "first_k_dense_replace": 1}
+EXPERTS |= {"n_group": 1, "topk_group": 1, "num_key_value_heads": 4}
 LORA = f"--peft._target_={COMPONENTS}._peft.lora.PeftConfig", "--peft.target_modules=*_proj", "--peft.dropout=0.1"
 
 
@@ -38,8 +37,8 @@ def data(tmp_path_factory: pytest.TempPathFactory) -> Path:
     splitter.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
     tokenizer = PreTrainedTokenizerFast(tokenizer_object=splitter, bos_token="<s>", eos_token="</s>", pad_token="w1")
     torch.manual_seed(0)
-    for kind, options in {"llama": {}, "glm4_moe": EXPERTS}.items():
-        config = AutoConfig.for_model(kind, **SIZES, **HEADS, **options)
+    for kind, options in {"llama": {"num_key_value_heads": 2}, "deepseek_v3": EXPERTS | LATENT}.items():
+        config = AutoConfig.for_model(kind, **SIZES, num_attention_heads=4, **options)
         AutoModelForCausalLM.from_config(config).bfloat16().save_pretrained(folder / kind)
         tokenizer.save_pretrained(folder / kind)
     chance = random.Random(0)
@@ -80,17 +79,11 @@ class Automodel:
 
     def train(self, name, workers, *options, faults=(), status=0, meanwhile=None, **environment) -> str:
         self._runs += 1
-        with closing(TrainJob(self.folder / f"job-{self._runs}")) as job:
-            if faults:
-                (job.folder / "faults.toml").write_text("".join(fault(*entry) for entry in faults))
-                environment["ELASWAVE_FAULTS"] = str(job.folder / "faults.toml")
-            command = [*self._words, f"--checkpoint.checkpoint_dir={self.folder / name}", *options]
-            agent = job.torchrun(workers, command=command, environment=self._environment | environment)
-            if meanwhile:
-                meanwhile(job, agent)
-            assert job.ended(agent, timeout_s=280) == status, job.story()
-            assert not faults or len(job.history().faults) == len(faults), job.story()
-            return job.output(agent)
+        command = [*self._words, f"--checkpoint.checkpoint_dir={self.folder / name}", *options]
+        course = {"faults": faults, "status": status, "meanwhile": meanwhile}
+        return run_to_end(
+            self.folder / f"job-{self._runs}", workers, command, self._environment | environment, **course
+        )
 
     def logged(self, name: str) -> dict:
         """By step and name; a step that was repeated may be there twice."""
@@ -158,20 +151,36 @@ def test_an_adapter_gets_a_replacement_and_a_stopped_job_resumes(tmp_path: Path,
 
 
 @pytest.mark.parametrize(
-    ("model", "option", "least"),
-    [
-        ("llama", "--distributed.dp_replicate_size=2", 1),
-        ("llama", "--distributed.tp_size=2", 2),
-        ("glm4_moe", "--distributed.ep_size=4", 1),
-    ],
+    ("option", "least"), [("--distributed.dp_replicate_size=2", 1), ("--distributed.tp_size=2", 2)]
 )
-def test_other_layouts_survive_and_resume_on_other_workers(model, option, least, tmp_path: Path, data: Path):
-    run = Automodel(tmp_path, data, option, model=model)
+def test_other_layouts_survive_and_resume_on_other_workers(option, least, tmp_path: Path, data: Path):
+    run = Automodel(tmp_path, data, option)
     run.train("few", least)
     run.train("hit", 4, faults=[([1], "forward", 2)])
     run.check_same("hit", "few")
-    run.train("resumed", max(least, 3 // least), f"--checkpoint.restore_from={tmp_path}/hit/epoch_0_step_3")
+    run.train("resumed", 2, f"--checkpoint.restore_from={tmp_path}/hit/epoch_0_step_3")
     torch.testing.assert_close(run.weights("resumed"), run.weights("few"), rtol=0, atol=0)
+
+
+def test_experts_survive_on_workers_that_do_not_divide_them_and_routers_learn_as_in_one_process(tmp_path, data):
+    run = Automodel(tmp_path, data, "--step_scheduler.max_steps=4", model="deepseek_v3")
+    run.train("plain", 1, ELASWAVE_OWN_PROCESSES="1")
+    run.train("alone", 1, "--distributed.ep_size=4")
+    run.train("hit", 4, "--distributed.ep_size=4", faults=[([1], "forward", 2)])
+    run.check_same("hit", "alone")
+    assert run.logged("alone") == pytest.approx(run.logged("plain"), rel=0.02)
+    bias, expected = (run.weights(name)["model.layers.1.mlp.gate.e_score_correction_bias"] for name in ("hit", "plain"))
+    assert bias.any()
+    torch.testing.assert_close(bias, expected)
+
+
+def test_adapters_of_experts_begin_alike_on_any_number_of_workers(tmp_path: Path, data: Path):
+    run = Automodel(
+        tmp_path, data, *LORA, "--peft.target_modules=*", "--step_scheduler.max_steps=3", model="deepseek_v3"
+    )
+    for name, workers in {"alone": 1, "two": 2}.items():
+        run.train(name, workers)
+    run.check_same("two", "alone")
 
 
 def test_what_is_refused_is_named_and_keeps_its_processes(tmp_path: Path, data: Path):

@@ -3,14 +3,12 @@
 import pickle
 import re
 import signal
-from contextlib import closing
 from pathlib import Path
 
 import pytest
 import torch
 from support.titan_data import write_data
-from support.torchrun_job import ROOT, TrainJob
-from support.training import fault
+from support.torchrun_job import ROOT, TrainJob, run_to_end
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
@@ -31,17 +29,11 @@ class Titan:
 
     def train(self, name, workers, *options, faults=(), status=0, meanwhile=None, **environment) -> str:
         self._runs += 1
-        with closing(TrainJob(self.folder / f"job-{self._runs}")) as job:
-            if faults:
-                (job.folder / "faults.toml").write_text("".join(fault(*entry) for entry in faults))
-                environment["ELASWAVE_FAULTS"] = str(job.folder / "faults.toml")
-            command = [*self._words, f"--dump_folder={self.folder / name}", *options]
-            agent = job.torchrun(workers, command=command, environment=self._environment | environment)
-            if meanwhile:
-                meanwhile(job, agent)
-            assert job.ended(agent, timeout_s=200) == status, job.story()
-            assert not faults or len(job.history().faults) == len(faults), job.story()
-            return job.output(agent)
+        command = [*self._words, f"--dump_folder={self.folder / name}", *options]
+        course = {"faults": faults, "status": status, "meanwhile": meanwhile}
+        return run_to_end(
+            self.folder / f"job-{self._runs}", workers, command, self._environment | environment, **course
+        )
 
     def checkpoint(self, name: str, step: int) -> dict:
         """Weights, optimizer, schedule, counters and the tokens that each loader has next."""

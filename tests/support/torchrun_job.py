@@ -4,12 +4,13 @@ import os
 import select
 import signal
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 from support.agents import LOOK_S, Agents
 from support.paced import ASKED
-from support.training import digests
+from support.training import digests, fault
 from support.warm import Process
 
 from elaswave.base.clock import Deadline
@@ -215,6 +216,20 @@ def listeners(port: int) -> list[str]:
     """Lines of the kernel's table about TCP sockets that listen on this port."""
     lines = Path("/proc/net/tcp").read_text().splitlines()[1:]
     return [line for line in lines if line.split()[1].endswith(f":{port:04X}") and line.split()[3] == "0A"]
+
+
+def run_to_end(folder: Path, workers: int, command, environment, *, faults=(), status=0, meanwhile=None) -> str:
+    """The output of a job on one node; `faults`: arguments of `fault`; `meanwhile` gets the job and its agent."""
+    with closing(TrainJob(folder)) as job:
+        if faults:
+            (folder / "faults.toml").write_text("".join(fault(*entry) for entry in faults))
+            environment = environment | {"ELASWAVE_FAULTS": str(folder / "faults.toml")}
+        agent = job.torchrun(workers, command=command, environment=environment)
+        if meanwhile:
+            meanwhile(job, agent)
+        assert job.ended(agent, timeout_s=200) == status, job.story()
+        assert not faults or len(job.history().faults) == len(faults), job.story()
+        return job.output(agent)
 
 
 def check_run(job: TrainJob, reference: Mapping[int, str]) -> History:

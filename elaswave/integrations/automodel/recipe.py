@@ -15,6 +15,7 @@ from unittest.mock import patch
 import torch
 import torch.distributed as dist
 from nemo_automodel.components.checkpoint import checkpointing
+from nemo_automodel.components.checkpoint.checkpointing import _init_peft_adapters
 from nemo_automodel.components.loggers.log_utils import RankFilter
 from nemo_automodel.components.loggers.metric_logger import MetricsSample
 from nemo_automodel.components.models.llama.rope_utils import LlamaRotaryEmbedding
@@ -45,6 +46,7 @@ AUTOMODEL_RECIPE = Patch(
         "nemo_automodel.recipes.llm.train_ft:TrainFinetuneRecipeForNextTokenPrediction.__new__",
         "nemo_automodel.components.loggers.log_utils:RankFilter.filter",
         "nemo_automodel.components.checkpoint.checkpointing:_new_gloo_process_group",
+        "nemo_automodel.components.checkpoint.checkpointing:_init_peft_adapters",
         "nemo_automodel.components.training.rng:init_all_rng",
         "nemo_automodel.components.distributed.fsdp2:fsdp2_sharding_enabled",
         "nemo_automodel._transformers.auto_model:get_world_size_safe",
@@ -65,7 +67,15 @@ AUTOMODEL_RECIPE = Patch(
 
 AUTOMODEL_RECIPE.check()
 
+
+def _draw_adapters(model: nn.Module, method: str) -> None:
+    """Some models have drawn for their shards before, so the generator's state depends on the workers."""
+    torch.manual_seed(torch.initial_seed())
+    _init_peft_adapters(model, method)
+
+
 SAME_MODEL_EVERYWHERE = {
+    "components.checkpoint.checkpointing._init_peft_adapters": _draw_adapters,
     "components.training.rng.init_all_rng": lambda seed, ranked=False: init_all_rng(seed),
     "_transformers.infrastructure.broadcast_tp_replicas": lambda *_: 0,
     # A single worker would draw other random numbers, and not shard.
@@ -241,12 +251,11 @@ class Recipe(PlainRecipe):
         workers = dist.get_world_size()
         tokens = round(step.total("tokens"))
         teraflops = step.total("flops") / 1e12
+        mfu = teraflops and train_ft.calculate_mfu(teraflops, workers, seconds, self.mfu_calculator.reference_mfu)
         return {
             "tps": tokens / seconds,
             "tps_per_gpu": tokens / seconds / workers,
-            "mfu": train_ft.calculate_mfu(teraflops, workers, seconds, self.mfu_calculator.reference_mfu)
-            if teraflops
-            else None,
+            "mfu": mfu or None,
             "num_tokens_per_step": tokens,
             "num_label_tokens": round(step.total("labels")),
         }

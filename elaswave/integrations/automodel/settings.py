@@ -42,6 +42,10 @@ def refusals(config: Any) -> Iterator[str]:
     )
     if all((config.get(f"distributed.{key}") or 1) > 1 for key in ("ep_size", "tp_size")):
         yield "distributed.ep_size with tp_size"
+    if getattr(config.get("model._target_"), "__name__", "") != "from_pretrained" and not config.get(
+        "model.load_base_model"
+    ):
+        yield "a model with random weights"  # Automodel's own models draw them shard by shard
     optimizer = config.get("optimizer._target_")
     if not getattr(optimizer, "__module__", "").startswith("torch.optim."):
         yield f"the optimizer {getattr(optimizer, '__name__', optimizer)}"
