@@ -508,6 +508,7 @@ class Loop:
         if not self.optimizer_hooks.were_installed:
             return
         self._note_computed_step()
+        self.present_step = None  # left by an error: a later use of the model must not commit it
         self.optimizer_hooks.remove()
         self.fallback.close()
         if self.workers.has_state:  # also if the replay of a resumed run has failed
