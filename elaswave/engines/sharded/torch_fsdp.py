@@ -93,8 +93,11 @@ def leave_group() -> None:
 
 
 def name_of(group: dist.ProcessGroup) -> str:
-    """C++ finds a group by this name, which torch doesn't tell groups that are written in Python."""
-    return distributed_c10d._world.pg_names[group]
+    """C++ finds a group by this name, which torch doesn't tell groups that are written in Python.
+
+    Empty while the group is destroyed.
+    """
+    return distributed_c10d._world.pg_names.get(group, "")
 
 
 def has_step_hooks(optimizer: torch.optim.Optimizer) -> bool:

@@ -109,6 +109,15 @@ def test_parameters_and_what_they_are_gathered_in_stay_the_same_objects():
         assert all(one is two for one, two in zip(optimizer.param_groups[0]["params"], before, strict=True))
 
 
+def test_a_script_may_destroy_a_group_that_it_has_made():
+    join(0, 2)
+    for _ in range(2):
+        group = dist.new_group([0])
+        assert dist.get_world_size(group) == 1
+        dist.destroy_process_group(group)
+    assert dist.get_world_size() == 2
+
+
 def test_the_private_fields_of_torch_that_are_used_exist():
     join(0, 2)
     model = nn.Linear(4, 4)
