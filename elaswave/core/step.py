@@ -87,7 +87,7 @@ def record_commit(member: Member, result: StepResult) -> None:
     member.mark_begun()
     member.restart.note_commit()
     if member.engine.takes_newcomers:  # all members have the state; a recovery commits without an exchange of reports
-        _report_holders(member, member.world())
+        report_holders(member, member.world())
     if result.is_typical:
         member.timings.note_step(result.seconds)
         member.liveness.note_step(result.seconds)
@@ -104,7 +104,7 @@ def exchange_reports(
     """
     gather = gather or partial(gather_rows, group)
     rows = gather([member.newest_epoch(), member.client.is_leaving, member.client.node_signal, *report])
-    _report_holders(member, group)
+    report_holders(member, group)
     member.agreed_epoch = min(row[0] for row in rows)
     member.leavers = {worker_id for worker_id, row in zip(group.members, rows, strict=True) if row[1]}
     if signals := {worker_id: row[2] for worker_id, row in zip(group.members, rows, strict=True) if row[2]}:
@@ -112,7 +112,8 @@ def exchange_reports(
     return [row[3:] for row in rows]
 
 
-def _report_holders(member: Member, holders: Group) -> None:
+def report_holders(member: Member, holders: Group) -> None:
+    """These members have the state, with all its snapshots."""
     failures_max = len(holders.members) if member.engine.has_whole_state else member.config.snapshot.copies
     member.client.report_holders(tuple(holders.members), failures_max)
 

@@ -11,7 +11,7 @@ from support.training import Starter
 from elaswave.lab.bench.campaign import GRIDS, case_of, differences, reference_of, run_case
 from elaswave.run.monitor.history import Commit, History
 
-LONG_SEEDS = range(101, 121)
+LONG_SEEDS = [19, *range(101, 121)]  # in 19, two workers stop in the step in which a third has failed
 
 
 def check(starter: Starter, folder: Path, seed: int, *, faults: int, steps: int) -> None:

@@ -16,6 +16,7 @@ from elaswave.core.carrier import Carrier, gather_json
 from elaswave.core.member import WORLD, Member
 from elaswave.core.recovery import LOST, recover
 from elaswave.core.restart import Restart
+from elaswave.core.step import report_holders
 from elaswave.errors import Differs, LaunchError, PeerLost, Unrecoverable
 from elaswave.launch.exit_report import this_worker
 from elaswave.links.group import Group, GroupSpec
@@ -225,6 +226,7 @@ class ActiveWorkers:
             self._continue_from_newest_agreement(reports)
             if self.has_state:
                 engine.redistribute_state(is_new_view=True)
+                report_holders(self._member, self.group)
         return NOTHING_MOVED if self.has_state else None
 
     def _find_active(self, reports: Mapping[str, Any]) -> None:
