@@ -8,7 +8,10 @@ from support.training import MiniJob, Starter, digests, fault
 from elaswave.state.checkpoint import folders
 
 SCRIPT = "support.unseeded"
-WORDS = ("--checkpoint.every_steps=2", "--checkpoint.keep=9")
+SAVED = 4
+"""Of the first checkpoint, which comes after both kills: none before it can delay it, and no writer of it dies."""
+
+WORDS = (f"--checkpoint.every_steps={SAVED}",)
 
 
 def saved(folder: Path, what: str) -> dict[str, torch.Tensor]:
@@ -30,13 +33,10 @@ def test_all_begin_with_the_weights_and_buffers_of_the_lowest_rank_and_end_with_
         history = job.wait()
     assert digests(history) == reference
     assert len(history.faults) == 2
-    start = folders.list_checkpoints(folder / "three" / folders.SUBFOLDER)[
-        0
-    ]  # a busy disk may have left out the one of step 2
-    begun = int(start.name.partition("-")[2])
+    start = folders.path_of_step(folder / "three" / folders.SUBFOLDER, SAVED)
     words = (*WORDS, f"--checkpoint.resume={start}", "--parallelism.stages=2")
     with MiniJob(starter, folder / "resumed", workers=2, overrides=words, module=SCRIPT) as job:
-        assert digests(job.wait()) == {step: digest for step, digest in reference.items() if step > begun}
+        assert digests(job.wait()) == {step: digest for step, digest in reference.items() if step > SAVED}
     for what in ("collected", "trained"):
         one, three, two = (saved(folder / name, what) for name in ("one", "three", "resumed"))
         assert all(torch.equal(one[name], three[name]) and torch.equal(one[name], two[name]) for name in one)

@@ -44,15 +44,15 @@ def steps_told(what: str, output: str) -> set[int]:
 
 def test_neighbours_step_to_the_bits_of_the_owner_and_go_on_with_them(job: TrainJob, tmp_path: Path):
     mishaps = "5:backward:3 6:behind-commit:0 6:misses-commit:1"
-    saving = ["--checkpoint.every_steps=4", f"--checkpoint.folder={tmp_path / 'saved'}"]
-    output = run(job, tmp_path, 4, ["shards", *saving], 7, mishaps, ELASWAVE_SPARES="0")
-    assert RESULT.findall(output) == alone(7) != [], job.story()
+    saving = ["--checkpoint.every_steps=7", f"--checkpoint.folder={tmp_path / 'saved'}"]  # when no writer dies any more
+    output = run(job, tmp_path, 4, ["shards", *saving], 8, mishaps, ELASWAVE_SPARES="0")
+    assert RESULT.findall(output) == alone(8) != [], job.story()
     assert steps_told("copies mended", output) <= CHANGED_BY_HAND
     assert steps_told("copies whole", output).isdisjoint({2, 3, 4})
     assert violations(check(job.run_folder)) == []
-    resuming = [SCRIPT, "shards", f"--checkpoint.resume={tmp_path}/saved/step-00000004"]
-    resumed = warm.run(resuming, timeout_s=150, STEPS="7", **pretended.environment())
-    assert RESULT.findall(resumed.stdout) == alone(7), resumed.stderr
+    resuming = [SCRIPT, "shards", f"--checkpoint.resume={tmp_path}/saved/step-00000007"]
+    resumed = warm.run(resuming, timeout_s=150, STEPS="8", **pretended.environment())
+    assert RESULT.findall(resumed.stdout) == alone(8), resumed.stderr
 
 
 @pytest.mark.slow

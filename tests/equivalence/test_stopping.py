@@ -96,6 +96,7 @@ def test_a_job_left_alone_for_weeks_saves_at_slurms_notice_and_goes_on_from_a_wh
     agent.send_signal(signal.SIGHUP)
     shutil.rmtree(job.folder / "logs")
     job.replace_one(2)
+    job.wait_checkpoints(2)
     for pid in job.left_over():
         os.kill(pid, signal.SIGUSR1)  # as Slurm sends it: to all processes
     assert job.ended(agent) == 128 + signal.SIGUSR1, job.story()

@@ -155,6 +155,14 @@ class TrainJob(Agents):
 
         return self._until(find, TIMEOUT_S, f"a step of {size} in view {epoch}", step=True)
 
+    def wait_checkpoints(self, count: int) -> None:
+        """A slow disk leaves out some that are due, so steps go on until there are so many."""
+
+        def are_written() -> bool:
+            return sum(event["kind"] == "checkpoint" for event in self.events) >= count
+
+        self._until(are_written, TIMEOUT_S, f"{count} checkpoints", step=True)
+
     def micro_batches(self) -> list[tuple[int, ...]]:
         """What each worker computed for each step."""
         return [commit.micro_batches for commit in self.history().commits]
