@@ -27,6 +27,7 @@ from elaswave.links.listeners import Listeners
 
 NO_GROUP = 0  # in place of the id of a group
 REPORT_S = 1.0  # interval at which a wait is reported to the watcher
+BUSY_S = 1e-3  # a wait begins with so much busy polling: to sleep and be woken takes longer than most exchanges
 POLL_MAX_S = 1.0  # longest time between two polls while a device computes
 
 
@@ -86,6 +87,7 @@ class Mesh:
         self.watcher: WaitWatcher | None = None
         self.on_wait: Callable[[], None] = lambda: None
         self._link_event_count = 0
+        self._has_own_core = False  # otherwise busy polling would delay the workers that it waits for
         self.edit_count = 0
         self._view_addresses: Mapping[
             str, object
@@ -187,6 +189,8 @@ class Mesh:
             if peer in self._view_addresses:
                 self._drop(links[peer])
         self._view_addresses = addresses
+        num_on_host = sum(address.get("host_id") == self.address["host_id"] for address in addresses.values())
+        self._has_own_core = num_on_host <= len(os.sched_getaffinity(0))
         self._edit_groups(groups, groups)
         members = {peer for group in self._groups.values() for peer in group.peers}
         self.outbox.clear()
@@ -266,7 +270,7 @@ class Mesh:
                 if waited_s >= limit_s:
                     raise DeadlineExceeded(f"waited {limit_s} s for {what()}")
                 self.on_wait()
-                self._progress(min(limit_s - waited_s, poll_s))
+                self._progress(min(limit_s - waited_s, poll_s), busy_until_s=start + BUSY_S)
                 if done():
                     return
                 waited_s = SYSTEM.monotonic() - start
@@ -301,8 +305,15 @@ class Mesh:
                 asked.add(link)
                 link.send(pack(FrameKind.EPOCH, epoch=self.epoch, place=1))
 
-    def _progress(self, timeout_s: float) -> None:
-        for fd, mask in self._epoll.poll(timeout_s):
+    def _next_events(self, timeout_s: float, busy_until_s: float) -> list[tuple[int, int]]:
+        while self._has_own_core and SYSTEM.monotonic() < busy_until_s:
+            if events := self._epoll.poll(0):
+                return events
+            os.sched_yield()  # or a process that shares this core would make every exchange wait
+        return self._epoll.poll(timeout_s)
+
+    def _progress(self, timeout_s: float, busy_until_s: float = 0.0) -> None:
+        for fd, mask in self._next_events(timeout_s, busy_until_s):
             link = self._links_by_fd.get(fd)
             if link is not None:
                 self._link_event_count += 1

@@ -27,7 +27,7 @@ class World:
         self._events: list[tuple[float, Callable[[], None]]] = []
         monkeypatch.setattr(mesh, "_progress", self._progress)
 
-    def _progress(self, timeout_s: float) -> None:
+    def _progress(self, timeout_s: float, busy_until_s: float) -> None:
         until_s = self._clock.now_s + timeout_s
         if self._events and self._events[0][0] <= until_s:
             until_s, event = self._events.pop(0)
