@@ -1,7 +1,9 @@
 """Random numbers belong to a batch, whichever worker computes it: generators are seeded by place in the script."""
 
 import random
+import sys
 from collections.abc import Iterable, Iterator
+from functools import lru_cache
 from typing import Any
 
 import numpy as np
@@ -34,8 +36,13 @@ def seed_all(seed: int, *position: int, script_generators: Iterable[Generator] =
 def keep_initial_seed(seed: int) -> None:
     """Let `torch.initial_seed()` return the script's own seed, also after the present state was saved and restored."""
     state = torch.default_generator.get_state()
-    state[:8].view(torch.int64)[0] = seed - (1 << 64 if seed >= 1 << 63 else 0)
+    state[:8] = _bytes_of(seed)
     torch.default_generator.set_state(state)
+
+
+@lru_cache(maxsize=1)
+def _bytes_of(seed: int) -> torch.Tensor:
+    return torch.frombuffer(bytearray(seed.to_bytes(8, sys.byteorder)), dtype=torch.uint8)
 
 
 def generators_of(holders: Iterable[Any]) -> Iterator[Generator]:

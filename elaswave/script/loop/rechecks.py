@@ -183,6 +183,8 @@ class Rechecks:
     def review_batches(self, reports: Sequence[Mapping[str, Any]]) -> Ruling | None:
         loop = self._loop
         referee = self.referee
+        if not any(reports) and referee.docket.inquiry is None:
+            return None
         partners = loop.assignment.partners
         results = _results_of_teams(reports, partners)
         own_team = loop.workers.group.rank // partners
@@ -223,7 +225,8 @@ class Rechecks:
 
     def note_agreed(self, reports: Sequence[Mapping[str, Any]]) -> None:
         """The pass counts."""
-        self.num_compared += count_compared(_results_of_teams(reports, self._loop.assignment.partners))
+        if any(reports):
+            self.num_compared += count_compared(_results_of_teams(reports, self._loop.assignment.partners))
 
     # -- rows of a sharded model that several workers step -------------------------------------------------------
 

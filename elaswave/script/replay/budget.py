@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from typing import Self
 
 SHARE = 0.01  # of a worker's time, for all inspections
-REGULAR_SHARE = 0.007  # for those that come by the clock
+REGULAR_SHARE = 0.004  # for those that come by the clock
 ADVANCE_S = 1.0  # may be spent before it is earned, so that a short training is inspected, too
 ADVANCED_MIN = 3  # the same in inspections, if these take long
 EARLY_FACTOR = 4  # early inspections follow step 1, 4, 16, ... of a training

@@ -18,6 +18,7 @@ SKIPPED_BYTES_MAX = 64 << 20  # in a larger journal, the oldest skipped lines ar
 BYTES_MAX = 1 << 30  # and then the oldest of all lines
 Excerpt = Mapping[str, Any]  # lines and skips, as they are sent and stored; see `Journal.excerpt`
 _FIRST = attrgetter("first")
+_ENCODER = json.JSONEncoder(separators=(",", ":"))
 
 
 class Block(NamedTuple):
@@ -205,7 +206,7 @@ def excerpt_of_lines(lines: torch.Tensor) -> Excerpt:
 
 
 def _as_json(value: Any) -> bytes:
-    return json.dumps(value, separators=(",", ":")).encode()
+    return _ENCODER.encode(value).encode()
 
 
 def _compress(lines: Sequence[bytes]) -> bytes:

@@ -5,13 +5,14 @@ the loop counts, fills a list, or sets a variable that was None, as the code beh
 """
 
 from collections.abc import Callable, Iterator
-from itertools import islice
+from itertools import compress, islice
 from types import CodeType, FrameType
 from typing import Any
 
 from elaswave.script.variables.objects import CONTAINERS, Reached, attributes_of
 
 COUNTED = frozenset({int, bool, str})
+COUNTED_OR_SIZED = COUNTED.union(CONTAINERS)
 PARTS_MAX = 1_000  # of one object
 
 
@@ -22,7 +23,9 @@ def form_of(value: Any) -> Any:
 
 def forms_in(frame: FrameType | None) -> list[Any]:
     """Of a frame's own variables. It is quick, so that workers can compare them around every loop over batches."""
-    return [] if frame is None else [*map(form_of, attributes_of(frame).values())]
+    values = () if frame is None else attributes_of(frame).values()
+    kinds = [*map(type, values)]
+    return [kinds, *map(form_of, compress(values, map(COUNTED_OR_SIZED.__contains__, kinds)))]
 
 
 class CountingProbe:

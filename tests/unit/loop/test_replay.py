@@ -102,7 +102,7 @@ def test_inspections_take_a_hundredth_of_the_time_at_most(cost_s, loop_steps):
             spending = spending.after(now_s, now_s + cost_s)
             now_s += cost_s
     assert spending.spent_s <= max(1.0, 3 * cost_s) + 0.01 * now_s + cost_s
-    assert max(gaps_s) <= 150 * cost_s
+    assert max(gaps_s) <= 260 * cost_s
 
 
 def decide(loss, weights):
