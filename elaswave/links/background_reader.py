@@ -12,8 +12,8 @@ import numpy as np
 import torch
 
 from elaswave.errors import PeerLost
-from elaswave.links.collectives import ExposedTensors, table_of
-from elaswave.links.link import address_of
+from elaswave.links.collectives import ExposedTensors, packed_table_of
+from elaswave.links.link import Transfer, address_of
 
 if TYPE_CHECKING:
     from elaswave.links.group import Group
@@ -45,13 +45,14 @@ class BackgroundReader:
     @contextmanager
     def exposing(self, tensors: Sequence[torch.Tensor | None]) -> Iterator[ExposedTensors]:
         """See `Group.exposing`."""
-        table = table_of(tensors)
-        yield ExposedTensors(self.rank, table, self._barrier(address_of(table)), self._copy_from_member, self._barrier)
+        table = packed_table_of(tensors)
+        addresses = self._barrier(table.buffer_info()[0])
+        yield ExposedTensors(self.rank, table, addresses, self._copy_from_member, self._barrier)
         self._barrier()
 
-    def _copy_from_member(self, rank: int, remote: np.ndarray, local: np.ndarray) -> None:
+    def _copy_from_member(self, rank: int, transfers: Sequence[Transfer]) -> None:
         _, memory = self._peers[rank]
-        if memory is None or not memory.copy(remote, local):
+        if memory is None or not memory.copy(transfers):
             raise PeerLost(0)
 
     def _barrier(self, number: int = 0) -> list[int]:
@@ -77,6 +78,4 @@ class BackgroundReader:
 
     def _read_board(self, rank: int, board: np.ndarray) -> None:
         board_address, _ = self._peers[rank]
-        remote = np.array([[board_address, board.nbytes]])
-        local = np.array([[address_of(board), board.nbytes]])
-        self._copy_from_member(rank, remote, local)
+        self._copy_from_member(rank, [(board_address, address_of(board), board.nbytes)])

@@ -1,9 +1,10 @@
 """Collectives of a group: small ones in single frames, large ones in pieces through sockets or read in place."""
 
+from array import array
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from itertools import accumulate, pairwise
+from itertools import accumulate, chain, pairwise
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -11,7 +12,7 @@ import torch
 
 from elaswave.errors import ProtocolError
 from elaswave.links.inbox import Payload, PendingMessage
-from elaswave.links.link import INLINE_BYTES_MAX, FrameKind, address_of, pack
+from elaswave.links.link import INLINE_BYTES_MAX, FrameKind, Transfer, address_of, pack
 from elaswave.links.spans import add, byte_spans, equal_spans, flat, gather, pieces, scatter, size_of
 
 if TYPE_CHECKING:
@@ -356,13 +357,13 @@ Addresses = Mapping[str, int]  # by worker id, the address of its tensor in its 
 
 
 @contextmanager
-def opened_for_reading(group: "Group", source: np.ndarray) -> Iterator[Addresses]:
-    """Let all members read this one's tensor until all have left the block; yields the addresses of theirs.
+def opened_for_reading(group: "Group", address: int) -> Iterator[Addresses]:
+    """Let all members read this one's tensor at `address` until all have left the block; yields their addresses.
 
     The last round confirms that no tensor changed before all members had read it. A member that is interrupted doesn't
     reach that round, so the others are interrupted, too, and never use a half-overwritten tensor.
     """
-    yield _exchange_addresses(group, source)
+    yield _exchange_addresses(group, address)
     for _ in range(2):
         meet(group)
 
@@ -374,8 +375,8 @@ def meet(group: "Group", number: int = 0) -> list[int]:
     return [int.from_bytes(note) for note in receive_notes(group, tag, group.peers, [ADDRESS_BYTES] * len(group.peers))]
 
 
-def _exchange_addresses(group: "Group", source: np.ndarray) -> Addresses:
-    return dict(zip(group.peers, meet(group, address_of(source)), strict=True))
+def _exchange_addresses(group: "Group", address: int) -> Addresses:
+    return dict(zip(group.peers, meet(group, address), strict=True))
 
 
 def reduce_in_place(
@@ -405,9 +406,9 @@ def all_reduce_in_place(group: "Group", source: np.ndarray, out: np.ndarray, dty
     width = torch.empty(0, dtype=dtype).element_size()
     cuts = byte_spans(equal_spans(len(out) // width, group.size), width)
     summed = np.empty(size_of(cuts[group.rank]), np.uint8)
-    with opened_for_reading(group, source) as addresses:
+    with opened_for_reading(group, address_of(source)) as addresses:
         reduce_in_place(group, source, addresses, summed, cuts[group.rank], dtype)
-        sums = _exchange_addresses(group, summed)  # now all have read the sources
+        sums = _exchange_addresses(group, address_of(summed))  # now all have read the sources
         scatter(summed, cuts[group.rank], out)
         gather_in_place(group, sums, out, cuts)
 
@@ -421,51 +422,54 @@ def gather_in_place(group: "Group", addresses: Addresses, out: np.ndarray, cuts:
             offset += stop - start
 
 
-CopyFromMember = Callable[[int, np.ndarray, np.ndarray], None]
+CopyFromMember = Callable[[int, Sequence[Transfer]], None]
+Table = list[tuple[int, int]]  # for each tensor its address, and its bytes per element; zeros for None
 
 
 class ExposedTensors:
     """Flat tensors of all members, the same number of each, which all can read.
 
     Attributes:
-        tables: (members, tensors, 2) int64: the address of each tensor in its member's memory, and its bytes per
-            element; zeros where a member has none.
-        copy: copies pieces of the memory of the member with a given rank to given addresses here.
+        tables: by rank, where the tensors are in that member's memory.
+        copy: copies pieces of the memory of the member with a given rank.
         meet: waits until all members have called this: then their changes so far can be read.
     """
 
     def __init__(
         self,
         rank: int,
-        local_table: np.ndarray,
+        own_table: "array[int]",
         addresses: Sequence[int],
         copy: CopyFromMember,
         meet: Callable[[], object],
     ) -> None:
         self.copy = copy
         self.meet = meet
-        self.tables = np.empty((len(addresses), *local_table.shape), np.int64)
-        self.tables[rank] = local_table
+        self.tables = list[Table]()
         for other, address in enumerate(addresses):
+            table = own_table[:]
             if other != rank:
-                local = np.array([[address_of(self.tables[other]), local_table.nbytes]])
-                copy(other, np.array([[address, local_table.nbytes]]), local)
+                copy(other, [(address, table.buffer_info()[0], len(table) * table.itemsize)])
+            self.tables.append([*zip(table[::2], table[1::2], strict=True)])
 
 
-def copy_from_member(group: "Group", rank: int, remote: np.ndarray, local: np.ndarray) -> None:
+def copy_from_member(group: "Group", rank: int, transfers: Sequence[Transfer]) -> None:
     """Copy pieces of a member's memory; raises PeerLost when that can't be read any more."""
     peer = group.members[rank]
     link = group.mesh.links.get(peer)
-    if link is None or link.memory is None or not link.memory.copy(remote, local):  # wait for the view without it
+    if link is None or link.memory is None or not link.memory.copy(transfers):  # wait for the view without it
         what = f"a view without worker {peer}, which has ended"
         group.mesh.wait(lambda: False, what=lambda: what, needs=lambda: (peer,))
 
 
-def table_of(tensors: Sequence[torch.Tensor | None]) -> np.ndarray:
-    return np.array(
-        [(0, 0) if tensor is None else (tensor.data_ptr(), tensor.itemsize) for tensor in tensors], np.int64
-    )
+def table_of(tensors: Sequence[torch.Tensor | None]) -> Table:
+    return [(0, 0) if tensor is None else (tensor.data_ptr(), tensor.itemsize) for tensor in tensors]
+
+
+def packed_table_of(tensors: Sequence[torch.Tensor | None]) -> "array[int]":
+    """In one piece of memory, for other members to read."""
+    return array("Q", chain.from_iterable(table_of(tensors)))
 
 
 def _read(group: "Group", rank: int, address: int, out: np.ndarray) -> None:
-    copy_from_member(group, rank, np.array([[address, len(out)]]), np.array([[address_of(out), len(out)]]))
+    copy_from_member(group, rank, [(address, address_of(out), len(out))])

@@ -143,7 +143,7 @@ class Group:
         source = flat(x)
         remaining = iter(blocks)
         is_in_place = self._reads_in_place(len(source))
-        with collectives.opened_for_reading(self, source) if is_in_place else nullcontext() as addresses:
+        with collectives.opened_for_reading(self, x.data_ptr()) if is_in_place else nullcontext() as addresses:
             yield lambda out: self._reduce_scatter(x, source, addresses, out, next(remaining))
 
     @contextmanager
@@ -153,8 +153,8 @@ class Group:
         Every member exposes the same number. They must not change until all have left the block, or have called `meet`.
         """
         if self.size > 1 and self._all_can_read():
-            table = collectives.table_of(tensors)
-            with collectives.opened_for_reading(self, table) as addresses:
+            table = collectives.packed_table_of(tensors)
+            with collectives.opened_for_reading(self, table.buffer_info()[0]) as addresses:
                 table_addresses = [addresses.get(member, 0) for member in self.members]
                 yield collectives.ExposedTensors(
                     self.rank,
@@ -206,7 +206,7 @@ class Group:
         elif len(result) <= STAR_BYTES_MAX:
             collectives.all_gather_small(self, source, result, cuts)
         elif self._reads_in_place(len(result)):
-            with collectives.opened_for_reading(self, source) as addresses:
+            with collectives.opened_for_reading(self, x.data_ptr()) as addresses:
                 scatter(source, cuts[self.rank], result)
                 collectives.gather_in_place(self, addresses, result, cuts)
         else:

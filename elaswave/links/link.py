@@ -12,7 +12,9 @@ import os
 import select
 import socket
 import struct
+from array import array
 from collections import deque
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import NamedTuple, Protocol
 
@@ -34,6 +36,8 @@ if _PROCESS_VM_READV is not None:
     _PROCESS_VM_READV.argtypes = (ctypes.c_int, *_IO_VECTORS, *_IO_VECTORS, ctypes.c_ulong)
     _PROCESS_VM_READV.restype = ctypes.c_ssize_t
 
+Transfer = tuple[int, int, int]  # an address in the peer's memory, one in this process's, and a number of bytes
+
 
 class ReadProbe:
     def __init__(self) -> None:
@@ -49,17 +53,37 @@ class PeerMemory:
 
     def read(self, address: int, out: np.ndarray) -> bool:
         """Fill a flat uint8 array; false when the process has ended, or the address isn't mapped there."""
-        return self.copy(np.array([[address, len(out)]]), np.array([[address_of(out), len(out)]]))
+        return self.copy([(address, address_of(out), len(out))])
 
-    def copy(self, remote: np.ndarray, local: np.ndarray) -> bool:
-        """Copy at most `PIECES_MAX` pieces of the process's memory into local memory; false as in `read`.
+    def copy(self, transfers: Sequence[Transfer]) -> bool:
+        """Copy pieces of the process's memory into local memory; false as in `read`."""
+        while transfers := [transfer for transfer in transfers if transfer[2]]:
+            num_read = self._copy_some(transfers[:PIECES_MAX])
+            if num_read <= 0:
+                return False
+            transfers = _left_after(transfers, num_read)
+        return True
 
-        `remote` and `local` are (p, 2) int64, address and size of each piece in bytes, both with the same total size.
-        """
+    def _copy_some(self, transfers: Sequence[Transfer]) -> int:
+        """Returns the number of bytes, of which Linux copies a little less than 2 GiB in one call; or -1."""
         if _PROCESS_VM_READV is None:
-            return False
-        num_read = _PROCESS_VM_READV(self._pid, address_of(local), len(local), address_of(remote), len(remote), 0)
-        return num_read == sum(local[:, 1].tolist())
+            return -1
+        remote = array("Q")
+        local = array("Q")
+        for source, target, num_bytes in transfers:
+            remote.extend((source, num_bytes))
+            local.extend((target, num_bytes))
+        count = len(transfers)
+        num_read: int = _PROCESS_VM_READV(self._pid, local.tobytes(), count, remote.tobytes(), count, 0)
+        return num_read
+
+
+def _left_after(transfers: Sequence[Transfer], num_copied: int) -> list[Transfer]:
+    for index, (source, target, num_bytes) in enumerate(transfers):
+        if num_copied < num_bytes:
+            return [(source + num_copied, target + num_copied, num_bytes - num_copied), *transfers[index + 1 :]]
+        num_copied -= num_bytes
+    return []
 
 
 def attach_peer_memory(sock: socket.socket, probe: bytes) -> PeerMemory | None:

@@ -68,10 +68,10 @@ def _to_float(sums: Tensors, out: Tensors, exponents: Sequence[int]) -> None:
         target.copy_(to_float(tensor, exponent))
 
 
-def mean(pieces: np.ndarray, weight: float) -> None:
+def mean(pieces: Sequence[Sequence[int]], weight: float) -> None:
     divisor = torch.tensor(weight, dtype=torch.float32)
-    scales = pieces[:, 1:3].copy().view(np.float64).tolist()
-    for (size, _, _, target, *sources), (shift, unit) in zip(pieces.tolist(), scales, strict=True):
+    for size, shift_bits, unit_bits, target, *sources in pieces:
+        shift, unit = struct.unpack("2d", struct.pack("2q", shift_bits, unit_bits))
         pairs = zip(sources[::2], sources[1::2], strict=True)
         parts = [_tensor_at(address, width, size) for address, width in pairs if address]
         if shift:

@@ -8,7 +8,8 @@ import ctypes
 import struct
 from array import array
 from collections.abc import Sequence
-from itertools import pairwise
+from functools import cache, lru_cache, partial
+from itertools import chain, pairwise
 
 import numpy as np
 import torch
@@ -82,19 +83,25 @@ def largest(tensors: Sequence[torch.Tensor]) -> list[float]:
     return magnitudes.tolist()
 
 
-def mean(pieces: np.ndarray, weight: float) -> None:
+def mean(pieces: Sequence[Sequence[int]], weight: float) -> None:
     """Compute weighted means: add up the elements of several workers, and divide by a weight.
 
-    `pieces` is (p, 4 + 2 * workers) int64. Per piece: number of elements; the bits of the float64 results of
-    `in_torch.magic` and `in_torch.resolution` for its scale, or zeros to add in float32; address of the output; then
-    per worker the address of its elements (0: none) and their size in bytes, 4 for float32 or 8 for fixed-point sums.
+    Each piece has 4 + 2 * workers integers: number of elements; the two of `scale_bits`, or zeros to add in float32;
+    address of the output; then per worker the address of its elements (0: none) and their size in bytes, 4 for float32
+    or 8 for fixed-point sums.
     """
     compiled = load(LOOPS)
     if compiled is None:
         in_torch.mean(pieces, weight)
     else:
-        num_pieces, num_columns = pieces.shape
-        compiled.elaswave_mean(pieces.ctypes.data, num_pieces, (num_columns - 4) // 2, weight)
+        table = array("q", chain.from_iterable(pieces))
+        compiled.elaswave_mean(table.buffer_info()[0], len(pieces), (len(pieces[0]) - 4) // 2, weight)
+
+
+@cache
+def scale_bits(exponent: int) -> tuple[int, int]:
+    """The bits of the float64 results of `in_torch.magic` and `in_torch.resolution`."""
+    return struct.unpack("2q", struct.pack("2d", in_torch.magic(exponent), in_torch.resolution(exponent)))
 
 
 def square_sums(values: torch.Tensor, starts: torch.Tensor) -> np.ndarray:
@@ -155,22 +162,28 @@ def _weigh(values: np.ndarray, pieces: torch.Tensor, weights: torch.Tensor) -> i
     return total & MASK
 
 
-def weigh_all(tensors: Sequence[torch.Tensor], pieces: np.ndarray, owners: np.ndarray, weights: torch.Tensor) -> int:
-    """The result of `weigh` for many tensors, summed modulo 2**64; `owners` has the index of each piece's tensor."""
-    if load(LOOPS) is None:
-        pieces_by_tensor = (torch.from_numpy(pieces[owners == number]) for number in range(len(tensors)))
-        return (
-            sum(
-                weigh(tensor, its_pieces, weights) for tensor, its_pieces in zip(tensors, pieces_by_tensor, strict=True)
-            )
-            & MASK
-        )
-    addresses = [_address(tensor, tensor.dtype, tensor.numel()) for tensor in tensors]
-    first = min(addresses)
-    end = max(address + tensor.nbytes for address, tensor in zip(addresses, tensors, strict=True))
-    moved = pieces.copy()
-    moved[:, 2:] += np.array([address - first for address in addresses])[owners, None]
-    return _weigh_in_c(first, end - first, torch.from_numpy(moved), weights)
+class WeighAll:
+    """The results of `weigh` for many tensors with these pieces, summed modulo 2**64, in one call."""
+
+    def __init__(self, pieces_by_tensor: Sequence[np.ndarray]) -> None:
+        self._pieces_by_tensor = pieces_by_tensor
+        self._placed = lru_cache(maxsize=1)(partial(_placed, pieces_by_tensor))  # weights stay where they are
+
+    def __call__(self, tensors: Sequence[torch.Tensor], weights: torch.Tensor) -> int:
+        if load(LOOPS) is None:
+            pairs = zip(tensors, map(torch.from_numpy, self._pieces_by_tensor), strict=True)
+            return sum(weigh(tensor, pieces, weights) for tensor, pieces in pairs) & MASK
+        memory = tuple((_address(tensor, tensor.dtype, tensor.numel()), tensor.nbytes) for tensor in tensors)
+        return _weigh_in_c(*self._placed(memory), weights)
+
+
+def _placed(pieces_by_tensor: Sequence[np.ndarray], memory: Sequence[tuple[int, int]]) -> tuple[int, int, torch.Tensor]:
+    """Address and size of the memory that spans all tensors, each given in the same way; and all pieces within it."""
+    first = min(address for address, _ in memory)
+    end = max(address + num_bytes for address, num_bytes in memory)
+    pieces = np.concatenate(pieces_by_tensor)
+    pieces[:, 2:] += np.repeat([address - first for address, _ in memory], [*map(len, pieces_by_tensor)])[:, None]
+    return first, end - first, torch.from_numpy(pieces)
 
 
 def _outside(num_bytes: int, weights: torch.Tensor) -> ValueError:

@@ -67,9 +67,8 @@ def copy_to_neighbours(
     with group.exposing([own_shard]) as exposed:
         if exposed is not None:
             for owner, copy in copies.items():
-                if len(copy):
-                    address = int(exposed.tables[owner][0][0])
-                    exposed.copy(owner, np.array([[address, len(copy)]]), np.array([[copy.data_ptr(), len(copy)]]))
+                ((address, _),) = exposed.tables[owner]
+                exposed.copy(owner, [(address, copy.data_ptr(), len(copy))])
             return shards
     group.shift([(holder, own_shard) for owner, holder in routes if owner == group.rank], [*copies.items()])
     return shards

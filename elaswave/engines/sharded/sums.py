@@ -9,7 +9,6 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import accumulate
 from typing import Any, NamedTuple
 
-import numpy as np
 import torch
 import torch.distributed as dist
 from torch import nn
@@ -248,12 +247,11 @@ class ShardedSums(Scaled):
             received = scratch(size)
 
             def gradients() -> Iterator[torch.Tensor]:
-                for rank, ((address, width),) in enumerate(others.tables.tolist()):
+                for rank, ((address, width),) in enumerate(others.tables):
                     if rows is not None and rank == workers.rank:
                         yield rows[own_row]
                     elif address:
-                        source = np.array([[address + width * size * own_row, width * size]])
-                        others.copy(rank, source, np.array([[received.data_ptr(), width * size]]))
+                        others.copy(rank, [(address + width * size * own_row, received.data_ptr(), width * size)])
                         yield received
 
             return self._add_up(gradients(), size, columns)

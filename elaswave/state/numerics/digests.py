@@ -16,7 +16,7 @@ import torch
 
 from elaswave.base.device import PendingRead, Read, begin_to_fetch, fetch_all, finish_reads, record_event
 from elaswave.base.kernels import in_torch
-from elaswave.base.kernels.loops import weigh, weigh_all
+from elaswave.base.kernels.loops import WeighAll, weigh
 
 BLOCK = 1 << 16
 """Positions that share a multiplier; their table of weights (at most 512 KiB) stays in the second-level cache."""
@@ -53,10 +53,8 @@ def start_digest_of_all(tensors: Mapping[str, torch.Tensor], read: Read = fetch_
     on_host = {name: tensor.contiguous() for name, tensor in tensors.items() if tensor.is_cpu}
     digests.add("", None, {name: flat(tensor) for name, tensor in tensors.items() if not tensor.is_cpu})
     if on_host:  # in one call
-        pieces, owners = _pieces_of_all(
-            tuple((name, tensor.numel(), tensor.itemsize) for name, tensor in on_host.items())
-        )
-        digests.note("", weigh_all(list(on_host.values()), pieces, owners, _table()))
+        weigh_all = _weigh_all_of(tuple((name, tensor.numel(), tensor.itemsize) for name, tensor in on_host.items()))
+        digests.note("", weigh_all([*on_host.values()], _table()))
     return digests
 
 
@@ -157,14 +155,12 @@ def _pieces(ranges: tuple[tuple[int, int], ...], itemsize: int) -> tuple[torch.T
 
 
 @lru_cache(maxsize=16)
-def _pieces_of_all(shapes: tuple[tuple[str, int, int], ...]) -> tuple[np.ndarray, np.ndarray]:
-    """Whole tensors, given by name, size and bytes per element, as `loops.weigh_all` needs them."""
+def _weigh_all_of(shapes: tuple[tuple[str, int, int], ...]) -> WeighAll:
+    """For whole tensors, given by name, size and bytes per element."""
     pieces_by_tensor = [_pieces(((0, size),), itemsize)[0].numpy().copy() for _, size, itemsize in shapes]
     for (name, _, _), pieces in zip(shapes, pieces_by_tensor, strict=True):
         pieces[:, 0] = (pieces[:, 0].view(np.uint64) * np.uint64(_kind_weight(name))).view(np.int64)
-    return np.concatenate(pieces_by_tensor), np.repeat(
-        np.arange(len(shapes)), [len(pieces) for pieces in pieces_by_tensor]
-    )
+    return WeighAll(pieces_by_tensor)
 
 
 def _mix(value: np.ndarray) -> np.ndarray:

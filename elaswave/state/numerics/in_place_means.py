@@ -4,73 +4,59 @@ Memory traffic is most of the cost. So nothing is packed or sent: each worker co
 elements from the tensors of all, block by block, and then copies the shares of the others.
 """
 
+from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import Any
+from operator import itemgetter
+from typing import Any, NamedTuple
 
-import numpy as np
 import torch
 
 from elaswave.base.device import scratch
-from elaswave.base.kernels import in_torch, loops
+from elaswave.base.kernels import loops
 from elaswave.base.ranges import Range
 from elaswave.links.background_reader import BackgroundReader
-from elaswave.links.collectives import ExposedTensors, table_of
+from elaswave.links.collectives import ExposedTensors, Table, table_of
 from elaswave.links.group import Group
-from elaswave.links.link import PIECES_MAX
+from elaswave.links.link import Transfer
 from elaswave.state.numerics.collectives import CollectiveGroup, equal_shares
 from elaswave.state.numerics.threads import has_idle_core
 
 BLOCK = 1 << 16  # elements that are summed at a time, so that they stay in the cache
-ELEMENT_BYTES_MAX = 8
+MEAN_BYTES = torch.float32.itemsize
 
 OptionalTensors = Sequence[torch.Tensor | None]
 
 
-@dataclass(frozen=True, slots=True)
-class Share:
-    """The elements that one worker computes, divided into pieces of single parameters, which are grouped in blocks.
+class Piece(NamedTuple):
+    """The elements that a parameter has in a range of all elements."""
 
-    Attributes:
-        parameters, offsets, sizes: for each piece its parameter, its offset there, and its size.
-        block_starts: for each piece, the first piece in the same block.
-        blocks: for each block, its first piece and its last piece + 1.
-    """
+    number: int  # of the parameter
+    in_parameter: slice
+    in_range: slice
 
-    parameters: np.ndarray
-    offsets: np.ndarray
-    sizes: np.ndarray
-    block_starts: np.ndarray
-    blocks: list[tuple[int, int]]
 
-    def memory_in(self, tables: np.ndarray) -> np.ndarray:
-        """Where the pieces are, by tables of `ExposedTensors`: (..., pieces, 2), address and bytes; 0 for none."""
-        memory = tables.take(self.parameters, -2)
-        widths = memory[..., 1]
-        memory[..., 0] += widths * self.offsets
-        widths *= self.sizes
-        return memory
+class Share(NamedTuple):
+    """The elements that one worker computes: as a whole, and block by block."""
+
+    pieces: list[Piece]
+    blocks: list[list[Piece]]
+
+
+def pieces_in(bounds: Sequence[Range], start: int, stop: int) -> list[Piece]:
+    """`bounds`: where each parameter is in the order of all elements."""
+    pieces = list[Piece]()
+    for index in range(bisect_right(bounds, start, key=itemgetter(1)), bisect_left(bounds, stop, key=itemgetter(0))):
+        offset, end = bounds[index]
+        low = max(start, offset)
+        high = min(stop, end)
+        if low < high:
+            pieces.append(Piece(index, slice(low - offset, high - offset), slice(low - start, high - start)))
+    return pieces
 
 
 def _share_of(bounds: Sequence[Range], start: int, stop: int) -> Share:
-    pieces = list[tuple[int, int, int, int]]()
-    blocks = list[tuple[int, int]]()
-    first_element = start  # of the present block
-    first_piece = 0
-    for index, (low, high) in enumerate(bounds):
-        position = max(low, start)
-        while position < min(high, stop):
-            if position - first_element == BLOCK or len(pieces) - first_piece == PIECES_MAX:
-                blocks.append((first_piece, len(pieces)))
-                first_element = position
-                first_piece = len(pieces)
-            end = min(high, stop, first_element + BLOCK)
-            pieces.append((index, position - low, end - position, first_piece))
-            position = end
-    if len(pieces) > first_piece:
-        blocks.append((first_piece, len(pieces)))
-    parameters, offsets, sizes, block_starts = np.array(pieces, np.int64).reshape(-1, 4).T
-    return Share(parameters, offsets, sizes, block_starts, blocks)
+    blocks = [pieces_in(bounds, first, min(first + BLOCK, stop)) for first in range(start, stop, BLOCK)]
+    return Share(pieces_in(bounds, start, stop), blocks)
 
 
 class InPlaceMeans:
@@ -109,19 +95,17 @@ class InPlaceMeans:
         tensors = [*totals, *gradients, *means, board]
         shares = self._shares_of(bucket, workers)
         if workers.size == 1:
-            _compute_share(shares[0], table_of(tensors)[None], len(bucket), exponents, weight)
+            _compute_share(shares[0], [table_of(tensors)], len(bucket), exponents, weight)
             return means
         with workers.exposing(tensors) as exposed:
             if exposed is None:
                 return None
             _compute_share(shares[workers.rank], exposed.tables, len(bucket), exponents, weight, exposed, workers.rank)
             exposed.meet()
-            _copy_other_shares(shares, exposed, exposed.tables[:, 2 * len(bucket) :], workers.rank)
+            _copy_other_shares(shares, exposed, 2 * len(bucket), workers.rank)
         if isinstance(workers, Group):
-            boards = exposed.tables[:, -1, 0]  # none where all cores compute
-            self._for_thread = (
-                BackgroundReader(workers, board, boards.tolist()) if board is not None and boards.all() else None
-            )
+            boards = [table[-1][0] for table in exposed.tables]  # none where all cores compute
+            self._for_thread = BackgroundReader(workers, board, boards) if board is not None and all(boards) else None
         return means
 
     def _shares_of(self, bucket: range, workers: CollectiveGroup) -> list[Share]:
@@ -136,7 +120,7 @@ class InPlaceMeans:
 
 def _compute_share(
     share: Share,
-    tables: np.ndarray,
+    tables: Sequence[Table],
     num_parameters: int,
     exponents: Sequence[int] | None,
     weight: float,
@@ -144,48 +128,43 @@ def _compute_share(
     own_rank: int = 0,
 ) -> None:
     """Write this worker's share of the means. Each worker's table lists its totals, its gradients, and its means."""
-    reads = list[tuple[int, np.ndarray, np.ndarray]]()  # a worker's rank, its memory, and a buffer for one block
-    addends = list[tuple[np.ndarray, np.ndarray]]()  # per piece: its address here, and its bytes per element
-    all_memory = share.memory_in(tables[:, : 3 * num_parameters].reshape(len(tables), 3, num_parameters, 2))
-    for rank, kind in np.argwhere(all_memory[:, :2, :, 1].any(2)).tolist():
-        memory = all_memory[rank, kind]
-        addresses, num_bytes = memory.T
-        if rank != own_rank:
-            buffer = np.empty(ELEMENT_BYTES_MAX * BLOCK, np.uint8)
-            reads.append((rank, memory, buffer))
-            offsets = num_bytes.cumsum() - num_bytes
-            addresses = np.where(num_bytes, buffer.ctypes.data + offsets - offsets[share.block_starts], 0)
-        addends.append((addresses, num_bytes // share.sizes))
-    pieces = _kernel_arguments(share, exponents, all_memory[own_rank, 2, :, 0], addends)
-    for first, last in share.blocks:
-        for rank, memory, buffer in reads:
-            assert exposed is not None
-            exposed.copy(rank, memory[first:last], np.array([[buffer.ctypes.data, memory[first:last, 1].sum()]]))
-        loops.mean(pieces[first:last], weight)
+    addends = [
+        (rank, tensors, None if rank == own_rank else scratch(BLOCK, torch.int64))  # room for a block of any dtype
+        for rank, table in enumerate(tables)
+        for tensors in (table[:num_parameters], table[num_parameters : 2 * num_parameters])
+        if any(map(any, tensors))
+    ]
+    means = tables[own_rank][2 * num_parameters :]
+    scales = [(0, 0)] * num_parameters if exponents is None else [*map(loops.scale_bits, exponents)]
+    for block in share.blocks:
+        rows = [
+            [span.stop - span.start, *scales[index], means[index][0] + MEAN_BYTES * span.start]
+            for index, span, _ in block
+        ]
+        for rank, tensors, buffer in addends:
+            transfers = list[Transfer]()
+            for row, (index, span, in_block) in zip(rows, block, strict=True):
+                address, width = tensors[index]
+                address += width * span.start
+                if address and buffer is not None:
+                    copy_address = buffer.data_ptr() + buffer.itemsize * in_block.start
+                    transfers.append((address, copy_address, width * (span.stop - span.start)))
+                    address = copy_address
+                row += address, width
+            if exposed is not None and transfers:
+                exposed.copy(rank, transfers)
+        loops.mean(rows, weight)
 
 
-def _kernel_arguments(
-    share: Share, exponents: Sequence[int] | None, outputs: np.ndarray, addends: Sequence[tuple[np.ndarray, np.ndarray]]
-) -> np.ndarray:
-    """One row for each piece, as `loops.mean` takes them."""
-    pieces = np.zeros((len(share.sizes), 4 + 2 * len(addends)), np.int64)
-    pieces[:, 0] = share.sizes
-    if exponents is not None:
-        scales = [(in_torch.magic(exponent), in_torch.resolution(exponent)) for exponent in exponents]
-        pieces[:, 1:3] = np.array(scales).reshape(-1, 2).view(np.int64)[share.parameters]
-    pieces[:, 3] = outputs
-    for number, (addresses, widths) in enumerate(addends):
-        pieces[:, 4 + 2 * number] = addresses
-        pieces[:, 5 + 2 * number] = widths
-    return pieces
-
-
-def _copy_other_shares(
-    shares: Sequence[Share], exposed: ExposedTensors, tables_of_means: np.ndarray, own_rank: int
-) -> None:
+def _copy_other_shares(shares: Sequence[Share], exposed: ExposedTensors, first_mean: int, own_rank: int) -> None:
+    """`first_mean`: where the means begin in each worker's table."""
+    own_means = exposed.tables[own_rank][first_mean:]
     for rank, share in enumerate(shares):
         if rank == own_rank:
             continue
-        sources, targets = share.memory_in(tables_of_means.take([rank, own_rank], 0))
-        for first in range(0, len(targets), PIECES_MAX):
-            exposed.copy(rank, sources[first : first + PIECES_MAX], targets[first : first + PIECES_MAX])
+        means = exposed.tables[rank][first_mean:]
+        transfers = list[Transfer]()
+        for index, span, _ in share.pieces:
+            offset = MEAN_BYTES * span.start
+            transfers.append((means[index][0] + offset, own_means[index][0] + offset, MEAN_BYTES * span.stop - offset))
+        exposed.copy(rank, transfers)

@@ -4,11 +4,8 @@ Exact sums have the same bits, whichever worker computes which batch; see `numer
 """
 
 import math
-from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cached_property, partial
-from operator import itemgetter
-from typing import NamedTuple
 
 import torch
 from torch import nn
@@ -29,7 +26,7 @@ from elaswave.state.numerics.flat_sums import (
     dtype_of_sums,
     to_float,
 )
-from elaswave.state.numerics.in_place_means import BLOCK, InPlaceMeans
+from elaswave.state.numerics.in_place_means import BLOCK, InPlaceMeans, Piece, pieces_in
 from elaswave.state.numerics.overlapped_reduction import NUM_BUCKETS, OverlappedReduction, buckets_of, on_stream
 from elaswave.state.numerics.scales import Scaled
 
@@ -37,14 +34,6 @@ ALIGNED = 16  # float32 elements in the widest vector that a kernel loads
 
 FlatGradients = Mapping[int, torch.Tensor]  # by index of the parameter
 Scale = tuple[int, int, int]  # start and stop of some elements, and their exponent
-
-
-class Piece(NamedTuple):
-    """The elements that a parameter has in a block of all elements."""
-
-    number: int  # of the parameter
-    in_parameter: slice
-    in_block: slice
 
 
 class Sums(Scaled):
@@ -120,7 +109,6 @@ class Sums(Scaled):
         self.discard_overlapped()
         self._add_last_to_total()
 
-    @torch.no_grad()
     def accumulate(self, weight: float, *, is_last: bool = False) -> None:
         """Add the parameters' gradients, times a weight, and remove them; `is_last`: no batch follows here."""
         self._last_weight = weight
@@ -272,7 +260,6 @@ class Sums(Scaled):
 
     # -- the means of all workers ----------------------------------------------------------------------------------
 
-    @torch.no_grad()
     def reduce(self, workers: CollectiveGroup, weight: float) -> None:
         """Compute the mean over the batches of all workers, of this weight. After PeerLost, sums are unchanged."""
         overlapped = self._overlapped
@@ -295,7 +282,6 @@ class Sums(Scaled):
             torch._foreach_div_(means, divisor_on(self.device, weight))
         return means
 
-    @torch.no_grad()
     def set_gradients(self, touched: Sequence[bool], largest: Sequence[float]) -> None:
         """Set the mean as every parameter's gradient; None if no batch of any worker had one."""
         self._last_gradients = {}
@@ -417,7 +403,6 @@ class Sums(Scaled):
 
     # -- the same means, with an audit -----------------------------------------------------------------------------
 
-    @torch.no_grad()
     def reduce_audited(self, workers: CollectiveGroup, weight: float) -> SumDigests | None:
         """As `reduce`, for exact sums of several workers; in blocks, so that it needs no more memory than that."""
         self.discard_overlapped()
@@ -433,7 +418,7 @@ class Sums(Scaled):
         audit = SumAudit(workers.size)
         for start in range(0, self._size, block_size):
             size = min(block_size, self._size - start)
-            pieces = _pieces_in(self._bounds, (start, start + size))
+            pieces = pieces_in(self._bounds, start, start + size)
             self._pack_pieces(pieces, addends[:size])
             own_sums = _sum_audited(workers, addends[:size], sums, audit)
             scales = [(span.start, span.stop, self._kernel_exponent(index)) for index, _, span in pieces]
@@ -472,18 +457,6 @@ def _sum_audited(workers: CollectiveGroup, addends: torch.Tensor, room: torch.Te
     workers.reduce_scatter(addends, own_sums, [(share,) for share in shares])
     audit.add_total([(start, stop)], own_sums)
     return own_sums
-
-
-def _pieces_in(bounds: Sequence[Range], block: Range) -> list[Piece]:
-    start, stop = block
-    pieces = list[Piece]()
-    for index in range(bisect_right(bounds, start, key=itemgetter(1)), bisect_left(bounds, stop, key=itemgetter(0))):
-        offset, end = bounds[index]
-        low = max(start, offset)
-        high = min(stop, end)
-        if low < high:
-            pieces.append(Piece(index, slice(low - offset, high - offset), slice(low - start, high - start)))
-    return pieces
 
 
 def _bounds_of(parameters: Sequence[nn.Parameter]) -> list[Range]:

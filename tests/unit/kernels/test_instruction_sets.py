@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 import torch
 
-from elaswave.base.kernels import in_torch, library, loops
+from elaswave.base.kernels import library, loops
 
 ROOT = Path(__file__).parents[3]
 COMPILER = shutil.which("gcc")
@@ -67,10 +67,9 @@ def everything(length: int) -> list[Any]:
         found += [x.numpy() for x in after]
     out, means = torch.zeros(length), np.zeros(2 * length, np.float32)
     loops.to_float(sums, out)
-    scale = np.array([in_torch.magic(3), in_torch.resolution(3)]).view(np.int64)
     parts = [numbers.data_ptr(), 4, sums.data_ptr(), 8, 0, 0, state[0].data_ptr(), 4]
-    exact = [length, *scale, means.ctypes.data, *parts]
-    loops.mean(np.array([exact, [length, 0, 0, means[length:].ctypes.data, *parts[:2], 0, 0, *parts[4:]]]), 3.7)
+    exact = [length, *loops.scale_bits(3), means.ctypes.data, *parts]
+    loops.mean([exact, [length, 0, 0, means[length:].ctypes.data, *parts[:2], 0, 0, *parts[4:]]], 3.7)
     found += [means, np.array(loops.largest([*state, numbers]))]
     return [*found, out.numpy(), loops.add_fixed(numbers, sums), sums.numpy()]
 

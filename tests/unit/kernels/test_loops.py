@@ -11,7 +11,7 @@ import torch
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from elaswave.base.kernels import in_torch, loops
+from elaswave.base.kernels import loops
 from elaswave.base.kernels.library import LOOPS, load, path
 
 compiled = pytest.mark.skipif(load(LOOPS) is None, reason="the package was installed without a compiler")
@@ -102,11 +102,11 @@ def test_sums_become_numbers_also_in_their_own_memory(length: int):
 def test_the_mean_over_workers_is_that_of_their_fixed_point_sums(exponent: int):
     """One has numbers, one a sum of several batches, and one has nothing."""
     part, sums, length = values(1, 5001, scale=2.0**-exponent), integers(2, 5001, 62), 5001
-    scale = np.array([in_torch.magic(exponent), in_torch.resolution(exponent)]).view(np.int64)
+    scale = loops.scale_bits(exponent)
     found, wanted = torch.empty(length), torch.empty(length)
     pieces = np.array([[2000, *scale, found.data_ptr(), part.data_ptr(), 4, 0, 0, sums.data_ptr(), 8]] * 2)
     pieces[1] += [1001, 0, 0, 4 * 2000, 4 * 2000, 0, 0, 0, 8 * 2000, 0]
-    loops.mean(pieces, 3.7)
+    loops.mean(pieces.tolist(), 3.7)
     loops.add_fixed(part, sums, exponent=exponent)
     loops.to_float(sums, wanted, exponent)
     assert torch.equal(found, wanted.div_(3.7))

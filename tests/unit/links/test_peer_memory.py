@@ -34,6 +34,17 @@ def test_memory_of_another_process_is_read_until_it_is_gone():
     assert not memory.read(address_of(there), here)
 
 
+@pytest.mark.parametrize(("count", "size"), [(3 * link.PIECES_MAX + 1, 7), (32, (1 << 26) + 5)])
+def test_more_is_copied_than_the_kernel_takes_in_one_call(count: int, size: int):
+    """That is 1,024 pieces and 2 GiB. To save memory, all but the last piece are copied to the same place."""
+    there = np.arange(size, dtype=np.uint8)
+    here = np.zeros((2, size), np.uint8)
+    transfers = [(address_of(there), address_of(here[int(number == count - 1)]), size) for number in range(count)]
+    assert PeerMemory(os.getpid()).copy([(0, 0, 0), *transfers])
+    assert (here == there).all()
+    assert not PeerMemory(os.getpid()).copy([*transfers[:2], (0, address_of(here), 1)])
+
+
 def test_a_card_tells_whether_the_other_end_can_be_read(monkeypatch: pytest.MonkeyPatch):
     near, far = socket.socketpair()
     with near, far:
