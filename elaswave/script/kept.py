@@ -353,7 +353,7 @@ class Kept:
             parameter.copy_(value)
         for name, owner, own_name in self._all_buffers():
             if name in state[BUFFERS]:
-                set_buffer(owner, own_name, state[BUFFERS][name])
+                set_buffer(owner, own_name, state[BUFFERS][name], self.modules)
         self._changed_setup |= {(kind, name) for kind in SETUP_KINDS for name in state[kind]}
 
 
@@ -370,11 +370,12 @@ def _is_same_tensor(own: Any, other: Any) -> bool:
     return torch.equal(flat(own).view(torch.uint8), flat(other).to(own.device).view(torch.uint8))
 
 
-def set_buffer(owner: nn.Module, name: str, value: torch.Tensor | None) -> None:
-    """Set a buffer; it stays the same tensor if it can."""
+def set_buffer(owner: nn.Module, name: str, value: torch.Tensor | None, models: Sequence[nn.Module]) -> None:
+    """Set a buffer; it stays the same tensor if it can. A new one goes to the device of its module, or of `models`."""
     old = owner._buffers[name]
     if old is None or value is None or old.shape != value.shape or old.dtype != value.dtype:
-        device = next((parameter.device for parameter in owner.parameters()), None) if old is None else old.device
+        weights = (parameter for module in (owner, *models) for parameter in module.parameters())
+        device = next((weight.device for weight in weights), None) if old is None else old.device
         owner._buffers[name] = value if value is None else value.detach().clone().to(device)
     else:
         old.copy_(value, non_blocking=True)

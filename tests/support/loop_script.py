@@ -14,6 +14,7 @@ from importlib import import_module
 import numpy as np
 import support.small_device  # noqa: F401
 import torch
+from support.growing import Growing
 from support.paced import pause
 from support.replaced import await_members, stop_job
 from torch import nn
@@ -248,12 +249,13 @@ class Carrying(nn.Module):
         self.head = nn.Linear(144, 4)
         self.teacher = copy.deepcopy(self.head).requires_grad_(False)
         self.register_buffer("last", None, persistent=False)
+        self.caches = nn.Sequential(*map(Growing, ["lazy", "saved", "rescaled"]))
 
     def forward(self, x):
         for old, new in zip(self.teacher.parameters(), self.head.parameters(), strict=True):
             old.data = old.data * 0.9 + new.data * 0.1
         found = self.body(x)
-        found = self.head(found) + self.teacher(found)
+        found = self.caches(self.head(found)) + self.teacher(found)
         before, self.last = self.last, found.detach().mean(0)
         return found if before is None else found + before
 

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import torch
 import torch.distributed.checkpoint as dcp
+from support.growing import Growing
 from torch import nn
 from torch.distributed.checkpoint.state_dict import StateDictOptions, get_model_state_dict
 from torch.distributed.fsdp import fully_shard
@@ -58,7 +59,8 @@ FOLDER.mkdir(exist_ok=True)
 torch.manual_seed(0)
 loader = DataLoader(TensorDataset(torch.randn(160, 48)), batch_size=8)
 with ew.join(ew.load_config(None, sys.argv[3:])) as job:
-    model = fully_shard(nn.Sequential(nn.Linear(48, 61), nn.Tanh(), nn.Linear(61, 2)).to(job.device))
+    layers = nn.Linear(48, 61), nn.Tanh(), nn.Linear(61, 2), Growing("lazy"), Growing("rescaled")
+    model = fully_shard(nn.Sequential(*layers).to(job.device))
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
     weights, values = model.state_dict(), {}
     job.keep(model, optimizer, values)

@@ -18,7 +18,6 @@ from nemo_automodel.components.checkpoint import checkpointing
 from nemo_automodel.components.checkpoint.checkpointing import _init_peft_adapters
 from nemo_automodel.components.loggers.log_utils import RankFilter
 from nemo_automodel.components.loggers.metric_logger import MetricsSample
-from nemo_automodel.components.models.llama.rope_utils import LlamaRotaryEmbedding
 from nemo_automodel.components.training.rng import init_all_rng
 from nemo_automodel.recipes.llm import train_ft
 from nemo_automodel.recipes.llm.train_ft import TrainFinetuneRecipeForNextTokenPrediction as PlainRecipe
@@ -144,7 +143,6 @@ class Recipe(PlainRecipe):
         loader = _for_job(self.dataloader)
         validation_loaders = {name: _for_job(given) for name, given in self.val_dataloaders.items()}
         (model,) = self.model_parts
-        _keep_caches_out_of_state(model)
         model.train()
         self.timestamp = SYSTEM.monotonic()
         with self._job as job:
@@ -299,14 +297,6 @@ def _for_job(loader: Any) -> DataLoader[Any]:
 def _collate_copies(collate: Callable[[list[Any]], Any], samples: list[Any]) -> Any:
     """Automodel's collator changes samples that data sets cache, so it would matter who has read them before."""
     return collate([copy.copy(sample) for sample in samples])
-
-
-def _keep_caches_out_of_state(model: nn.Module) -> None:
-    """A job puts buffers back after each batch, but not the length that a module has noted for them."""
-    for module in model.modules():
-        if isinstance(module, LlamaRotaryEmbedding):
-            for name in ("_cos_cache", "_sin_cache", "_freqs_cache"):
-                vars(module)[name] = module._buffers.pop(name)
 
 
 def _is_shown(_: RankFilter, record: logging.LogRecord) -> bool:

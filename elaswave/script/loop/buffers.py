@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from fnmatch import fnmatchcase
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
@@ -19,6 +19,7 @@ from torch.nn.modules.batchnorm import _NormBase
 from elaswave.base.device import PendingRead, copy_to_device
 from elaswave.errors import ConfigError
 from elaswave.script.kept import set_buffer
+from elaswave.script.loop.caches import Attributes, CacheAttributes, is_cache
 from elaswave.script.loop.changed_parameters import ForwardUpdatedParameters, RenormalizedEmbeddings
 from elaswave.state.numerics.digests import Digests, combine, flat
 
@@ -34,6 +35,18 @@ FIRST = "first"
 MEAN = "mean"
 SUM = "sum"
 RULES = (FIRST, MEAN, SUM)
+
+
+class FirstBatch(NamedTuple):
+    """What the first batch of a step has left, by number.
+
+    Attributes:
+        buffers: those that are no statistics; the numbers behind these are of parameters that forward() updates.
+        attributes: for each of these buffers, those that the batch has set with it, see `caches`.
+    """
+
+    buffers: dict[int, torch.Tensor | None]
+    attributes: dict[int, Attributes]
 
 
 def rules_by_buffer(modules: Sequence[nn.Module], rules: Mapping[str, str]) -> dict[BufferRef, str]:
@@ -63,12 +76,11 @@ class Buffers:
     """The buffers of a script's modules, and the parameters that change as buffers do.
 
     Attributes:
-        of_first_batch: by number, what the step's first batch has left in the buffers that are no statistics; the
-            numbers behind these are of parameters that forward() updates.
         changing_without_rule: buffers that the first batch has changed in the last two passes; caches change once.
     """
 
     def __init__(self, modules: Sequence[nn.Module], trained: Sequence[nn.Parameter], rules: Mapping[str, str]) -> None:
+        self._modules = modules
         self._embeddings = RenormalizedEmbeddings(modules)
         self._updated_parameters = ForwardUpdatedParameters(
             modules, [*(parameter for parameter in trained if parameter.requires_grad), *self._embeddings.weights]
@@ -84,6 +96,7 @@ class Buffers:
         ]
         self._refs = [ref for ref in refs if self._rules.get(ref, FIRST) == FIRST]
         self._all_refs = [*(ref for statistics in self._statistics for ref in statistics.refs), *self._refs]
+        self._cache_attributes = CacheAttributes(owner for owner, _ in self._refs)
         self._changed_by_first_batch: set[int] = set()  # by the first batch of the last pass
         self.changing_without_rule: list[BufferRef] = []
         self._tensors: list[torch.Tensor | None] = [None] * len(self._refs)
@@ -107,6 +120,7 @@ class Buffers:
             statistics.begin()
         self._embeddings.begin()
         self._updated_parameters.begin()
+        self._cache_attributes.begin()
         for index in filter(self._has_changed, range(len(self._refs))):
             self._note_start_value(index)
         self.discard_batches()
@@ -122,13 +136,13 @@ class Buffers:
         for statistics in self._statistics:
             statistics.discard_batches()
         self._embeddings.discard_batches()
-        self.of_first_batch: dict[int, torch.Tensor | None] = {}
+        self.of_first_batch = FirstBatch({}, {})
 
     def pending_reads(self) -> list[PendingRead]:
         """What the host must read from a device before `has_moved`, `own_sums` and `of_first_batch` are used."""
         others = [
-            (buffer, partial(self.of_first_batch.__setitem__, index))
-            for index, buffer in self.of_first_batch.items()
+            (buffer, partial(self.of_first_batch.buffers.__setitem__, index))
+            for index, buffer in self.of_first_batch.buffers.items()
             if buffer is not None
         ]
         return [*(read for statistics in self._statistics for read in statistics.pending_reads()), *others]
@@ -144,13 +158,16 @@ class Buffers:
             statistics.end_batch(counts=number is not None)
         self._embeddings.end_batch(counts=number is not None)
         for index in filter(self._has_changed, range(len(self._refs))):
+            owner, name = self._refs[index]
+            attributes = self._cache_attributes.put_back(owner) if is_cache(owner, name, self._tensors[index]) else {}
             if number == 0:
-                present = _tensor_of(self._refs[index])
-                self.of_first_batch[index] = present if present is None else present.detach().clone()
+                present = owner._buffers[name]
+                self.of_first_batch.buffers[index] = present if present is None else present.detach().clone()
+                self.of_first_batch.attributes[index] = attributes
             self._put_back(index)
         self._updated_parameters.end_batch(number)
         if number == 0:
-            self.of_first_batch |= dict(enumerate(self._updated_parameters.of_first_batch, len(self._refs)))
+            self.of_first_batch.buffers.update(enumerate(self._updated_parameters.of_first_batch, len(self._refs)))
 
     def _put_back(self, index: int) -> None:
         owner, name = self._refs[index]
@@ -167,7 +184,7 @@ class Buffers:
         )
 
     @torch.no_grad()
-    def commit(self, total: torch.Tensor | None, batches: int, first: Mapping[int, torch.Tensor | None]) -> None:
+    def commit(self, total: torch.Tensor | None, batches: int, first: FirstBatch) -> None:
         """Set the buffers to the step's result; `total`: of all workers' `own_sums`, None if nothing has changed."""
         if total is not None:
             sizes = [statistics.total.numel() for statistics in self._statistics]
@@ -176,20 +193,21 @@ class Buffers:
                 statistics.commit(part.view(2, -1), batches)
             self._embeddings.commit(parts[len(sizes) :])
         parameter_values = list[torch.Tensor]()
-        for index, value in sorted(first.items()):
+        for index, value in sorted(first.buffers.items()):
             if index < len(self._refs):
-                set_buffer(*self._refs[index], value)
+                set_buffer(*self._refs[index], value, self._modules)
+                vars(self._refs[index][0]).update(first.attributes[index])
                 self._note_start_value(index)
             elif value is not None:
                 parameter_values.append(value)
         self._updated_parameters.commit(parameter_values)
         changed_twice = [
             self._refs[index]
-            for index in sorted(self._changed_by_first_batch & first.keys())
+            for index in sorted(self._changed_by_first_batch & first.buffers.keys())
             if index < len(self._refs)
         ]
         self.changing_without_rule = [ref for ref in changed_twice if ref not in self._rules]
-        self._changed_by_first_batch = {*first}
+        self._changed_by_first_batch = {*first.buffers}
 
     def add_digests(self, digests: Digests) -> None:
         """Add digests of all buffers as every batch finds them; `digest` combines the results."""
@@ -226,7 +244,7 @@ class Buffers:
     @torch.no_grad()
     def adopt(self, values: Sequence[torch.Tensor | None]) -> None:
         for ref, value in zip(self._all_refs, values, strict=True):
-            set_buffer(*ref, value)
+            set_buffer(*ref, value, self._modules)
         self.begin()
 
 

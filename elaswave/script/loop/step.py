@@ -16,6 +16,7 @@ from elaswave.launch import successor
 from elaswave.run.events import StepPart
 from elaswave.script.data.epochs import BatchPosition
 from elaswave.script.data.seeds import AFTER_BATCHES
+from elaswave.script.loop.buffers import FirstBatch
 from elaswave.script.loop.shared_batches import (
     NoCommunication,
     SharedBatches,
@@ -356,7 +357,7 @@ class Step(SharedBatches):
             "touched": [int(is_touched) for is_touched in sums.touched],
             "sparse": self._sparse.report(),
             "statistics_moved": loop.buffers.has_moved,
-            "of_first_batch": sorted(loop.buffers.of_first_batch),
+            "of_first_batch": bool(loop.buffers.of_first_batch.buffers),
             "state": loop.comparison.report(),
             "failed_proof": self._proved_batch if loop.gradients.has_failed_proof else None,
             "rechecks": loop.rechecks.report(),
@@ -419,7 +420,7 @@ class Step(SharedBatches):
             return reduce(group, total_weight)
         return workers.carrier.carry(group, [group], sums.device, lambda via: reduce(via(group), total_weight))
 
-    def _reduce_buffers(self, reports: Sequence[Report]) -> tuple[torch.Tensor | None, dict[int, Any]]:
+    def _reduce_buffers(self, reports: Sequence[Report]) -> tuple[torch.Tensor | None, FirstBatch]:
         """The sum of all workers' statistics, if any has moved; and the other buffers after the step's first batch."""
         buffers = self._loop.buffers
         group = self._loop.workers.group
@@ -428,9 +429,10 @@ class Step(SharedBatches):
             statistics = buffers.own_sums()
             group.all_reduce(statistics)
         source = next((member for member, report in enumerate(reports) if report["of_first_batch"]), None)
-        return statistics, buffers.of_first_batch if source is None else states.broadcast(
-            group, buffers.of_first_batch, source
-        )
+        if source is None:
+            return statistics, buffers.of_first_batch
+        sent = states.broadcast(group, [*buffers.of_first_batch], source, self._loop.member.device)
+        return statistics, FirstBatch(*sent)
 
 
 def _side_reports(loop: "Loop") -> list[SideReport]:
