@@ -45,7 +45,7 @@ TESTED = {
     "nemo-automodel": Releases((0, 7), (0, 7)),
     "safetensors": Releases((0, 4), (0, 8)),
     "bitsandbytes": Releases((0, 50), (0, 51)),
-    "torchao": Releases((0, 17), (0, 17)),
+    "torchao": Releases((0, 17), (0, 18)),
     "triton": Releases((3, 9), (3, 9)),
 }
 """What is patched or subclassed; the first word is the name of its package."""
