@@ -115,12 +115,13 @@ class Inspector:
     def is_due(self) -> bool:
         """Whether this worker wants an inspection; all do one if any does."""
         step = self._loop.member.step
-        if self._budget is None or not self._can_inspect or (self._last is not None and self._last.step == step):
+        if self._budget is None or (self._last is not None and self._last.step == step):
             return False
         if not (self._may_be_replayed or self._loop.member.checkpoints.are_on):
             return False
         is_useful = self._last is None or step + 1 == self._loop.epochs.last_step or budget.is_early(step)
-        return self._budget.is_due(self._clock.monotonic(), is_useful=is_useful or self._is_at_end_of_first_epoch)
+        is_useful = is_useful or self._is_at_end_of_first_epoch
+        return self._budget.is_due(self._clock.monotonic(), is_useful=is_useful) and self._can_inspect
 
     @property
     def _is_at_end_of_first_epoch(self) -> bool:
