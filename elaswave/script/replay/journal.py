@@ -60,6 +60,7 @@ class Journal:
         self.size = 0
         self._blocks: list[Block] = []
         self._tail: list[bytes] = []  # the lines after the last block
+        self._tail_first = 0
         self._tail_bytes = 0
         self._skips: list[Skip] = []
         self._unpacked: tuple[int, list[bytes]] = -1, []  # the first line and all lines of the block that is being read
@@ -67,10 +68,6 @@ class Journal:
 
     def __len__(self) -> int:
         return self._tail_first + len(self._tail)
-
-    @property
-    def _tail_first(self) -> int:
-        return self._blocks[-1].stop if self._blocks else 0
 
     # -- writing -------------------------------------------------------------------------------------------------
 
@@ -98,6 +95,7 @@ class Journal:
 
     def _append_block(self, block: Block) -> None:
         self._blocks.append(block)
+        self._tail_first = block.stop
         self.size += len(block.data)
         if self.size > self._next_cleanup:
             self._drop_old_blocks()

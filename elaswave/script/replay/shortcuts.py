@@ -28,7 +28,7 @@ class Shortcuts:
     """Taken while the script's code runs: no sleeps, and no compiler."""
 
     def __init__(self) -> None:
-        self._taken = ExitStack()
+        self._taken: ExitStack | None = None
 
     def prepare(self) -> None:
         """Do the slow part of the first `begin` in advance."""
@@ -37,12 +37,15 @@ class Shortcuts:
     def begin(self) -> None:
         self.end()
         _Sleep.skip(True)
+        self._taken = ExitStack()
         self._taken.callback(_Sleep.skip, False)
         if "torch._dynamo" in sys.modules and not torch.compiler.is_compiling():
             self._taken.enter_context(torch.compiler.set_stance("force_eager"))
 
     def end(self) -> None:
-        self._taken.close()
+        if self._taken is not None:
+            self._taken.close()
+            self._taken = None
 
 
 class _Sleep:

@@ -5,14 +5,13 @@ the loop counts, fills a list, or sets a variable that was None, as the code beh
 """
 
 from collections.abc import Callable, Iterator
-from itertools import compress, islice
+from itertools import islice
 from types import CodeType, FrameType
 from typing import Any
 
 from elaswave.script.variables.objects import CONTAINERS, Reached, attributes_of
 
 COUNTED = frozenset({int, bool, str})
-COUNTED_OR_SIZED = COUNTED.union(CONTAINERS)
 PARTS_MAX = 1_000  # of one object
 
 
@@ -23,9 +22,7 @@ def form_of(value: Any) -> Any:
 
 def forms_in(frame: FrameType | None) -> list[Any]:
     """Of a frame's own variables. It is quick, so that workers can compare them around every loop over batches."""
-    values = () if frame is None else attributes_of(frame).values()
-    kinds = [*map(type, values)]
-    return [kinds, *map(form_of, compress(values, map(COUNTED_OR_SIZED.__contains__, kinds)))]
+    return [] if frame is None else [*map(form_of, attributes_of(frame).values())]
 
 
 class CountingProbe:
@@ -37,14 +34,16 @@ class CountingProbe:
 
     def __init__(self, script_objects: Callable[[], Iterator[Reached]]) -> None:
         self._script_objects = script_objects
-        self._is_counting: dict[tuple[CodeType, int], bool | None] = {}  # by loop; None after its first run
+        self._is_counting: dict[tuple[int, int], bool | None] = {}  # by loop; None after its first run
+        self._codes: dict[int, CodeType] = {}  # by id, as the hash of a code object takes longer the larger it is
 
     def may_count(self, loop: FrameType) -> bool:
-        return self._is_counting.get((loop.f_code, loop.f_lasti)) is not False
+        return self._is_counting.get((id(loop.f_code), loop.f_lasti)) is not False
 
     def hand_out(self, batches: Iterator[Any], loop: FrameType) -> Iterator[Any]:
         """Let the loop run. Its second run is looked at, as the first one makes its variables."""
-        loop_key = loop.f_code, loop.f_lasti
+        self._codes[id(loop.f_code)] = loop.f_code
+        loop_key = id(loop.f_code), loop.f_lasti
         before = self._forms() if self._is_counting.get(loop_key, True) is None else None
         yield from batches
         if before is None:
