@@ -23,20 +23,16 @@ class Point(NamedTuple):
 class Pace:
     """Gets the first commit of each step; of a long run, perhaps only of some steps."""
 
-    _recent: deque[Point] = field(default_factory=lambda: deque(maxlen=RATE_STEPS + 1))  # in the newest view
+    _recent: deque[Point] = field(default_factory=lambda: deque(maxlen=RATE_STEPS + 1))  # all of one view
     _marks: deque[Point] = field(default_factory=lambda: deque(maxlen=MARKS_MAX))
     _intervals_s: deque[float] = field(default_factory=lambda: deque(maxlen=USUAL_STEPS))
+    _newest: Point | None = None
     _first_t: float = 0.0
     _furthest: Point | None = None
     _lost_s: float = 0.0
 
     def note_step(self, point: Point) -> None:
-        if self._recent and self._recent[-1].epoch != point.epoch:
-            self._recent.clear()
-            self._marks.clear()
-        self._recent.append(point)
-        if not self._marks or point.t - self._marks[-1].t >= MARK_INTERVAL_S:
-            self._marks.append(point)
+        self._note_for_rates(point)
         furthest = self._furthest
         if furthest is None:
             self._first_t = point.t
@@ -49,6 +45,19 @@ class Pace:
             self._lost_s += max(0.0, point.t - furthest.t - (point.step - furthest.step) * usual_s)
         self._furthest = point
 
+    def _note_for_rates(self, point: Point) -> None:
+        """A view's rates hold until a later one has two steps, so that a change of members leaves no gap in them."""
+        previous, self._newest = self._newest, point
+        if previous is None or previous.epoch != point.epoch:
+            return
+        if not self._recent or self._recent[-1] is not previous:
+            for points in (self._recent, self._marks):
+                points.clear()
+                points.append(previous)
+        self._recent.append(point)
+        if point.t - self._marks[-1].t >= MARK_INTERVAL_S:
+            self._marks.append(point)
+
     @property
     def goodput(self) -> float | None:
         """The share of the time since the first step in which no change of members has held the training up."""
@@ -58,8 +67,8 @@ class Pace:
 
     @property
     def tokens_per_s(self) -> float | None:
-        """None before the second step of a view, or if tokens are not reported."""
-        if len(self._recent) < 2 or not self._recent[-1].tokens:
+        """None until some view has had two steps, or if tokens are not reported."""
+        if not self._recent or not self._recent[-1].tokens:
             return None
         seconds = self._recent[-1].t - self._recent[0].t
         tokens = sum(point.tokens * (point.step - before.step) for before, point in pairwise(self._recent))
@@ -76,7 +85,7 @@ class Pace:
 
     @property
     def unit(self) -> str:
-        return "tokens" if self._recent and self._recent[-1].tokens else "steps"
+        return "tokens" if self._newest and self._newest.tokens else "steps"
 
     def rate_text(self) -> str:
         """Empty if it isn't known."""

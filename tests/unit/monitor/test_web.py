@@ -55,6 +55,17 @@ def test_numbers_and_metrics_tell_the_same(page):
     assert metrics["elaswave_goodput_ratio"] == pytest.approx(status["goodput"])
 
 
+@pytest.mark.parametrize(("step", "replaced_at"), [(8, 19), (8, 20), (19, 20), (20, None)])
+def test_a_late_change_of_members_takes_no_metric_away(step, replaced_at, tmp_path):
+    def names(name, kill):
+        pages = RunPages(write_run(tmp_path / name, MadeUpRun(kills=[kill]).events, CONFIG))
+        return {family.name for family in text_string_to_metric_families(pages.answer("/metrics")[1].decode())}
+
+    early = names("early", Kill(rank=2, step=8, replaced_at=12))
+    assert names("late", Kill(rank=2, step=step, replaced_at=replaced_at)) == early
+    assert {"elaswave_tokens_per_second", "elaswave_steps_per_second"} <= early
+
+
 def test_the_page_is_served_at_an_address_of_ipv6(tmp_path):
     try:
         socket.create_server(("::1", 0), family=socket.AF_INET6).close()
