@@ -80,8 +80,8 @@ def _known_kind(what: str) -> str:
 class Fault(Section):
     """Whom a fault hits, and when.
 
-    With a `phase`, the victim does it to itself at exactly that point. Without one, it is done from outside, as soon as
-    the step before `step` is committed.
+    With a `phase`, the victim does it to itself at exactly that point. Without one, it is done from outside, once the
+    step before `step` is committed; see `awaited_in_step`.
 
     `Fault(what="slow", factor=3)` creates an object of the kind with that name. To add a kind, define a subclass in
     `kinds`: a docstring, its own keys, and one of `in_worker`, `in_steps` and `from_outside`, or several.
@@ -209,6 +209,11 @@ class Fault(Section):
     def timed(self) -> bool:
         """The time depends on events of the job, which are watched from outside."""
         return self.after is not None or self.repeated
+
+    @property
+    def awaited_in_step(self) -> int | None:
+        """The step that its victims don't finish before it has come from outside; None if it has no fixed step."""
+        return None if self.inside or self.timed or self.delay_s else self.spare_by or self.step
 
     def lasts_in(self, step: int) -> bool:
         """Whether it is one of those that last for whole steps, and `step` is among them."""

@@ -1,19 +1,24 @@
 """The worker's half of a scenario: it hurts itself at an exact point of a step or of a recovery."""
 
 import os
+import time
 from collections import Counter
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
+from elaswave.base.clock import Deadline
 from elaswave.base.topology import failure_domains
 from elaswave.core.member import Member, Probe
 from elaswave.faults.fault import Fault, Worker
 from elaswave.faults.nemesis import choose_victims
-from elaswave.faults.orders import Orders, agree_on_victims, claim, is_claimed, is_released
+from elaswave.faults.orders import Orders, agree_on_victims, claim, is_claimed, is_released, ranks_hit
 from elaswave.faults.scenario import FAULTS, Scenario, load
-from elaswave.run.events import Recorder
+from elaswave.run.events import Recorder, StepPart
 from elaswave.run.monitor.state import RankState
 from elaswave.run.run_folder import FIRST_RUN_FOLDER, RUN_FOLDER_VARIABLE
+
+AWAIT_S = 2.0  # for a fault from outside; it never comes if other victims are missing, or if no launcher watches
+AWAIT_POLL_S = 0.005
 
 
 class Injector:
@@ -38,7 +43,12 @@ class Injector:
         self._victims: dict[str, tuple[int, ...]] = {}
         self._begun: set[str] = set()
         self._lasting: list[Fault] = []
-        self._add_faults((str(number), fault) for number, fault in enumerate(scenario.fault if scenario else ()))
+        named = [(str(number), fault) for number, fault in enumerate(scenario.fault if scenario else ())]
+        self._add_faults(named)
+        self._awaited: dict[int, list[tuple[str, Fault]]] = {}  # faults from outside, by step
+        for name, fault in named:
+            if fault.awaited_in_step is not None:
+                self._awaited.setdefault(fault.awaited_in_step, []).append((name, fault))
 
     def _add_faults(self, faults: Iterable[tuple[str, Fault]]) -> None:
         self._faults += [(name, fault) for name, fault in faults if fault.inside and not fault.timed]
@@ -52,6 +62,8 @@ class Injector:
     def __call__(self, step: int, point: str, job: Member) -> None:
         if fresh := self._orders.new():
             self._add_faults(fresh)
+        if step in self._awaited and point == StepPart.REDUCE:
+            self._await_from_outside(self._awaited.pop(step), job)
         if not self._faults:
             return
         if step != self._step:
@@ -66,6 +78,14 @@ class Injector:
             is_at_point = fault.own_point(step, point, self._reached[point], newcomer=job.has_committed_step)
             if is_at_point and self._is_victim(name, fault, job):
                 self._inject(name, fault, step, point, job)
+
+    def _await_from_outside(self, faults: Iterable[tuple[str, Fault]], job: Member) -> None:
+        """The launcher looks at the job a few times a second: short steps would outrun it, even to the job's end."""
+        deadline = Deadline(AWAIT_S)
+        for name, fault in faults:
+            if self._is_victim(name, fault, job):
+                while not ranks_hit(self._run_folder, name) and not deadline.passed():
+                    time.sleep(AWAIT_POLL_S)
 
     def _is_victim(self, name: str, fault: Fault, job: Member) -> bool:
         """This worker is a victim. If the scenario does not name them, the first worker that gets here chooses."""

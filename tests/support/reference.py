@@ -62,10 +62,12 @@ step = 40
 factor = 2.5
 ```
 
-With a `phase`, the victim causes the fault itself, exactly at that point. Without one, another process causes it as
-soon as the step before `step` is committed. Phases are the parts of a step (`forward`, `backward`, `reduce`, `vote`,
-`step`, `gather`, `commit`, `snapshot`) and those of a recovery (`detect`, `agree`, `plan`, `relink`, `restore`,
-`migrate`, `resume`).
+With a `phase`, the victim causes the fault itself, exactly at that point. Without one, the launcher causes it once
+the step before `step` is committed. So that short steps don't outrun it, the victim waits for it before `reduce`, for
+at most 2 s; not with `delay_s`, `after` or repetitions, nor under `elaswave inject`.
+
+Phases are the parts of a step (`forward`, `backward`, `reduce`, `vote`, `step`, `gather`, `commit`, `snapshot`) and
+those of a recovery (`detect`, `agree`, `plan`, `relink`, `restore`, `migrate`, `resume`).
 
 ## All faults
 """

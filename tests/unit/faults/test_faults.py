@@ -14,12 +14,14 @@ import pytest
 from elaswave.base.clock import Deadline
 from elaswave.core.member import Member
 from elaswave.errors import ConfigError
+from elaswave.faults import injector as injecting
 from elaswave.faults.injector import Injector
 from elaswave.faults.nemesis import Nemesis
 from elaswave.faults.orders import claim, release
 from elaswave.faults.run_record import wrong_with
 from elaswave.faults.scenario import Fault, Scenario, What, load
 from elaswave.run.events import Kind, Recorder
+from elaswave.run.monitor.state import RankState
 
 
 class Memory:
@@ -177,6 +179,56 @@ def test_nemesis_waits_for_a_spare_but_not_forever(
     for step in range(3, 10):
         nemesis.observe([committed(step)])
     assert [event["step"] for event in memory.events] == [strikes]
+
+
+def run_steps(tmp_path: Path, rank: int, fault: Fault, monkeypatch, sleep) -> Iterator[int]:
+    """Yields each step that a worker has computed; they take no time, and whenever it waits it calls `sleep`."""
+    monkeypatch.setattr(injecting, "time", SimpleNamespace(sleep=sleep))
+    monkeypatch.setattr(injecting, "roles", lambda _: [RankState(rank=0), RankState(rank=1, stage=1)])
+    probe = Injector(Scenario(fault=(fault,)), tmp_path, lambda: rank, Recorder())
+    for step in range(1, 10):
+        for point in ("forward", "backward", "reduce", "commit"):
+            probe(step, point, JOB)
+        yield step
+
+
+@pytest.mark.parametrize(
+    ("fault", "step"),
+    [
+        *((Fault(ranks=(1,), step=step), step) for step in (1, 3, 9)),
+        (Fault(what=What.STOP, ranks=(1,), step=4), 4),
+        (Fault(ranks=(1,), random=1, step=5), 5),
+        (Fault(ranks=(1,), step=3, spare_by=8), 8),
+    ],
+)
+def test_no_job_outruns_a_fault_from_outside(tmp_path: Path, victim: int, fault: Fault, step: int, monkeypatch) -> None:
+    memory = Memory()
+    nemesis = Nemesis(Scenario(fault=(fault,)), tmp_path, Recorder((memory,)))
+    nemesis.run.observe({"t": 1.0, "kind": Kind.JOINED, "rank": 1, "pid": victim})
+    for done in run_steps(tmp_path, 1, fault, monkeypatch, sleep=lambda _: nemesis.observe([])):
+        nemesis.run.observe(committed(done))
+    assert [event["step"] for event in memory.events] == [step]
+
+
+@pytest.mark.parametrize(
+    ("rank", "fault"),
+    [
+        (0, Fault(ranks=(1,), step=3)),
+        (0, Fault(stage=1, step=3)),
+        (1, Fault(ranks=(1,), step=3, delay_s=5)),
+        (1, Fault(ranks=(1,), step=3, every_steps=2)),
+        (1, Fault(ranks=(1,), step=3, after=Kind.CHECKPOINT)),
+    ],
+)
+def test_only_victims_wait_and_only_at_a_fixed_step(tmp_path: Path, rank: int, fault: Fault, monkeypatch) -> None:
+    waits = []
+    list(run_steps(tmp_path, rank, fault, monkeypatch, sleep=waits.append))
+    assert not waits
+
+
+def test_a_victim_goes_on_if_no_launcher_watches(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(injecting, "AWAIT_S", 0.01)
+    assert max(run_steps(tmp_path, 1, Fault(ranks=(1,), step=3), monkeypatch, sleep=lambda _: None)) == 9
 
 
 def test_a_step_without_loss_or_digest_is_told():
