@@ -546,7 +546,7 @@ class Spare(Event):
     what: str
     """`ready` or `activated`."""
     local_rank: int | None = None
-    """The local rank that it takes over."""
+    """The local rank that it takes over; null while it is only ready."""
 
 
 @event(Kind.REPLAYED)

@@ -220,7 +220,9 @@ class NodeWorkers:
         if self.finished or self.leaving:
             self._dismiss(now, worker)
         elif worker.spare:
-            self.actions.append(RecordEvent(Spare, what="ready", pid=worker.pid, worker_id=worker.worker_id))
+            self.actions.append(
+                RecordEvent(Spare, what="ready", pid=worker.pid, worker_id=worker.worker_id, local_rank=None)
+            )
             if worker.join is not None:
                 self._report_spares()
 

@@ -352,7 +352,10 @@ def test_the_record_names_the_processes_of_spares_and_of_the_dead(node: Node):
     node.join("s", spare=True)
     node.workers.death_sign(node.now, "b", Evidence.EXIT)
     spare = {"worker_id": "s", "pid": ord("s")}
-    assert node.recorded(Spare) == [{**spare, "what": "ready"}, {**spare, "what": "activated", "local_rank": 1}]
+    assert node.recorded(Spare) == [
+        {**spare, "what": "ready", "local_rank": None},
+        {**spare, "what": "activated", "local_rank": 1},
+    ]
     assert node.recorded(Death) == [{"worker_id": "b", "rank": 1, "pid": ord("b"), "evidence": Evidence.EXIT}]
 
 
