@@ -6,6 +6,8 @@ elements from the tensors of all, block by block, and then copies the shares of 
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cached_property
 from operator import itemgetter
 from typing import Any, NamedTuple
 
@@ -35,11 +37,22 @@ class Piece(NamedTuple):
     in_range: slice
 
 
-class Share(NamedTuple):
-    """The elements that one worker computes: as a whole, and block by block."""
+@dataclass(frozen=True)
+class Share:
+    """The elements that one worker computes: it takes them in `blocks`, and the others copy them in `pieces`."""
 
-    pieces: list[Piece]
-    blocks: list[list[Piece]]
+    bounds: Sequence[Range]
+    start: int
+    stop: int
+
+    @cached_property
+    def pieces(self) -> list[Piece]:
+        return pieces_in(self.bounds, self.start, self.stop)
+
+    @cached_property
+    def blocks(self) -> list[list[Piece]]:
+        firsts = range(self.start, self.stop, BLOCK)
+        return [pieces_in(self.bounds, first, min(first + BLOCK, self.stop)) for first in firsts]
 
 
 def pieces_in(bounds: Sequence[Range], start: int, stop: int) -> list[Piece]:
@@ -52,11 +65,6 @@ def pieces_in(bounds: Sequence[Range], start: int, stop: int) -> list[Piece]:
         if low < high:
             pieces.append(Piece(index, slice(low - offset, high - offset), slice(low - start, high - start)))
     return pieces
-
-
-def _share_of(bounds: Sequence[Range], start: int, stop: int) -> Share:
-    blocks = [pieces_in(bounds, first, min(first + BLOCK, stop)) for first in range(start, stop, BLOCK)]
-    return Share(pieces_in(bounds, start, stop), blocks)
 
 
 class InPlaceMeans:
@@ -114,7 +122,7 @@ class InPlaceMeans:
             bounds = self._bounds[bucket.start : bucket.stop]
             first = bounds[0][0] if bounds else 0
             ranges = equal_shares(bounds[-1][1] - first, workers) if bounds else []
-            self._shares[key] = [_share_of(bounds, first + start, first + stop) for start, stop in ranges]
+            self._shares[key] = [Share(bounds, first + start, first + stop) for start, stop in ranges]
         return self._shares[key]
 
 
