@@ -35,7 +35,7 @@ def test_launch_goes_on_through_a_kill(job: TrainJob, unharmed: dict[int, str]):
     job.replace_one()
     job.finish(unharmed, [0])
     shown = job.output(command)
-    assert "after the loss of rank 1" in shown
+    assert "training stood still for" in shown
     assert "\x1b" not in shown, "plain lines where there is no terminal"
 
 
@@ -58,7 +58,8 @@ class Session:
         self._terminals: list[Terminal] = []
 
     def run(self, *words: str, size: tuple[int, int] = (40, 100)) -> Terminal:
-        environment = {name: value for name, value in os.environ.items() if not name.startswith(("ELASWAVE_", "PET_"))}
+        left_out = ("ELASWAVE_", "PET_", "COLUMNS", "LINES")  # the last two would override the terminal's size
+        environment = {name: value for name, value in os.environ.items() if not name.startswith(left_out)}
         environment |= {
             "PYTHONPATH": f"{ROOT}:{ROOT / 'tests'}",
             "PACED_UNTIL": str(self.hurry),
