@@ -41,12 +41,12 @@ def digests_alone(folder: Path, *words: str, **variables: str) -> dict[int, str]
     return digests(folder)
 
 
-@pytest.mark.parametrize("notice_s", [0, 60])
+@pytest.mark.parametrize(("tick_s", "notice_s"), [(2, 0), (2, 60), (0.01, 0)])  # the last: before any checkpoint
 @pytest.mark.parametrize("engine", ["pipeline", "sharded"])
 @slow
-def test_a_trace_runs_to_its_end(tmp_path: Path, engine: str, notice_s: int):
+def test_a_trace_runs_to_its_end(tmp_path: Path, engine: str, tick_s: float, notice_s: int):
     (tmp_path / "trace.json").write_text(json.dumps({"metadata": {"gap_seconds": 300}, "data": [0, 10, 1, 0, 0, 4]}))
-    (tmp_path / "spot.toml").write_text(f'[trace]\nfile = "trace.json"\ntick_s = 2\nnotice_s = {notice_s}\n')
+    (tmp_path / "spot.toml").write_text(f'[trace]\nfile = "trace.json"\ntick_s = {tick_s}\nnotice_s = {notice_s}\n')
     (tmp_path / "tiny.toml").write_text(TINY.format(steps=100_000) + "[parallelism]\nstages = 2\n")
     words = ["--workers=5", "--spares=0", f"--faults={tmp_path / 'spot.toml'}", "--snapshot.copies=1", *RESUMES]
     variables = {"SHARDED": "1", "SLOW_UNTIL": "never"} if engine == "sharded" else {}

@@ -10,6 +10,8 @@ import torch
 import torch.distributed as dist
 
 from elaswave.base.device import CPU, finish_reads
+from elaswave.base.formatting import duration
+from elaswave.base.log import worker_log
 from elaswave.core.carrier import gather_json
 from elaswave.core.ending import note_departure
 from elaswave.core.replacements import wait_for_replacements
@@ -48,6 +50,10 @@ if TYPE_CHECKING:
 
 
 SENDS_MAX = 2  # of stale copies between devices in one step; if they still differ then, the hosts exchange them
+WAITS_FOR_SHARDS = (
+    "waiting up to %s for the failed workers' replacements, as no snapshot or checkpoint has their initial shards; "
+    "to train with fewer workers, start the job again"
+)
 
 
 class _StepDigests(NamedTuple):
@@ -347,9 +353,10 @@ class CommittedRows:
         member = self._member
         settings = member.config.elasticity
         assert member.view is not None
-        member.views.agreed_next = wait_for_replacements(
-            member, member.view, settings.wait_for_workers_s + settings.start_timeout_s
-        )
+        limit_s = settings.wait_for_workers_s + settings.start_timeout_s
+        if self._loop.workers.is_first:
+            worker_log.warning(WAITS_FOR_SHARDS, duration(limit_s))
+        member.views.agreed_next = wait_for_replacements(member, member.view, limit_s)
         if member.views.agreed_next is not None:
             raise PeerLost(member.views.agreed_next.epoch)
 
