@@ -40,8 +40,12 @@ def write(state: Mapping[str, Any], manifest: Manifest, final: Path) -> Outcome:
 
 
 def _is_interrupted_upload(final: Path) -> bool:
-    names = remote.names_in(final) if folders.is_remote(final) else ()
-    return any(name == KEPT_FILE or name.startswith(uploads.DATA_PREFIX) for name in names)
+    """In a store that has folders, a writer may be killed when it has only made this one."""
+    if not folders.is_remote(final):
+        return False
+    names = remote.names_in(final)
+    is_empty = not names and final.is_dir()
+    return is_empty or any(name == KEPT_FILE or name.startswith(uploads.DATA_PREFIX) for name in names)
 
 
 def save(path: Path, value: Any) -> None:

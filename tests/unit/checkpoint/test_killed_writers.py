@@ -123,7 +123,7 @@ def resumed_run(kind: str, parent: Path, rng: random.Random) -> int:
     return run
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 8))])
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 8))])
 @pytest.mark.parametrize(
     ("kind", "store"),
     [("sharded", ""), ("sharded", "local://"), ("whole", ""), ("whole", "local://"), ("universal", "")],
