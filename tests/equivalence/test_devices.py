@@ -78,6 +78,7 @@ def test_standbys_take_over_there(there: Starter, tmp_path: Path, collectives: s
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(800)
 def test_what_make_gpu_checks_holds_there():
     command = [sys.executable, "-m", "elaswave.cli.main", "bench", "accelerator", "--json"]
     done = subprocess.run(

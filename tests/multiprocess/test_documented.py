@@ -85,6 +85,8 @@ def test_a_document_can_be_typed_from_top_to_bottom(document, tmp_path):
             continue
         if OWN_SCRIPT in words and not (tmp_path / OWN_SCRIPT).exists():
             continue
+        if "-m" in words:  # a framework's recipe for GPUs; the tests of its adapter run a small one
+            continue
         command = [ELASWAVE, *words[1:], *SHORTER.get(words[1], ())]
         done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=1500, check=False)
         told = done.stdout[-3000:] + done.stderr[-3000:]
