@@ -130,14 +130,14 @@ def join(config: Config, *, recorder: Recorder | None = None, probe: Probe | Non
 _client_with_rank: NodeClient | None = None  # of a spare that has a local rank, and has not joined yet
 
 
-def wait_for_local_rank() -> None:
+def wait_for_local_rank(until: Callable[[], bool] = lambda: False) -> None:
     """Block a spare until it replaces a worker: a framework is about to use its rank and device."""
     global _client_with_rank
     _client_with_rank = _client_with_rank or NodeClient.connect(
         deadline=Deadline(Config().elasticity.wait_for_workers_s)
     )
     try:
-        _client_with_rank.wait_for_local_rank()
+        _client_with_rank.wait_for_local_rank(until)
     except Dismissed:
         sys.exit(0)
 

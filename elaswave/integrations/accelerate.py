@@ -74,8 +74,6 @@ class Accelerator(accelerate.Accelerator):
     """
 
     def __init__(self, *args: Any, job: Job | None = None, seed: int | None = None, **more: Any) -> None:
-        if launched.is_hiding_deferred:
-            launched.hide_launcher()
         launched.check_launcher()
         self.__sharded = _take_sharded_models(more)
         check_script_state(job, is_sharded=self.__sharded is not None)
@@ -128,28 +126,14 @@ class Accelerator(accelerate.Accelerator):
             super().log(*args, **more)
 
     def on_main_process(self, function: Callable[..., Any] | None = None) -> Callable[..., Any]:
-        """See accelerate, which would run the function on every worker, as each looks like the only process."""
+        """See accelerate. This decides at each call, as the main process may change."""
+        return _only_if(lambda: self.is_main_process, function)
 
-        def decorate(work: Callable[..., Any]) -> Callable[..., Any]:
-            return wraps(work)(lambda *args, **more: work(*args, **more) if self.is_main_process else None)
+    on_last_process = on_main_process
 
-        return decorate if function is None else decorate(function)
-
-    on_local_main_process = on_last_process = on_main_process
-
-    @property
-    def num_processes(self) -> int:
-        """Workers that the job started with; sizes and schedules are based on this number."""
-        return launched.initial_workers()
-
-    @property
-    def process_index(self) -> int:
-        """In a loop 0, as `gather` returns this worker's values; otherwise this would look like a part of the data.
-
-        Before the loop others get 1. If a script takes its part of the data by this number, the job notices that the
-        workers have different data.
-        """
-        return 0 if self.__training.is_in_loop or role.is_main() else 1
+    def on_local_main_process(self, function: Callable[..., Any] | None = None) -> Callable[..., Any]:
+        """The same for one worker of each node."""
+        return _only_if(lambda: self.is_local_main_process, function)
 
     @property
     def is_last_process(self) -> bool:
@@ -174,9 +158,7 @@ class Accelerator(accelerate.Accelerator):
     def prepare_data_loader(self, data_loader: Any, *_: Any, **__: Any) -> "Loader":
         if isinstance(data_loader, Loader):
             return data_loader
-        if getattr(getattr(data_loader.dataset, "_distributed", None), "world_size", 1) > 1:
-            why = "gives each process other samples; leave it out, as elaswave shares out the batches"
-            raise ConfigError("DataLoader.dataset", "split_dataset_by_node", why)
+        data_parallel.refuse_split_by_node(data_loader)
         return Loader(self.__training, data_loader, lambda batch: send_to_device(batch, self.device))
 
     def prepare_scheduler(self, scheduler: LRScheduler) -> Any:
@@ -222,16 +204,6 @@ class Accelerator(accelerate.Accelerator):
         """See accelerate. A GradScaler accepts this once in a step, so nothing happens until the step is complete."""
         if self.__training.is_step_complete:
             super().unscale_gradients(*args, **more)
-
-    def gather(self, tensor: Any) -> Any:
-        """See accelerate. In an evaluation every worker goes through all batches, so the result is its own tensor."""
-        self.__training.note_gather()
-        return super().gather(tensor)
-
-    def reduce(self, tensor: Any, *args: Any, **more: Any) -> Any:
-        """See accelerate, and `gather`."""
-        self.__training.note_gather()
-        return super().reduce(tensor, *args, **more)
 
     def weigh(self, count: float | torch.Tensor) -> None:
         """Set the weight of the current batch, such as its number of tokens if its loss is a mean over them."""
@@ -317,6 +289,13 @@ class Accelerator(accelerate.Accelerator):
             tracker.finish()
 
 
+def _only_if(is_due: Callable[[], bool], function: Callable[..., Any] | None) -> Callable[..., Any]:
+    def decorate(work: Callable[..., Any]) -> Callable[..., Any]:
+        return wraps(work)(lambda *args, **more: work(*args, **more) if is_due() else None)
+
+    return decorate if function is None else decorate(function)
+
+
 def _link_entries(source: Path, target: Path) -> None:
     for entry in source.iterdir():
         shutil.rmtree(target / entry.name, ignore_errors=True)
@@ -346,8 +325,7 @@ class Scheduler(AcceleratedScheduler):
         elif self.gradient_state.sync_gradients:
             if self.gradient_state.adjust_scheduler:
                 self.scheduler._step_count += self.gradient_state.num_steps - 1
-            for _ in range(launched.initial_workers()):
-                super().step(*args, **more)
+            super().step(*args, **more)
 
 
 check_releases(ACCELERATOR_INTERNALS, [Accelerator, Scheduler], own_methods=("weigh",))

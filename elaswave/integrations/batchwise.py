@@ -5,17 +5,19 @@ import json
 import math
 import os
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import Any
 
 import torch
+from torch.utils._pytree import tree_leaves
 from torch.utils.data import DataLoader
 
 from elaswave.config import Config, ScriptState
 from elaswave.engines.selection import loop_for_kept_models
 from elaswave.errors import ConfigError
 from elaswave.integrations import data_parallel, launched
-from elaswave.integrations.launched import role
+from elaswave.integrations.launched import role, world
 from elaswave.integrations.script_loop import ScriptLoop
 from elaswave.integrations.shared_outputs import SharedOutputs
 from elaswave.job import Job, loop_of
@@ -29,6 +31,7 @@ from elaswave.script.variables.objects import frames_above
 
 POSITION_FILE = "elaswave.json"  # file with the position of the training, beside the states that a framework saves
 POSITION_FORMAT = 1
+SKIPPED = "_skipped"  # logged by a batch that the script has left out
 LEFT_TOO_SOON = (
     "ends the function of the training loop, and this worker has a further batch in the step; write the `break` or "
     "`return` on one line of its own, outside of `with` and `finally`"
@@ -80,7 +83,8 @@ class BatchwiseTraining:
         self.modules: list[torch.nn.Module] = []
         self.is_step_complete = True
         self.was_step_skipped = lambda: False
-        self.shared_outputs: SharedOutputs | None = None
+        self._is_skipped = False
+        self._last_output: torch.Tensor | None = None  # of a sharded model, until the backward pass
         self._epochs_begun = 0
         self._resumed_state: dict[str, Any] | None = None
         self._is_training = False
@@ -202,18 +206,16 @@ class BatchwiseTraining:
             )
             raise ConfigError("skip_first_batches", skipped, why)
 
-    @property
-    def is_in_loop(self) -> bool:
-        return self._is_training or self.shared_outputs is not None
-
     def _batches_of(self, step: Step) -> Iterator[Any]:
         loop = loop_of(self.job)
         self._batches = batches_of(loop, step)
         loop.optimizer_hooks.has_stepped = False
+        self._is_skipped = False
         self._next_batch = next(self._batches, NO_BATCH)
         while self._next_batch is not NO_BATCH:
             yield from self._offer_batch(self._next_batch)
-        if not (loop.optimizer_hooks.has_stepped or self.was_step_skipped() or loop.step_is_abandoned):
+        is_skipped = self._is_skipped or self.was_step_skipped()
+        if not (loop.optimizer_hooks.has_stepped or is_skipped or loop.step_is_abandoned):
             why = (
                 f"no optimizer has used the gradients of the whole step: call step() after every {self._backward_name}"
             )
@@ -226,9 +228,14 @@ class BatchwiseTraining:
         self._is_weighed = False
         rates = self._learning_rates()
         role.is_main()  # a successor takes over here at the latest
-        yield batch
+        world.begin_batch()
+        loop = loop_of(self.job)
+        with self._watching_outputs():
+            yield batch
         role.pass_barrier()
-        loop_of(self.job).script.end_iteration()
+        if self._awaits_backward and loop.probe.has_called and self.accumulate == 1:
+            self._skip_batch()
+        loop.script.end_iteration()
         if self._awaits_backward:
             why = (
                 "every batch needs it once, before the script takes the next one. To count the tokens of several "
@@ -239,6 +246,40 @@ class BatchwiseTraining:
         if self._next_batch is not NO_BATCH and self._learning_rates() != rates:
             why = "changed a learning rate before the step was complete; prepare the scheduler with the optimizer"
             raise ConfigError("scheduler.step", f"step {self.job.step + 1}", why)
+
+    @contextmanager
+    def _watching_outputs(self) -> Iterator[None]:
+        def remember(_module: Any, _inputs: Any, output: Any) -> None:
+            leaves = [leaf for leaf in tree_leaves(output) if isinstance(leaf, torch.Tensor) and leaf.requires_grad]
+            self._last_output = min(leaves, key=torch.Tensor.numel, default=self._last_output)
+
+        is_sharded = not loop_of(self.job).engine.computes_alone
+        with ExitStack() as hooks:
+            for module in self.modules if is_sharded else ():
+                hooks.enter_context(module.register_forward_hook(remember))
+            yield
+
+    def _skip_batch(self) -> None:
+        """The script has left out a batch after a collective, so all ranks would have left out theirs."""
+        assert self._step is not None
+        if self._last_output is not None:  # the others need this worker's shards for their backward passes
+            self._last_output.backward(torch.zeros_like(self._last_output))
+        self._step.log(**{SKIPPED: 1})
+        self._advance()
+
+    def _advance(self) -> None:
+        """Fetch the next batch: if there is none, the step is complete."""
+        assert self._step is not None
+        self._awaits_backward = False
+        self._last_output = None
+        self._next_batch = next(self._batches, NO_BATCH)
+        self._is_skipped = self._next_batch is NO_BATCH and SKIPPED in self._step.totals
+        self.is_step_complete = self._next_batch is NO_BATCH and not self._is_skipped
+        if self._is_skipped:
+            loop = loop_of(self.job)
+            for parameter in loop.kept.parameters():
+                parameter.grad = None
+            loop.script.snapshot_before_batch(is_first_batch=True)  # the rest of the loop's body leaves no trace
 
     def _learning_rates(self) -> list[Any]:
         return [group.get("lr") for optimizer in loop_of(self.job).kept.optimizers for group in optimizer.param_groups]
@@ -256,18 +297,11 @@ class BatchwiseTraining:
         if not self._awaits_backward:
             why = "was called again for the same batch; add the losses and call it once, or see docs/loop.md"
             raise ConfigError(self._backward_name, "called twice", why)
-        self._awaits_backward = False
-        self._next_batch = next(self._batches, NO_BATCH)
-        self.is_step_complete = self._next_batch is NO_BATCH
+        self._advance()
         if self._script_loop is not None and loop_of(self.job).script.will_put_back:
             # The script counts the step as done and may leave its loop, but this worker has a further batch in the
             # step. There the count is put back, and the script will leave its loop again.
             self._script_loop.trap_exit(ConfigError("return", f"step {self._step.number}", LEFT_TOO_SOON))
-
-    def note_gather(self) -> None:
-        """The script gathers something, which it must do on every worker: so all take part in this evaluation."""
-        if self.shared_outputs is not None:
-            self.shared_outputs.all_take_part = True
 
     def weigh(self, count: float | torch.Tensor) -> None:
         if self._step is not None:
@@ -318,6 +352,8 @@ class Loader:
         self._training = training
         self._to_device = to_device
         self._skipped = skipped
+        self._evaluates = False  # in its last loop
+        self._has_trained = False
 
     def __getattr__(self, name: str) -> Any:
         if name in ("loader", "__setstate__"):
@@ -325,7 +361,9 @@ class Loader:
         return getattr(self.loader, name)
 
     def __len__(self) -> int:
-        return self._training.rounds_of(self.loader)
+        """Equals the batches that a loop gets, once the script has shown what it uses this loader for."""
+        evaluates = self._evaluates or (not torch.is_grad_enabled() and not self._has_trained)
+        return len(self.loader) if evaluates else self._training.rounds_of(self.loader)
 
     @property
     def total_batch_size(self) -> int:
@@ -341,23 +379,22 @@ class Loader:
 
     def __iter__(self) -> Iterator[Any]:
         training = self._training
-        if torch.is_grad_enabled() and any(module.training for module in training.modules):
+        self._evaluates = not (torch.is_grad_enabled() and any(module.training for module in training.modules))
+        if not self._evaluates:
+            self._has_trained = True
             yield from training.batches(self.loader, self._skipped, self._to_device)
             return
         loop = loop_of(training.job)
         if loop.index < 0 and not loop.engine.computes_alone:
             why = "needs all workers if the model is sharded; evaluate before the model is prepared, or after a step"
             raise ConfigError("an evaluation", "before the training loop", why)
-        outer_outputs = training.shared_outputs
         outputs = SharedOutputs(training.job, training.modules, self._to_device, all_take_part=False)
-        training.shared_outputs = outputs
-        try:
-            for host_batch in outputs.iterate(self.loader):
+        with closing(world.evaluate(outputs.iterate(self.loader))) as host_batches:
+            for host_batch in host_batches:
                 role.pass_barrier()
                 batch = self._to_device(host_batch)
                 with outputs.for_batch(batch):
                     yield batch
+                outputs.all_take_part |= world.has_gathered
                 if loop.replay.has_replayed and not loop.replay.is_following:
                     return  # a script that skips the loops before a checkpoint needs no more than a batch
-        finally:
-            training.shared_outputs = outer_outputs

@@ -17,6 +17,12 @@ DROPS_ROUND = "drop_last drops the samples that don't fill a batch on every work
 SHORT_STEP = "the gradient of an epoch's shorter last step is divided by the full number of accumulated batches"
 
 
+def refuse_split_by_node(loader: Any) -> None:
+    if getattr(getattr(loader.dataset, "_distributed", None), "world_size", 1) > 1:
+        why = "gives each process other samples; leave it out, as elaswave shares out the batches"
+        raise ConfigError("DataLoader.dataset", "split_dataset_by_node", why)
+
+
 def _drops_last(loader: Any) -> bool:
     """Other batch samplers than torch's may draw anew each time how many batches they have."""
     batch_sampler = loader.batch_sampler

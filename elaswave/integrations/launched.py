@@ -1,7 +1,8 @@
 """Jobs for frameworks that must not see that torchrun has started them.
 
 If transformers, Accelerate and Lightning find a launcher's variables, they create a process group of fixed size. So the
-variables are removed from the environment before such a framework looks, and restored while a job is joined.
+variables are removed from the environment before such a framework looks, and restored while a job is joined. What a
+script asks about the processes is answered by `world`.
 """
 
 import fcntl
@@ -31,17 +32,21 @@ from elaswave.config import Config, ScriptState
 from elaswave.core.joining import wait_for_local_rank
 from elaswave.core.stay import current_stay, leave_at_exit
 from elaswave.errors import ConfigError, DeadlineExceeded
+from elaswave.integrations import accelerate_state
 from elaswave.integrations.distributed import Distributed
+from elaswave.integrations.exchange import shares_folder_with_main
 from elaswave.integrations.role import Role
+from elaswave.integrations.world import World
 from elaswave.job import Job, loop_of
 from elaswave.job import join as join_job
 from elaswave.launch import arrival, successor
 from elaswave.launch.arrival import hidden_variables, starts_as_main
-from elaswave.launch.exit_report import is_worker
+from elaswave.launch.exit_report import is_worker, this_worker
 from elaswave.launch.launch_settings import elasticity_of, with_launcher_settings
 from elaswave.launch.unedited import marks
-from elaswave.run.run_folder import EVENTS_FOLDER, current_run_folder, has_begun
+from elaswave.run.run_folder import current_run_folder, has_begun
 from elaswave.script.loop.position import position_for_framework
+from elaswave.script.loop.shared_batches import has_process_group
 from elaswave.script.replay.numbers import call_site_of
 
 ACCELERATE_ROLES = Patch(
@@ -54,7 +59,7 @@ ACCELERATE_ROLES = Patch(
         "accelerate.state:PartialState.local_main_process_first",
         "accelerate.state:PartialState.wait_for_everyone",
     ),
-    reason="Each worker looks like the only process to Accelerate, so all would log and save, and none would wait.",
+    reason="Accelerate has no process group here, so none would wait. The worker that logs changes after a failure.",
     tested="accelerate",
     switch=(
         "Don't import `elaswave.integrations` or `elaswave.auto`; for an unedited script, `ELASWAVE_OWN_PROCESSES=1`."
@@ -65,6 +70,7 @@ LAUNCHER_VARIABLES = (
     *("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_RANK", "GROUP_WORLD_SIZE"),
     *("ROLE_RANK", "ROLE_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"),
 )
+VISIBLE_VARIABLES = ("RANK", "WORLD_SIZE")  # scripts derive sizes from these; Accelerate is kept from reading them
 NODE_SOCKET = "ELASWAVE_NODE_SOCKET"
 LOCAL_RANK = "ELASWAVE_LOCAL_RANK"  # for a script that calls `elaswave.join` itself
 VISIBLE_DEVICES = "CUDA_VISIBLE_DEVICES"
@@ -76,6 +82,8 @@ _held_job: Job | None = None
 device_index: int | None = None  # of this worker's GPU, if it sees those of others, too
 is_hiding_deferred = False  # until an Accelerator is made: only another package has imported accelerate
 unedited_script = ""  # name of a script that doesn't import elaswave, and that `unedited.frameworks` has made elastic
+_is_world_installed = False
+_is_size_declared = False  # a process without a launcher has the steps of several workers, and shows their number
 _is_announced = False  # the user has been told about `unedited_script`
 
 
@@ -86,8 +94,11 @@ def has_launcher() -> bool:
 
 def hide_launcher() -> None:
     """Make this process look as if it had no launcher: its script is elastic, and doesn't keep its processes."""
-    global device_index, is_hiding_deferred
+    global device_index, is_hiding_deferred, _is_size_declared
     is_hiding_deferred = False
+    if not has_launcher() and "WORLD_SIZE" not in os.environ and initial_workers() > 1:
+        _is_size_declared = True
+        _show_world("0")
     if not has_launcher() or is_launcher_hidden():
         return
     marks.note_elastic()
@@ -99,7 +110,8 @@ def hide_launcher() -> None:
     hidden_variables.update({name: os.environ.pop(name) for name in LAUNCHER_VARIABLES if name in os.environ})
     local_rank = hidden_variables.get("LOCAL_RANK", "0")
     os.environ.setdefault(LOCAL_RANK, local_rank)
-    Distributed(role).install()
+    this_worker.knows_rank = bool(unedited_script)
+    _show_world(hidden_variables.get("RANK", "0"))
     if count > 1:  # without a launcher a framework takes the first one, or all
         os.environ[VISIBLE_DEVICES] = visible_device_name(os.environ.get(VISIBLE_DEVICES, ""), count, int(local_rank))
         # The driver may have read the variable before, for another package.
@@ -109,6 +121,15 @@ def hide_launcher() -> None:
             torch.cuda.set_device(device_index)
 
 
+def _show_world(rank: str) -> None:
+    global _is_world_installed
+    os.environ.update(RANK=rank, WORLD_SIZE=str(initial_workers()))
+    if not _is_world_installed:
+        _is_world_installed = True
+        Distributed(world).install()
+        accelerate_state.install(world)
+
+
 def is_launcher_hidden() -> bool:
     return bool(hidden_variables)
 
@@ -116,20 +137,24 @@ def is_launcher_hidden() -> bool:
 @contextmanager
 def launcher_variables_restored() -> Iterator[None]:
     """Restore the launcher's environment in this context."""
+    is_shown = is_launcher_hidden() or _is_size_declared
+    shown = {name: os.environ.pop(name) for name in VISIBLE_VARIABLES if is_shown and name in os.environ}
     os.environ.update(hidden_variables)
     try:
         yield
     finally:
         for name in hidden_variables:
             os.environ.pop(name, None)
+        os.environ.update(shown)
 
 
 def check_launcher() -> None:
     """Refuse workers that a launcher has started without a common job, or that have a process group already."""
-    has_own_group = torch.distributed.is_initialized() and _held_job is None  # a job with sharded models provides one
+    hide_launcher()
+    has_own_group = has_process_group() and _held_job is None  # a job with sharded models provides one
     if unedited_script and has_launcher() and has_own_group:
         raise ConfigError("torch.distributed", "the default process group", OWN_GROUP_REFUSAL)
-    if not has_launcher() and int(os.environ.get("WORLD_SIZE", "1")) > 1:
+    if not (has_launcher() or _is_size_declared) and int(os.environ.get("WORLD_SIZE", "1")) > 1:
         why = "start them with torchrun --rdzv-backend=elaswave, see docs/starting.md"
         raise ConfigError("WORLD_SIZE", os.environ["WORLD_SIZE"], f"the workers have no job in common; {why}")
 
@@ -137,6 +162,7 @@ def check_launcher() -> None:
 def join(seed: int | None) -> Job:
     """Join the job of this process, with defaults for all other settings; see `elaswave.join`."""
     role.pass_barrier()
+    world.resumed_size = 0
     if _held_job is not None and has_launcher() and not _held_job._has_begun:
         return _take_unused_job(_held_job, seed)
     if _held_job is not None and _held_job.member.is_in_job:
@@ -188,6 +214,7 @@ def job_state(job: Job) -> dict[str, Any]:
 
 
 role = Role(starts_as_main)
+world = World(role)
 
 
 @contextmanager
@@ -297,8 +324,7 @@ def name_of_main_worker(own_name: str) -> str:
     call_site = call_site_of(sys._getframe(1))
     _name_numbers[call_site] += 1
     key = f"{call_site}-{_name_numbers[call_site]}"
-    is_near_main = hidden_variables.get("GROUP_RANK", "0") == "0" or len([*run.glob(f"{EVENTS_FOLDER}/node-*")]) > 1
-    must_wait = is_near_main and not role.is_main() and not has_begun(run)
+    must_wait = shares_folder_with_main(run) and not role.is_main() and not has_begun(run)
     deadline = Deadline(NAME_TIMEOUT_S if must_wait else 0.0)
     while stored_value(key, None, may_store=False) is None and not deadline.passed():
         time.sleep(POLL_S)
@@ -336,9 +362,8 @@ def main_process_first(_: Any, local: bool = True, desc: str = "") -> Iterator[N
 def replace_roles(kind: Any, roles: tuple[str, ...], **barriers: Any) -> None:
     """Let a framework's class tell a script that this process logs and writes, or not.
 
-    Every worker computes whole batches alone, and gathers nothing. So to a script each looks like the only process,
-    with index 0, which only one of them is for logs and files. `roles` are the properties to replace, and `barriers`
-    methods that wait for other processes.
+    That is the main worker, whatever batch it computes. `roles` are the properties to replace, and `barriers` methods
+    that wait for other processes.
     """
     for name in roles:
         setattr(kind, name, property(lambda _: role.claim_main_task()))
@@ -350,8 +375,9 @@ ACCELERATE_INTERNALS.check()
 ACCELERATE_ROLES.check()
 replace_roles(
     PartialState,
-    ("is_main_process", "is_local_main_process", "is_last_process"),
+    ("is_main_process", "is_last_process"),
+    is_local_main_process=property(lambda _: world.claim_local_task()),
     local_main_process_first=main_process_first,
     main_process_first=lambda state: main_process_first(state, local=False),
-    wait_for_everyone=lambda _: role.pass_barrier(),
+    wait_for_everyone=lambda _: world.pass_barrier(),
 )

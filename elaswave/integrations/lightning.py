@@ -22,6 +22,7 @@ from typing import Any
 from lightning.fabric import Fabric
 from lightning.fabric import connector as fabric_connector
 from lightning.fabric import strategies as of_fabric
+from lightning.pytorch import Trainer
 from lightning.pytorch import strategies as of_trainer
 from lightning.pytorch.trainer.connectors import accelerator_connector
 
@@ -39,6 +40,7 @@ LIGHTNING_CONNECTORS = Patch(
         "lightning.pytorch.trainer.connectors.accelerator_connector:_AcceleratorConnector.__init__",
         "lightning.fabric.connector:_Connector.__init__",
         "lightning.fabric:Fabric.rank_zero_first",
+        "lightning.pytorch:Trainer.num_devices",
     ),
     reason=("Lightning would choose DDP or FSDP, and refuse more devices than one worker sees."),
     tested="lightning",
@@ -56,7 +58,7 @@ SHARDING_STRATEGIES = (
     *(of_trainer.FSDPStrategy, of_trainer.ModelParallelStrategy),
     *(of_fabric.FSDPStrategy, of_fabric.ModelParallelStrategy),
 )
-OWN_METHODS = ("open_step", "compute_batches", "evaluate", "free_device", "write_state", "read_state")
+OWN_METHODS = ("open_step", "compute_batches", "evaluate", "free_device", "write_state", "read_state", "all_reduce")
 
 of_trainer.StrategyRegistry.register(NAME, TrainerStrategy, "continues when workers fail", override=True)
 of_fabric.STRATEGY_REGISTRY.register(NAME, FabricStrategy, "continues when workers fail", override=True)
@@ -128,7 +130,13 @@ def rank_zero_first(fabric: Fabric, local: bool = False) -> Iterator[None]:
         yield
 
 
+def num_devices(trainer: Trainer) -> int:
+    """Of a node; scripts multiply it by `num_nodes`."""
+    return launched.world.node_size if isinstance(trainer.strategy, TrainerStrategy) else len(trainer.device_ids)
+
+
 LIGHTNING_CONNECTORS.check()
+Trainer.num_devices = property(num_devices)  # type: ignore[method-assign]
 _rank_zero_first = Fabric.rank_zero_first
 Fabric.rank_zero_first = rank_zero_first  # type: ignore[method-assign]
 check_releases(LIGHTNING_INTERNALS, [TrainerStrategy, FabricStrategy], own_methods=OWN_METHODS)

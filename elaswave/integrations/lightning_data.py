@@ -19,13 +19,20 @@ SHUFFLES = "Lightning shuffles the training data, beginning with the next whole 
 
 
 class BatchOptions:
-    """The Trainer's options that count batches. While it fits, it takes a step for one batch, so they are replaced."""
+    """The Trainer's options that count batches. While it fits, it takes a step for one batch, so they are replaced.
+
+    Attributes:
+        shows_batches: the loader is set up, and the training has not begun. Scripts derive schedules from the number
+            of batches and `accumulate_grad_batches` then.
+    """
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
         self.accumulate: int = trainer.accumulate_grad_batches
         self.limit: int | float = trainer.limit_train_batches
         self._val_check_interval = trainer.val_check_interval
+        self.shows_batches = False
+        self._steps: int | float = 0
 
     @property
     def counts_steps_otherwise(self) -> bool:
@@ -40,10 +47,28 @@ class BatchOptions:
                 why = f"would validate within a step; use a multiple of accumulate_grad_batches, {self.accumulate}"
                 raise ConfigError("Trainer(val_check_interval)", interval, why)
             trainer.val_check_interval = interval // self.accumulate
-        trainer.accumulate_grad_batches = 1
+        trainer.fit_loop.setup_data = self._set_up_data
         trainer.limit_train_batches = 1.0 if self.limit else 0  # the length of the loader has the limit in it
 
+    def _set_up_data(self) -> None:
+        fit = self._trainer.fit_loop
+        type(fit).setup_data(fit)
+        if fit._combined_loader is not None and not self.shows_batches:
+            self.shows_batches = True
+            self._steps = fit.max_batches
+            fit.max_batches = len(fit._combined_loader.flattened[0])
+
+    def take_steps_for_batches(self) -> None:
+        """The training begins."""
+        fit = self._trainer.fit_loop
+        del fit.setup_data
+        self._trainer.accumulate_grad_batches = 1
+        if self.shows_batches:
+            self.shows_batches = False
+            fit.max_batches = self._steps
+
     def restore(self) -> None:
+        vars(self._trainer.fit_loop).pop("setup_data", None)
         self._trainer.accumulate_grad_batches = self.accumulate
         self._trainer.limit_train_batches = self.limit
         self._trainer.val_check_interval = self._val_check_interval
@@ -77,6 +102,10 @@ class Epoch:
     @property
     def steps(self) -> int:
         return ENDLESS if self._rounds is None else math.ceil(self._rounds / self._options.accumulate)
+
+    @property
+    def rounds(self) -> int:
+        return ENDLESS if self._rounds is None else self._rounds
 
     @property
     def batch_limit(self) -> int | None:

@@ -10,8 +10,9 @@ from torch.utils.data import DataLoader
 from elaswave.base.patches import Patch
 from elaswave.integrations import data_parallel, launched
 from elaswave.integrations.batchwise import BatchwiseTraining, Loader, check_script_state
-from elaswave.integrations.launched import role
+from elaswave.integrations.launched import role, world
 from elaswave.integrations.lightning_trainer import device_of, seed_of_lightning
+from elaswave.integrations.lightning_world import InWorld
 from elaswave.job import Job
 
 FABRIC_SCHEDULER = Patch(
@@ -25,7 +26,7 @@ FABRIC_SCHEDULER = Patch(
 POSITION_KEY = "elaswave"  # position of the training in a checkpoint
 
 
-class FabricStrategy(SingleDeviceStrategy):
+class FabricStrategy(InWorld, SingleDeviceStrategy):
     """A strategy that makes Fabric elastic: clipping, optimizers and schedulers wait until a step is complete.
 
     Args:
@@ -48,8 +49,7 @@ class FabricStrategy(SingleDeviceStrategy):
         self.__update_role()
 
     def __update_role(self) -> None:
-        self.local_rank = 0 if role.is_main() else 1
-        rank_zero_only.rank = self.local_rank
+        rank_zero_only.rank = 0 if role.is_main() else 1
 
     @property
     def is_global_zero(self) -> bool:
@@ -57,7 +57,10 @@ class FabricStrategy(SingleDeviceStrategy):
         return role.claim_main_task()
 
     def barrier(self, *args: Any, **more: Any) -> None:
-        role.pass_barrier()
+        world.pass_barrier()
+
+    def broadcast(self, obj: Any, src: int = 0) -> Any:
+        return world.broadcast("fabric.broadcast", obj, src)
 
     @property
     def is_whole(self) -> bool:
@@ -103,14 +106,6 @@ class FabricStrategy(SingleDeviceStrategy):
         self.__training.after_backward(tensor)
         self.__was_optimizer_called = False
         self.__update_role()
-
-    def all_gather(self, tensor: torch.Tensor, *args: Any, **more: Any) -> torch.Tensor:
-        self.__training.note_gather()
-        return super().all_gather(tensor, *args, **more)
-
-    def all_reduce(self, tensor: Any, *args: Any, **more: Any) -> Any:
-        self.__training.note_gather()
-        return super().all_reduce(tensor, *args, **more)
 
     def clip_gradients_norm(self, *args: Any, **more: Any) -> Any:
         return super().clip_gradients_norm(*args, **more) if self.__training.is_step_complete else None

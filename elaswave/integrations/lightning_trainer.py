@@ -6,11 +6,13 @@ What follows a step (clipping, schedulers, callbacks, validation) runs on every 
 
 import copy
 import csv
+import inspect
 import math
 import os
 import signal
+import sys
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from functools import partial, wraps
 from pathlib import Path
 from typing import Any
@@ -18,7 +20,7 @@ from typing import Any
 import torch
 from lightning.fabric.accelerators import CPUAccelerator
 from lightning.fabric.utilities.data import has_len
-from lightning.pytorch import callbacks
+from lightning.pytorch import LightningModule, callbacks
 from lightning.pytorch.loggers import CSVLogger, MLFlowLogger, TensorBoardLogger
 from lightning.pytorch.strategies import SingleDeviceStrategy
 from lightning.pytorch.trainer.states import TrainerFn, TrainerStatus
@@ -30,10 +32,12 @@ from elaswave.config import ENDLESS
 from elaswave.engines.selection import loop_for_kept_models
 from elaswave.errors import ConfigError
 from elaswave.integrations import data_parallel, launched
-from elaswave.integrations.launched import role
+from elaswave.integrations.launched import role, world
 from elaswave.integrations.lightning_data import BatchOptions, Epoch
 from elaswave.integrations.lightning_progress import Progress
+from elaswave.integrations.lightning_world import DividedPrediction, InWorld, reduction_of
 from elaswave.integrations.shared_outputs import PLAIN, SharedOutputs, callable_modules
+from elaswave.integrations.world import Place, is_framework
 from elaswave.job import Job, loop_of
 from elaswave.launch import successor
 from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
@@ -63,6 +67,7 @@ REFUSED_CALLBACKS: dict[type, str] = {  # not elastic, and what to do
     callbacks.BatchSizeFinder: "run it with another strategy before",
     callbacks.LearningRateFinder: "run it with another strategy before",
 }
+LOG_OPTIONS = [*inspect.signature(LightningModule.log).parameters][3:]  # those after name and value
 LOGGER_PLACES = ("_save_dir", "_root_dir", "_version")  # attributes of Lightning's loggers
 SEED_VARIABLE = "PL_GLOBAL_SEED"  # where `seed_everything` stores its seed
 
@@ -133,6 +138,14 @@ def _logged_names(trainer: Any) -> dict[str, Any]:
     return {"the metrics of self.log": [[*loop._results] for loop in loops]}
 
 
+def _reduction_in(options: Mapping[str, Any]) -> str:
+    return reduction_of(options.get("reduce_fx", "mean"))
+
+
+def _is_script_calling() -> bool:
+    return not successor.setup.is_explicit and not is_framework(sys._getframe(2))
+
+
 def _length_of_fit(trainer: Any, epoch: Epoch) -> dict[str, int]:
     """As an argument of `Job.steps`; in epochs where possible, as those before a resume may have had more steps."""
     max_steps = trainer.max_steps if trainer.max_steps >= 0 else ENDLESS
@@ -141,7 +154,7 @@ def _length_of_fit(trainer: Any, epoch: Epoch) -> dict[str, int]:
     return {"steps": trainer.max_epochs * epoch.steps} if epoch.is_stream else {"epochs": trainer.max_epochs}
 
 
-class TrainerStrategy(SingleDeviceStrategy):
+class TrainerStrategy(InWorld, SingleDeviceStrategy):
     """Makes a Trainer elastic; `job`: by default a new one, which ends with `fit`."""
 
     def __init__(self, job: Job | None = None, **more: Any) -> None:
@@ -159,7 +172,9 @@ class TrainerStrategy(SingleDeviceStrategy):
         self.__further_batch = NO_BATCH
         self.__is_first_pass = False
         self.__outputs: SharedOutputs | None = None
-        self.__log_arguments: dict[str, Any] = {}
+        self.__log_arguments: dict[str, dict[str, Any]] = {}
+        self.__evaluation = ExitStack()
+        self.__prediction: DividedPrediction | None = None
         role.pass_barrier()
         self.__update_role()
 
@@ -172,9 +187,7 @@ class TrainerStrategy(SingleDeviceStrategy):
         return self.lightning_module is not None and self.trainer.state.fn == TrainerFn.FITTING
 
     def __update_role(self) -> None:
-        is_fitting = self.job is not None and self.job.member.is_in_job and not self.job.member.has_finished
         rank_zero_only.rank = 0 if role.is_main() else 1
-        self.local_rank = rank_zero_only.rank if is_fitting else 0  # so that only one worker prints
 
     def __take_over(self) -> None:
         """The main worker was lost, and this one is its successor."""
@@ -198,8 +211,11 @@ class TrainerStrategy(SingleDeviceStrategy):
         super().setup_environment()
         self.trainer._data_connector.prepare_data = self.__prepare_data
         self.trainer._logger_connector.log_metrics = self.__log_metrics
+        if self.trainer.state.fn == TrainerFn.PREDICTING:
+            self.__divide_prediction()
         if not self.__is_fitting:
             return
+        self.trainer.fit_loop.epoch_loop._broadcast_sigterm_tensor = lambda: None  # the job agrees on a stop itself
         refuse_inelastic_options(self.trainer, self.lightning_module)
         self.options = BatchOptions(self.trainer)
         self.options.count_steps()
@@ -216,6 +232,29 @@ class TrainerStrategy(SingleDeviceStrategy):
         if role.is_main():
             share_log_folders(self.trainer.loggers, is_main=True)
 
+    def __divide_prediction(self) -> None:
+        """A sharded model needs all workers for each batch. Programs that name this strategy expect all results."""
+        is_distributed = self.trainer._accelerator_connector.use_distributed_sampler and world.size > 1
+        if is_distributed and launched.unedited_script and launched.is_launcher_hidden() and role.job is None:
+            self.__prediction = DividedPrediction()
+            self.trainer._data_connector._resolve_sampler = self.__prediction.sampler_for
+
+    def on_predict_end(self) -> None:
+        if self.__prediction is not None:
+            del self.trainer._data_connector._resolve_sampler
+            self.__prediction.check_complete()
+            self.__prediction = None
+
+    def on_validation_start(self) -> None:
+        """Every worker has all batches, up to the hooks at their end."""
+        self.__evaluation.enter_context(world.alone())
+
+    def on_validation_end(self) -> None:
+        self.__evaluation.close()
+
+    on_test_start = on_validation_start
+    on_test_end = on_validation_end
+
     def __prepare_data(self) -> None:
         """Replaces the Trainer's call of `prepare_data`: one process of a machine does it, or one of all."""
         connector = self.trainer._data_connector
@@ -223,10 +262,7 @@ class TrainerStrategy(SingleDeviceStrategy):
         is_per_node = any(getattr(module, "prepare_data_per_node", False) for module in modules)
         with launched.prepare_once(everywhere=not is_per_node) as is_first:
             if is_first:
-                before = self.local_rank
-                self.local_rank = 0
                 type(connector).prepare_data(connector)
-                self.local_rank = before
 
     def __log_metrics(self, *args: Any, **more: Any) -> None:
         """Replaces the call that gives numbers to the loggers: if the main worker fails in it, the next one logs."""
@@ -242,7 +278,7 @@ class TrainerStrategy(SingleDeviceStrategy):
         loops = trainer._checkpoint_connector._loaded_checkpoint.get("loops", {})
         states = loops.get("fit_loop", {}).get("state_dict", {}).get("combined_loader", ())
         for saved in (state for state in states if "workers" in state):
-            self.workers = saved["workers"]
+            self.workers = world.resumed_size = saved["workers"]
             if runs := saved.get("trackers"):
                 loop_of(self.job).trackers.resume(runs, logs=role.is_main())
                 take_over_logs(trainer.loggers if role.is_main() else (), runs)
@@ -250,7 +286,7 @@ class TrainerStrategy(SingleDeviceStrategy):
 
     def barrier(self, name: str | None = None, *args: Any, **more: Any) -> None:
         """Called when all is restored and the Trainer is about to run: enter the job together with the others."""
-        role.pass_barrier()
+        (role if name else world).pass_barrier()  # Lightning's own have names
         if name == "run-stage" and self.__is_fitting:
             # Lightning has installed its own handler. With the job's, this worker leaves after the step.
             signal.signal(signal.SIGTERM, self.__sigterm_handler)
@@ -263,6 +299,7 @@ class TrainerStrategy(SingleDeviceStrategy):
         job = self.job
         saved = [state for state in fit._combined_loader_states_to_load if "exponents" in state]
         fit.setup_data()
+        self.options.take_steps_for_batches()
         if fit._combined_loader is None:
             return
         loaders = fit._combined_loader.flattened
@@ -321,6 +358,7 @@ class TrainerStrategy(SingleDeviceStrategy):
 
     def on_exception(self, exception: BaseException) -> None:
         self.__error = exception
+        self.__evaluation.close()
 
     def free_device(self) -> None:
         super().teardown()
@@ -331,7 +369,6 @@ class TrainerStrategy(SingleDeviceStrategy):
             return
         if self.options is not None:
             self.options.restore()
-        self.local_rank = 0
         self.lightning_module.__dict__.pop("log", None)
         error = self.__error
         self.__error = None
@@ -378,6 +415,10 @@ class TrainerStrategy(SingleDeviceStrategy):
     def training_step(self, *args: Any, **more: Any) -> Any:
         if self.__further_batch is not NO_BATCH:  # the Trainer knows only the first batch of a step
             args = (self.__further_batch, *args[1:])
+        if len(args) > 1:
+            round_in_step = (loop_of(self.job).open_batch or 0) // self.workers
+            args = (args[0], args[1] * self.options.accumulate + round_in_step, *args[2:])
+        world.begin_batch()
         return super().training_step(*args, **more)
 
     def backward(self, closure_loss: torch.Tensor, *args: Any, **more: Any) -> torch.Tensor:
@@ -406,28 +447,42 @@ class TrainerStrategy(SingleDeviceStrategy):
     def __log(self, name: str, value: Any, *args: Any, **more: Any) -> None:
         """Replaces the module's `log`: numbers of a training step become means over the step."""
         module = self.lightning_module
-        if module._current_fx_name != "training_step" or hasattr(value, "compute"):
+        if hasattr(value, "compute"):
             type(module).log(module, name, value, *args, **more)
             return
-        self.__log_arguments[name] = args, more
-        self.__step.log(**{name: torch.as_tensor(value)})
+        options = more | dict(zip(LOG_OPTIONS, args, strict=False))
+        if module._current_fx_name == "training_step":
+            self.__log_arguments[name] = options
+            self.__step.log(**{name: torch.as_tensor(value)})
+            return
+        if options.get("sync_dist") and not options.get("rank_zero_only") and world.place is not Place.ALONE:
+            value = world.reduce("self.log", torch.as_tensor(value).detach(), _reduction_in(options))
+        type(module).log(module, name, value, **options)
 
     def __log_means(self, step: Step) -> None:
         module = self.lightning_module
         before = module._current_fx_name
         module._current_fx_name = "training_step"
-        for name, (args, more) in sorted(self.__log_arguments.items()):
+        for name, options in sorted(self.__log_arguments.items()):
             if name in step.means or loop_of(self.job).step_is_abandoned:  # then it is NaN, and callbacks find it
-                type(module).log(module, name, step[name], *args, **more)
+                ranks = 1 if options.get("sync_dist") else self.workers  # otherwise a sum is that of one rank
+                value = step.total(name) / ranks if _reduction_in(options) == "sum" else step[name]
+                type(module).log(module, name, value, **options)
         module._current_fx_name = before
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
         """The main worker's value, such as whether a file exists, or time is up."""
         is_between_batches = self.job is not None and loop_of(self.job).is_between_batches
-        if is_between_batches and isinstance(obj, PLAIN):
+        if is_between_batches and isinstance(obj, PLAIN) and src == 0:
             return self.job.on_main(lambda: obj)
+        if _is_script_calling():
+            return world.broadcast("strategy.broadcast", obj, src)
         is_name = isinstance(obj, str | Path) and successor.setup.is_running  # such as that of the checkpoints' folder
         return type(obj)(launched.name_of_main_worker(str(obj))) if is_name else obj
+
+    def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
+        """Lightning itself reduces the lengths of loaders, which are the same on all workers."""
+        return self.all_reduce(tensor, group, reduce_op) if _is_script_calling() else tensor
 
     def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:
         return self.broadcast(decision)
@@ -481,7 +536,7 @@ class StepLoader:
         return self.loader.dataset
 
     def __len__(self) -> int:
-        return self.epoch.steps
+        return self.epoch.rounds if self._strategy.options.shows_batches else self.epoch.steps
 
     def begin(self, steps: Iterator[Step], progress: Progress) -> None:
         """Set the steps, and wait for the first one together with the other workers."""

@@ -12,7 +12,7 @@ from elaswave.base.patches import Patch
 from elaswave.integrations import launched
 from elaswave.integrations.sharding.pretrained import keep_weights_in_files
 from elaswave.integrations.trainer.request import take_sharding
-from elaswave.integrations.trl.schedule import divide_generation_batch
+from elaswave.integrations.trl.schedule import check_generation_batch
 
 TRAINING_ARGUMENTS = Patch(
     name="training-arguments",
@@ -52,7 +52,7 @@ def post_init(args: Any) -> None:
     if isinstance(args.output_dir, str):  # a script may name it by the time at which its process starts
         args.output_dir = launched.name_of_main_worker(args.output_dir)
     _post_init(args)
-    divide_generation_batch(args, launched.initial_workers())
+    check_generation_batch(args, launched.initial_workers())
 
 
 TRAINING_ARGUMENTS.check()

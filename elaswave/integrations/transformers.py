@@ -10,8 +10,8 @@ callbacks, evaluation and checkpoint, and the job offers it again.
 
 import copy
 import math
-from collections.abc import Callable, Iterable
-from contextlib import nullcontext, suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -28,11 +28,11 @@ from elaswave.base.internals import TRAINER_INTERNALS
 from elaswave.engines.selection import loop_for_kept_models
 from elaswave.errors import ConfigError
 from elaswave.integrations import launched
-from elaswave.integrations.launched import role
+from elaswave.integrations.launched import role, world
 from elaswave.integrations.releases import check_releases
 from elaswave.integrations.trainer.arguments import check_arguments, check_assigned_methods
 from elaswave.integrations.trainer.checkpoint_shards import finished_checkpoint, shards_in, writing_own_files
-from elaswave.integrations.trainer.data import EpochData, position_without_skip
+from elaswave.integrations.trainer.data import EpochData, position_without_skip, prepare_whole
 from elaswave.integrations.trainer.evaluation import evaluate
 from elaswave.integrations.trainer.progress import Progress, other_modules
 from elaswave.integrations.trainer.request import check_batch_sizes, take_sharding
@@ -99,6 +99,15 @@ class Elastic(_AnyTrainer):
         super().__init__(model, args, *rest, **more)
         self.add_callback(Scales())
 
+    def create_accelerator_and_postprocess(self) -> None:
+        super().create_accelerator_and_postprocess()
+        self.accelerator.prepare_data_loader = partial(prepare_whole, self.accelerator.prepare_data_loader)
+
+    def _get_dataloader(self, *args: Any, **more: Any) -> Any:
+        """See transformers. Every worker has the same loader."""
+        with world.alone():
+            return super()._get_dataloader(*args, **more)
+
     def _move_model_to_device(self, model: Any, device: Any) -> None:
         """See transformers. Models that will be sharded go there block by block, unless TRL uses them before."""
         if self.__sharding is None or getattr(self.args, "precompute_ref_log_probs", False):
@@ -115,7 +124,8 @@ class Elastic(_AnyTrainer):
     def is_world_process_zero(self) -> bool:
         return role.claim_main_task()
 
-    is_local_process_zero = is_world_process_zero
+    def is_local_process_zero(self) -> bool:
+        return world.claim_local_task()
 
     def __update_role(self) -> None:
         """Tell callbacks whether this is the main worker."""
@@ -123,7 +133,7 @@ class Elastic(_AnyTrainer):
 
     def __set_process_zero(self, value: Any) -> None:
         self.state.is_world_process_zero = value
-        self.state.is_local_process_zero = value
+        self.state.is_local_process_zero = True if world.leads_other_node else value
 
     def __take_over(self) -> None:
         """The main worker was lost, and this one is its successor: only that had progress bars and loggers open."""
@@ -194,7 +204,7 @@ class Elastic(_AnyTrainer):
     def _inner_training_loop(self, *args: Any, resume_from_checkpoint: str | None = None, **more: Any) -> Any:
         saved = saved_scales(resume_from_checkpoint)
         self.__workers = saved.get("workers", self.__workers)
-        self.__scales.workers = self.__workers
+        self.__scales.workers = world.resumed_size = self.__workers
         self.__scales.exponents = saved.get("exponents", [])
         self.__scales.position = saved.get("position")
         if runs := saved.get("trackers"):
@@ -202,8 +212,19 @@ class Elastic(_AnyTrainer):
         computation = rollouts.steps_of(self, self.__job, self.__workers, resume_from_checkpoint)
         self.__scales.generation = computation.resume(saved)
         self.__computation = computation
-        with computation.training():
+        with computation.training(), self.__loading_alone():
             return super()._inner_training_loop(*args, resume_from_checkpoint=resume_from_checkpoint, **more)
+
+    @contextmanager
+    def __loading_alone(self) -> Iterator[None]:
+        """A subclass may divide the data by rank there, which is left to the job."""
+        own = vars(self).get("get_train_dataloader")
+        self.get_train_dataloader = world.alone()(self.get_train_dataloader)
+        try:
+            yield
+        finally:
+            del self.get_train_dataloader
+            vars(self).update({} if own is None else {"get_train_dataloader": own})
 
     def set_initial_training_values(self, args: Any, dataloader: Any) -> Any:
         """See transformers. Here a step has the batches of all workers."""
@@ -211,7 +232,8 @@ class Elastic(_AnyTrainer):
         self.__data = EpochData(self.__loader, self.__workers)
         job_args = copy.copy(args)
         job_args.gradient_accumulation_steps = self.__computation.batches_per_step
-        return super().set_initial_training_values(job_args, self.__data.as_counted())
+        with world.alone():
+            return super().set_initial_training_values(job_args, self.__data.as_counted())
 
     def get_total_train_batch_size(self, args: Any) -> int:
         """See transformers; `set_initial_training_values` passes arguments that count the batches of the job."""
@@ -413,7 +435,7 @@ class Elastic(_AnyTrainer):
     def evaluation_loop(self, dataloader: Any, *args: Any, **more: Any) -> Any:
         """See transformers. While the job trains, its workers share the batches; a new one only gets the result."""
         role.pass_barrier()
-        plain_loop = partial(super().evaluation_loop, dataloader, *args, **more)
+        plain_loop = partial(world.alone()(super().evaluation_loop), dataloader, *args, **more)
         if self.__sharded_files is not None:
             leave_if_abandoned(self.__job)
         elif self.__sharding is not None:  # before the training, each worker has the whole model
@@ -532,7 +554,7 @@ class Elastic(_AnyTrainer):
     def __write_checkpoint(self, model: Any, trial: Any) -> None:
         self.__job.member.ownership.confirm()
         has_shards = self.__sharded_files is not None and not self.args.save_only_model
-        with writing_own_files(self.__checkpoint_folder, has_shards=has_shards):
+        with writing_own_files(self.__checkpoint_folder, has_shards=has_shards), world.alone():
             if self.__computation is not None:
                 self.__computation.save(self.__checkpoint_folder)
             super()._save_checkpoint(model, trial)

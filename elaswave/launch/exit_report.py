@@ -57,7 +57,8 @@ class WorkerStatus:
     is_replaying: bool = False  # it replays steps that the others have done
     steps_trained: int = 0  # by this process, in all its trainings
     has_joined_late: bool = False  # others had trained before, for any number of steps
-    knows_rank: bool = False  # its script has asked torch.distributed for it, before any training
+    knows_rank: bool = False  # its script is unedited, and may divide its data by rank
+    probed_call: str = ""  # a collective that has just given the script other values, to see whether it needs them
 
     @property
     def may_fall_back(self) -> bool:
@@ -97,6 +98,9 @@ def _reporting_hook(
 ) -> Callable[[type[BaseException], BaseException, TracebackType | None], None]:
     def show(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
         seal.show_output()
+        if this_worker.probed_call and isinstance(error, Exception) and not isinstance(error, errors.ElasWaveError):
+            why = f"returns values of other ranks that the script depends on: with others, it raises {error!r}"
+            error = errors.ConfigError("a collective", this_worker.probed_call, why)
         # torch's process groups collect what hooks print, and lose it when one exits
         stream = sys.__stderr__ if isinstance(sys.stderr, io.StringIO) and sys.__stderr__ else sys.stderr
         if on_uncaught_error is not None:

@@ -97,7 +97,7 @@ def given_local_rank() -> str:
 
 def rank_variables(local_rank: int, environ: Mapping[str, str]) -> dict[str, str]:
     """The rank variables of a spare that takes over `local_rank`; it is started with those of another one."""
-    old_local_rank = int(environ.get("LOCAL_RANK", "0"))
+    old_local_rank = int(environ.get("LOCAL_RANK", environ.get(LOCAL_RANK, "0")))
     changed = {name: str(local_rank) for name in (LOCAL_RANK, "LOCAL_RANK") if name in environ}
     if "RANK" in environ:
         changed["RANK"] = str(int(environ["RANK"]) - old_local_rank + local_rank)

@@ -39,7 +39,11 @@ ATTEMPTS_MAX = 3  # successors in a row that end before they take part; then a s
 
 FRAMEWORKS = ("elaswave", "accelerate", "transformers", "trl", "lightning", "pytorch_lightning", "lightning_fabric")
 """What these open on the main worker, the integrations open again in a survivor."""
-PASSING_ON = ("is_", "<lambda>", "__bool__", "claim", "note_answer")  # their functions that only relay the question
+PASSING_ON = (
+    *("is_", "<lambda>", "__bool__", "claim", "note_answer"),
+    *("process_index", "local_process_index", "global_rank", "local_rank"),
+)
+"""Beginnings of the names of their functions that only relay the question."""
 
 
 @dataclass(slots=True, kw_only=True)

@@ -1,16 +1,17 @@
 """The batches of an epoch as the Trainer has them on several processes."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
-from accelerate.data_loader import SeedableRandomSampler
+from accelerate.data_loader import DataLoaderShard, SeedableRandomSampler
 from torch.utils.data import DataLoader
 
 from elaswave.integrations import data_parallel
+from elaswave.integrations.launched import world
 from elaswave.script.loop import corrections
 from elaswave.script.loop.corrections import Corrections
 
-OWN_TOKENS = "average_tokens_across_devices=False averages each batch over its own tokens"
+OWN_TOKENS = "average_tokens_across_devices=False averages over the tokens of each process"
 
 
 class EpochData:
@@ -24,6 +25,8 @@ class EpochData:
         self._workers = workers
         self.loader = getattr(prepared, "base_dataloader", prepared)
         is_known = isinstance(self.loader, DataLoader)  # `job.steps` refuses others
+        if is_known:
+            data_parallel.refuse_split_by_node(self.loader)
         self.limit = data_parallel.limit_by_batches(self.loader, workers) if is_known else None
 
     def as_counted(self) -> Any:
@@ -41,6 +44,22 @@ class EpochData:
         if self._workers > 1 and not args.average_tokens_across_devices:
             changes.append(OWN_TOKENS)
         return Corrections(changes=changes)
+
+
+class WholeLoader(DataLoaderShard):
+    """Gives every worker all batches."""
+
+    def __iter__(self) -> Iterator[Any]:
+        return world.evaluate(super().__iter__())
+
+
+def prepare_whole(prepare: Callable[..., Any], *args: Any, **more: Any) -> Any:
+    """Replaces `prepare_data_loader` of a Trainer's accelerator, as the job shares out the batches."""
+    with world.alone():
+        loader = prepare(*args, **more)
+    if type(loader) is DataLoaderShard:
+        vars(object)["__class__"].__set__(loader, WholeLoader)  # its own `__class__` is a property
+    return loader
 
 
 class _Shortened:

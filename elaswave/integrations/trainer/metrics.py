@@ -6,6 +6,7 @@ from typing import Any
 from elaswave.script.loop.step import Step
 
 TOKEN_COUNT = "_total_train_tokens"  # attribute in which TRL's trainers count
+PER_TOKEN = ("entropy", "mean_token_accuracy")  # means over the tokens of all processes
 
 
 def is_trl_trainer(trainer: Any) -> bool:
@@ -31,13 +32,14 @@ class StepMetrics:
         self._tokens_before = getattr(trainer, TOKEN_COUNT, None)
         self._lists.clear()
 
-    def end_batch(self) -> None:
+    def end_batch(self, *, ranks: int, share: float) -> None:
+        """The batch has gathered its own values from `ranks` ranks; `share` is its weight in a mean over tokens."""
         self._lists.pop("num_tokens", None)
         means = {name: sum(values) / len(values) for name, values in self._lists.items() if values}
-        self._step.log(**{f"_{name}": value for name, value in means.items()})
+        self._step.log(**{f"_{name}": value * (share if name in PER_TOKEN else 1) for name, value in means.items()})
         self._lists.clear()
         if self._tokens_before is not None:
-            self._step.log(_num_tokens=getattr(self._trainer, TOKEN_COUNT) - self._tokens_before)
+            self._step.log(_num_tokens=(getattr(self._trainer, TOKEN_COUNT) - self._tokens_before) // ranks)
             setattr(self._trainer, TOKEN_COUNT, self._tokens_before)
 
     def end_step(self, other_names: Container[str]) -> None:

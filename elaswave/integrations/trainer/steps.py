@@ -8,6 +8,7 @@ from typing import Any
 import torch
 
 from elaswave.errors import ConfigError
+from elaswave.integrations.launched import world
 from elaswave.integrations.trainer.metrics import StepMetrics
 from elaswave.job import Job, loop_of
 from elaswave.script.loop.step import Step
@@ -33,8 +34,10 @@ class TrainerSteps:
         micro_steps: calls of `training_step` for a batch.
     """
 
-    def __init__(self, trainer: Any, workers: int) -> None:
+    def __init__(self, trainer: Any, job: Job, workers: int) -> None:
         self._trainer = trainer
+        self._loop = loop_of(job)
+        self._counts: Mapping[int, Any] = {}  # the items of each batch of the step
         self._workers = workers
         self.micro_steps = 1
         self.batches_per_step = trainer.args.gradient_accumulation_steps * workers
@@ -68,44 +71,81 @@ class TrainerSteps:
         return self._end_step(step)
 
     def _compute_batches(self, model: Any, step: Step) -> None:
-        self._metrics = StepMetrics(self._trainer, step)
-        for inputs in step:
-            self._compute_batch(model, step, inputs)
-            self._metrics.end_batch()
-
-    def _compute_batch(self, model: Any, step: Step, inputs: Any) -> None:
-        """A batch is weighted by its number of items, so that the step's loss is the mean over all of them."""
         trainer = self._trainer
-        trainer.current_gradient_accumulation_steps = self.micro_steps
-        inputs, items = self._as_sampled(inputs)
-        if items is not None:
-            if self._averages_over_workers():
-                step.weigh(items)
-            items = torch.as_tensor(items).clamp(min=1)
+        self._metrics = StepMetrics(trainer, step)
+        self._counts = step._count_first(self._count_items)
+        rounds = self._rounds_of(step)
+        trainer.current_gradient_accumulation_steps = int(rounds) if rounds.is_integer() else rounds
+        for inputs in step:
+            world.begin_batch()
+            inputs, own_items = self._as_sampled(inputs)
+            number = self._loop.open_batch or 0
+            step.log(_items=float(own_items or 0))
+            self._train_on(model, step, inputs, self._items_for(number, own_items), loss_factor=rounds)
+            self._metrics.end_batch(ranks=self._workers, share=self._share_in_round(number))
+
+    def _rounds_of(self, step: Step) -> float:
+        """Batches of a process. An epoch's last step may lack some of a round, as no sample is repeated."""
+        return len(step.batches) / self._workers
+
+    def _count_items(self, inputs: Any) -> float | None:
+        with world.alone():
+            items = self._trainer._get_num_items_in_batch([inputs], torch.device("cpu"))
+        return None if items is None else float(items)
+
+    def _items_for(self, number: int, own_items: Any) -> torch.Tensor | None:
+        """What the Trainer divides a batch's loss by: the items of all batches of the step, or of its process."""
+        if own_items is None:
+            return None
+        args = self._trainer.args
+        counts = self._counts or {number: float(own_items)}  # a replay has none
+        if not args.average_tokens_across_devices:
+            counts = {other: count for other, count in counts.items() if (other - number) % self._workers == 0}
+            if len(counts) == 1:
+                return torch.as_tensor(own_items).clamp(min=1)
+            if counts[number] != float(own_items):
+                why = "can't be combined with accumulation and a get_batch_samples that changes labels; set it to True"
+                raise ConfigError("TrainingArguments.average_tokens_across_devices", False, why)
+        return torch.full((), _total_of(counts), device=args.device)
+
+    def _share_in_round(self, number: int) -> float:
+        """The items of a batch, over the mean of those that the processes compute side by side."""
+        first = number - number % self._workers
+        counts = [self._counts[other] for other in range(first, first + self._workers) if other in self._counts]
+        return self._counts[number] * len(counts) / sum(counts) if any(counts) and None not in counts else 1.0
+
+    def _train_on(self, model: Any, step: Step, inputs: Any, items: Any, *, loss_factor: float = 1.0) -> None:
+        trainer = self._trainer
         trainer.state.num_input_tokens_seen = 0
-        trainer._track_num_input_tokens(inputs)
+        with world.alone():
+            trainer._track_num_input_tokens(inputs)
         loss = sum(trainer.training_step(model, inputs, items) for _ in range(self.micro_steps))
-        step.log(_flos=float(trainer.floating_point_ops(inputs)), loss=loss)
+        step.log(_flos=float(trainer.floating_point_ops(inputs)), loss=loss * loss_factor)
         step.log(_tokens=trainer.state.num_input_tokens_seen)
 
     def _as_sampled(self, inputs: Any) -> tuple[Any, Any]:
         """The batch and its number of items; subclasses change both there, as TRL's GKD does to generate."""
-        batches, items = self._trainer.get_batch_samples(iter([inputs]), 1, self._trainer.args.device)
+        with world.alone():
+            batches, items = self._trainer.get_batch_samples(iter([inputs]), 1, self._trainer.args.device)
         if len(batches) != 1:
             why = "must return as many batches as it has taken, as any worker may compute each"
             raise ConfigError("Trainer.get_batch_samples", f"{len(batches)} batches for 1", why)
         return batches[0], items
 
-    def _averages_over_workers(self) -> bool:
-        """Otherwise each process averages over its own items, and all count alike."""
-        args = self._trainer.args
-        if args.average_tokens_across_devices or self._workers == 1:
-            return True
-        if args.gradient_accumulation_steps > 1:
-            why = "needs the tokens of a process's accumulated batches, which any worker may compute; set it to True"
-            raise ConfigError("TrainingArguments.average_tokens_across_devices", False, why)
-        return False
-
     def _end_step(self, step: Step) -> float:
-        self._metrics.end_step(other_names=("_tokens", "_flos"))
-        return step["loss"]
+        """The job has taken the mean over all batches, where DDP adds those of each process."""
+        self._metrics.end_step(other_names=("_tokens", "_flos", "_items"))
+        items = step.total("_items")
+        is_counted = self._counts and items and self._trainer.args.average_tokens_across_devices
+        correction = _total_of(self._counts) / items if is_counted else 1.0  # if `get_batch_samples` changes labels
+        self._scale_gradients(self._rounds_of(step) * correction)
+        return step["loss"] * correction
+
+    def _scale_gradients(self, factor: float) -> None:
+        for parameter in self._loop.kept.summed_parameters() if factor != 1 else ():
+            if parameter.grad is not None:
+                parameter.grad.mul_(factor)
+
+
+def _total_of(counts: Mapping[int, float | None]) -> float:
+    return max(1.0, sum(1.0 if count is None else count for count in counts.values()))

@@ -12,6 +12,7 @@ from typing import Any
 from trl.generation import vllm_generation
 
 from elaswave.base.patches import Patch
+from elaswave.integrations.launched import world
 from elaswave.integrations.trl.pool import ServerPool
 from elaswave.integrations.trl.server import Weights
 from elaswave.launch.import_hooks import replace_everywhere
@@ -61,7 +62,8 @@ class Generation(vllm_generation.VLLMGeneration):
 
     def _init_vllm(self) -> None:
         if self.mode != "server":
-            super()._init_vllm()
+            with world.alone():  # vLLM would join the other workers in a process group
+                super()._init_vllm()
             return
         url = self.server_base_url or f"http://{self.server_host}:{self.server_port}"
         weights = Weights(self.model, self.accelerator.device, self._send_weights)

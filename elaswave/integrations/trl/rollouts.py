@@ -18,7 +18,7 @@ from torch.utils.data import IterableDataset
 from elaswave.base.internals import TRL_INTERNALS, TRL_SERVER_INTERNALS
 from elaswave.base.log import worker_log
 from elaswave.errors import ConfigError
-from elaswave.integrations.launched import role
+from elaswave.integrations.launched import role, world
 from elaswave.integrations.releases import check_releases
 from elaswave.integrations.trainer.generation import whole_weights
 from elaswave.integrations.trainer.metrics import is_trl_trainer, metric_lists
@@ -98,7 +98,7 @@ def steps_of(trainer: Any, job: Job, workers: int, checkpoint: str | None) -> Tr
     args = trainer.args
     accumulation = args.gradient_accumulation_steps
     if not is_trl_trainer(trainer):
-        return TrainerSteps(trainer, workers)
+        return TrainerSteps(trainer, job, workers)
     iterations = getattr(args, "num_iterations", None) or 1
     parts = getattr(args, "steps_per_generation", None) or accumulation
     if hasattr(trainer, "_generate_and_score_completions"):
@@ -114,7 +114,7 @@ def steps_of(trainer: Any, job: Job, workers: int, checkpoint: str | None) -> Tr
         return PairRollouts(trainer, job, Schedule(workers=workers, accumulation=accumulation))
     if uses_servers(args):
         return Rollouts(trainer, job, Schedule(workers=workers, accumulation=accumulation))
-    return TrainerSteps(trainer, workers)
+    return TrainerSteps(trainer, job, workers)
 
 
 @contextmanager
@@ -131,10 +131,13 @@ def _replaced(owner: Any, **attributes: Any) -> Iterator[None]:
 
 
 class Rollouts(TrainerSteps):
-    """Steps of a trainer that generates for each batch; the answers of its servers are kept."""
+    """Steps of a trainer that generates for each batch; the answers of its servers are kept.
+
+    A batch has whole groups of completions, so it is computed as by the only process, and weighted by its items.
+    """
 
     def __init__(self, trainer: Any, job: Job, schedule: Schedule) -> None:
-        super().__init__(trainer, schedule.workers)
+        super().__init__(trainer, job, schedule.workers)
         self.batches_per_step = schedule.batches_per_step
         self.micro_steps = schedule.micro_steps
         self.schedule = schedule
@@ -186,7 +189,7 @@ class Rollouts(TrainerSteps):
                 give_zero_gradients(loop.kept.parameters())
                 continue
             self._table = {}
-            with suppress(StepAbandoned), self._whole_weights:  # the job notices the failure after the batch
+            with suppress(StepAbandoned), self._whole_weights, world.alone():  # the job notices a failure afterwards
                 self._whole_weights.enter_context(whole_weights(trainer, self._job))
                 completions, tokens = self._compute_rollout(model, step, inputs)
                 metrics = take_metrics(metric_lists(trainer))
@@ -196,6 +199,14 @@ class Rollouts(TrainerSteps):
         """Compute a batch; returns the size of its generation and its tokens, by which numbers are weighted."""
         self._compute_batch(model, step, inputs)
         return 1, 1
+
+    def _compute_batch(self, model: Any, step: Step, inputs: Any) -> None:
+        self._trainer.current_gradient_accumulation_steps = self.micro_steps
+        inputs, items = self._as_sampled(inputs)
+        if items is not None:
+            step.weigh(items)
+            items = torch.as_tensor(items).clamp(min=1)
+        self._train_on(model, step, inputs, items)
 
     def _end_step(self, step: Step) -> float:
         trainer = self._trainer
@@ -223,11 +234,8 @@ class PairRollouts(Rollouts):
 
     def _end_step(self, step: Step) -> float:
         """Online DPO adds up the gradients of its micro-batches, where other trainers take their mean."""
-        count = len(step.batches) / self.schedule.workers
-        for parameter in self._trainer.model.parameters():
-            if parameter.grad is not None and count != 1:
-                parameter.grad.mul_(count)
-        return super()._end_step(step) * count
+        self._scale_gradients(self._rounds_of(step))
+        return super()._end_step(step) * self._rounds_of(step)
 
 
 class ScoredRollouts(Rollouts):
@@ -248,10 +256,9 @@ class ScoredRollouts(Rollouts):
             raise ConfigError("train_dataset", type(trainer.train_dataset).__name__, why)
         for name, is_set in CROSS_BATCH_ARGUMENTS.items():
             value = getattr(trainer.args, name, None)
-            if value is not None and is_set(value) and schedule.workers > 1 and role.is_main():
-                worker_log.warning(
-                    f"{name}={value!r} takes its statistics from one worker's batch, not from those of all"
-                )
+            if value is not None and is_set(value) and schedule.workers > 1:
+                why = "needs statistics over the batches of all processes, but each is computed alone; leave it out"
+                raise ConfigError(f"TrainingArguments.{name}", value, why)
 
     def _replacement_methods(self) -> dict[str, Any]:
         self._plain_generate = self._trainer._generate_and_score_completions
@@ -268,7 +275,7 @@ class ScoredRollouts(Rollouts):
         args.steps_per_generation = 1
         args.num_iterations = schedule.repeats
         args.generation_batch_size = size * (schedule.workers if schedule.repeats > 1 else 1)  # repeated as a whole
-        with _replaced(trainer, args=args, num_iterations=schedule.repeats, _train_batch_size=size):
+        with _replaced(trainer, args=args, num_iterations=schedule.repeats, _train_batch_size=size), world.alone():
             return trainer.get_train_dataloader()
 
     def save(self, checkpoint: Path) -> None:

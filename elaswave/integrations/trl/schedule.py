@@ -65,16 +65,14 @@ class Schedule:
         )
 
 
-def divide_generation_batch(args: Any, workers: int) -> None:
-    """Adapt a config of TRL before it derives its sizes: they are those of all processes, and it sees only one."""
+def check_generation_batch(args: Any, workers: int) -> None:
+    """For a config of TRL, before it derives its sizes."""
     if not all(hasattr(args, name) for name in ("generation_batch_size", "steps_per_generation", "num_generations")):
         return
-    micro_batch = args.per_device_train_batch_size
-    if args.generation_batch_size and args.generation_batch_size % (micro_batch * workers) == 0:
-        args.generation_batch_size //= workers
     parts = args.steps_per_generation or args.gradient_accumulation_steps
+    completions = (args.generation_batch_size or 0) // workers or args.per_device_train_batch_size * parts
     remedy = "raise per_device_train_batch_size or gradient_accumulation_steps"
-    _check_groups(args.generation_batch_size or micro_batch * parts, args.num_generations, workers, remedy)
+    _check_groups(completions, args.num_generations, workers, remedy)
     if args.do_eval and args.eval_strategy != "no":
         group = getattr(args, "num_generations_eval", None) or args.num_generations
         _check_groups(args.per_device_eval_batch_size, group, workers, "raise per_device_eval_batch_size")

@@ -174,6 +174,12 @@ class Batches:
                 digest.update(_bytes_of(leaf))
         return digest.hexdigest()[:16]
 
+    def digest_at(self, position: BatchPosition) -> str:
+        """Of a batch; a mapping of a library, such as a tokenizer's result, counts by its values."""
+        leaves = tree_leaves(self.get(position))
+        parts = [part for leaf in leaves for part in (leaf.values() if isinstance(leaf, Mapping) else [leaf])]
+        return hashlib.sha256(b"".join(map(_bytes_of, tree_leaves(parts)))).hexdigest()[:16]
+
     def _own_first_order(self) -> Order:
         """That of the script's sampler, which checkpoints of all releases know the data by."""
         if self._reordered(0) is not None or (self._order is not None and self._order.epoch != 0):

@@ -25,7 +25,7 @@ def batches_of(loop: "Loop", step: "Step") -> Iterator[Any]:
         parameter.grad = None
     loop.buffers.begin()
     batch = copy.deepcopy(loop.batches.get((step.epoch, step.batches[0])))
-    with restoring(loop.generators.keys):
+    with restoring(loop.generators.keys), loop.opening(0):
         yield batch
     for parameter, gradient in gradients:
         parameter.grad = gradient

@@ -4,6 +4,7 @@ import math
 import sys
 from collections import abc
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from types import FrameType
@@ -44,6 +45,7 @@ from elaswave.script.loop.main_tasks import main_tasks
 from elaswave.script.loop.once import Once
 from elaswave.script.loop.optimizer_hooks import OptimizerHooks
 from elaswave.script.loop.position import Cursor, Position, position_for_script
+from elaswave.script.loop.probe import Probe
 from elaswave.script.loop.rechecks import Rechecks
 from elaswave.script.loop.refusals import LateRefusal
 from elaswave.script.loop.reports import Reports
@@ -94,6 +96,7 @@ class Loop:
         is_ending: the script has come to the end of its training.
         step_is_abandoned: a member was lost in this step, which will be offered again; nothing counts until then.
         is_computing: the script is in the loop over a step's batches.
+        open_batch: the number in its step of the batch that the script has got, if any.
     """
 
     # from the engine
@@ -127,6 +130,7 @@ class Loop:
         self.boundaries = Boundaries(self)
         self.comparison = StateComparison(self)
         self.rechecks = Rechecks(self)
+        self.probe = Probe()
         self.replayed = ReplayedSteps(self)
         self.inspector = Inspector(self)
         self.verification = Verification(self)
@@ -163,6 +167,7 @@ class Loop:
         self.is_ending = False
         self.step_is_abandoned = False
         self.is_computing = False
+        self.open_batch: int | None = None
         self._step_began_s = 0.0
         self._closed_step: Step | None = None
         self._is_last_by_break = False
@@ -365,9 +370,6 @@ class Loop:
             ends_with_data=request.steps is None,
             reordered=self._reordered_loader,
         )
-        if self.batches.stream and this_worker.knows_rank:
-            why = "is iterable, and the script has asked torch.distributed for its rank, so workers may have other data"
-            raise ConfigError("the dataset", type(loader.dataset).__name__, why)
         bookmark.attach(loader, partial(position_for_script, self))
         self.buffers = Buffers(self.kept.modules, self.kept.parameters(), self.kept.buffer_rules)
         self.unused_gradients.begin_loop()
@@ -467,6 +469,8 @@ class Loop:
         if self.workers.loop_index < self.index:
             self.workers.loop_index = self.index
             self.engine.share_newly_kept()
+        if self.is_founder and this_worker.knows_rank and position is None and not self.request.after:
+            self._compare_streams()
         if position is not None:
             self.move_to(
                 position["step"], steps_before=position["before"], seed=position.get("seed", self._cursor.seed)
@@ -481,6 +485,15 @@ class Loop:
         self.move_to(member.step + self.request.after)
         if member.step != last_trained:
             self.reports.loaded_step = member.step
+
+    def _compare_streams(self) -> None:
+        """Data with indices was compared when the workers joined."""
+        if self.batches.stream is None:
+            return
+        digest = self.batches.digest_at((self.request.first_epoch, 0))
+        if len({*self.workers.run_together(lambda: self.workers.gather("compares its first batch", digest))}) > 1:
+            why = "gives each worker other batches, as if it were split by rank; leave that to elaswave"
+            raise ConfigError("the dataset", type(self.script.loader.dataset).__name__, why)
 
     # -- the end -----------------------------------------------------------------------------------------------
 
@@ -560,8 +573,9 @@ class Loop:
     @property
     def is_between_batches(self) -> bool:
         """Whether this worker is in its training, but outside the loop over a step's batches, as all soon are."""
+        is_in_batch = self.is_computing or self.script.will_put_back
         is_along = self.replay.is_following or not self.is_catching_up
-        return self.index >= 0 and is_along and not (self.member.has_finished or self.is_computing)
+        return self.index >= 0 and is_along and not (self.member.has_finished or is_in_batch)
 
     @property
     def is_main(self) -> bool:
@@ -610,6 +624,16 @@ class Loop:
         """Whether to compute the next batch twice, to compare the gradients; fast kernels of a device may differ."""
         repeats = self.member.is_exact or self.member.device == CPU
         return repeats and not self.gradients.is_proven and len(self.workers.ids) > 1
+
+    @contextmanager
+    def opening(self, number: int) -> Iterator[None]:
+        """The script has this batch of the step."""
+        self.open_batch = number
+        self.probe.has_called = False
+        try:
+            yield
+        finally:
+            self.open_batch = None
 
     def seed_generators(self, *position: int) -> None:
         seed_all(self._cursor.seed, *position, script_generators=self._attribute_generators)

@@ -333,6 +333,10 @@ class MainTasks:
     def _last_meeting(self, stay: Stay) -> bytes:
         return SECTION.pack(stay.training_index, self._meetings[stay.training_index])
 
+    @property
+    def is_alone(self) -> bool:
+        return self._is_alone
+
     @contextmanager
     def working_alone(self) -> Iterator[None]:
         """In this context a worker acts without the others: it counts no barriers, and waits for nobody."""

@@ -183,4 +183,4 @@ class NoCommunication(TorchDispatchMode):
 
 
 def has_process_group() -> bool:
-    return torch.distributed.is_available() and torch.distributed.is_initialized()
+    return torch.distributed.is_available() and torch.distributed.distributed_c10d.is_initialized()

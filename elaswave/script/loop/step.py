@@ -2,7 +2,7 @@
 
 import copy
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -17,6 +17,7 @@ from elaswave.run.events import StepPart
 from elaswave.script.data.epochs import BatchPosition
 from elaswave.script.data.seeds import AFTER_BATCHES
 from elaswave.script.loop.buffers import FirstBatch
+from elaswave.script.loop.probe import outcome_of
 from elaswave.script.loop.shared_batches import (
     NoCommunication,
     SharedBatches,
@@ -74,6 +75,9 @@ class Step(SharedBatches):
         self._has_handed_out = False
         self._proved_batch = 0
         self._once_samples = dict[str, Any]()
+        self._count_of: Callable[[Any], Any] | None = None
+        self._counts = dict[int, Any]()
+        self._loaded = dict[int, Any]()
 
     @property
     def _next_batch(self) -> BatchPosition:
@@ -108,6 +112,14 @@ class Step(SharedBatches):
         """
         return self._loop.once.for_script(work, next(self._loop.script.frames(), None))
 
+    def _count_first(self, count_of: Callable[[Any], Any]) -> Mapping[int, Any]:
+        """Let all workers know a JSON value of each batch, such as its tokens, before they compute any.
+
+        Returns the values by number in the step, which are filled in then; not in a replay.
+        """
+        self._count_of = count_of
+        return self._counts
+
     def _journal_entry(self) -> list[int]:
         return [self.number, self.epoch, self.batches.start, self.batches.stop, self.ends_epoch, self._loop.member.size]
 
@@ -127,7 +139,7 @@ class Step(SharedBatches):
             return
         loop.replay.pause()
         if loop.step_is_abandoned:
-            yield self._any_batch()
+            yield from self._any_batch()
             return
         sums = self._begin_pass()
         forms_before = forms_in(caller)
@@ -138,7 +150,7 @@ class Step(SharedBatches):
             loop.is_computing = False
         if loop.step_is_abandoned:
             if not self._has_handed_out:
-                yield self._any_batch()
+                yield from self._any_batch()
             loop.engine.after_batches(is_abandoned=True)
             return
         loop.assignment.end()
@@ -151,15 +163,18 @@ class Step(SharedBatches):
         loop.member.reach(StepPart.SNAPSHOT)  # next the script's code runs, which may evaluate for minutes
         loop.replay.resume()
 
-    def _any_batch(self) -> Any:
+    def _any_batch(self) -> Iterator[Any]:
         """For a step that will be offered again: the script may use variables that it sets in the loop over batches."""
-        return self._loop.batches.get((self.epoch, self.batches[0]))
+        batch = self._loop.batches.get((self.epoch, self.batches[0]))
+        with self._loop.opening(0):
+            yield batch
 
     def _begin_pass(self) -> Sums:
         loop = self._loop
         if not self.passes:
             loop.unused_gradients.check()
             loop.kept.discard_gradients()
+            loop.probe.begin_step(self.number)
         if self.number.bit_count() == 1:  # what is carried from batch to batch may show only later, or in a later pass
             loop.gradients.is_proven = False
         sums = loop.gradients.open()
@@ -180,6 +195,7 @@ class Step(SharedBatches):
         while True:
             try:
                 self._loop.engine.before_batches()
+                self._exchange_counts()
                 yield from self._compute_batches_of_others()
                 yield from self._compute_own_batches(sums)
                 if self._finish_batches(sums):
@@ -198,6 +214,19 @@ class Step(SharedBatches):
         self._loop.rechecks.begin_anew(self.number, len(self.batches))
 
     # -- computing ---------------------------------------------------------------------------------------------
+
+    def _exchange_counts(self) -> None:
+        """After a failure, each batch was either counted by a survivor, or is now among those of one."""
+        if self._count_of is None:
+            return
+        loop = self._loop
+        own_numbers = loop.assignment.missing()
+        for number in [*(pending[0] for pending in loop.rechecks.pending), *own_numbers]:  # in the order of loading
+            self._loaded[number] = self._load(number)
+        self._counts |= {number: self._count_of(self._loaded[number]) for number in own_numbers}
+        own_counts = [[number, self._counts[number]] for number in {*own_numbers, *loop.assignment.done}]
+        for counts in loop.workers.gather(f"begins the batches of step {self.number}", own_counts):
+            self._counts.update(counts)
 
     def _compute_own_batches(self, sums: Sums) -> Iterator[Any]:
         loop = self._loop
@@ -262,6 +291,8 @@ class Step(SharedBatches):
         if loop.weight_digests.are_known:
             member.recorder.flush_deferred()
         member.mesh.poll()
+        if number in self._loaded:
+            return self._loaded.pop(number)
         member.keep_pace()
         member.liveness.note_loading(self.number - 1)
         batch = loop.batches.get((self.epoch, self.batches[number]))
@@ -290,6 +321,7 @@ class Step(SharedBatches):
             loop.member.part(StepPart.FORWARD, micro_batch=number),
             loop.generators.seeded(loop.cursor.seed, self.number, self.passes, number),
             loop.once.computing(self.number, self.passes, number, batch),
+            loop.opening(number),
             watcher or nullcontext(),
         ):
             yield batch
@@ -363,6 +395,7 @@ class Step(SharedBatches):
             "rechecks": loop.rechecks.report(),
             "collects": bool(self._own_collected),
             "once": loop.once.report(),
+            "probe": loop.probe.report(),
             "side": [side_report.make() for side_report in side_reports],
         }
         loop.member.reach(StepPart.REDUCE)
@@ -385,6 +418,12 @@ class Step(SharedBatches):
             self._begin_anew(sums)
             return True
         if self._is_overruled(sums, loop.rechecks.review_proofs([report["failed_proof"] for report in reports])):
+            return True
+        if loop.probe.is_needed(probes := [report["probe"] for report in reports]):
+            outcome = outcome_of(merge_results([*reports], len(self.batches)), largest)
+            if loop.workers.agree():
+                loop.probe.review(probes, outcome, is_exact=loop.member.is_exact)
+                self._begin_anew(sums)
             return True
         if self._is_overruled(sums, loop.rechecks.review_batches([report["rechecks"] for report in reports])):
             return True

@@ -42,6 +42,7 @@ class ReplayKind(StrEnum):
     END = "end"  # of a loop that was not left by `break`
     EVALUATION = "evaluation"
     RESULT = "result"  # of `job.on_main`
+    COLLECTIVE = "collective"  # of a framework's script, outside of batches
     ONCE = "once"  # samples of what `step.once` has returned in the pass before
 
 
@@ -55,6 +56,7 @@ ACTIVITIES = {
     ReplayKind.END: "ends the loop",
     ReplayKind.EVALUATION: "evaluates",
     ReplayKind.RESULT: "calls job.on_main",
+    ReplayKind.COLLECTIVE: "calls a collective",
 }
 
 
@@ -303,7 +305,7 @@ class Replay:
             if self.journal.position > self._lenient_until:
                 of_others = ACTIVITIES[ReplayKind(event.kind)]
                 raise Differs(f"{self._describe_activity(kind)}, where the script of the others {of_others}. {REMEDY}")
-            if kind in (ReplayKind.PASS, ReplayKind.EVALUATION, ReplayKind.RESULT):
+            if kind in (ReplayKind.PASS, ReplayKind.EVALUATION, ReplayKind.RESULT, ReplayKind.COLLECTIVE):
                 return False
             self._events.popleft()
         return event is not None

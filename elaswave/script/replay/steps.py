@@ -211,11 +211,13 @@ class ReplayedSteps:
         try:
             for number in range(0, len(step.batches), loop.script.visible_every or len(step.batches)):
                 loop.assignment.current = number
+                loop.open_batch = number
                 loop.once.begin_stand_in()
                 with rng.restoring(loop.generators.keys):
                     yield tree_map(_shallow_copy, self._batch)
         finally:
             loop.is_computing = False
+            loop.open_batch = None
 
     def before_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
         """Let an optimizer step once, so that it has a state that scripts may look at; later it finds no gradients."""

@@ -1,0 +1,217 @@
+"""How the workers exchange the values of a collective outside of batches: before, in and after a training.
+
+Each function returns the values of the workers that are there, by rank; None if this process only follows the others,
+and can't know what they got. Nothing is pickled.
+"""
+
+import itertools
+import os
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from elaswave.base.clock import Deadline
+from elaswave.base.files import write_file
+from elaswave.core.joining import wait_for_local_rank
+from elaswave.core.stay import Stay
+from elaswave.errors import ConfigError, DeadlineExceeded, PeerLost
+from elaswave.job import Job
+from elaswave.launch import arrival
+from elaswave.launch.arrival import hidden_variables
+from elaswave.launch.launch_settings import elasticity_of
+from elaswave.launch.node_client import given_local_rank, rank_variables
+from elaswave.links.link import INLINE_BYTES_MAX
+from elaswave.links.mesh import POLL_MAX_S
+from elaswave.run.run_folder import EVENTS_FOLDER, has_begun
+from elaswave.script.loop.loop import Loop
+from elaswave.script.loop.main_tasks import SECTION, main_tasks
+from elaswave.script.replay.replay import ReplayKind
+from elaswave.state import states
+
+Values = dict[int, Any]
+
+FOLDER = "collectives"  # in the run folder
+FILES_MAX = 1000  # collectives outside of trainings whose values stay there, for workers that come later
+FILE_BYTES_MAX = 16 << 20
+NOTE_TAGS = (0x5A0C, 0x5A0D)  # in turn, as a note replaces the one before, and a worker may be one call ahead
+PIECE_BYTES = INLINE_BYTES_MAX - SECTION.size
+TEXT_MAX = 256 << 20
+
+
+def launched_rank() -> int:
+    """A spare has that of another worker until it replaces one."""
+    return int(rank_variables(int(given_local_rank() or 0), hidden_variables).get("RANK", "0"))
+
+
+def wait_for_rank(job: Job | None, until: Callable[[], bool] = lambda: False) -> None:
+    """Block a spare until it replaces a worker."""
+    if job is None:
+        wait_for_local_rank(until)
+    else:
+        job.member.client.wait_for_local_rank(until)
+
+
+def shares_folder_with_main(folder: Path) -> bool:
+    return hidden_variables.get("GROUP_RANK", "0") == "0" or len([*folder.glob(f"{EVENTS_FOLDER}/node-*")]) > 1
+
+
+def _check_storable(call: str, value: Any) -> None:
+    if not states.is_storable(value):
+        why = f"can't send a {type(value).__name__}; use tensors, arrays, numbers, strings, and lists and dicts of them"
+        raise ConfigError("a collective", call, why)
+
+
+def _text_of(call: str, value: Any, bytes_max: int) -> str:
+    _check_storable(call, value)
+    if (text := states.as_text(value, bytes_max)) is None:
+        raise ConfigError("a collective", call, f"outside of a training, a worker sends at most {bytes_max >> 20} MB")
+    return text
+
+
+def _device() -> torch.device:
+    return torch.accelerator.current_accelerator(check_available=True) or torch.device("cpu")
+
+
+def in_training(loop: Loop, call: str, rank: int, value: Any) -> Values | None:
+    """Survivors repeat it if a worker fails meanwhile. A replay takes the values from the journal."""
+    replay = loop.replay
+    workers = loop.workers
+    loop.close_left_step()
+    if replay.is_following:
+        recorded = replay.decode(replay.take(ReplayKind.COLLECTIVE))
+        replay.resume()
+        return recorded and dict(recorded)
+    if loop.is_catching_up:
+        return None
+    _check_storable(call, value)
+
+    def attempt() -> list[Any]:
+        workers.gather(f"calls {call.partition(' ')[0]}", None)
+        return states.all_gather(workers.group, [rank, value], loop.member.device)
+
+    try:
+        with replay.unrecorded():
+            pairs = workers.run_together(attempt)
+    except PeerLost:  # the step will be offered again
+        return None
+    replay.record(ReplayKind.COLLECTIVE, lambda: replay.encode(pairs))
+    return dict(pairs)
+
+
+class BeforeTraining:
+    """Workers have no links yet. Each leaves a file in the run folder, which restarted workers and spares find, too."""
+
+    def __init__(self) -> None:
+        self._numbers = itertools.count(1)
+        self._num_exchanges = 0
+
+    def exchange(self, call: str, value: Any, job: Job | None, *, source: int | None) -> Values | None:
+        """`source`: the only rank whose value is needed, if there is one."""
+        folder = arrival.first_folder()
+        self._num_exchanges += 1
+        if folder is None:
+            return None
+        if self._num_exchanges > FILES_MAX:
+            raise ConfigError("a collective", call, f"more than {FILES_MAX} of them come before the first training")
+        if not (arrival.has_one_node() or (source == 0 and shares_folder_with_main(folder))):
+            raise ConfigError("a collective", call, "comes before the training, where several nodes have no links yet")
+        ranks = self._ranks_of_node() if source is None else [source]
+        files = self._meet(folder, call, _text_of(call, value, FILE_BYTES_MAX), ranks, job)
+        return {rank: states.from_text(path.read_text(), _device()) for rank, path in files.items()} or None
+
+    def barrier(self, job: Job | None) -> None:
+        """For the workers of this node, and for the main one if its files are seen here."""
+        if (folder := arrival.first_folder()) is not None:
+            ranks = {*self._ranks_of_node(), *([0] if shares_folder_with_main(folder) else [])}
+            self._meet(folder, "a barrier", "", ranks, job)
+
+    def _ranks_of_node(self) -> range:
+        first = int(hidden_variables.get("RANK", "0")) - int(hidden_variables.get("LOCAL_RANK", "0"))
+        return range(first, first + int(hidden_variables.get("LOCAL_WORLD_SIZE", "1")))
+
+    def _meet(self, run: Path, call: str, text: str, ranks: Collection[int], job: Job | None) -> Mapping[int, Path]:
+        folder = run / FOLDER / str(next(self._numbers))
+        paths = {rank: folder / str(rank) for rank in ranks}
+
+        def is_over() -> bool:
+            return all(path.exists() for path in paths.values()) or has_begun(run)
+
+        if arrival.is_spare() and not is_over():  # it may yet have to come for a failed worker
+            wait_for_rank(job, until=is_over)
+        own_path = folder / str(launched_rank())
+        if not (has_begun(run) or own_path.exists() or (arrival.is_spare() and is_over())):
+            folder.mkdir(parents=True, exist_ok=True)
+            write_file(own_path, text)
+        deadline = Deadline(elasticity_of({}, os.environ).start_timeout_s)
+        while not is_over():
+            if deadline.passed():
+                why = "every worker must call it; if one needs longer, raise elasticity.start_timeout_s"
+                raise DeadlineExceeded(f"{call} before the training has waited {deadline.timeout_s:g} s: {why}")
+            time.sleep(arrival.POLL_S)
+        return {rank: path for rank, path in paths.items() if path.exists()}
+
+
+class AfterTraining:
+    """Among those that have ended it, and have not failed since. The main one leaves the values for later workers."""
+
+    def __init__(self) -> None:
+        self._counts = Counter[int]()  # by the training that follows
+        self._rounds = Counter[int]()
+
+    def exchange(self, stay: Stay, call: str, rank: int, value: Any) -> Values | None:
+        self._counts[stay.training_index] += 1
+        number = self._counts[stay.training_index]
+        folder = arrival.first_folder()
+        path = folder and folder / FOLDER / f"after-{stay.training_index}-{number}"
+        if not stay.has_state:
+            return dict(states.from_text(path.read_text(), _device())) if path and path.exists() else None
+        texts = self._texts(stay, call, _text_of(call, [rank, value], TEXT_MAX))
+        pairs = [states.from_text(text, _device()) for text in texts]
+        if path and rank == 0 and number <= FILES_MAX and (text := states.as_text(pairs, FILE_BYTES_MAX // 16)):
+            with suppress(OSError):
+                path.parent.mkdir(exist_ok=True)
+                write_file(path, text)
+        return dict(pairs)
+
+    def _texts(self, stay: Stay, call: str, own_text: str) -> list[str]:
+        """A note is small, so texts travel piece by piece; an empty one ends each."""
+        main_tasks.meet_after_training(stay)  # this releases those that wait for the main worker
+        data = own_text.encode()
+        pieces = {worker_id: list[bytes]() for worker_id in stay.successors if worker_id != stay.client.worker_id}
+        for start in range(0, TEXT_MAX + 2 * PIECE_BYTES, PIECE_BYTES):
+            notes = self._round(stay, call, pieces, data[start : start + PIECE_BYTES])
+            pieces = {worker_id: pieces[worker_id] for worker_id in notes}
+            for worker_id, note in notes.items():
+                pieces[worker_id].append(note)
+            if start >= len(data) and not any(notes.values()):
+                break
+        return [own_text, *(b"".join(of_worker).decode() for of_worker in pieces.values())]
+
+    def _round(self, stay: Stay, call: str, others: Collection[str], piece: bytes) -> dict[str, bytes]:
+        self._rounds[stay.training_index] += 1
+        number = self._rounds[stay.training_index]
+        mesh = stay.mesh
+        tag = NOTE_TAGS[number % len(NOTE_TAGS)]
+        prefix = SECTION.pack(stay.training_index, number)
+        for worker_id in others:
+            mesh.send_note(worker_id, tag, prefix + piece)
+        deadline = Deadline(mesh.timeout_s)
+        while True:
+            notes = mesh.notes_with(tag)
+            arrived = [worker_id for worker_id in others if notes.get(worker_id, b"").startswith(prefix)]
+            if stay.client.is_leaving or {*arrived} >= {*filter(stay.client.newest_view.member, others)}:
+                return {worker_id: notes[worker_id].removeprefix(prefix) for worker_id in arrived}
+            if deadline.passed():
+                raise DeadlineExceeded(f"{call} has waited {deadline.timeout_s:g} s: every worker must call it")
+            with suppress(PeerLost):
+                mesh.poll(POLL_MAX_S)
+
+
+def are_equal(values: Collection[Any]) -> bool:
+    return len({states.as_text(value, sys.maxsize) for value in values}) == 1

@@ -1,0 +1,371 @@
+"""The one source of world size, rank and collectives, for scripts whose elastic framework has no process group.
+
+The size is that of the job's start. The rest depends on where the script is:
+
+- In a batch, the rank is the one that would have computed it. A collective can't reach the others: see `Probe`.
+- In an evaluation a worker has all batches, so it is the only process.
+- Elsewhere the main worker is rank 0, and collectives are served by the workers that are there.
+"""
+
+import copy
+import os
+import sys
+import threading
+from collections.abc import Callable, Generator, Iterable, Iterator
+from contextlib import contextmanager
+from enum import Enum, auto
+from types import FrameType
+from typing import Any
+
+import torch
+from torch.utils._pytree import tree_map
+
+from elaswave.base.log import log
+from elaswave.base.topology import View
+from elaswave.core.stay import Stay, current_stay
+from elaswave.errors import ConfigError
+from elaswave.integrations import exchange
+from elaswave.integrations.role import Role
+from elaswave.job import loop_of
+from elaswave.launch import arrival, successor
+from elaswave.launch.arrival import hidden_variables
+from elaswave.launch.exit_report import is_worker
+from elaswave.script.data.streams import NO_BATCH
+from elaswave.script.loop.loop import Loop
+from elaswave.script.loop.main_tasks import main_tasks
+
+RELAYS = ("elaswave", "accelerate", "lightning", "lightning_utilities", "torch")  # pass a script's collective on
+REDUCTIONS: dict[str, Callable[[torch.Tensor], torch.Tensor]] = {
+    "sum": lambda stacked: stacked.sum(0, dtype=stacked.dtype),
+    "mean": lambda stacked: stacked.sum(0) / len(stacked),
+    "max": lambda stacked: stacked.amax(0),
+    "min": lambda stacked: stacked.amin(0),
+}
+IN_BATCH = (
+    "{call} doesn't change the gradients, so the job stays elastic. In a batch it returns the worker's own value for "
+    "every rank"
+)
+HAS_ALL = "{call} follows an evaluation of which every worker has seen all batches, so it returns this worker's value"
+FILLED = "{call} lacks {ranks}, and repeats the values of other ranks in place"
+INCOMPLETE = "lacks {ranks}, and the script may have divided its work by rank; run that part again with all workers"
+
+
+class Place(Enum):
+    ALONE = auto()
+    BATCH = auto()
+    OUTSIDE = auto()
+
+
+class World:
+    """Attributes:
+    resumed_size: that of the run which a training continues, if its checkpoint names one.
+    """
+
+    def __init__(self, role: Role) -> None:
+        self._role = role
+        self.resumed_size = 0
+        self._before = exchange.BeforeTraining()
+        self._after = exchange.AfterTraining()
+        self._pid = os.getpid()
+        self._thread = threading.local()
+        self._evaluations = set[object]()  # a mark for each that is under way
+        self._has_gathered = False  # in the last of them
+        self._has_all_batches = False  # the script's variables have all of the last one, and nothing has gathered them
+        self._knows_rank = False  # the script has asked for it since the last batch or collective
+        self._told = set[str]()
+
+    # -- where the script is -----------------------------------------------------------------------------------
+
+    @contextmanager
+    def alone(self) -> Iterator[None]:
+        """For code of a framework that would otherwise divide work which the job divides itself."""
+        before = getattr(self._thread, "is_alone", False)
+        self._thread.is_alone = True
+        try:
+            yield
+        finally:
+            self._thread.is_alone = before
+
+    @contextmanager
+    def evaluating(self) -> Iterator[None]:
+        """The script has data that the ranks would have divided. It may reduce its results later."""
+        mark = object()
+        self._evaluations.add(mark)
+        self._has_gathered = False
+        try:
+            yield
+        finally:
+            if mark in self._evaluations:
+                self._evaluations.remove(mark)
+                self._has_all_batches = not self._has_gathered
+
+    def evaluate(self, batches: Iterable[Any]) -> Generator[Any, None, None]:
+        """Each in the context of `evaluating`: a script may keep its iterator, and train before the next."""
+        has_gathered = False
+        with self.alone():
+            iterator = iter(batches)
+        while True:
+            with self.alone():
+                batch = next(iterator, NO_BATCH)
+            if batch is NO_BATCH:
+                return
+            with self.evaluating():
+                self._has_gathered = has_gathered
+                yield batch
+                has_gathered = self._has_gathered
+
+    def begin_batch(self) -> None:
+        """Of a training. An iterator over an evaluation's batches may have been left open."""
+        self._evaluations.clear()
+        self._has_all_batches = False
+        self._knows_rank = False
+
+    @property
+    def _loop(self) -> Loop | None:
+        job = self._role.job
+        return loop_of(job) if job is not None and job._has_begun else None
+
+    @property
+    def _stay(self) -> Stay | None:
+        """After a training, also if the script has joined the next one."""
+        job = self._role.job
+        return current_stay() if job is None else job.member.stay
+
+    @property
+    def is_in_child(self) -> bool:
+        """Such as the process of a loader."""
+        return not is_worker() if hidden_variables else os.getpid() != self._pid
+
+    @property
+    def place(self) -> Place:
+        if getattr(self._thread, "is_alone", False) or self.is_in_child or self._job_size == 1:
+            return Place.ALONE
+        loop = self._loop
+        if self._evaluations or (loop is not None and loop.is_computing and loop.open_batch is None):
+            return Place.ALONE  # the latter loads a batch, which must be the same on every worker
+        is_in_batch = loop is not None and (loop.open_batch is not None or loop.script.will_put_back)
+        return Place.BATCH if is_in_batch else Place.OUTSIDE
+
+    @property
+    def has_other_ranks(self) -> bool:
+        """Whether they have values that this worker lacks."""
+        return self.place is not Place.ALONE and not self._has_all_batches
+
+    # -- size and rank -----------------------------------------------------------------------------------------
+
+    @property
+    def _job_size(self) -> int:
+        return self.resumed_size or arrival.initial_workers()
+
+    @property
+    def size(self) -> int:
+        return 1 if self.place is Place.ALONE else self._job_size
+
+    def claim_rank(self) -> int:
+        """Scripts save on rank 0. So if one asks, that is the main worker, and its successor if it fails."""
+        if self.place is not Place.OUTSIDE or not successor.is_script_asking():
+            return self.rank
+        self._knows_rank = True
+        self._has_all_batches = False
+        if arrival.is_spare() and self._loop is None and self._stay is None:  # the script may store its rank
+            exchange.wait_for_rank(self._role.job)
+        return self._own_rank(is_main=self._role.claim_main_task())
+
+    @property
+    def rank(self) -> int:
+        """As far as this worker knows."""
+        place = self.place
+        if place is Place.OUTSIDE:
+            return self._own_rank(is_main=self._role.is_main())
+        loop = self._loop
+        return 0 if place is Place.ALONE or loop is None else (loop.open_batch or 0) % self.size
+
+    def _membership(self) -> tuple[View, str, str] | None:
+        """The view, this worker's id and the main one's; None before this worker has trained."""
+        if (loop := self._loop) is not None and loop.member.view is not None:
+            return loop.member.view, loop.workers.own_id, loop.main_id
+        if (stay := self._stay) is not None and stay.has_state:
+            view = stay.client.newest_view
+            return view, stay.client.worker_id, next(filter(view.member, stay.successors), "")
+        return None
+
+    def _own_rank(self, *, is_main: bool) -> int:
+        """A replacement of rank 0 swaps with the main worker."""
+        if is_main:
+            return 0
+        if (membership := self._membership()) is None:
+            return exchange.launched_rank() or 1
+        view, own_id, main_id = membership
+        return view.rank_of(own_id) or view.rank_of(main_id) or 1
+
+    @property
+    def node_size(self) -> int:
+        return self.size if arrival.has_one_node() else min(self.size, int(hidden_variables["LOCAL_WORLD_SIZE"]))
+
+    def claim_local_rank(self) -> int:
+        """Each node has a worker with 0: the main one, or else its first."""
+        if self.place is not Place.OUTSIDE:
+            return self.rank % self.node_size
+        is_main = self._role.claim_main_task() if successor.is_script_asking() else self._role.is_main()
+        return 0 if is_main or self.leads_other_node else self._own_rank(is_main=False) % self.node_size or 1
+
+    @property
+    def leads_other_node(self) -> bool:
+        """Whether this is the first worker of a node that doesn't have the main one."""
+        if arrival.has_one_node() or self._role.is_in_extra_batch:
+            return False
+        if (membership := self._membership()) is None:
+            is_first = hidden_variables.get("LOCAL_RANK") == "0" and not arrival.is_spare()
+            return is_first and hidden_variables.get("GROUP_RANK", "0") != "0"
+        view, own_id, main_id = membership
+        node_id = (own := view.member(own_id)) and own.node_id
+        worker_ids = [member.worker_id for member in view.members if member.node_id == node_id]
+        return worker_ids[:1] == [own_id] and main_id not in worker_ids
+
+    def claim_local_task(self) -> bool:
+        """Whether this worker is to do what follows for its node."""
+        return self._role.claim_main_task() or self.leads_other_node
+
+    def ranks_present(self, name: str) -> list[int]:
+        """A collective."""
+        return sorted(self._exchange(name, self.rank, None, None) or range(self.size))
+
+    # -- collectives -------------------------------------------------------------------------------------------
+
+    def gather(self, name: str, value: Any) -> list[Any]:
+        """The values of all ranks; only this worker's if it has all the data."""
+        return self._collect(name, value, source=None)
+
+    def reduce(self, name: str, tensor: torch.Tensor, reduction: str) -> torch.Tensor:
+        if reduction not in REDUCTIONS:
+            raise ConfigError("a collective", f"{name} by {reduction}", f"use one of {', '.join(REDUCTIONS)}")
+        parts = self.gather(name, tensor)
+        return REDUCTIONS[reduction](torch.stack([part.to(tensor.device) for part in parts]))
+
+    def broadcast(self, name: str, value: Any, source: int) -> Any:
+        values = self._collect(name, value, source=source)
+        return values[source % len(values)]
+
+    def barrier(self) -> None:
+        """In a training, workers may have different numbers of batches, so they wait only for the main one."""
+        loop = self._loop
+        if loop is None:
+            if (stay := self._stay) is None:
+                self.pass_barrier()
+            elif stay.has_state:
+                main_tasks.meet_after_training(stay)
+        elif loop.is_computing or (loop.is_in_step and loop.script.visible_every):
+            self._role.claim_main_task()
+            self._role.pass_barrier()
+        else:
+            loop.files.on_main(_barrier)
+
+    def pass_barrier(self) -> None:
+        """A framework's. Once a training has begun, workers have waited already where they asked for the main one."""
+        self._role.pass_barrier()
+        is_before = self._loop is None and self._stay is None
+        if is_before and hidden_variables and self.place is Place.OUTSIDE and not main_tasks.is_alone:
+            self._before.barrier(self._role.job)
+
+    @property
+    def has_gathered(self) -> bool:
+        """In the present evaluation. A script must do that on every worker, so all take part in it."""
+        return self._has_gathered
+
+    def _collect(self, name: str, value: Any, *, source: int | None) -> list[Any]:
+        place = self.place
+        if place is Place.ALONE:
+            self._has_gathered |= not getattr(self._thread, "is_alone", False)
+            return [value]
+        caller = _caller()
+        call = name if caller is None else f"{name} at {os.path.basename(caller.f_code.co_filename)}:{caller.f_lineno}"
+        if place is Place.BATCH:
+            return self._in_batch(call, value, is_of_script=caller is None or not is_framework(caller))
+        rank = self.rank
+        values = self._exchange(call, rank, value if source in (None, rank) else None, source) or {}
+        if source is not None and (source in values or not values):
+            return [value if source == rank else values.get(source, value)]
+        if self._has_all_batches and source is None and (not values or exchange.are_equal(values.values())):
+            self._tell(HAS_ALL.format(call=call))
+            return [value]
+        return self._for_all_ranks(call, values or {rank: value})
+
+    def _in_batch(self, call: str, value: Any, *, is_of_script: bool) -> list[Any]:
+        loop = self._loop
+        assert loop is not None
+        is_altered = loop.is_computing and not loop.is_catching_up and loop.probe.alters(call)
+        if is_of_script and loop.probe.is_harmless(call):
+            self._tell(IN_BATCH.format(call=call))
+        other = tree_map(_altered if is_altered else _detached, value)
+        own_rank = self.rank
+        return [value if rank == own_rank else other for rank in range(self.size)]
+
+    def _exchange(self, call: str, rank: int, value: Any, source: int | None) -> exchange.Values | None:
+        if main_tasks.is_alone or threading.current_thread() is not threading.main_thread():
+            raise ConfigError("a collective", call, "comes where one worker acts alone; call it in the main thread")
+        if (loop := self._loop) is not None:
+            return exchange.in_training(loop, call, rank, value)
+        if not hidden_variables:
+            return {rank: value}
+        if (stay := self._stay) is not None:
+            return self._after.exchange(stay, call, rank, value)
+        return self._before.exchange(call, value, self._role.job, source=source)
+
+    def _for_all_ranks(self, call: str, values: exchange.Values) -> list[Any]:
+        """Workers that hold the same value stand in for a missing one. A training goes on even if they don't."""
+        ranks = range(self.size)
+        present = [values[rank] for rank in sorted(values)]
+        knew_rank = self._knows_rank
+        self._knows_rank = False
+        missing = [str(rank) for rank in ranks if rank not in values]
+        loop = self._loop
+        is_following = self._membership() is None and arrival.is_late() if loop is None else loop.is_catching_up
+        if missing and not is_following and not (len(present) > 1 and exchange.are_equal(present)):
+            lacking = f"rank {', '.join(missing)}"
+            if knew_rank and loop is None:
+                raise ConfigError("a collective", call, INCOMPLETE.format(ranks=lacking))
+            self._tell(FILLED.format(call=call, ranks=lacking))
+        return [values[rank] if rank in values else copy.deepcopy(_stand_in(present, rank)) for rank in ranks]
+
+    def _tell(self, text: str) -> None:
+        if text not in self._told and self._role.is_main():
+            self._told.add(text)
+            log.warning(text)
+
+
+def is_framework(frame: FrameType) -> bool:
+    return _package_of(frame) in (*successor.FRAMEWORKS, "torch")
+
+
+def _package_of(frame: FrameType) -> str:
+    return frame.f_globals.get("__name__", "").partition(".")[0]
+
+
+def _caller() -> FrameType | None:
+    """Where a collective was called; None if no frame may be read."""
+    frame: FrameType | None = None if successor.setup.is_explicit else sys._getframe(1)
+    while frame is not None and _package_of(frame) in RELAYS:
+        frame = frame.f_back
+    return frame
+
+
+def _stand_in(present: list[Any], rank: int) -> Any:
+    return tree_map(_detached, present[rank % len(present)])
+
+
+def _detached(leaf: Any) -> Any:
+    return leaf.detach() if isinstance(leaf, torch.Tensor) else leaf
+
+
+def _altered(leaf: Any) -> Any:
+    """Another value that is still valid: an integer may be a label or a size."""
+    if isinstance(leaf, torch.Tensor):
+        leaf = leaf.detach()
+        return leaf.abs() * 2 + 1 if leaf.is_floating_point() else (leaf == 0).to(leaf.dtype)
+    if isinstance(leaf, float):
+        return abs(leaf) * 2 + 1
+    return type(leaf)(leaf == 0) if type(leaf) in (int, bool) else leaf
+
+
+def _barrier() -> None:
+    """Its name tells the user where a worker waits."""
