@@ -20,7 +20,11 @@ ACCELERATE_WORLD = Patch(
         "accelerate.state:PartialState._prepare_backend",
         "accelerate.state:PartialState.use_distributed",
         "accelerate.state:PartialState.split_between_processes",
-        *(f"accelerate.utils.operations:{name}" for name in OPERATIONS),
+        "accelerate.utils.operations:gather",
+        "accelerate.utils.operations:gather_object",
+        "accelerate.utils.operations:reduce",
+        "accelerate.utils.operations:broadcast",
+        "accelerate.utils.operations:broadcast_object_list",
     ),
     reason=(
         "Accelerate makes no process group here, so it would report one process, and gather from one. The state's "

@@ -149,8 +149,7 @@ class BatchwiseTraining:
         resumes_within_epoch = saved is not None and skipped > 0
         epoch = self._epochs_begun - 1 if resumes_within_epoch else self._epochs_begun
         start = {"loop": epoch, "before": job.step, "step": job.step, "place": (epoch, skipped * workers)}
-        if saved is None or not saved["step"] or corrections.KEY in saved:
-            start[corrections.KEY] = 0
+        start |= {key: value for key, value in corrections.marks(0).items() if _has_mark(saved, key)}
         if saved is not None:
             start |= {"before": saved["step"], "step": saved["step"], "seed": saved.get("seed", self._fallback_seed)}
             if resumes_within_epoch and "place" in saved:
@@ -162,7 +161,9 @@ class BatchwiseTraining:
         self._epochs_begun = epoch + 1
         loop.script.visible_every = workers
         limit = self._epoch_limit(loader, workers)
-        loop.corrections = corrections.Corrections(changes=self._changes_for(loader, limit))
+        loop.corrections = corrections.Corrections(
+            changes=self._changes_for(loader, limit), world_changes=data_parallel.world_changes(workers)
+        )
         steps = job.steps(loader, batches_per_step=self.accumulate * workers, epochs=1, epoch=epoch, limit=limit)
         self._is_training = True
         try:
@@ -324,6 +325,11 @@ class BatchwiseTraining:
         loop = loop_for_kept_models(self.job)
         loop.gradients.resume(state["exponents"])
         loop.trackers.resume(state.get("trackers", {}), logs=role.is_main())
+
+
+def _has_mark(saved: dict[str, Any] | None, key: str) -> bool:
+    """A run without steps has followed no older rules."""
+    return saved is None or not saved["step"] or key in saved
 
 
 def write_position(folder: Path, state: dict[str, Any]) -> None:

@@ -17,6 +17,12 @@ DROPS_ROUND = "drop_last drops the samples that don't fill a batch on every work
 SHORT_STEP = "the gradient of an epoch's shorter last step is divided by the full number of accumulated batches"
 
 
+def world_changes(workers: int) -> list[str]:
+    """For a run from a release that showed scripts a single process."""
+    change = f"the script sees a world size of {workers} and the values of all ranks, so what it derives may change"
+    return [change] if workers > 1 else []
+
+
 def refuse_split_by_node(loader: Any) -> None:
     if getattr(getattr(loader.dataset, "_distributed", None), "world_size", 1) > 1:
         why = "gives each process other samples; leave it out, as elaswave shares out the batches"

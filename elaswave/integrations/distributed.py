@@ -18,13 +18,21 @@ from elaswave.integrations.world import Place, World, is_framework
 from elaswave.launch import successor
 from elaswave.links.process_group import completed_work
 
-FUNCTIONS = (
-    *("get_rank", "get_world_size", "barrier", "destroy_process_group", "all_reduce", "all_gather"),
-    *("all_gather_into_tensor", "all_gather_object", "broadcast", "broadcast_object_list"),
-)
 DEFAULT_GROUP = Patch(
     name="default-group",
-    replaces=tuple(f"torch.distributed:{name}" for name in ("is_initialized", *FUNCTIONS)),
+    replaces=(
+        "torch.distributed:is_initialized",
+        "torch.distributed:get_rank",
+        "torch.distributed:get_world_size",
+        "torch.distributed:barrier",
+        "torch.distributed:destroy_process_group",
+        "torch.distributed:all_reduce",
+        "torch.distributed:all_gather",
+        "torch.distributed:all_gather_into_tensor",
+        "torch.distributed:all_gather_object",
+        "torch.distributed:broadcast",
+        "torch.distributed:broadcast_object_list",
+    ),
     reads=("sys:_getframe",),
     reason=(
         "Scripts use the process group of their framework, but an elastic framework makes none. These functions are "
@@ -35,6 +43,7 @@ DEFAULT_GROUP = Patch(
         "Don't import `elaswave.integrations` or `elaswave.auto`; for an unedited script, `ELASWAVE_OWN_PROCESSES=1`."
     ),
 )
+FUNCTIONS = [target.partition(":")[2] for target in DEFAULT_GROUP.replaces[1:]]
 REDUCTIONS = {"SUM": "sum", "AVG": "mean", "MAX": "max", "MIN": "min"}
 AFTER_EVALUATION = (
     "would count every sample several times, as each worker has all batches of an evaluation; use the framework's "

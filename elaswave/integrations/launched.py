@@ -122,8 +122,19 @@ def hide_launcher() -> None:
 
 
 def _show_world(rank: str) -> None:
-    global _is_world_installed
     os.environ.update(RANK=rank, WORLD_SIZE=str(initial_workers()))
+    _install_world()
+
+
+def show_size(workers: int) -> None:
+    """A training keeps the world size of the run that it continues. 0 when it is over."""
+    world.resumed_size = workers
+    if workers > 1:
+        _install_world()
+
+
+def _install_world() -> None:
+    global _is_world_installed
     if not _is_world_installed:
         _is_world_installed = True
         Distributed(world).install()
@@ -162,7 +173,6 @@ def check_launcher() -> None:
 def join(seed: int | None) -> Job:
     """Join the job of this process, with defaults for all other settings; see `elaswave.join`."""
     role.pass_barrier()
-    world.resumed_size = 0
     if _held_job is not None and has_launcher() and not _held_job._has_begun:
         return _take_unused_job(_held_job, seed)
     if _held_job is not None and _held_job.member.is_in_job:

@@ -128,7 +128,11 @@ class Epoch:
             data_parallel.SHORT_STEP: has_short_step,
         }
         reordered = partial(_shuffled, self._loader) if self._is_shuffled_by_lightning else None
-        return Corrections(changes=[change for change in applies if applies[change]], reordered=reordered)
+        return Corrections(
+            changes=[change for change in applies if applies[change]],
+            world_changes=data_parallel.world_changes(self._workers),
+            reordered=reordered,
+        )
 
 
 def _shuffled(loader: DataLoader, seed: int) -> DataLoader:

@@ -11,7 +11,7 @@ import math
 import os
 import signal
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, nullcontext
 from functools import partial, wraps
 from pathlib import Path
@@ -68,6 +68,7 @@ REFUSED_CALLBACKS: dict[type, str] = {  # not elastic, and what to do
     callbacks.LearningRateFinder: "run it with another strategy before",
 }
 LOG_OPTIONS = [*inspect.signature(LightningModule.log).parameters][3:]  # those after name and value
+EXTREMES: dict[str, Callable[..., float]] = {"max": max, "min": min}
 LOGGER_PLACES = ("_save_dir", "_root_dir", "_version")  # attributes of Lightning's loggers
 SEED_VARIABLE = "PL_GLOBAL_SEED"  # where `seed_everything` stores its seed
 
@@ -142,6 +143,16 @@ def _reduction_in(options: Mapping[str, Any]) -> str:
     return reduction_of(options.get("reduce_fx", "mean"))
 
 
+def _reduced(step: Step, name: str, options: Mapping[str, Any], workers: int) -> float:
+    """What the batches of a step have logged under a name."""
+    reduction = _reduction_in(options)
+    if reduction == "sum":
+        return step.total(name) / (1 if options.get("sync_dist") else workers)  # otherwise that of one rank
+    if reduction in EXTREMES:
+        return EXTREMES[reduction]((part[name] for part in step.collected if part and name in part), default=math.nan)
+    return step[name]
+
+
 def _is_script_calling() -> bool:
     return not successor.setup.is_explicit and not is_framework(sys._getframe(2))
 
@@ -173,6 +184,7 @@ class TrainerStrategy(InWorld, SingleDeviceStrategy):
         self.__is_first_pass = False
         self.__outputs: SharedOutputs | None = None
         self.__log_arguments: dict[str, dict[str, Any]] = {}
+        self.__extremes = dict[str, float]()  # logged by the present batch
         self.__evaluation = ExitStack()
         self.__prediction: DividedPrediction | None = None
         role.pass_barrier()
@@ -278,7 +290,8 @@ class TrainerStrategy(InWorld, SingleDeviceStrategy):
         loops = trainer._checkpoint_connector._loaded_checkpoint.get("loops", {})
         states = loops.get("fit_loop", {}).get("state_dict", {}).get("combined_loader", ())
         for saved in (state for state in states if "workers" in state):
-            self.workers = world.resumed_size = saved["workers"]
+            self.workers = saved["workers"]
+            launched.show_size(self.workers)
             if runs := saved.get("trackers"):
                 loop_of(self.job).trackers.resume(runs, logs=role.is_main())
                 take_over_logs(trainer.loggers if role.is_main() else (), runs)
@@ -358,6 +371,7 @@ class TrainerStrategy(InWorld, SingleDeviceStrategy):
 
     def on_exception(self, exception: BaseException) -> None:
         self.__error = exception
+        launched.show_size(0)
         self.__evaluation.close()
 
     def free_device(self) -> None:
@@ -367,6 +381,7 @@ class TrainerStrategy(InWorld, SingleDeviceStrategy):
         self.free_device()
         if not self.__is_fitting or self.job is None:
             return
+        launched.show_size(0)
         if self.options is not None:
             self.options.restore()
         self.lightning_module.__dict__.pop("log", None)
@@ -419,6 +434,7 @@ class TrainerStrategy(InWorld, SingleDeviceStrategy):
             round_in_step = (loop_of(self.job).open_batch or 0) // self.workers
             args = (args[0], args[1] * self.options.accumulate + round_in_step, *args[2:])
         world.begin_batch()
+        self.__extremes = {}
         return super().training_step(*args, **more)
 
     def backward(self, closure_loss: torch.Tensor, *args: Any, **more: Any) -> torch.Tensor:
@@ -454,6 +470,9 @@ class TrainerStrategy(InWorld, SingleDeviceStrategy):
         if module._current_fx_name == "training_step":
             self.__log_arguments[name] = options
             self.__step.log(**{name: torch.as_tensor(value)})
+            if _reduction_in(options) in EXTREMES:
+                self.__extremes[name] = float(value)
+                self.__step.collect(self.__extremes)
             return
         if options.get("sync_dist") and not options.get("rank_zero_only") and world.place is not Place.ALONE:
             value = world.reduce("self.log", torch.as_tensor(value).detach(), _reduction_in(options))
@@ -465,9 +484,7 @@ class TrainerStrategy(InWorld, SingleDeviceStrategy):
         module._current_fx_name = "training_step"
         for name, options in sorted(self.__log_arguments.items()):
             if name in step.means or loop_of(self.job).step_is_abandoned:  # then it is NaN, and callbacks find it
-                ranks = 1 if options.get("sync_dist") else self.workers  # otherwise a sum is that of one rank
-                value = step.total(name) / ranks if _reduction_in(options) == "sum" else step[name]
-                type(module).log(module, name, value, **options)
+                type(module).log(module, name, _reduced(step, name, options, self.workers), **options)
         module._current_fx_name = before
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:

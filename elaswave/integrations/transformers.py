@@ -37,6 +37,7 @@ from elaswave.integrations.trainer.evaluation import evaluate
 from elaswave.integrations.trainer.progress import Progress, other_modules
 from elaswave.integrations.trainer.request import check_batch_sizes, take_sharding
 from elaswave.integrations.trainer.scales import Scales, saved_scales
+from elaswave.integrations.trainer.step_size import keep_step_size
 from elaswave.integrations.trainer.steps import StepAbandoned, leave_if_abandoned
 from elaswave.integrations.training_arguments import TrainingArguments
 from elaswave.integrations.trl import rollouts
@@ -180,6 +181,7 @@ class Elastic(_AnyTrainer):
                 output = super().train(resume, *args, **more)
             finally:
                 self.__is_training = False
+                launched.show_size(0)
             launched.check_joined(self.__job, "transformers", "Trainer")
             self.__steps = iter(())  # ends the loop, as the job may have further ones
         if self.__sharding is not None and self.__sharding.ends_whole and not self.__has_given_job:
@@ -204,7 +206,10 @@ class Elastic(_AnyTrainer):
     def _inner_training_loop(self, *args: Any, resume_from_checkpoint: str | None = None, **more: Any) -> Any:
         saved = saved_scales(resume_from_checkpoint)
         self.__workers = saved.get("workers", self.__workers)
-        self.__scales.workers = world.resumed_size = self.__workers
+        self.__scales.workers = self.__workers
+        with world.alone():
+            self.__scales.step_size = keep_step_size(self, resume_from_checkpoint, saved)
+        launched.show_size(self.__workers)
         self.__scales.exponents = saved.get("exponents", [])
         self.__scales.position = saved.get("position")
         if runs := saved.get("trackers"):
@@ -224,7 +229,8 @@ class Elastic(_AnyTrainer):
             yield
         finally:
             del self.get_train_dataloader
-            vars(self).update({} if own is None else {"get_train_dataloader": own})
+            if own is not None:
+                self.get_train_dataloader = own
 
     def set_initial_training_values(self, args: Any, dataloader: Any) -> Any:
         """See transformers. Here a step has the batches of all workers."""
@@ -262,7 +268,7 @@ class Elastic(_AnyTrainer):
             job.member.checkpoints.script_advice = f"{HOW_TO_RESUME} the newest checkpoint in {self.args.output_dir}"
         loader = self.__data.loader
         self.__data.seed_sampler(self.args)
-        loop_of(job).corrections = self.__data.corrections(self.args)
+        loop_of(job).corrections = self.__data.corrections(self.args, self.__scales.step_size)
         loop_of(job).replayed.needs_batches = False
         loop_of(job).inspector.follow_framework()
         loop_of(job).after_handover = self.__progress.resume
@@ -354,6 +360,8 @@ class Elastic(_AnyTrainer):
         self.control = self.callback_handler.on_step_begin(self.args, self.state, self.control)
         self.__add_loss(self.__computation.compute(model, step))
         self.__update_role()
+        for _ in range(self.__computation.substeps_in(step) - 1):  # here every worker has equally many
+            self.control = self.callback_handler.on_substep_end(self.args, self.state, self.control)
         norm, rate = self.__update_weights(model)
         leave_if_abandoned(self.__job)
         self.state.global_step += 1

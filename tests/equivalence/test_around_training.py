@@ -9,7 +9,7 @@ from support.torchrun_job import ROOT, TrainJob
 
 SCRIPT = str(ROOT / "tests/support/around_training_script.py")
 FALLS_BACK = "begins again as under torchrun"
-REFUSED = "dist.all_reduce(torch.ones(1))"
+REFUSED = "dist.reduce(torch.ones(1), 0)"
 REFUSED_ANYWHERE = "raise sys.modules['elaswave.errors'].ConfigError('this', 'call', 'is not elastic')"
 MEET = """
 Path(f"{0}-{{dist.get_rank()}}").touch()

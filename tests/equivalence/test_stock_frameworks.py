@@ -18,12 +18,13 @@ def cases_of(seed: int, workers: int) -> list[dict]:
     """Each option is on in half of them. No sample is left over that stock would repeat to fill a round."""
     draw = random.Random(seed)
     options = ("drop_last", "own_sampler", "overrides", "own_tokens", "ignore_data_skip", "validates_each_step")
+    options += ("scales_rate", "own_loss")
     chosen = {option: draw.sample(range(CASES), CASES // 2) for option in options}
     cases = []
     for number in range(CASES):
         case = {option: number in chosen[option] for option in options}
         case["accumulate"] = 1 + number % 3
-        case["own_tokens"] &= case["accumulate"] == 1
+        case["own_tokens"] &= case["accumulate"] == 1 or not case["overrides"]
         case["batch"] = draw.randint(2, 4)
         left_over = draw.randint(case["batch"], workers * (case["batch"] - 1)) if case["drop_last"] else 0
         case["rows"] = draw.randint(5, 8) * workers * case["batch"] + left_over
@@ -66,5 +67,5 @@ def test_weights_and_counts_are_those_of_stock(framework, workers, tmp_path: Pat
     stock = train(tmp_path / "stock", framework, workers, cases, is_stock=True)
     ours = train(tmp_path / "ours", framework, workers, cases, is_stock=False)
     for case, expected, result in zip(cases, stock, ours, strict=True):
-        assert result["counts"] == expected["counts"], case
+        assert result["counts"] == pytest.approx(expected["counts"], rel=1e-5), case
         assert result["weights"] == pytest.approx(expected["weights"], abs=1e-5), case

@@ -4,6 +4,7 @@ Usage: parity_script.py trainer|accelerate|lightning|fabric WORKERS
 """
 
 import json
+import os
 import sys
 import warnings
 from pathlib import Path
@@ -15,6 +16,7 @@ from torch.utils.data import DataLoader
 FEATURES = 4
 IGNORED = -100
 EPOCHS = 2
+LOGGED = ("sum", "max", "min")
 framework, workers = sys.argv[1], int(sys.argv[2])
 warnings.simplefilter("ignore")
 
@@ -53,9 +55,14 @@ def loader_of(case):
     return DataLoader(samples(case), case["batch"], sampler=sampler, drop_last=case["drop_last"])
 
 
-def optimizer_of(model, steps):
+def rate_of(case, world_size):
+    assert world_size == int(os.environ["WORLD_SIZE"]) == workers
+    return 0.04 * world_size if case["scales_rate"] else 0.1
+
+
+def optimizer_of(model, steps, rate):
     """Plain SGD shows a gradient's scale, and the schedule shows the number of steps that the script expects."""
-    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    optimizer = torch.optim.SGD(model.parameters(), rate)
     return optimizer, torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.2, steps)
 
 
@@ -66,6 +73,19 @@ def with_trainer(case, number):
         def get_batch_samples(self, batches, *rest):
             return super().get_batch_samples(({**batch, "x": 2 * batch["x"]} for batch in batches), *rest)
 
+    class OwnLoss(transformers.Trainer):
+        def compute_loss(self, model, inputs, **_):
+            loss = model(inputs["x"])
+            self.accelerator.gather(loss.detach())  # as for a metric
+            return loss
+
+    class Substeps(transformers.TrainerCallback):
+        count = 0
+
+        def on_substep_end(self, *_, **__):
+            self.count += 1
+
+    bases = [*[Doubling] * case["overrides"], *[OwnLoss] * case["own_loss"], transformers.Trainer]
     labels = [torch.arange(FEATURES).masked_fill(torch.arange(FEATURES) > row % 3, IGNORED) for row in range(3)]
     data = [{"x": x, "labels": labels[row % 3]} for row, x in enumerate(samples(case))]
     for resumes in (False, True)[: 1 + case["ignore_data_skip"]]:
@@ -79,28 +99,33 @@ def with_trainer(case, number):
             ignore_data_skip=case["ignore_data_skip"],
             num_train_epochs=EPOCHS,
             optim="sgd",
-            learning_rate=0.1,
             max_grad_norm=0,
             save_strategy="steps" if case["ignore_data_skip"] and not resumes else "no",
             save_steps=1,
             use_cpu=True,
             disable_tqdm=True,
         )
-        trainer = (Doubling if case["overrides"] else transformers.Trainer)(Model(), arguments, train_dataset=data)
+        arguments.learning_rate = rate_of(case, arguments.world_size)
+        substeps = Substeps()
+        trainer = type("Trainer", tuple(bases), {})(Model(), arguments, train_dataset=data, callbacks=[substeps])
         trainer.train(f"out-{number}/checkpoint-1" if resumes else None)
-    return trainer.model, [trainer.state.global_step], trainer.is_world_process_zero
+    return trainer.model, [trainer.state.global_step, substeps.count], lambda: arguments.process_index == 0
 
 
 def with_accelerate(case, _):
     accelerator = __import__("accelerate").Accelerator(cpu=True, gradient_accumulation_steps=case["accumulate"])
     model = Model()
     loader = accelerator.prepare(loader_of(case))
-    prepared, optimizer, schedule = accelerator.prepare(model, *optimizer_of(model, len(loader) * workers))
+    rate = rate_of(case, accelerator.num_processes)
+    prepared, optimizer, schedule = accelerator.prepare(model, *optimizer_of(model, len(loader) * workers, rate))
     steps = 0
     for _ in range(EPOCHS):
         for x in loader:
             with accelerator.accumulate(prepared):
-                accelerator.backward(prepared(x))
+                loss = prepared(x)
+                if case["own_loss"]:
+                    accelerator.gather(loss.detach())  # as for a metric
+                accelerator.backward(loss)
                 optimizer.step()
                 schedule.step()
                 optimizer.zero_grad()
@@ -118,6 +143,8 @@ def with_lightning(case, _):
             self.register_buffer("validations", torch.zeros(()))
 
         def training_step(self, x):
+            for name in LOGGED:
+                self.log(name, x[0, 0], on_step=False, on_epoch=True, sync_dist=True, reduce_fx=name)
             return self.model(x)
 
         def validation_step(self, x):
@@ -127,7 +154,8 @@ def with_lightning(case, _):
             self.validations += self.trainer.global_step
 
         def configure_optimizers(self):
-            optimizer, schedule = optimizer_of(self, self.trainer.estimated_stepping_batches)
+            rate = rate_of(case, self.trainer.world_size)
+            optimizer, schedule = optimizer_of(self, self.trainer.estimated_stepping_batches, rate)
             return [optimizer], [{"scheduler": schedule, "interval": "step"}]
 
     lightning.seed_everything(case["rows"], verbose=False)
@@ -146,7 +174,8 @@ def with_lightning(case, _):
         enable_model_summary=False,
     )
     trainer.fit(module, loader_of(case), DataLoader(torch.ones(workers, FEATURES)))
-    return module.model, [trainer.global_step, int(module.validations)], lambda: trainer.is_global_zero
+    logged = [float(trainer.callback_metrics[name]) for name in LOGGED]
+    return module.model, [trainer.global_step, int(module.validations), *logged], lambda: trainer.global_rank == 0
 
 
 def with_fabric(case, _):
@@ -154,7 +183,7 @@ def with_fabric(case, _):
     fabric.launch()
     model = Model()
     loader = fabric.setup_dataloaders(loader_of(case))
-    optimizer, schedule = optimizer_of(model, len(loader))
+    optimizer, schedule = optimizer_of(model, len(loader), rate_of(case, fabric.world_size))
     prepared, optimizer, schedule = fabric.setup(model, optimizer, scheduler=schedule)
     steps = 0
     for _ in range(EPOCHS):

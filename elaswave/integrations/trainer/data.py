@@ -1,6 +1,6 @@
 """The batches of an epoch as the Trainer has them on several processes."""
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Generator, Mapping, Sequence
 from typing import Any
 
 from accelerate.data_loader import DataLoaderShard, SeedableRandomSampler
@@ -12,6 +12,8 @@ from elaswave.script.loop import corrections
 from elaswave.script.loop.corrections import Corrections
 
 OWN_TOKENS = "average_tokens_across_devices=False averages over the tokens of each process"
+OWN_LOSS = "a loss that ignores num_items_in_batch is not weighted by tokens"
+KEPT_SIZE = "the run keeps its batch size of {} and its accumulation of {}, although the script now asks for others"
 
 
 class EpochData:
@@ -39,17 +41,20 @@ class EpochData:
         if isinstance(sampler, SeedableRandomSampler) and args.data_seed is None:
             sampler.initial_seed = args.seed
 
-    def corrections(self, args: Any) -> Corrections:
+    def corrections(self, args: Any, kept_size: Sequence[int] | None) -> Corrections:
         changes = [] if self.limit is None else [f"{data_parallel.DROPS_ROUND}, so the training may have fewer steps"]
         if self._workers > 1 and not args.average_tokens_across_devices:
             changes.append(OWN_TOKENS)
-        return Corrections(changes=changes)
+        world_changes = [*data_parallel.world_changes(self._workers), *[OWN_LOSS] * (self._workers > 1)]
+        if kept_size:
+            world_changes.append(KEPT_SIZE.format(*kept_size))
+        return Corrections(changes=changes, world_changes=world_changes)
 
 
 class WholeLoader(DataLoaderShard):
     """Gives every worker all batches."""
 
-    def __iter__(self) -> Iterator[Any]:
+    def __iter__(self) -> Generator[Any, None, None]:
         return world.evaluate(super().__iter__())
 
 
@@ -76,5 +81,5 @@ class _Shortened:
 
 def position_without_skip(saved: Mapping[str, Any] | None, step: int, per_epoch: int, seed: int) -> dict[str, Any]:
     """With `ignore_data_skip`, a resumed training begins its epoch again. A stock checkpoint has no position."""
-    position = saved or {"loop": 0, "before": 0, "step": step, "seed": seed, corrections.KEY: 0}
+    position = saved or {"loop": 0, "before": 0, "step": step, "seed": seed, **corrections.marks(0)}
     return {**position, "place": (step // per_epoch, 0), "stream": None}

@@ -21,6 +21,7 @@ class Scales(TrainerCallback, ExportableState):
         position: in the data; None in older checkpoints.
         trackers: ids of the runs that the job logs to.
         generation: of TRL's trainers: micro-batches in a generation, and its iterations; None in older checkpoints.
+        step_size: the run's batch size and accumulation, if the script asks for others; see `keep_step_size`.
     """
 
     def __init__(self) -> None:
@@ -29,6 +30,7 @@ class Scales(TrainerCallback, ExportableState):
         self.position: dict[str, Any] | None = None
         self.trackers: dict[str, str] = {}
         self.generation: list[int] | None = None
+        self.step_size: list[int] | None = None
         self._job: Job | None = None
 
     def state(self) -> dict[str, Any]:

@@ -1,5 +1,6 @@
 """How a Trainer computes the batches of a step."""
 
+import math
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
@@ -11,6 +12,7 @@ from elaswave.errors import ConfigError
 from elaswave.integrations.launched import world
 from elaswave.integrations.trainer.metrics import StepMetrics
 from elaswave.job import Job, loop_of
+from elaswave.script.loop.loop import Loop
 from elaswave.script.loop.step import Step
 
 
@@ -36,11 +38,16 @@ class TrainerSteps:
 
     def __init__(self, trainer: Any, job: Job, workers: int) -> None:
         self._trainer = trainer
-        self._loop = loop_of(job)
+        self._job = job
         self._counts: Mapping[int, Any] = {}  # the items of each batch of the step
         self._workers = workers
         self.micro_steps = 1
         self.batches_per_step = trainer.args.gradient_accumulation_steps * workers
+
+    @property
+    def _loop(self) -> Loop:
+        """Not before the models are sharded: asking for it chooses an engine."""
+        return loop_of(self._job)
 
     @contextmanager
     def training(self) -> Iterator[None]:
@@ -83,6 +90,10 @@ class TrainerSteps:
             step.log(_items=float(own_items or 0))
             self._train_on(model, step, inputs, self._items_for(number, own_items), loss_factor=rounds)
             self._metrics.end_batch(ranks=self._workers, share=self._share_in_round(number))
+
+    def substeps_in(self, step: Step) -> int:
+        """Calls of `training_step` that a process would have made."""
+        return math.ceil(self._rounds_of(step)) * self.micro_steps
 
     def _rounds_of(self, step: Step) -> float:
         """Batches of a process. An epoch's last step may lack some of a round, as no sample is repeated."""

@@ -13,6 +13,9 @@ from torch.utils.data import DataLoader
 from elaswave.config import ENDLESS
 
 KEY = "corrected"  # in a state or a position: its first epoch with the framework's order
+REVISION_KEY = "rules"  # there, too: the revision of the rules by which it was trained
+DATA = 1  # the revision that took the frameworks' rules for epochs and steps
+WORLD = 2  # the one that shows scripts all ranks
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -20,18 +23,31 @@ class Corrections:
     """Those that concern one loop of an adapter.
 
     Attributes:
-        changes: for the user, what this loop does differently.
+        changes: for the user, what this loop does differently since the revision `DATA`.
+        world_changes: the same since `WORLD`.
         reordered: given a seed, a loader whose sampler replaces that of the script's; only its order is used.
     """
 
     changes: Sequence[str] = ()
+    world_changes: Sequence[str] = ()
     reordered: Callable[[int], DataLoader] | None = None
 
     def notice_for(self, saved: Mapping[str, Any]) -> str:
         """Empty if the run that has saved this state or position would have continued in the same way."""
-        if KEY in saved or not self.changes:
+        revision = revision_of(saved)
+        changes = [*(self.changes if revision < DATA else ()), *(self.world_changes if revision < WORLD else ())]
+        if not changes:
             return ""
-        return f"the checkpoint is of an earlier release; from here on, as under torchrun, {'; '.join(self.changes)}"
+        return f"the checkpoint is of an earlier release; from here on, as under torchrun, {'; '.join(changes)}"
+
+
+def marks(first_epoch: int) -> dict[str, int]:
+    """For a state or a position that is saved now."""
+    return {KEY: first_epoch, REVISION_KEY: WORLD}
+
+
+def revision_of(saved: Mapping[str, Any]) -> int:
+    return saved.get(REVISION_KEY, DATA) if KEY in saved else 0
 
 
 def first_corrected_epoch(saved: Mapping[str, Any]) -> int:

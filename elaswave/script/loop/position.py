@@ -62,5 +62,5 @@ def _position(loop: "Loop") -> dict[str, Any]:
         "place": step._next_batch if step and is_computed else loop.cursor.next_batch,
         "seed": loop.cursor.seed,
         "stream": loop.batches.stream and loop.batches.stream.bookmarks,
-        corrections.KEY: loop.cursor.first_corrected_epoch,
+        **corrections.marks(loop.cursor.first_corrected_epoch),
     }

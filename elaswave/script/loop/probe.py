@@ -16,8 +16,8 @@ from elaswave.launch.exit_report import this_worker
 
 TOLERANCE = 1e-4  # of a loss, where kernels don't repeat their bits
 DEPENDS = (
-    "gives the loss values of other ranks, but each batch is computed by one worker alone. Divide by the tokens of "
-    "all batches with accelerator.weigh, or start the script with ELASWAVE_OWN_PROCESSES=1"
+    "returns values of other ranks that the gradients depend on, but an elastic job computes each batch alone; "
+    "see docs/collectives.md"
 )
 
 

@@ -28,7 +28,7 @@ def state_of(loop: "Loop") -> dict[str, Any]:
         "before": loop.cursor.steps_before,
         "place": loop.cursor.next_batch,
         "seed": [loop.cursor.seed, loop.cursor.script_seed],
-        corrections.KEY: loop.cursor.first_corrected_epoch,
+        **corrections.marks(loop.cursor.first_corrected_epoch),
         "exponents": loop.gradients.exponents,
         "denormals": loop.member.config.training.denormals.value,
         "saved": loop.member.checkpoints.saved_step,

@@ -15,6 +15,7 @@ from elaswave.script.loop import corrections
 lightning = Lazy("lightning")
 elastic_lightning = Lazy("elaswave.integrations.lightning")
 elastic_accelerate = Lazy("elaswave.integrations.accelerate")
+elastic_transformers = Lazy("elaswave.integrations.transformers")
 NOTICE = "the checkpoint is of an earlier release"
 SAMPLES = [*range(24)]
 
@@ -99,4 +100,42 @@ def test_accelerate_tells_only_of_a_rule_that_concerns_the_script(accumulate, is
                 optimizer.step()
         accelerator.save_state(tmp_path / "state")
         accelerator.end_training()
-    assert capsys.readouterr().err.count(NOTICE) == is_told
+    told = capsys.readouterr().err
+    assert told.count(NOTICE) == 1
+    assert "a world size of 2" in told
+    assert ("shorter last step" in told) == is_told
+
+
+@pytest.mark.parametrize(("divided", "saved_step"), [("accumulation", 2), ("accumulation", 4), ("batch", 5)])
+def test_a_trainer_keeps_the_steps_that_its_script_derived_from_a_world_size_of_one(
+    divided, saved_step, tmp_path, capsys
+):
+    class Model(nn.Linear):
+        def forward(self, x):
+            return {"loss": super().forward(x).square().mean()}
+
+    def train(world_size, resume=None):
+        torch.manual_seed(0)
+        sizes = {"batch": 2, "accumulation": 2} | {divided: 2 // world_size}
+        arguments = elastic_transformers.TrainingArguments(
+            str(tmp_path),
+            per_device_train_batch_size=sizes["batch"],
+            gradient_accumulation_steps=sizes["accumulation"],
+            learning_rate=0.1,
+            save_steps=1,
+            use_cpu=True,
+        )
+        trainer = elastic_transformers.Trainer(Model(1, 1), arguments, train_dataset=[{"x": [x]} for x in rows])
+        trainer.train(resume and str(tmp_path / f"checkpoint-{resume}"))
+        return trainer.state.global_step, trainer.model.weight.item()
+
+    rows = torch.linspace(-1, 2, 22).tolist()
+    expected = train(world_size=1)
+    path = tmp_path / f"checkpoint-{saved_step}/trainer_state.json"
+    state = json.loads(path.read_text())
+    del state["stateful_callbacks"]["Scales"]["attributes"]["position"][corrections.REVISION_KEY]
+    path.write_text(json.dumps(state))
+    assert train(world_size=2, resume=saved_step) == expected
+    assert "keeps its batch size of 2 and its accumulation of 2" in capsys.readouterr().err
+    assert train(world_size=2, resume=saved_step + 1) == expected
+    assert NOTICE not in capsys.readouterr().err

@@ -131,7 +131,7 @@ def test_a_run_that_resumes_between_two_uses_of_a_generation_has_the_same_bits(t
     assert "generated several times for each prompt" in capfd.readouterr().err
 
 
-def test_what_is_not_elastic_is_refused_or_told(capfd):
+def test_what_is_not_elastic_is_refused():
     with pytest.raises(ConfigError, match="one worker scores all completions of a prompt, and has 2"):
         elastic(2, gradient_accumulation_steps=1)
     with pytest.raises(ConfigError, match="use_adaptive_entropy"):
@@ -140,8 +140,8 @@ def test_what_is_not_elastic_is_refused_or_told(capfd):
     trainer.train_dataset = trainer.train_dataset.to_iterable_dataset()
     with pytest.raises(ConfigError, match="does not tell its length, so later steps"):
         trainer.train()
-    trained(elastic(2, scale_rewards="batch", max_steps=1))
-    assert "scale_rewards='batch' takes its statistics from one worker's batch" in capfd.readouterr().err
+    with pytest.raises(ConfigError, match="needs statistics over the batches of all processes"):
+        trained(elastic(2, scale_rewards="batch", max_steps=1))
 
 
 @pytest.mark.slow

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from elaswave.errors import ConfigError
-from elaswave.integrations.trl.schedule import Schedule, divide_generation_batch
+from elaswave.integrations.trl.schedule import Schedule, check_generation_batch
 
 
 def test_batches_cover_each_micro_step_of_each_process_once():
@@ -40,14 +40,6 @@ def arguments(**changes):
     return SimpleNamespace(**defaults | changes)
 
 
-@pytest.mark.parametrize(("of_all", "of_one"), [(None, None), (32, 8), (12, 12)])
-def test_workers_share_the_batch_of_a_generation_if_it_divides(of_all, of_one):
-    """If it doesn't, TRL goes by the size that the user has given."""
-    args = arguments(generation_batch_size=of_all)
-    divide_generation_batch(args, workers=4)
-    assert repr(args.generation_batch_size) == repr(of_one)
-
-
 @pytest.mark.parametrize(
     ("changes", "group"),
     [
@@ -60,7 +52,7 @@ def test_workers_share_the_batch_of_a_generation_if_it_divides(of_all, of_one):
 )
 def test_completions_of_one_prompt_are_never_spread_over_workers(changes, group):
     with pytest.raises(ConfigError, match=f"num_generations = {group}"):
-        divide_generation_batch(arguments(**changes), workers=2)
+        check_generation_batch(arguments(**changes), workers=2)
 
 
 @pytest.mark.parametrize(
@@ -75,5 +67,5 @@ def test_completions_of_one_prompt_are_never_spread_over_workers(changes, group)
 )
 def test_other_sizes_are_left_to_trl(args):
     before = dict(vars(args))
-    divide_generation_batch(args, workers=2)
+    check_generation_batch(args, workers=2)
     assert vars(args) == before
