@@ -80,6 +80,7 @@ nav:
       - new_workers.md
       - main_worker.md
       - around_training.md
+      - collectives.md
       - parity.md
       - wrong_results.md
       - clocks.md

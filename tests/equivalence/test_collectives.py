@@ -1,12 +1,56 @@
-"""Layers whose sums travel by a process group of torch have the bits of one process."""
+"""A collective of an unedited script has the values of all ranks, or changes no gradient, or the script falls back."""
+
+import re
 
 import pytest
-from support.collectives import hurt_one
 from support.torchrun_job import TrainJob
+from test_around_training import FALLS_BACK, results, run, slow
+
+SERVED = """
+rank = get_rank()
+assert dist.is_initialized() and dist.get_world_size() == 2
+assert summed(torch.tensor(rank + 1.0 + step)) == 3 + 2 * step
+names = [None, None]
+dist.all_gather_object(names, f"rank {rank}")
+assert names == ["rank 0", "rank 1"]
+told = [rank or "go"]
+dist.broadcast_object_list(told)
+assert told == ["go"]
+"""
+SKIPS = "not summed(loss.detach()).isfinite()"
 
 
-@pytest.mark.slow  # so do those of `test_devices.py`, where gloo stands in for NCCL
-def test_layers_that_lose_a_worker_while_they_add_up(job: TrainJob, unharmed: dict[int, str]):
-    job.torchrun(3, command=job.command("--elasticity.collectives=gloo"))
-    hurt_one(job)
-    job.finish(unharmed, [0])
+@pytest.mark.parametrize("kind", ["trainer", slow("accelerate")])
+def test_before_between_and_after_steps_they_have_the_values_of_all_ranks(kind, job: TrainJob):
+    assert FALLS_BACK not in run(job, kind, BEFORE=SERVED, DURING=SERVED, AFTER=SERVED)
+    assert len(results(job)) == 1
+
+
+@pytest.mark.parametrize("kind", ["accelerate", slow("trainer")])
+def test_those_for_metrics_and_a_kill_change_no_bit(kind, job: TrainJob):
+    during = "step == 3 and get_rank() and die_once(); summed(torch.ones(()))"
+    assert FALLS_BACK not in run(job, kind, LOSS="(summed(loss.detach()), loss)[1]", DURING=during)
+    assert (job.folder / "died").exists()
+    run(job, kind)
+    wounded, without_collectives = results(job)
+    assert wounded == without_collectives
+
+
+@pytest.mark.parametrize(
+    ("kind", "loss"),
+    [("accelerate", "loss / summed((x > -9).sum()).item()"), slow("trainer", "loss / summed(loss.detach())")],
+)
+def test_a_loss_that_uses_one_falls_back_and_the_line_names_the_call(kind, loss, job: TrainJob):
+    assert re.search(rf"dist.all_reduce at around_training_script.py:\d+.*{FALLS_BACK}", run(job, kind, LOSS=loss))
+    run(job, kind, LOSS=loss, ELASWAVE_OWN_PROCESSES="1")
+    fallen_back, stock = results(job)
+    assert fallen_back == stock
+
+
+def test_all_workers_skip_a_step_in_which_one_loss_is_not_finite(job: TrainJob):
+    after = "assert model.weight.isfinite().all(); assert framework._optimizers[0].state[model.weight]['step'] == 5"
+    code = {"BEFORE": "samples[7] = torch.nan", "SKIPS": SKIPS, "AFTER": after}
+    assert FALLS_BACK not in run(job, "accelerate", **code)
+    assert FALLS_BACK not in run(job, "accelerate", **code, DURING="step == 2 and get_rank() and die_once()")
+    healthy, wounded = results(job)
+    assert healthy == wounded

@@ -1,4 +1,7 @@
-"""An unedited script that runs the code of the variables BEFORE, DURING (after each step) and AFTER its training."""
+"""An unedited script that runs the code of the variables BEFORE, DURING (after each step) and AFTER its training.
+
+LOSS is an expression for a batch's loss, and SKIPS one for whether a loop leaves the batch out.
+"""
 
 import hashlib
 import os
@@ -7,7 +10,7 @@ import time
 from pathlib import Path
 
 import torch
-import torch.distributed as dist  # noqa: F401
+import torch.distributed as dist
 from accelerate import Accelerator
 from support.replaced import await_members
 from torch.distributed import get_rank
@@ -19,7 +22,14 @@ samples = torch.randn(2 * steps, 4)
 
 class Model(torch.nn.Linear):
     def forward(self, x):
-        return {"loss": super().forward(x).square().sum()}
+        loss = super().forward(x).square().sum()
+        return {"loss": eval(os.environ.get("LOSS", "loss"), globals(), {"loss": loss, "x": x})}
+
+
+def summed(tensor):
+    total = tensor.clone()
+    dist.all_reduce(total)
+    return total
 
 
 def run(place, step=0):
@@ -49,7 +59,10 @@ def train_with_accelerate():
     loader = torch.utils.data.DataLoader(samples)
     prepared, optimizer, loader = accelerator.prepare(model, torch.optim.Adam(model.parameters()), loader)
     for step, x in enumerate(loader, 1):
-        accelerator.backward(prepared(x)["loss"])
+        loss = prepared(x)["loss"]
+        if eval(os.environ.get("SKIPS", "False"), globals(), {"loss": loss}):
+            continue
+        accelerator.backward(loss)
         optimizer.step()
         optimizer.zero_grad()
         run("DURING", step)

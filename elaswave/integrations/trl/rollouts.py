@@ -141,7 +141,6 @@ class Rollouts(TrainerSteps):
         self.batches_per_step = schedule.batches_per_step
         self.micro_steps = schedule.micro_steps
         self.schedule = schedule
-        self._job = job
         self._servers = servers_of(trainer)
         self._table = dict[str, Any]()
         self._whole_weights = ExitStack()  # of a sharded model, while a batch generates
