@@ -36,7 +36,8 @@ DEFAULT_GROUP = Patch(
     reads=("sys:_getframe",),
     reason=(
         "Scripts use the process group of their framework, but an elastic framework makes none. These functions are "
-        "also replaced in modules that have imported them. torch and the frameworks are told that there is no group."
+        "also replaced in modules that have imported them. torch and the frameworks are told that there is no group. "
+        "The call stack tells where a collective was called."
     ),
     tested="torch",
     switch=(

@@ -144,7 +144,7 @@ def with_lightning(case, _):
 
         def training_step(self, x):
             for name in LOGGED:
-                self.log(name, x[0, 0], on_step=False, on_epoch=True, sync_dist=True, reduce_fx=name)
+                self.log(name, getattr(x, name)(), on_step=False, on_epoch=True, sync_dist=True, reduce_fx=name)
             return self.model(x)
 
         def validation_step(self, x):

@@ -39,7 +39,7 @@ CHECKED_FOR = {
     "integrations/automodel/": "fsdp automodel",
 }
 """By the beginning of a file's path: the declarations that are checked when it is used, besides its own patches."""
-OWN_NAMES = {"_next_batch", "_has_begun", "_begin_anew", "_journal_entry", "_take_journal_results"}
+OWN_NAMES = {"_next_batch", "_has_begun", "_begin_anew", "_journal_entry", "_take_journal_results", "_count_first"}
 """Of elaswave's objects, and unlike any of a library."""
 NOT_RELIED_ON = {
     # of elaswave's own objects
@@ -55,13 +55,15 @@ NOT_RELIED_ON = {
     # keys, and parts of names
     "engines/sharded/quantized_optimizers.py": "_codes _scales",
     "integrations/automodel/settings.py": "_target_",
+    "integrations/batchwise.py": "_skipped",
     "integrations/trainer/metrics.py": "_num_tokens",
-    "integrations/trainer/steps.py": "_flos _tokens",
+    "integrations/trainer/steps.py": "_flos _tokens _items",
     "integrations/trl/metrics.py": "_terminated_length",
     "run/monitor/sinks.py": "_s",
     "run/monitor/summary.py": "_s _t",
     "script/variables/values.py": "_hooks_with_kwargs _hooks_always_called",
     # treated specially where they occur, and not missed otherwise
+    "integrations/data_parallel.py": "_distributed",
     "launch/import_hooks.py": "_io",
     "launch/late_compiler.py": "_use_grad",
     "launch/launcher/output.py": "_stdout_tail _stderr_tail",

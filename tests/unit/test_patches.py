@@ -25,6 +25,7 @@ SETTINGS += ("torch.utils.deterministic.",)
 OPTIONAL = {"triton", "nemo-automodel", "bitsandbytes", "torchao", "cuda-internals"}
 PARTS = {
     "base/plugins.py": "finds only elaswave's own modules, under their old names",
+    "integrations/world.py": "default-group",
     "launch/import_hooks.py": "its callers declare what they do with it",
     "launch/seal/descriptors.py": "write-sandbox",
     "launch/unedited/safe_restarts.py": "atomic-save",

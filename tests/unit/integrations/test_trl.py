@@ -1,9 +1,12 @@
 """TRL's generating trainers learn and log in a job what they do by themselves, and generate once for each prompt."""
 
 import json
+import os
 import random
+import re
 import warnings
 from collections import Counter
+from unittest import mock
 
 import pytest
 import support.fake_vllm  # noqa: F401
@@ -34,8 +37,7 @@ def server(tmp_path):
 
 def elastic(workers, **arguments):
     """One process with the steps of so many workers."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("ELASWAVE_WORKERS", str(workers))
+    with mock.patch.dict(os.environ, ELASWAVE_WORKERS=str(workers)):
         return script.make_trainer(bases=[door.Trainer], **arguments)
 
 
@@ -121,7 +123,7 @@ def test_a_run_that_resumes_between_two_uses_of_a_generation_has_the_same_bits(t
     resumed = trained(elastic(2, **arguments), resume_from_checkpoint="out/checkpoint-1")
     assert script.bits_of(resumed.model) == script.bits_of(whole.model)
     assert not (tmp_path / "out/checkpoint-4/rollouts").exists()
-    assert "the checkpoint" not in capfd.readouterr().err
+    assert not re.search("earlier release|generated several times", capfd.readouterr().err)
 
     path = tmp_path / "out/checkpoint-3/trainer_state.json"
     state = json.loads(path.read_text())
