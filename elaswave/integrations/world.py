@@ -29,7 +29,7 @@ from elaswave.integrations.role import Role
 from elaswave.job import loop_of
 from elaswave.launch import arrival, successor
 from elaswave.launch.arrival import hidden_variables
-from elaswave.launch.exit_report import is_worker
+from elaswave.launch.exit_report import is_worker, this_worker
 from elaswave.script.data.streams import NO_BATCH
 from elaswave.script.loop.loop import Loop
 from elaswave.script.loop.main_tasks import main_tasks
@@ -294,6 +294,8 @@ class World:
         loop = self._loop
         assert loop is not None
         is_altered = loop.is_computing and not loop.is_catching_up and loop.probe.alters(call)
+        if is_of_script and this_worker.knows_rank:
+            this_worker.unserved_call = call
         if is_of_script and loop.probe.is_harmless(call):
             self._tell(IN_BATCH.format(call=call))
         other = tree_map(_altered if is_altered else _detached, value)

@@ -59,6 +59,7 @@ class WorkerStatus:
     has_joined_late: bool = False  # others had trained before, for any number of steps
     knows_rank: bool = False  # its script is unedited, and may divide its data by rank
     probed_call: str = ""  # a collective that has just given the script other values, to see whether it needs them
+    unserved_call: str = ""  # the last one of an unedited script that has got this worker's value for all ranks
 
     @property
     def may_fall_back(self) -> bool:
@@ -98,9 +99,7 @@ def _reporting_hook(
 ) -> Callable[[type[BaseException], BaseException, TracebackType | None], None]:
     def show(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
         seal.show_output()
-        if this_worker.probed_call and isinstance(error, Exception) and not isinstance(error, errors.ElasWaveError):
-            why = f"returns values of other ranks that the script depends on: with others, it raises {error!r}"
-            error = errors.ConfigError("a collective", this_worker.probed_call, why)
+        error = _blamed_on_collective(error)
         # torch's process groups collect what hooks print, and lose it when one exits
         stream = sys.__stderr__ if isinstance(sys.stderr, io.StringIO) and sys.__stderr__ else sys.stderr
         if on_uncaught_error is not None:
@@ -117,6 +116,15 @@ def _reporting_hook(
         raise SystemExit(status)
 
     return show
+
+
+def _blamed_on_collective(error: BaseException) -> BaseException:
+    """If the error is the script's own after all, it shows again when the script has fallen back."""
+    call = this_worker.probed_call or (this_worker.unserved_call if this_worker.may_fall_back else "")
+    if not call or not isinstance(error, Exception) or isinstance(error, errors.ElasWaveError):
+        return error
+    why = f"can't return the values of other ranks in a batch, and the script has then raised {error!r}"
+    return errors.ConfigError("a collective", call, why)
 
 
 def send(error: BaseException) -> bool:

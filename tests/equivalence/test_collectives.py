@@ -22,7 +22,14 @@ SKIPS = "not summed(loss.detach()).isfinite()"
 
 @pytest.mark.parametrize("kind", ["trainer", slow("accelerate")])
 def test_before_between_and_after_steps_they_have_the_values_of_all_ranks(kind, job: TrainJob):
-    assert FALLS_BACK not in run(job, kind, BEFORE=SERVED, DURING=SERVED, AFTER=SERVED)
+    during = f"step == 3 and exec({SERVED!r}, globals(), locals())"
+    assert FALLS_BACK not in run(job, kind, BEFORE=SERVED, DURING=during, AFTER=SERVED)
+    assert len(results(job)) == 1
+
+
+def test_a_script_that_fails_without_the_values_of_other_ranks_falls_back(job: TrainJob):
+    """The first step is computed twice, with the whole body of the loop."""
+    assert FALLS_BACK in run(job, "accelerate", DURING=SERVED)
     assert len(results(job)) == 1
 
 
