@@ -67,6 +67,12 @@ class BatchOptions:
             self.shows_batches = False
             fit.max_batches = self._steps
 
+    def begin_step(self, rounds: int) -> None:
+        """An epoch's shorter last step ends at no multiple of an interval that counts batches."""
+        trainer = self._trainer
+        if isinstance(self._val_check_interval, int) and trainer.check_val_every_n_epoch is not None:
+            trainer.val_check_batch = trainer.val_check_interval if rounds == self.accumulate else ENDLESS
+
     def restore(self) -> None:
         vars(self._trainer.fit_loop).pop("setup_data", None)
         self._trainer.accumulate_grad_batches = self.accumulate

@@ -400,6 +400,7 @@ class TrainerStrategy(InWorld, SingleDeviceStrategy):
         """Start a step, and return the first batch that this worker has in it."""
         self.__step = step
         self.__is_first_pass = True
+        self.options.begin_step(data_parallel.rounds_in(len(step.batches), self.workers))
         batch = self.__begin_pass(step)
         self.__update_role()
         return batch
