@@ -3,6 +3,7 @@
 `script/loop/main_tasks.py` sees to it that what the main process does alone is done, also if it fails.
 """
 
+import os
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -10,6 +11,7 @@ from contextlib import contextmanager
 from elaswave.core.stay import current_stay
 from elaswave.job import Job
 from elaswave.launch import successor
+from elaswave.launch.arrival import hidden_variables
 from elaswave.script.loop.engine import LoopEngine
 from elaswave.script.loop.loop import Loop
 from elaswave.script.loop.main_tasks import main_tasks
@@ -90,6 +92,8 @@ class Role:
     def _set_is_main(self, is_main: bool) -> None:
         was_main = self._is_main
         self._is_main = is_main
+        if is_main and was_main is False and hidden_variables:
+            os.environ["RANK"] = "0"  # a script may save by it, and the failed worker may have no replacement
         if is_main and not was_main and (on_takeover := self._on_takeover()) is not None:
             self._on_takeover = lambda: None
             with self.working_alone():

@@ -54,6 +54,16 @@ def test_a_loss_that_uses_one_falls_back_and_the_line_names_the_call(kind, loss,
     assert fallen_back == stock
 
 
+def test_a_sampler_that_asks_for_its_rank_stays_elastic_and_the_next_main_worker_has_rank_0(job: TrainJob):
+    sampler = "torch.utils.data.SequentialSampler.__iter__ = lambda _: iter(range(*part_of(len(samples))))"
+    part = "globals().update(part_of=lambda rows: (get_rank(), rows, 2) if dist.is_initialized() else (rows,))"
+    code = {"DURING": "step == 3 and not get_rank() and die_once()", "SAVING": "assert os.environ['RANK'] == '0'"}
+    assert FALLS_BACK not in run(job, "accelerate", BEFORE=f"{part}; {sampler}", **code)
+    run(job, "accelerate")
+    wounded, plain = results(job)
+    assert wounded == plain
+
+
 def test_all_workers_skip_a_step_in_which_one_loss_is_not_finite(job: TrainJob):
     after = "assert model.weight.isfinite().all(); assert framework._optimizers[0].state[model.weight]['step'] == 5"
     code = {"BEFORE": "samples[7] = torch.nan", "SKIPS": SKIPS, "AFTER": after}

@@ -24,7 +24,7 @@ from elaswave.state.rng import GLOBAL_GENERATORS, restoring, set_state, state_of
 SAMPLER_RANK = Patch(
     name="sampler-rank",
     replaces=("torch.distributed:is_initialized",),
-    reason="A job with a sharded model has a process group. A sampler that sees it would give only one rank's batches.",
+    reason="A sampler that sees the process group of a sharded model or an adapter would give one rank's batches.",
     tested="torch",
     switch="Only while a job with a process group reads a sampler; give it an `IterableDataset`, which has none.",
 )
@@ -219,7 +219,7 @@ class SamplerReader:
 @contextmanager
 def _without_ranks() -> Iterator[None]:
     """In this context, this thread sees no process group: the job distributes the batches."""
-    if not (torch.distributed.is_available() and torch.distributed.is_initialized()):
+    if not _may_show_ranks():
         yield
         return
     SAMPLER_RANK.check()
@@ -230,6 +230,14 @@ def _without_ranks() -> Iterator[None]:
         yield
     finally:
         torch.distributed.is_initialized = is_initialized
+
+
+def _may_show_ranks() -> bool:
+    """An adapter answers scripts in torch's place, although there is no process group."""
+    if not torch.distributed.is_available():
+        return False
+    plain = torch.distributed.distributed_c10d.is_initialized
+    return plain() or torch.distributed.is_initialized is not plain
 
 
 def _array_of(indices: list[Any]) -> np.ndarray:
