@@ -4,7 +4,7 @@ All others miss that group, and an unedited script then falls back.
 """
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import wraps
 from typing import Any
 
@@ -27,6 +27,7 @@ DEFAULT_GROUP = Patch(
         "torch.distributed:barrier",
         "torch.distributed:destroy_process_group",
         "torch.distributed:all_reduce",
+        "torch.distributed:gather",
         "torch.distributed:all_gather",
         "torch.distributed:all_gather_into_tensor",
         "torch.distributed:all_gather_object",
@@ -112,12 +113,23 @@ class Distributed:
         tensor.detach().copy_(self._world.reduce("dist.all_reduce", tensor.detach(), reduction))
         return _work(async_op)
 
+    def gather(
+        self,
+        tensor: torch.Tensor,
+        gather_list: list[torch.Tensor] | None = None,
+        dst: int | None = None,
+        group: None = None,
+        async_op: bool = False,
+        **_: Any,
+    ) -> dist.Work | None:
+        """Only the destination gives a list."""
+        _fill(gather_list or (), self._gather("dist.gather", tensor.detach(), len(gather_list or ())))
+        return _work(async_op)
+
     def all_gather(
         self, tensor_list: list[torch.Tensor], tensor: torch.Tensor, group: None = None, async_op: bool = False
     ) -> dist.Work | None:
-        parts = self._gather("dist.all_gather", tensor.detach(), len(tensor_list))
-        for output, part in zip(tensor_list, parts, strict=True):
-            output.detach().copy_(part.reshape(output.shape))
+        _fill(tensor_list, self._gather("dist.all_gather", tensor.detach(), len(tensor_list)))
         return _work(async_op)
 
     def all_gather_into_tensor(
@@ -144,7 +156,7 @@ class Distributed:
 
     def _gather(self, name: str, value: Any, count: int) -> list[Any]:
         values = self._world.gather(name, value)
-        if len(values) != count:
+        if count and len(values) != count:
             raise ConfigError("a collective", name, AFTER_EVALUATION)
         return values
 
@@ -154,6 +166,11 @@ def _replace(plain: Callable[..., Any], replacement: Callable[..., Any]) -> None
         is_inside_torch = name.startswith("torch.") and module is not dist
         if not is_inside_torch and getattr(module, "__dict__", {}).get(plain.__name__) is plain:
             setattr(module, plain.__name__, replacement)
+
+
+def _fill(outputs: Sequence[torch.Tensor], parts: Sequence[torch.Tensor]) -> None:
+    for output, part in zip(outputs, parts, strict=False):
+        output.detach().copy_(part.reshape(output.shape))
 
 
 def _work(async_op: bool) -> dist.Work | None:

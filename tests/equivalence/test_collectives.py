@@ -13,6 +13,9 @@ assert summed(torch.tensor(rank + 1.0 + step)) == 3 + 2 * step
 names = [None, None]
 dist.all_gather_object(names, f"rank {rank}")
 assert names == ["rank 0", "rank 1"]
+parts = None if rank else [torch.zeros(()), torch.zeros(())]
+dist.gather(torch.tensor(rank + 5.0), gather_list=parts, dst=0)
+assert rank or parts == [5, 6]
 told = [rank or "go"]
 dist.broadcast_object_list(told)
 assert told == ["go"]
