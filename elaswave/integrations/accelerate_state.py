@@ -28,7 +28,8 @@ ACCELERATE_WORLD = Patch(
     ),
     reason=(
         "Accelerate makes no process group here, so it would report one process, and gather from one. The state's "
-        "`num_processes`, `process_index` and `local_process_index` become properties."
+        "`num_processes`, `process_index` and `local_process_index` become properties. A Trainer's prepared loaders "
+        "get a subclass, in whose loops a worker is the only process."
     ),
     tested="accelerate",
     switch=(

@@ -14,8 +14,7 @@ from torch.distributed import distributed_c10d
 
 from elaswave.base.patches import Patch
 from elaswave.errors import ConfigError
-from elaswave.integrations.world import Place, World, is_framework
-from elaswave.launch import successor
+from elaswave.integrations.world import Place, World, is_script_calling
 from elaswave.links.process_group import completed_work
 
 DEFAULT_GROUP = Patch(
@@ -69,8 +68,7 @@ class Distributed:
         def is_initialized() -> bool:
             if distributed_c10d.is_initialized():
                 return True
-            may_tell = not successor.setup.is_explicit and not is_framework(sys._getframe(1))
-            return may_tell and self._world.has_other_ranks
+            return is_script_calling() and self._world.has_other_ranks
 
         return is_initialized
 
@@ -85,7 +83,7 @@ class Distributed:
                 return plain(*arguments, **options)
             if distributed_c10d.is_initialized():  # that of a sharded model, whose size changes with the workers
                 is_of_batch = tells_place and self._world.place is Place.BATCH
-                if not is_of_batch or successor.setup.is_explicit or is_framework(sys._getframe(1)):
+                if not (is_of_batch and is_script_calling()):
                     return plain(*arguments, **options)
             return answer(*arguments, **options)
 

@@ -10,7 +10,6 @@ import inspect
 import math
 import os
 import signal
-import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, nullcontext
 from functools import partial, wraps
@@ -37,7 +36,7 @@ from elaswave.integrations.lightning_data import BatchOptions, Epoch
 from elaswave.integrations.lightning_progress import Progress
 from elaswave.integrations.lightning_world import DividedPrediction, InWorld, reduction_of
 from elaswave.integrations.shared_outputs import PLAIN, SharedOutputs, callable_modules
-from elaswave.integrations.world import Place, is_framework
+from elaswave.integrations.world import Place, is_script_calling
 from elaswave.job import Job, loop_of
 from elaswave.launch import successor
 from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
@@ -151,10 +150,6 @@ def _reduced(step: Step, name: str, options: Mapping[str, Any], workers: int) ->
     if reduction in EXTREMES:
         return EXTREMES[reduction]((part[name] for part in step.collected if part and name in part), default=math.nan)
     return step[name]
-
-
-def _is_script_calling() -> bool:
-    return not successor.setup.is_explicit and not is_framework(sys._getframe(2))
 
 
 def _length_of_fit(trainer: Any, epoch: Epoch) -> dict[str, int]:
@@ -493,14 +488,14 @@ class TrainerStrategy(InWorld, SingleDeviceStrategy):
         is_between_batches = self.job is not None and loop_of(self.job).is_between_batches
         if is_between_batches and isinstance(obj, PLAIN) and src == 0:
             return self.job.on_main(lambda: obj)
-        if _is_script_calling():
+        if is_script_calling():
             return world.broadcast("strategy.broadcast", obj, src)
         is_name = isinstance(obj, str | Path) and successor.setup.is_running  # such as that of the checkpoints' folder
         return type(obj)(launched.name_of_main_worker(str(obj))) if is_name else obj
 
     def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
         """Lightning itself reduces the lengths of loaders, which are the same on all workers."""
-        return self.all_reduce(tensor, group, reduce_op) if _is_script_calling() else tensor
+        return self.all_reduce(tensor, group, reduce_op) if is_script_calling() else tensor
 
     def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:
         return self.broadcast(decision)

@@ -280,7 +280,7 @@ class World:
         caller = _caller()
         call = name if caller is None else f"{name} at {os.path.basename(caller.f_code.co_filename)}:{caller.f_lineno}"
         if place is Place.BATCH:
-            return self._in_batch(call, value, is_of_script=caller is None or not is_framework(caller))
+            return self._in_batch(call, value, is_of_script=caller is None or not _is_framework(caller))
         rank = self.rank
         values = self._exchange(call, rank, value if source in (None, rank) else None, source) or {}
         if source is not None and (source in values or not values):
@@ -335,7 +335,12 @@ class World:
             log.warning(text)
 
 
-def is_framework(frame: FrameType) -> bool:
+def is_script_calling() -> bool:
+    """Whether the function that asks was called by the script; false if no frame may be read."""
+    return not successor.setup.is_explicit and not _is_framework(sys._getframe(2))
+
+
+def _is_framework(frame: FrameType) -> bool:
     return _package_of(frame) in (*successor.FRAMEWORKS, "torch")
 
 
