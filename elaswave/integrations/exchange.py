@@ -181,7 +181,7 @@ class AfterTraining:
 
     def _texts(self, stay: Stay, call: str, own_text: str) -> list[str]:
         """A note is small, so texts travel piece by piece; an empty one ends each."""
-        main_tasks.meet_after_training(stay)  # this releases those that wait for the main worker
+        main_tasks.meet_after_training(stay, tells_all=True)  # this releases those that wait for the main worker
         data = own_text.encode()
         pieces = {worker_id: list[bytes]() for worker_id in stay.successors if worker_id != stay.client.worker_id}
         for start in range(0, TEXT_MAX + 2 * PIECE_BYTES, PIECE_BYTES):
@@ -205,7 +205,7 @@ class AfterTraining:
         while True:
             notes = mesh.notes_with(tag)
             arrived = [worker_id for worker_id in others if notes.get(worker_id, b"").startswith(prefix)]
-            if stay.client.is_leaving or {*arrived} >= {*filter(stay.client.newest_view.member, others)}:
+            if stay.client.is_leaving or {*arrived} >= {*others}.intersection(stay.client.newest_view.worker_ids()):
                 return {worker_id: notes[worker_id].removeprefix(prefix) for worker_id in arrived}
             if deadline.passed():
                 raise DeadlineExceeded(f"{call} has waited {deadline.timeout_s:g} s: every worker must call it")

@@ -346,8 +346,14 @@ class Mesh:
                 link.send(pack(FrameKind.PROGRESS, epoch=self.epoch))
 
     def _ask_epoch(self, peers: Iterable[str], asked: set[Link]) -> None:
-        """Ask workers, once in a wait, to tell when they are in a newer epoch, or this one might never know."""
+        """Ask workers, once in a wait, to tell when they are in a newer epoch, or this one might never know.
+
+        It also tells those in an older one that they are awaited; so a few that have no link yet get one.
+        """
+        peers = [*peers]
         for peer in peers:
+            if peer not in self.links and len(peers) <= tree.CHILDREN_MAX and self._may_link(peer):
+                self.request_link(peer)
             if (link := self.links.get(peer)) is not None and link not in asked:
                 asked.add(link)
                 link.send(pack(FrameKind.EPOCH, epoch=self.epoch, place=1))

@@ -7,6 +7,8 @@ import pytest
 import torch
 from support.torchrun_job import ROOT, TrainJob
 
+from elaswave.links import tree
+
 SCRIPT = str(ROOT / "tests/support/around_training_script.py")
 FALLS_BACK = "begins again as under torchrun"
 REFUSED = "dist.reduce(torch.ones(1), 0)"
@@ -22,13 +24,13 @@ def slow(*values):
     return pytest.param(*values, marks=pytest.mark.slow)
 
 
-def run(job: TrainJob, kind: str, *, steps: int = 6, status: int = 0, **code: str) -> str:
+def run(job: TrainJob, kind: str, *, steps: int = 6, workers: int = 2, status: int = 0, **code: str) -> str:
     variables = {
         "ELASWAVE_FORK_SERVER": "1",
         "ELASWAVE_SPARES": "0",
         "ELASWAVE_SETTINGS": "--elasticity.recheck=0",
     } | code
-    agent = job.torchrun(2, command=[SCRIPT, kind, str(steps)], environment=variables)
+    agent = job.torchrun(workers, command=[SCRIPT, kind, str(steps)], environment=variables)
     assert job.ended(agent, timeout_s=250) == status, job.output(agent)
     return job.output(agent)
 
@@ -148,3 +150,17 @@ def test_a_script_that_runs_out_of_device_memory_in_its_first_steps_falls_back(j
     assert "has run out of device memory" in output
     assert FALLS_BACK in output
     assert len(results(job)) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("after", ["pass", "get_rank() == 3 and die_once()"])
+def test_a_barrier_after_the_training_of_a_large_job_needs_no_full_mesh(after, job: TrainJob):
+    size = tree.FULL_MESH_MAX + 4
+    count = "len(sys.modules['elaswave.core.stay'].current_stay().mesh.links)"
+    meet = f"{after}; dist.barrier(); Path(f'links-{{os.getpid()}}').write_text(str({count}))"
+    as_on_gpus = "--elasticity.collectives=gloo --elasticity.transport=tcp --elasticity.recheck=0"
+    assert FALLS_BACK not in run(job, "trainer", steps=size, workers=size, AFTER=meet, ELASWAVE_SETTINGS=as_on_gpus)
+    assert len(results(job)) == 1
+    links = sorted(int(path.read_text()) for path in job.folder.glob("links-*"))
+    assert len(links) == size - (job.folder / "died").exists()
+    assert (job.folder / "died").exists() or links[-2] < size / 2  # all may ask the main worker

@@ -89,6 +89,26 @@ def test_survivors_agree_in_a_new_tree(victim):
         assert all(ranks.result(rank) == survivors for rank in survivors)
 
 
+def test_a_member_that_is_awaited_in_a_newer_epoch_hears_of_it_without_a_link(monkeypatch):
+    monkeypatch.setattr(mesh, "REPORT_S", 0.0)
+    first, last = 0, SIZE - 1
+
+    def body(me: Rank):
+        group = me.enter()
+        group.barrier()
+        assert me.rank != first or group.members[last] not in me.mesh.links
+        if me.rank == first:
+            me.mesh.edit(me.mesh.epoch + 1, me.mesh._view_addresses, {"world": group.spec})
+            group.recv(torch.zeros(1), last)
+        elif me.rank == last:
+            me.mesh.wait(lambda: me.mesh.inbox.newest_peer_epoch > me.mesh.epoch, poll_s=0.01)
+            me.mesh.edit(me.mesh.epoch + 1, me.mesh._view_addresses, {"world": group.spec})
+            group.send(torch.zeros(1), first)
+        return me.mesh.epoch
+
+    assert results_of(body) == [2] + [1] * (SIZE - 2) + [2]
+
+
 def test_the_progress_of_a_leaf_reaches_every_waiting_member_once(monkeypatch):
     monkeypatch.setattr(mesh, "REPORT_S", 0.0)
 

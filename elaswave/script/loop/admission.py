@@ -2,6 +2,8 @@
 
 It replays steps that the others have done, see `replay`. It gets most lines of the journal with its first view. Between
 two steps it gets those that it lacks, and the state when it has replayed all.
+
+New members signal along a tree whose root is the first worker: at the start of a job, all others are new.
 """
 
 from collections.abc import Collection, Sequence
@@ -17,6 +19,7 @@ from elaswave.core.carrier import gather_json
 from elaswave.core.denormals import choose_denormals
 from elaswave.core.recovery import report_recovery
 from elaswave.errors import DeadlineExceeded, Differs, PeerLost
+from elaswave.links import tree
 from elaswave.links.inbox import PendingMessage
 from elaswave.run.events import Phase
 from elaswave.script.loop.workers import DIFFERS
@@ -43,7 +46,7 @@ class MemberProgress(NamedTuple):
 
 class Admission:
     """Attributes:
-    ready_signals: by worker id, the receipt of a new member's message that it has replayed all it knows.
+    ready_signals: by worker id, the receipt of a child's message that its subtree has replayed all it knows.
     lacks_values: this worker has joined while the others' scripts were in the midst of a step; see `pass_values`.
     is_unreported: it has joined, and has not yet written the event of that.
     """
@@ -74,6 +77,12 @@ class Admission:
         """The number of the member that sends journal and state, in the group of all."""
         return self._member.world().members.index(self._workers.ids[0])
 
+    def _neighbours(self) -> tuple[int | None, list[int]]:
+        """The parent and children of the source or a new member, as numbers in the group of all."""
+        peers = [self._source(), *self._new_members()]
+        position = tree.position_of(peers.index(self._member.world().rank), len(peers))
+        return None if position.parent is None else peers[position.parent], [peers[at] for at in position.children]
+
     # -- the side of the members with the state ----------------------------------------------------------------
 
     def are_all_ready(self) -> bool:
@@ -97,7 +106,7 @@ class Admission:
 
     def _listen_for_signals(self) -> None:
         world = self._member.world()
-        for peer in self._new_members() if self._workers.is_first else ():
+        for peer in self._neighbours()[1] if self._workers.is_first else ():
             if world.members[peer] not in self.ready_signals:
                 self.ready_signals[world.members[peer]] = world.irecv(_signal(), peer, READY_TAG)
 
@@ -121,7 +130,7 @@ class Admission:
         with self._member.phase(Phase.MIGRATE, {}):
             if self._workers.is_first:
                 world = self._member.world()
-                self._sends = [world.isend(_signal(), peer, MEET_TAG) for peer in self._new_members()]
+                self._sends = [world.isend(_signal(), peer, MEET_TAG) for peer in self._neighbours()[1]]
             self._meet(can_join=False)
 
     # -- the side of a new member ------------------------------------------------------------------------------
@@ -134,25 +143,33 @@ class Admission:
         member = self._member
         workers = self._workers
         world = member.world()
+        parent, children = self._neighbours()
+        assert parent is not None
         if can_join and self._loop.cursor.next_batch is not None:
             self._loop.batches.shuffle_ahead(self._loop.cursor.next_batch[0])
         try:
-            self._sends = [world.isend(_signal(), self._source(), READY_TAG)]
-            answer = world.irecv(_signal(), self._source(), MEET_TAG)
-            member.mesh.wait(
-                lambda: answer.done or self._is_left_behind,
-                what=lambda: "the other workers to end their step",
-                needs=lambda: workers.ids[:1],
-                poll_s=POLL_S,
-            )
-            if not answer.done:
-                raise PeerLost(member.mesh.inbox.newest_peer_epoch)
+            self._await_signals(children, READY_TAG, "new workers that replay the last steps")
+            self._sends = [world.isend(_signal(), parent, READY_TAG)]
+            self._await_signals([parent], MEET_TAG, "the other workers to end their step")
+            self._sends = [world.isend(_signal(), child, MEET_TAG) for child in children]
             with member.phase(Phase.MIGRATE, {}):
                 self._meet(can_join=can_join)
             self.is_unreported = workers.has_state
             self.report_arrival()
         except PeerLost:
             workers.recover()
+
+    def _await_signals(self, peers: Sequence[int], tag: int, what: str) -> None:
+        """Raises PeerLost if the others have entered another view meanwhile."""
+        world = self._member.world()
+        receipts = [world.irecv(_signal(), peer, tag) for peer in peers]
+
+        def missing() -> list[str]:
+            return [receipt.peer for receipt in receipts if not receipt.done]
+
+        world.mesh.wait(lambda: not missing() or self._is_left_behind, what=lambda: what, needs=missing, poll_s=POLL_S)
+        if missing():
+            raise PeerLost(world.mesh.inbox.newest_peer_epoch)
 
     def report_arrival(self) -> None:
         """Once this new worker has all its state: a shard comes only with the next step."""

@@ -34,6 +34,7 @@ from elaswave.launch import successor
 from elaswave.launch.bootstrap import is_worker_itself
 from elaswave.links.mesh import POLL_MAX_S, Mesh
 from elaswave.script.loop.handover import Answer
+from elaswave.script.loop.meeting import MEETS_TAG, Meeting
 from elaswave.script.loop.shared_batches import has_process_group
 from elaswave.script.loop.succession import as_successor, leader, points
 from elaswave.script.replay.numbers import call_site_of
@@ -44,7 +45,6 @@ if TYPE_CHECKING:
 WAITS_TAG = 0x5A07  # of a note to the main worker: the section in which the sender waits for it
 REACHED_TAG = 0x5A08  # of a note from the main worker: its position
 JOINT_TAG = 0x5A0A  # the same, and the number of the joint task that it begins there
-MEETS_TAG = 0x5A0B  # of a note to all: how often the sender has called `meet_after_training`
 
 # A section is the part of the script between two agreements of the workers. A position is a section and the number of
 # barriers passed in it. As bytes, positions compare like numbers.
@@ -309,26 +309,12 @@ class MainTasks:
             if self._released.get(worker_id) != (mesh.epoch, self._section):  # this note would replace that one
                 mesh.send_note(worker_id, REACHED_TAG, reached)
 
-    def meet_after_training(self, stay: Stay) -> None:
-        """A barrier that waits: for all workers that have ended the training, and have not failed since."""
+    def meet_after_training(self, stay: Stay, *, tells_all: bool = False) -> None:
+        """A barrier that waits: see `Meeting`."""
         self.pass_barrier()
         self._meetings[stay.training_index] += 1
-        meeting = self._last_meeting(stay)
-        mesh = stay.mesh
-        others = {*stay.successors} - {stay.client.worker_id}
-        for worker_id in others:
-            mesh.send_note(worker_id, MEETS_TAG, meeting)
-        deadline = Deadline(mesh.timeout_s)
-        while not stay.client.is_leaving:
-            notes = mesh.notes_with(MEETS_TAG)
-            view = stay.client.newest_view
-            if all(notes.get(worker_id, b"") >= meeting for worker_id in filter(view.member, others)):
-                return
-            if deadline.passed():
-                why = "every worker must call it; if one needs longer, raise elasticity.collective_timeout_s"
-                raise DeadlineExceeded(f"a barrier after the training has waited {deadline.timeout_s:g} s: {why}")
-            with suppress(PeerLost):
-                mesh.poll(POLL_MAX_S)
+        meeting = Meeting(stay, self._last_meeting(stay))
+        meeting.attend(tells_all=tells_all, waiting=partial(stay.mesh.notes_with, WAITS_TAG))
 
     def _last_meeting(self, stay: Stay) -> bytes:
         return SECTION.pack(stay.training_index, self._meetings[stay.training_index])
