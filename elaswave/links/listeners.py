@@ -1,5 +1,6 @@
 """The sockets at which a worker accepts links, and how it connects to those of others."""
 
+import errno
 import os
 import socket
 from collections.abc import Mapping
@@ -51,7 +52,10 @@ class Listeners:
         """A new connection at the listener `fd`; None when it has closed already, or there are too many strangers."""
         try:
             sock, _ = self.sockets[fd].accept()
-        except OSError:
+        except OSError as error:
+            if error.errno == errno.EMFILE and not self.strangers:  # theirs would be free again
+                why = "a worker may need one for each other worker; raise the hard limit (ulimit -Hn) on all hosts"
+                raise LaunchError(f"this worker has as many open files as it may have: {why}") from error
             return None
         if len(self.strangers) < STRANGERS_MAX:
             self.strangers[sock.fileno()] = Deadline(STRANGER_TIMEOUT_S)

@@ -1,13 +1,14 @@
 """In a large group, links are made when they are needed, and agreements need only those of a tree."""
 
 import random
+import resource
 
 import pytest
 import torch
 from support.ranks import Rank, start
 
 from elaswave.core.carrier import gather_json
-from elaswave.errors import PeerLost
+from elaswave.errors import LaunchError, PeerLost
 from elaswave.links import mesh, tree
 from elaswave.state import states
 
@@ -107,6 +108,19 @@ def test_a_member_that_is_awaited_in_a_newer_epoch_hears_of_it_without_a_link(mo
         return me.mesh.epoch
 
     assert results_of(body) == [2] + [1] * (SIZE - 2) + [2]
+
+
+def test_a_worker_without_a_file_for_a_link_names_the_limit():
+    def body(me: Rank):
+        if me.rank == 0:
+            resource.setrlimit(resource.RLIMIT_NOFILE, (1, 1))
+        with pytest.raises(LaunchError) as raised:
+            me.enter().barrier()
+        return str(raised.value)
+
+    with start(SIZE, body) as ranks:
+        ranks.view(range(SIZE))
+        assert "ulimit -Hn" in ranks.result(0)
 
 
 def test_the_progress_of_a_leaf_reaches_every_waiting_member_once(monkeypatch):

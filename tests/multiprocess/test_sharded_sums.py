@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 from support.ranks import Rank, start
+from torch.utils._python_dispatch import TorchDispatchMode
 
 from elaswave.config import Numerics
 from elaswave.core.recheck.verdict import wrong_shares
@@ -64,6 +65,26 @@ def test_every_replica_has_the_exact_sums_of_its_rows(grid):
         assert total == (gradients.double() * 2**44).round().long().sum(0)[grid.coordinates(rank)[1]].tolist()
     assert largest_buffer < grid.shards * WIDTH + grid.replicas
     assert not suspects
+
+
+def test_rounding_on_a_device_takes_no_more_operations_with_more_shards():
+    class Counting(TorchDispatchMode):
+        count = 0
+
+        def __torch_dispatch__(self, function, types, args=(), kwargs=None):
+            self.count += 1
+            return function(*args, **(kwargs or {}))
+
+    def count_operations(shards):
+        parameter = torch.nn.Parameter(torch.zeros(WIDTH))
+        part = SimpleNamespace(sharded_param=parameter, _unsharded_param=parameter)
+        sums = ShardedSums(Numerics.EXACT, [part], [0], None, None, None, None)
+        sums._magnitudes = SimpleNamespace(add=lambda *_: None)
+        with Counting() as counting:
+            sums._rounded(torch.empty(shards, WIDTH, device="meta"), [Columns(0, 0, WIDTH)], torch.int64, 0)
+        return counting.count
+
+    assert count_operations(1024) == count_operations(64)
 
 
 @pytest.mark.parametrize("axis", ["shards", "replicas"])

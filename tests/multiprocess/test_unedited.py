@@ -176,18 +176,18 @@ def test_a_refused_script_that_should_resume_does_not_begin_at_its_first_step(jo
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("parts", "status", "told"),
+    ("parts", "told"),
     [
-        ({}, 0, "trains elastically as it is"),
-        ({"rate": "1 / os.getpid()"}, 1, "this worker cannot train with the others"),
-        ({"before": "__import__('accelerate').PartialState(cpu=True)"}, 0, AGAIN),
-        ({"between": "torch.distributed.all_reduce(torch.ones(1))"}, 0, AGAIN),
+        ({}, "trains elastically as it is"),
+        ({"rate": "1 / os.getpid()"}, AGAIN),
+        ({"before": "__import__('accelerate').PartialState(cpu=True)"}, AGAIN),
+        ({"between": "torch.distributed.reduce(torch.ones(1), 0)"}, AGAIN),
     ],
     ids=["arguments first", "workers differ", "has a process group", "needs a process group"],
 )
-def test_a_trainer_begins_again_only_for_what_is_not_elastic(parts, status, told, job: ToyJob):
+def test_a_trainer_begins_again_only_for_what_is_not_elastic(parts, told, job: ToyJob):
     agent = start(job, TRAINER.format(**{"before": "", "between": "", "rate": 0.1} | parts))
-    assert job.ended(agent, timeout_s=200) == status, job.story()
+    assert job.ended(agent, timeout_s=200) == 0, job.story()
     assert told in job.output(agent)
     assert ("keeps its 2 processes" in job.output(agent)) is (told == AGAIN)
 
@@ -202,13 +202,14 @@ def test_a_trainer_begins_again_only_for_what_is_not_elastic(parts, status, told
     ],
     ids=["by arguments", "by variables", "by itself"],
 )
-def test_a_script_with_deepspeed_keeps_its_processes(start, job: ToyJob):
+def test_the_collectives_of_deepspeed_have_the_values_of_all_ranks(start, job: ToyJob):
     pytest.importorskip("deepspeed")
     lines = ["import os", "from transformers import TrainingArguments", start, "from deepspeed import comm"]
-    agent = start_command(job, "\n".join([*lines, "comm.init_distributed('gloo')", "comm.barrier()"]))
+    lines += ["import torch", "comm.init_distributed('gloo')", "comm.barrier()"]
+    lines += ["total = torch.tensor(comm.get_rank() + 1)", "comm.all_reduce(total)", "print('total:', int(total))"]
+    agent = start_command(job, "\n".join(lines))
     assert job.ended(agent, timeout_s=200) == 0, job.story()
-    assert AGAIN in job.output(agent)
-    assert "keeps its 2 processes" in job.output(agent)
+    assert "total: 3" in job.output(agent)
 
 
 ROWS = "[dict(input_ids=torch.ones(4).long(), labels=torch.ones(4).long())] * 16"
@@ -356,18 +357,18 @@ def test_a_script_that_needs_all_nodes_waits_for_another_and_then_ends(job: ToyJ
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("text", "variables", "status", "told"),
+    ("text", "variables", "told"),
     [
-        (REFUSED, {}, 0, "processes: 4 restarts: 0"),
-        (COUNTS, {}, 1, "set ELASWAVE_OWN_PROCESSES=1 on each"),
-        (COUNTS, {"ELASWAVE_OWN_PROCESSES": "1"}, 0, "processes: 4"),
+        (REFUSED, {}, "processes: 4 restarts: 0"),
+        (COUNTS, {}, "processes: 4"),
+        (COUNTS, {"ELASWAVE_OWN_PROCESSES": "1"}, "processes: 4"),
     ],
     ids=["refused", "refused later", "asked for"],
 )
-def test_a_framework_that_is_not_elastic_keeps_its_processes_on_several_nodes(text, variables, status, told, job):
+def test_a_framework_that_is_not_elastic_keeps_its_processes_on_several_nodes(text, variables, told, job):
     job.environment |= variables
     agents = [start(job, text, "2") for _ in "ab"]
-    assert [job.ended(agent) for agent in agents] == [status] * 2, job.story()
+    assert [job.ended(agent) for agent in agents] == [0, 0], job.story()
     assert told in "".join(map(job.output, agents))
 
 

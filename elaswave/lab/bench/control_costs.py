@@ -45,6 +45,8 @@ def measure(ranks: int, cases: Sequence[Case] = tuple(Case)) -> dict[str, dict[s
 
 def targets(measured: Measured, sizes: Sequence[int]) -> Iterator[Target]:
     for ranks in sizes:
+        if contender_name(Case.START, ranks) not in measured:  # the bench was stopped before
+            continue
         by_case = {case: measured[contender_name(case, ranks)] for case in Case}
         is_unharmed = all(
             not any(figures["expelled"]) and set(figures["elected"]) == {case in (Case.START, Case.COORDINATOR)}

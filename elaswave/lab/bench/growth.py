@@ -16,7 +16,6 @@ import tempfile
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
-from functools import partial
 from itertools import pairwise, product
 from pathlib import Path
 from statistics import median
@@ -144,14 +143,16 @@ def duration_s(arguments: argparse.Namespace) -> float:
 
 def run(arguments: argparse.Namespace) -> Result:
     runs: list[dict[str, Mapping[str, float]]] = []
-    PROGRESS.so_far = partial(_result, arguments, runs)
+    figures: dict[str, Mapping[str, float]] = {}  # of the present repetition
+    PROGRESS.so_far = lambda: _result(arguments, runs or [figures])
     with tempfile.TemporaryDirectory(prefix="elaswave-growth-") as parent, ExitStack() as stack:
         starter = stack.enter_context(closing(Starter())) if "size" in arguments.parts else None
         for front_end in _front_ends(arguments):
             long_runs.prepare(front_end, arguments.steps, Path(parent) / front_end)
         for repetition in range(arguments.repetitions):
             PROGRESS.tell(f"repetition {repetition + 1} of {arguments.repetitions}")
-            figures = {} if starter is None else dict(_measure(starter, Path(parent) / str(repetition)))
+            if starter is not None:
+                figures.update(_measure(starter, Path(parent) / str(repetition)))
             for front_end, step in product(_front_ends(arguments), arguments.steps):
                 PROGRESS.tell(name := long_runs.contender_name(front_end, step))
                 figures[name] = long_runs.measure(step, Path(parent) / front_end)
@@ -161,6 +162,7 @@ def run(arguments: argparse.Namespace) -> Result:
             if sizes := _real_workers(arguments):
                 figures.update(_measure_workers(sizes, Path(parent) / str(repetition)))
             runs.append(figures)
+            figures = {}
     return _result(arguments, runs)
 
 

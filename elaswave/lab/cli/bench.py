@@ -42,7 +42,7 @@ WIDTH = 160
 STOPPING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 EPILOG = """\
 Lines on stderr say how long it will take, and how far it is. Ctrl-C or SIGTERM
-ends it, and what it has measured until then is printed."""
+ends it, and the figures that are complete by then are printed."""
 
 
 class Stopped(KeyboardInterrupt):

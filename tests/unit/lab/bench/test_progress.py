@@ -10,6 +10,7 @@ from types import ModuleType, SimpleNamespace
 
 import pytest
 
+from elaswave.lab.bench import control_costs
 from elaswave.lab.bench.result import EVERY_S, LINES, PROGRESS, Progress, Result, complete, spread
 from elaswave.lab.cli.bench import run
 
@@ -66,6 +67,19 @@ def test_a_stopped_bench_prints_what_it_has(
     assert told["notes"] == [f"stopped by {number.name}: figures and targets are of what was done by then", "x"]
     assert "this takes about 3 min" in captured.err.splitlines()[0]
     assert "repetition 2 of 3" in captured.err
+
+
+def test_growth_prints_the_sizes_that_it_has_measured_in_its_first_repetition(monkeypatch, capsys):
+    def measure(ranks):
+        if ranks > 64:
+            os.kill(os.getpid(), signal.SIGTERM)
+            signal.pause()
+        figures = {"cpu_s": 0.5, "expelled": 0, "elected": 0}
+        return {control_costs.contender_name(case, ranks): figures for case in control_costs.Case}
+
+    monkeypatch.setattr(control_costs, "measure", measure)
+    assert run(["growth", "--parts", "control", "--ranks", "64", "128", "--json"]) == 128 + signal.SIGTERM
+    assert json.loads(capsys.readouterr().out)["contenders"].keys() == measure(64).keys()
 
 
 def test_a_bench_that_is_stopped_at_once_says_so(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]):
