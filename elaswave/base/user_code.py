@@ -1,8 +1,11 @@
 """Tells the user's own code from that of Python, of installed packages, and of this one."""
 
+import glob
 import os
+import sys
 import sysconfig
-from functools import lru_cache
+from contextlib import suppress
+from functools import cache, lru_cache
 
 _INSTALL_FOLDERS = frozenset({"site-packages", "dist-packages"})
 _PACKAGE = os.path.dirname(os.path.dirname(__file__))
@@ -17,4 +20,17 @@ def is_user_code(file: str | None) -> bool:
     """
     if not file or file.startswith(_LIBRARIES):
         return False
-    return _INSTALL_FOLDERS.isdisjoint(file.split(os.sep))
+    if not _INSTALL_FOLDERS.isdisjoint(file.split(os.sep)):
+        return False
+    folders = (os.path.join(entry, "") for entry in sys.path)
+    return not any(file.removeprefix(folder) in _installed_in(folder) for folder in folders if file.startswith(folder))
+
+
+@cache
+def _installed_in(folder: str) -> frozenset[str]:
+    """The sources that an installer has recorded in a folder of the path, as `pip install --target` does."""
+    paths = set[str]()
+    for record in glob.glob(os.path.join(glob.escape(folder), "*.dist-info", "RECORD")):
+        with suppress(OSError), open(record, encoding="utf-8", errors="replace") as lines:
+            paths.update(line.partition(",")[0] for line in lines if ".py," in line)
+    return frozenset(paths)

@@ -5,7 +5,7 @@ import socket
 import sys
 import threading
 import types
-from collections import OrderedDict, deque
+from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from ctypes import c_int, py_object, pythonapi
@@ -116,6 +116,20 @@ def entries_of(thing: Any) -> dict[Any, Any] | list[Any] | None:
         if issubclass(kind, base):
             return list(base.__iter__(thing))
     return None
+
+
+def with_entries(container: Any, entries: Any) -> Any:
+    """A new container like this one; of the script's own classes, only the base remains."""
+    kind = type(container)
+    if issubclass(kind, deque):
+        return deque(entries, container.maxlen)
+    if kind is defaultdict:
+        return defaultdict(container.default_factory, entries)
+    if kind in (Counter, OrderedDict):
+        similar = kind(entries)
+        vars(similar).update(vars(container))  # a module's state has versions there
+        return similar
+    return next(base for base in CONTAINERS if issubclass(kind, base))(entries)
 
 
 def set_entries(container: Any, entries: Any) -> None:

@@ -221,22 +221,30 @@ def to_send(thing: Any, kept: Collection[int]) -> Any:
         return rng.state_of(thing)
     if issubclass(type(thing), Optimizer):
         thing = thing.state_dict()
-    return thing if _is_data(thing, kept) and states.is_storable(thing) else UNSENDABLE
+    data = _data_of(thing, kept)
+    return data if data is not UNSENDABLE and states.is_storable(data) else UNSENDABLE
 
 
-def _is_data(thing: Any, kept: Collection[int], depth: int = 16) -> bool:
-    """Whether a value holds nothing but numbers, texts and plain tensors, and not itself."""
+def _data_of(thing: Any, kept: Collection[int], depth: int = 16) -> Any:
+    """`UNSENDABLE` unless a value holds nothing but numbers, texts and plain tensors, and not itself.
+
+    Its containers are new ones: a thread of the script may put something else into them before they are sent.
+    """
     if id(thing) in kept:
-        return False
+        return UNSENDABLE
     if issubclass(type(thing), ARRAYS):
-        return is_plain(thing.detach() if isinstance(thing, torch.Tensor) else thing)
+        return thing if is_plain(thing.detach() if isinstance(thing, torch.Tensor) else thing) else UNSENDABLE
+    if is_immutable(thing):
+        return thing
     entries = objects.entries_of(thing)
-    if entries is None or depth == 0:
-        return is_immutable(thing)
-    if isinstance(entries, dict) and not all(map(is_immutable, entries)):
-        return False
-    parts = entries.values() if isinstance(entries, dict) else entries
-    return set(map(type, parts)) <= objects.SIMPLE_TYPES or all(_is_data(part, kept, depth - 1) for part in parts)
+    if entries is None or depth == 0 or (isinstance(entries, dict) and not all(map(is_immutable, entries))):
+        return UNSENDABLE
+    if not set(map(type, entries.values() if isinstance(entries, dict) else entries)) <= objects.SIMPLE_TYPES:
+        for key, part in entries.items() if isinstance(entries, dict) else enumerate(entries):
+            if (data := _data_of(part, kept, depth - 1)) is UNSENDABLE:
+                return UNSENDABLE
+            entries[key] = data
+    return objects.with_entries(thing, entries)
 
 
 def assign(value: Value, sent: Any, baseline: Baseline) -> None:

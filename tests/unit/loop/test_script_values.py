@@ -27,7 +27,7 @@ from elaswave.script.kept import Kept
 from elaswave.script.variables.changes import Changes, differing_columns, format_paths
 from elaswave.script.variables.script import Script
 from elaswave.script.variables.undo import Undo
-from elaswave.script.variables.values import UNKNOWN, Values, digest_of
+from elaswave.script.variables.values import UNKNOWN, Values, digest_of, to_send
 from elaswave.state import states
 
 
@@ -275,3 +275,33 @@ def test_a_hook_keeps_its_options_where_the_others_have_counted_more_hooks():
         add_hook(script)
     of_newcomer.restore(sent(of_survivor.stored({"": survivor}, ())), {"": newcomer}, (), None)
     assert newcomer.model._forward_pre_hooks_with_kwargs.keys() == newcomer.model._forward_pre_hooks.keys()
+
+
+class History(list):
+    def __init__(self, *arguments):
+        super().__init__(*arguments)
+        self.lock = threading.Lock()
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        list,
+        set,
+        History,
+        lambda parts: collections.deque(parts, 5),
+        dict.fromkeys,
+        collections.Counter,
+        collections.OrderedDict.fromkeys,
+        lambda parts: collections.defaultdict(list, dict.fromkeys(parts)),
+    ],
+)
+def test_what_is_to_be_sent_stays_data_whatever_a_thread_of_the_script_adds(make):
+    container = make([1, 2])
+    expected = repr(sent({"nested": (container,)}))
+    data = to_send({"nested": (container,)}, set())
+    if isinstance(container, dict):
+        container[3] = threading.Lock()
+    else:
+        (container.add if isinstance(container, set) else container.append)(threading.Lock())
+    assert repr(sent(states.copy_state(data, torch.clone))) == expected
