@@ -19,9 +19,10 @@ LOOK_S = 0.05
 
 
 def _take_terminal() -> None:
-    """Have Ctrl-C reach the command as a signal, also when we were started in the background, where it is ignored."""
+    """Have Ctrl-C and a hang-up reach the command, also when we were started in the background or by nohup."""
     fcntl.ioctl(0, termios.TIOCSCTTY, 0)
     signal.signal(signal.SIGINT, signal.SIG_DFL)
+    signal.signal(signal.SIGHUP, signal.SIG_DFL)
 
 
 class Terminal:
