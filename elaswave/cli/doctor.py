@@ -17,6 +17,7 @@ from elaswave.base.formatting import size
 from elaswave.base.patches import declared_patches
 from elaswave.base.releases import (
     PYTHON,
+    TESTED,
     TORCH,
     TORCH_FOR_FSDP,
     TRANSFORMERS_REMEDY,
@@ -86,6 +87,8 @@ def patch_findings() -> Iterator[Finding]:
     for patch, version in patches:
         if patch.is_tested_with(version):
             state = patch.changed_source()
+        elif TESTED[patch.tested] is TORCH_FOR_FSDP:  # never applied then, and `fully_shard` has a finding of its own
+            state = None
         else:  # a torch for CPUs has nothing of CUDA
             state = (patch.name not in CUDA_PATCHES and patch.problem()) or "is not tested"
         if state:

@@ -103,6 +103,11 @@ def test_a_missing_target_is_one_error_with_the_release_to_install(target, monke
     assert (f"has no {target.replace(':', '.')}" in missing.found, untested.found) == (True, "torch 9.0 is not tested")
 
 
+def test_doctor_does_not_call_a_tested_torch_untested_because_it_lacks_fully_shard(monkeypatch):
+    monkeypatch.setattr(doctor, "installed", lambda package: package == "torch" and "2.7.0")
+    assert [finding.level for finding in doctor.patch_findings()] == ["ok"]
+
+
 def test_importing_elaswave_changes_nothing_outside_of_a_worker():
     code = """
 import elaswave, torch

@@ -141,9 +141,15 @@ def restarted_ddp(environment: Path, folder: Path) -> None:
 
 def doctor(environment: Path, folder: Path) -> None:
     """Also that the loops are compiled, and that torchrun has the names with which single workers are replaced."""
-    for line in succeed(environment, folder, ["doctor"]).splitlines():
-        if line.startswith("warning") and line.split()[1] in ("python", "torch", "torchrun's", "inner"):
-            raise JobFailure(line)
+    status, output = call(environment, folder, ["doctor"])
+    if status or "Traceback" in output:
+        raise JobFailure(f"status {status}; see {folder / 'output.log'}")
+    for line in output.splitlines():
+        match line.split():
+            case ["warning", "patches", "triton", *_]:  # each torch brings its own, and only one is tested
+                pass
+            case ["warning", "python" | "torch" | "torchrun's" | "inner" | "patches", *_]:
+                raise JobFailure(line)
 
 
 def _script(name: str, *arguments: str) -> list[str]:
