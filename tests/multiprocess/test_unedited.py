@@ -210,6 +210,7 @@ def test_the_collectives_of_deepspeed_have_the_values_of_all_ranks(start, job: T
     agent = start_command(job, "\n".join(lines))
     assert job.ended(agent, timeout_s=200) == 0, job.story()
     assert "total: 3" in job.output(agent)
+    assert (AGAIN in job.output(agent)) is ("deepspeed" not in start.lower())
 
 
 ROWS = "[dict(input_ids=torch.ones(4).long(), labels=torch.ones(4).long())] * 16"

@@ -2,6 +2,7 @@
 
 import math
 import os
+import re
 import subprocess
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -17,6 +18,7 @@ SUPPORT = ROOT / "tests/support"
 KILL = '[[fault]]\nwhat = "kill"\nranks = [0]\nstep = {}\nphase = "forward"\n'
 TIMEOUT_S = 400
 STOP_TIMEOUT_S = 60
+OTHER_TRITON = re.compile(r"warning +patches +triton .*")  # each torch brings its own, and only one is tested
 
 
 class JobFailure(Exception):
@@ -58,6 +60,7 @@ def _end(process: subprocess.Popen) -> None:
 
 def succeed(environment: Path, folder: Path, words: Sequence[str], **variables: str) -> str:
     status, output = call(environment, folder, words, **variables)
+    output = OTHER_TRITON.sub("", output)
     problems = [word for word in ("Traceback", "is not tested", "leaked") if word in output]
     if status or problems:
         raise JobFailure(f"status {status}, {problems or 'no traceback'}; see {folder / 'output.log'}")
@@ -141,15 +144,9 @@ def restarted_ddp(environment: Path, folder: Path) -> None:
 
 def doctor(environment: Path, folder: Path) -> None:
     """Also that the loops are compiled, and that torchrun has the names with which single workers are replaced."""
-    status, output = call(environment, folder, ["doctor"])
-    if status or "Traceback" in output:
-        raise JobFailure(f"status {status}; see {folder / 'output.log'}")
-    for line in output.splitlines():
-        match line.split():
-            case ["warning", "patches", "triton", *_]:  # each torch brings its own, and only one is tested
-                pass
-            case ["warning", "python" | "torch" | "torchrun's" | "inner" | "patches", *_]:
-                raise JobFailure(line)
+    for line in succeed(environment, folder, ["doctor"]).splitlines():
+        if line.startswith("warning") and line.split()[1] in ("python", "torch", "torchrun's", "inner", "patches"):
+            raise JobFailure(line)
 
 
 def _script(name: str, *arguments: str) -> list[str]:
