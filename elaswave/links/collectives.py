@@ -95,6 +95,19 @@ def all_gather(group: "Group", source: np.ndarray, out: np.ndarray, cuts: list[n
     wait(group, [*receiving, *sending])
 
 
+def all_gather_in_ring(group: "Group", source: np.ndarray, out: np.ndarray, cuts: list[np.ndarray]) -> None:
+    """Every member passes the parts on to the next one: as many bytes as in `all_gather`, over two links."""
+    tag = group.next_tag()
+    mesh = group.mesh
+    previous = group.key((group.rank - 1) % group.size, tag)
+    following = group.key((group.rank + 1) % group.size, tag)
+    scatter(source, cuts[group.rank], out)
+    parts = [[out[start:stop] for start, stop in cuts[group.rank - hops].tolist()] for hops in range(group.size)]
+    receiving = [[mesh.inbox.post(previous, span) for span in part] for part in parts[1:]]
+    for part, next_part in zip(parts[:-1], receiving, strict=True):
+        wait(group, [*(mesh.outbox.start(following, span) for span in part), *next_part])
+
+
 def all_reduce_large(group: "Group", source: np.ndarray, out: np.ndarray, dtype: torch.dtype) -> None:
     """Every member sums a slice in pieces, and sends each piece of the sum while the next one arrives.
 

@@ -25,7 +25,7 @@ TAG_MAX = (1 << 31) - 1
 COLLECTIVE_TAG_BIT = 1 << 31
 SHIFT_TAG = 0x5A0F
 SMALL_BYTES_MAX = 32 << 10  # up to this size, tensors follow the tree
-TREE_BYTES_MAX = 16 << 20  # the same in a large group, where any other way needs a link between every two members
+TREE_BYTES_MAX = 16 << 20  # the same in a large group, where other ways need more links
 IN_PLACE_BYTES_MIN = 1 << 20
 """Below this size, the three rounds of an in-place collective take longer than the copies that they save."""
 
@@ -229,6 +229,8 @@ class Group:
             with collectives.opened_for_reading(self, x.data_ptr()) as addresses:
                 scatter(source, cuts[self.rank], result)
                 collectives.gather_in_place(self, addresses, result, cuts)
+        elif self.is_large and not self._has_full_mesh:
+            collectives.all_gather_in_ring(self, source, result, cuts)
         else:
             collectives.all_gather(self, source, result, cuts)
 

@@ -2,6 +2,8 @@
 
 import random
 import resource
+from itertools import pairwise
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -9,6 +11,7 @@ from support.ranks import Rank, start
 
 from elaswave.core.carrier import gather_json
 from elaswave.errors import LaunchError, PeerLost
+from elaswave.integrations.sharding import to_main
 from elaswave.links import mesh, tree
 from elaswave.state import states
 
@@ -47,6 +50,42 @@ def agree_in_every_way(me: Rank):
 def test_agreements_need_only_the_links_of_the_tree():
     expected = [tree.position_of(rank, SIZE).neighbours for rank in range(SIZE)]
     assert results_of(agree_in_every_way, transport="mixed") == expected
+
+
+def test_large_tensors_are_gathered_in_a_ring(monkeypatch):
+    monkeypatch.setattr("elaswave.links.group.TREE_BYTES_MAX", 0)
+    whole = torch.arange(1_000_000)
+    draw = random.Random(0)
+    spans = [[] for _ in range(SIZE)]
+    for span in pairwise([0, 0, *sorted(draw.choices(range(len(whole)), k=SIZE)), len(whole)]):
+        draw.choice(spans).append(span)
+
+    def body(me: Rank):
+        group = me.enter()
+        gathered = torch.zeros_like(whole)
+        group.all_gather(torch.cat([whole[:0], *(whole[slice(*span)] for span in spans[me.rank])]), gathered, spans)
+        assert torch.equal(gathered, whole)
+        group.barrier()
+        return len(me.mesh.links)
+
+    assert max(results_of(body, transport="mixed")) <= tree.CHILDREN_MAX + 2
+
+
+@pytest.mark.parametrize("num_shards", [SIZE, SIZE // 2, 2])
+def test_the_rows_of_a_saved_tensor_reach_the_first_member_along_the_tree(num_shards):
+    def body(me: Rank):
+        group = me.enter()
+        for num_rows in range(1, 3 * SIZE):
+            tensor = torch.arange(num_rows * 3.0).view(-1, 3)
+            shards = [*tensor.chunk(num_shards), *[tensor[:0]] * num_shards]
+            tensor.device_mesh = SimpleNamespace(shape=(SIZE // num_shards, num_shards))
+            tensor.to_local = shards[me.rank % num_shards].clone
+            whole = None if me.rank else torch.zeros_like(tensor, dtype=torch.bfloat16)
+            to_main._send_rows(group, tensor, torch.bfloat16, whole)
+            assert me.rank or torch.equal(whole, tensor.bfloat16())
+        return len(me.mesh.links)
+
+    assert max(results_of(body)) <= tree.CHILDREN_MAX
 
 
 @pytest.mark.parametrize("transport", ["auto", "tcp"])

@@ -1,5 +1,6 @@
-"""Gathers a sharded tensor for a file: each shard travels once, to the main worker's host, in the dtype of the file."""
+"""Gathers a sharded tensor for a file: the shards travel only to the main worker's host, in the file's dtype."""
 
+import math
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -7,6 +8,7 @@ import torch
 from torch.distributed.tensor import DTensor, Replicate, Shard
 
 from elaswave.engines.sharded.gathered import is_gathered
+from elaswave.links import tree
 from elaswave.links.group import Group
 
 if TYPE_CHECKING:
@@ -38,15 +40,22 @@ def _has_plain_rows(tensor: DTensor) -> bool:
 
 
 def _send_rows(group: Group, tensor: DTensor, dtype: torch.dtype, whole: torch.Tensor | None) -> None:
-    """From the members of the first replica to the first of them."""
+    """From the members of the first replica to the first of them, along the tree: a subtree has consecutive rows."""
     num_shards = tensor.device_mesh.shape[-1]
     own_rows = tensor.to_local()
     if group.rank >= num_shards or not own_rows.numel():
         return
+    position = tree.position_of(group.rank, num_shards)
+    shard_rows = math.ceil(len(tensor) / num_shards)
+
+    def row_of(rank: int) -> int:
+        """Where its shard begins, counted from this member's."""
+        return min(rank * shard_rows, len(tensor)) - group.rank * shard_rows
+
     (on_host,) = group.mesh.read([own_rows.to(dtype).contiguous()])
-    if whole is None:
-        group.shift([(0, on_host)], [])
-        return
-    first, *others = whole.chunk(num_shards)
-    first.copy_(on_host)
-    group.shift([], [*enumerate(others, 1)])
+    end = max((ranks.stop for ranks in position.subtrees), default=group.rank + 1)
+    rows = on_host.new_empty(row_of(end), *tensor.shape[1:]) if whole is None else whole
+    rows[: len(on_host)] = on_host
+    group.shift([], [(ranks.start, rows[row_of(ranks.start) : row_of(ranks.stop)]) for ranks in position.subtrees])
+    if position.parent is not None:
+        group.shift([(position.parent, rows)], [])
