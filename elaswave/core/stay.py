@@ -31,8 +31,17 @@ class Stay:
     last_recovery: "Recovery | None"
     engine_state: Any  # what the engine keeps from one training to the next
     has_state: bool  # it has trained to the end; a new worker has only followed the script
-    successors: tuple[str, ...]  # ids of the main worker and its successors, in this order
+    successors: tuple[str, ...]  # the id of the main worker, then `worker_ids`: they take over in this order
     pid: int = field(default_factory=os.getpid)  # children of the process inherit this
+
+    @property
+    def worker_ids(self) -> tuple[str, ...]:
+        """Those that have ended the training, in the order of their group."""
+        return self.successors[1:]
+
+    def gone(self) -> frozenset[str]:
+        """Those of the others that have failed or ended since."""
+        return frozenset(self.worker_ids).difference(self.client.newest_view.worker_ids(), [self.client.worker_id])
 
     @property
     def is_main(self) -> bool:

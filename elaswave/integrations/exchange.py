@@ -26,11 +26,10 @@ from elaswave.launch import arrival
 from elaswave.launch.arrival import hidden_variables
 from elaswave.launch.launch_settings import elasticity_of
 from elaswave.launch.node_client import given_local_rank, rank_variables
-from elaswave.links.link import INLINE_BYTES_MAX
-from elaswave.links.mesh import POLL_MAX_S
+from elaswave.links.tree_gather import VALUE_BYTES_MAX
 from elaswave.run.run_folder import EVENTS_FOLDER, has_begun
 from elaswave.script.loop.loop import Loop
-from elaswave.script.loop.main_tasks import SECTION, main_tasks
+from elaswave.script.loop.main_tasks import main_tasks
 from elaswave.script.replay.replay import ReplayKind
 from elaswave.state import states
 
@@ -39,9 +38,6 @@ Values = dict[int, Any]
 FOLDER = "collectives"  # in the run folder
 FILES_MAX = 1000  # collectives outside of trainings whose values stay there, for workers that come later
 FILE_BYTES_MAX = 16 << 20
-NOTE_TAGS = (0x5A0C, 0x5A0D)  # in turn, as a note replaces the one before, and a worker may be one call ahead
-PIECE_BYTES = INLINE_BYTES_MAX - SECTION.size
-TEXT_MAX = 256 << 20
 
 
 def launched_rank() -> int:
@@ -162,7 +158,6 @@ class AfterTraining:
 
     def __init__(self) -> None:
         self._counts = Counter[int]()  # by the training that follows
-        self._rounds = Counter[int]()
 
     def exchange(self, stay: Stay, call: str, rank: int, value: Any) -> Values | None:
         self._counts[stay.training_index] += 1
@@ -171,46 +166,13 @@ class AfterTraining:
         path = folder and folder / FOLDER / f"after-{stay.training_index}-{number}"
         if not stay.has_state:
             return dict(states.from_text(path.read_text(), _device())) if path and path.exists() else None
-        texts = self._texts(stay, call, _text_of(call, [rank, value], TEXT_MAX))
-        pairs = [states.from_text(text, _device()) for text in texts]
+        texts = main_tasks.meetings(stay).gather(call, _text_of(call, [rank, value], VALUE_BYTES_MAX).encode())
+        pairs = [states.from_text(text.decode(), _device()) for text in texts]
         if path and rank == 0 and number <= FILES_MAX and (text := states.as_text(pairs, FILE_BYTES_MAX // 16)):
             with suppress(OSError):
                 path.parent.mkdir(exist_ok=True)
                 write_file(path, text)
         return dict(pairs)
-
-    def _texts(self, stay: Stay, call: str, own_text: str) -> list[str]:
-        """A note is small, so texts travel piece by piece; an empty one ends each."""
-        main_tasks.meet_after_training(stay, tells_all=True)  # this releases those that wait for the main worker
-        data = own_text.encode()
-        pieces = {worker_id: list[bytes]() for worker_id in stay.successors if worker_id != stay.client.worker_id}
-        for start in range(0, TEXT_MAX + 2 * PIECE_BYTES, PIECE_BYTES):
-            notes = self._round(stay, call, pieces, data[start : start + PIECE_BYTES])
-            pieces = {worker_id: pieces[worker_id] for worker_id in notes}
-            for worker_id, note in notes.items():
-                pieces[worker_id].append(note)
-            if start >= len(data) and not any(notes.values()):
-                break
-        return [own_text, *(b"".join(of_worker).decode() for of_worker in pieces.values())]
-
-    def _round(self, stay: Stay, call: str, others: Collection[str], piece: bytes) -> dict[str, bytes]:
-        self._rounds[stay.training_index] += 1
-        number = self._rounds[stay.training_index]
-        mesh = stay.mesh
-        tag = NOTE_TAGS[number % len(NOTE_TAGS)]
-        prefix = SECTION.pack(stay.training_index, number)
-        for worker_id in others:
-            mesh.send_note(worker_id, tag, prefix + piece)
-        deadline = Deadline(mesh.timeout_s)
-        while True:
-            notes = mesh.notes_with(tag)
-            arrived = [worker_id for worker_id in others if notes.get(worker_id, b"").startswith(prefix)]
-            if stay.client.is_leaving or {*arrived} >= {*others}.intersection(stay.client.newest_view.worker_ids()):
-                return {worker_id: notes[worker_id].removeprefix(prefix) for worker_id in arrived}
-            if deadline.passed():
-                raise DeadlineExceeded(f"{call} has waited {deadline.timeout_s:g} s: every worker must call it")
-            with suppress(PeerLost):
-                mesh.poll(POLL_MAX_S)
 
 
 def are_equal(values: Collection[Any]) -> bool:

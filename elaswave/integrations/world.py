@@ -266,7 +266,7 @@ class World:
             if (stay := self._stay) is None:
                 self.pass_barrier()
             elif stay.has_state:
-                main_tasks.meet_after_training(stay)
+                main_tasks.meetings(stay).barrier()
         elif loop.is_computing or (loop.is_in_step and loop.script.visible_every):
             self._role.claim_main_task()
             self._role.pass_barrier()

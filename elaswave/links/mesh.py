@@ -92,6 +92,7 @@ class Mesh:
         self._wanted: dict[str, float] = {}  # workers without a link, each with the time of its next dial
         self._dialled: dict[str, Link] = {}  # connections from here that are not up yet
         self._unsent_notes: dict[str, dict[int, bytes]] = {}  # frames by worker and tag, until it has a link
+        self._last_notes: dict[tuple[str, int], bytes] = {}  # from here, by worker and tag
         self._scratch = np.empty(0, np.uint8)
         self.watcher: WaitWatcher | None = None
         self.on_wait: Callable[[], None] = lambda: None
@@ -163,7 +164,13 @@ class Mesh:
         return self._groups[name]
 
     def send_note(self, peer: str, tag: int, payload: bytes) -> None:
-        """Send a few bytes outside of all groups; they replace the note of this tag that the peer has from here."""
+        """Send a few bytes outside of all groups; they replace the note of this tag that the peer has from here.
+
+        Notes count up: one is sent only if it compares as greater than the last one of this epoch.
+        """
+        if payload <= self._last_notes.get((peer, tag), b""):
+            return
+        self._last_notes[peer, tag] = payload
         frame = pack(FrameKind.NOTE, group=NO_GROUP, epoch=self.epoch, tag=tag, size=len(payload)) + payload
         if (link := self.links.get(peer)) is not None:
             link.send(frame)
@@ -175,6 +182,10 @@ class Mesh:
         """The newest note of this tag and epoch, by sender."""
         wanted = NO_GROUP, self.epoch, tag
         return {key[0]: bytes(payload) for key, payload in self.inbox.notes.items() if key[1:] == wanted}
+
+    def newest_note(self, tag: int) -> bytes:
+        """Of any sender; empty if there is none."""
+        return max(self.notes_with(tag).values(), default=b"")
 
     def forget_note(self, peer: str, tag: int) -> None:
         del self.inbox.notes[peer, NO_GROUP, self.epoch, tag]
@@ -208,6 +219,7 @@ class Mesh:
             self._drop(self._dialled[peer])
         self._wanted = dict.fromkeys(self._wanted.keys() & addresses.keys(), 0.0)
         self._unsent_notes.clear()
+        self._last_notes.clear()
         self._view_addresses = addresses
         num_on_host = sum(address.get("host_id") == self.address["host_id"] for address in addresses.values())
         self._has_own_core = num_on_host <= len(os.sched_getaffinity(0))

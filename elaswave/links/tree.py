@@ -4,6 +4,7 @@ Every subtree has consecutive ranks, of which its root has the first. So whateve
 of rank. A group of up to `CHILDREN_MAX` + 1 members is a star around its first one.
 """
 
+from collections.abc import Mapping
 from functools import lru_cache
 from itertools import pairwise
 from typing import NamedTuple
@@ -41,6 +42,48 @@ def position_of(rank: int, size: int) -> TreePosition:
         parent = ranks.start
         ranks = next(subtree for subtree in _subtrees(ranks) if rank in subtree)
     return TreePosition(parent, _subtrees(ranks))
+
+
+class Branches(NamedTuple):
+    """The tree as one worker sees it, by worker ids."""
+
+    parent: str | None
+    behind: Mapping[str, frozenset[str]]  # by neighbour: itself, and the workers that are reached through it
+
+    @property
+    def neighbours(self) -> list[str]:
+        return [*self.behind]
+
+    @property
+    def children(self) -> list[str]:
+        return [neighbour for neighbour in self.behind if neighbour != self.parent]
+
+    def towards(self, worker_id: str) -> str | None:
+        return next((neighbour for neighbour, workers in self.behind.items() if worker_id in workers), None)
+
+
+@lru_cache(maxsize=4)
+def branches_of(own_id: str, worker_ids: tuple[str, ...], gone: frozenset[str] = frozenset()) -> Branches:
+    """The children of a worker that is gone pass to its parent, so all other links stay in use."""
+    children = {worker_id: list[str]() for worker_id in worker_ids if worker_id not in gone}
+    root = next(iter(children))
+
+    def attach(ranks: range, parent: str) -> None:
+        worker_id = worker_ids[ranks.start]
+        if worker_id not in gone and worker_id != root:
+            children[parent].append(worker_id)
+        for subtree in _subtrees(ranks):
+            attach(subtree, parent if worker_id in gone else worker_id)
+
+    def subtree_of(worker_id: str) -> frozenset[str]:
+        return frozenset([worker_id]).union(*map(subtree_of, children[worker_id]))
+
+    attach(range(len(worker_ids)), root)
+    parent = next((worker_id for worker_id in children if own_id in children[worker_id]), None)
+    behind = {child: subtree_of(child) for child in children[own_id]}
+    if parent is not None:
+        behind[parent] = frozenset(children) - subtree_of(own_id)
+    return Branches(parent, behind)
 
 
 def _subtrees(ranks: range) -> tuple[range, ...]:

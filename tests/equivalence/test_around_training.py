@@ -152,15 +152,28 @@ def test_a_script_that_runs_out_of_device_memory_in_its_first_steps_falls_back(j
     assert len(results(job)) == 1
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("after", ["pass", "get_rank() == 3 and die_once()"])
-def test_a_barrier_after_the_training_of_a_large_job_needs_no_full_mesh(after, job: TrainJob):
-    size = tree.FULL_MESH_MAX + 4
-    count = "len(sys.modules['elaswave.core.stay'].current_stay().mesh.links)"
-    meet = f"{after}; dist.barrier(); Path(f'links-{{os.getpid()}}').write_text(str({count}))"
+SAVE = """
+if sys.modules["accelerate"].PartialState().is_main_process:
+    step == {killed_in} and die_once()
+    Path(f"saved-{{step}}").touch()
+"""
+COUNT_LINKS = """
+assert {*map(str, Path().glob("saved-*"))} == {f"saved-{number}" for number in range(5)}
+assert summed(torch.ones(1)) == dist.get_world_size()
+Path(f"links-{os.getpid()}").write_text(str(len(sys.modules["elaswave.core.stay"].current_stay().mesh.links)))
+dist.barrier()
+"""
+
+
+@pytest.mark.parametrize("killed_in", [0, slow(3), slow(None)], ids=["after the training", "in a step", "healthy"])
+def test_no_worker_of_a_large_job_needs_links_to_all_others(killed_in, job: TrainJob):
+    size = tree.FULL_MESH_MAX + 8
+    save = SAVE.format(killed_in=killed_in)
     as_on_gpus = "--elasticity.collectives=gloo --elasticity.transport=tcp --elasticity.recheck=0"
-    assert FALLS_BACK not in run(job, "trainer", steps=size, workers=size, AFTER=meet, ELASWAVE_SETTINGS=as_on_gpus)
+    code = {"DURING": save, "AFTER": f"framework.end_training(){save}{COUNT_LINKS}", "ELASWAVE_SETTINGS": as_on_gpus}
+    assert FALLS_BACK not in run(job, "accelerate", steps=2 * size, workers=size, **code)
     assert len(results(job)) == 1
-    links = sorted(int(path.read_text()) for path in job.folder.glob("links-*"))
-    assert len(links) == size - (job.folder / "died").exists()
-    assert (job.folder / "died").exists() or links[-2] < size / 2  # all may ask the main worker
+    assert (job.folder / "died").exists() == (killed_in is not None)
+    links = [int(path.read_text()) for path in job.folder.glob("links-*")]
+    assert len(links) >= size - (killed_in is not None)
+    assert max(links) < 0.75 * size

@@ -1,13 +1,17 @@
-"""A barrier after a training lets nobody pass before all have come, whoever fails; a large job needs no full mesh."""
+"""After a training nobody passes before all have come, or lacks a value, whoever fails; and without a full mesh."""
 
+import itertools
 import os
+import random
 from types import SimpleNamespace
 
 import pytest
 from support.ranks import Rank, start, worker_id
 
+from elaswave.core.stay import Stay
 from elaswave.links import tree
-from elaswave.script.loop.meeting import TREE_TAG, Meeting
+from elaswave.links.link import FrameKind, Link
+from elaswave.script.loop.meeting import PASSED_TAG, Meetings
 
 SIZE = tree.FULL_MESH_MAX + 4
 INNER = next(rank for rank in range(1, SIZE) if tree.position_of(rank, SIZE).children)
@@ -29,68 +33,117 @@ class Client:
         return SimpleNamespace(worker_ids=lambda: members)
 
 
-def stay_of(me: Rank):
-    return SimpleNamespace(client=Client(me), mesh=me.mesh, successors=tuple(map(worker_id, range(me.size))))
+def meetings_of(me: Rank) -> Meetings:
+    unused = dict.fromkeys(["views", "offer", "last_recovery", "engine_state"])
+    successors = tuple(map(worker_id, [0, *range(me.size)]))
+    stay = Stay(training_index=1, client=Client(me), mesh=me.mesh, has_state=True, successors=successors, **unused)
+    return Meetings(stay, meanwhile=lambda: None)
 
 
-def meet(stay, number, folder, *, tells_all=False):
+def meet(meetings, folder):
     """Returns how many have come when this worker passes."""
-    (folder / f"{number}-{stay.client.worker_id}").touch()
-    Meeting(stay, bytes([number])).attend(tells_all=tells_all, waiting=tuple)
-    return len([*folder.glob(f"{number}-*")])
+    (folder / f"{meetings.count + 1}-{meetings.stay.client.worker_id}").touch()
+    meetings.barrier()
+    return len([*folder.glob(f"{meetings.count}-*")])
 
 
-@pytest.mark.parametrize("size", [3, SIZE])
-def test_all_have_come_when_one_passes(size, tmp_path):
+def gather(meetings, rank):
+    """Returns the ranks whose values have arrived; some take several frames."""
+
+    def value_of(sender):
+        draw = random.Random(f"{sender} {number}")
+        return bytes([sender]) + draw.randbytes(1_200_000 if sender == number else draw.randrange(100))
+
+    number = meetings.count
+    values = meetings.gather("a gather", value_of(rank))
+    assert all(value == value_of(value[0]) for value in values)
+    return [value[0] for value in values]
+
+
+@pytest.mark.parametrize(("size", "transport"), [(1, "auto"), (3, "auto"), (12, "mixed"), (SIZE, "tcp")])
+def test_all_have_come_when_one_passes(size, transport, tmp_path):
     def body(me: Rank):
-        stay = stay_of(me)
-        assert [meet(stay, number, tmp_path) for number in range(1, 20)] == [size] * 19
-        num_links = len(me.mesh.links)
-        me.tell(num_links=num_links)
-        me.mesh.wait(lambda: (tmp_path / "counted").exists(), poll_s=0.01)
-        return meet(stay, 20, tmp_path, tells_all=True), meet(stay, 21, tmp_path)
+        meetings = meetings_of(me)
+        for is_barrier in random.Random(size).choices([True, False], k=20):
+            assert meet(meetings, tmp_path) == size if is_barrier else gather(meetings, me.rank) == [*range(size)]
+        return len(me.mesh.links)
 
-    with start(size, body) as ranks:
+    with start(size, body, transport=transport) as ranks:
         ranks.view(range(size))
-        assert max(ranks.read(rank)["num_links"] for rank in range(size)) == min(size - 1, tree.CHILDREN_MAX)
-        (tmp_path / "counted").touch()
-        assert [ranks.result(rank) for rank in range(size)] == [[size, size]] * size
+        assert max(map(ranks.result, range(size))) == (tree.CHILDREN_MAX if size == SIZE else size - 1)
 
 
-@pytest.mark.parametrize("victim", [0, INNER, SIZE - 1])
-def test_survivors_pass_without_one_that_never_comes(victim, tmp_path):
+@pytest.mark.parametrize("victims", [[0], [INNER], [SIZE - 1], [0, INNER]], ids=str)
+def test_survivors_pass_without_those_that_never_come(victims, tmp_path):
     def body(me: Rank):
-        stay = stay_of(me)
+        meetings = meetings_of(me)
         me.tell(has_entered=True)
-        if me.rank == victim:
+        if me.rank in victims:
             me.mesh.wait(lambda: False)
-        return [meet(stay, number, tmp_path) for number in (1, 2)]
+        assert meet(meetings, tmp_path) == len(survivors)
+        assert gather(meetings, me.rank) == survivors
+        return len(me.mesh.links)
 
-    survivors = [rank for rank in range(SIZE) if rank != victim]
+    survivors = [rank for rank in range(SIZE) if rank not in victims]
     with start(SIZE, body) as ranks:
         ranks.view(range(SIZE))
         assert all(ranks.read(rank) for rank in range(SIZE))
-        ranks.kill(victim)
+        for victim in victims:
+            ranks.kill(victim)
         ranks.view(survivors)
-        assert all(ranks.result(rank) == [SIZE - 1] * 2 for rank in survivors)
+        assert max(map(ranks.result, survivors)) <= SIZE / 2
 
 
-@pytest.mark.parametrize("afterwards", ["meeting", "training", "end"])
+@pytest.mark.parametrize("seed", [*range(8), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(8, 60))])
+def test_survivors_gather_the_same_values_at_whichever_message_a_worker_fails(seed):
+    draw = random.Random(seed)
+    size = draw.choice([4, SIZE, SIZE])
+    victim = draw.choice([0, INNER, size - 1])
+    last_message = draw.randrange(4 + 2 * size * len(tree.position_of(victim, size).children))
+    survivors = [rank for rank in range(size) if rank != victim]
+
+    def body(me: Rank):
+        meetings = meetings_of(me)
+        meetings.barrier()
+        if me.rank == victim:
+            send = Link.send
+            messages = itertools.count()
+
+            def send_or_fail(link, header, payload=None):
+                if header[0] in (FrameKind.DATA, FrameKind.NOTE) and next(messages) == last_message:
+                    os._exit(0)
+                send(link, header, payload)
+
+            Link.send = send_or_fail
+        return [gather(meetings, me.rank) for _ in range(5)]
+
+    with start(size, body, transport=draw.choice(["auto", "tcp"])) as ranks:
+        ranks.view(range(size))
+        assert ranks.read(victim) is None
+        ranks.view(survivors)
+        first, *others = map(ranks.result, survivors)
+    assert all(gathered == first for gathered in others)
+    assert all({*senders} >= {*survivors} for senders in first)
+
+
+@pytest.mark.parametrize("afterwards", ["barrier", "gather", "training", "end"])
 def test_those_that_a_failure_cuts_off_from_the_release_follow_the_others(afterwards, tmp_path):
     cut_off = tree.position_of(INNER, SIZE).children
     survivors = [rank for rank in range(SIZE) if rank != INNER]
 
     def body(me: Rank):
-        stay = stay_of(me)
+        meetings = meetings_of(me)
         if me.rank == INNER:
             send_note = me.mesh.send_note
             me.mesh.send_note = lambda peer, tag, note: (
-                os._exit(0) if tag == TREE_TAG and peer != worker_id(0) else send_note(peer, tag, note)
+                os._exit(0) if tag == PASSED_TAG and note else send_note(peer, tag, note)
             )
-        me.tell(have_come=meet(stay, 1, tmp_path))
+        me.tell(have_come=meet(meetings, tmp_path))
         if afterwards == "training":
             me.enter().barrier()
-        return afterwards != "meeting" or meet(stay, 2, tmp_path) == SIZE - 1
+        assert afterwards != "barrier" or meet(meetings, tmp_path) == SIZE - 1
+        assert afterwards != "gather" or gather(meetings, me.rank) == survivors
+        return True
 
     with start(SIZE, body) as ranks:
         ranks.view(range(SIZE))

@@ -106,7 +106,9 @@ class Admission:
 
     def _listen_for_signals(self) -> None:
         world = self._member.world()
-        for peer in self._neighbours()[1] if self._workers.is_first else ():
+        if not self._workers.is_first or world.size == len(self._workers.ids):
+            return
+        for peer in self._neighbours()[1]:
             if world.members[peer] not in self.ready_signals:
                 self.ready_signals[world.members[peer]] = world.irecv(_signal(), peer, READY_TAG)
 

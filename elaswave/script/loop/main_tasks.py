@@ -7,6 +7,7 @@ fails before, the first survivor is told "yes", or lets a successor do the task:
 
 The main worker never waits for this. It tells the others how far it is, and answers those that it would keep waiting
 while it waits for them. So a script in which only some workers ask, or pass a barrier, can't deadlock.
+`main_progress` carries these questions and answers.
 
 If its task needs the others, as it does for the weights of a sharded model, those that wait take part: `JointTask`.
 """
@@ -17,7 +18,6 @@ import struct
 import sys
 import threading
 import weakref
-from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
@@ -34,7 +34,8 @@ from elaswave.launch import successor
 from elaswave.launch.bootstrap import is_worker_itself
 from elaswave.links.mesh import POLL_MAX_S, Mesh
 from elaswave.script.loop.handover import Answer
-from elaswave.script.loop.meeting import MEETS_TAG, Meeting
+from elaswave.script.loop.main_progress import JOINT_TAG, REACHED_TAG, Announcer, Route, Wait, relay, route_to
+from elaswave.script.loop.meeting import Meetings
 from elaswave.script.loop.shared_batches import has_process_group
 from elaswave.script.loop.succession import as_successor, leader, points
 from elaswave.script.replay.numbers import call_site_of
@@ -42,15 +43,10 @@ from elaswave.script.replay.numbers import call_site_of
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
 
-WAITS_TAG = 0x5A07  # of a note to the main worker: the section in which the sender waits for it
-REACHED_TAG = 0x5A08  # of a note from the main worker: its position
-JOINT_TAG = 0x5A0A  # the same, and the number of the joint task that it begins there
-
 # A section is the part of the script between two agreements of the workers. A position is a section and the number of
 # barriers passed in it. As bytes, positions compare like numbers.
-SECTION = struct.Struct(">QQ")  # training of the script, and agreements that the workers have passed
+SECTION = struct.Struct(">QQQ")  # training of the script, agreements that the workers have passed, meetings before it
 BARRIERS = struct.Struct(">Q")
-ALL_BARRIERS = b"\xff" * BARRIERS.size
 
 PATIENCE_SHARE = 0.5
 """Longest wait for the main worker, as a share of `collective_timeout_s`, after which it gives up on this one."""
@@ -98,8 +94,8 @@ class MainTasks:
         self._leads_after_training = 0  # this worker has taken over after so many trainings
         self._stands_in_for = ""  # a main worker whose tasks this one does, although a successor is coming
         self._assisted = list[int]()  # joint tasks, by number, while this worker waited at `_last_claim_position`
-        self._meetings = Counter[int]()  # by the training that follows them
-        self._released: dict[str, tuple[int, bytes]] = {}  # view and section in which a worker waits no more
+        self._meetings: Meetings | None = None  # since the last training
+        self._announcer = Announcer()
         self._told = ""
 
     def follow(self, loop: "Loop") -> None:
@@ -190,11 +186,12 @@ class MainTasks:
 
     def _take_part(self, loop: "Loop", task: JointTask, work: Callable[[], object]) -> None:
         """A replay leaves it out, as a new worker doesn't come to a call that only the main one makes."""
-        note = (self._position() or b"") + task.number.to_bytes(8)
+        mesh = loop.member.mesh
+        position = self._position()
 
         def meet() -> None:
-            for worker_id in loop.workers.group.peers if loop.is_main else ():
-                loop.member.mesh.send_note(worker_id, JOINT_TAG, note)
+            if loop.is_main and position is not None:
+                self._announcer.announce(mesh, [*mesh.links], JOINT_TAG, position + task.number.to_bytes(8))
             loop.workers.gather(f"calls {task.name}", None)
 
         def agree_on(action: Callable[[], None]) -> None:
@@ -305,19 +302,24 @@ class MainTasks:
             assert loop is not None
             mesh = loop.member.mesh
             waiting = [] if not loop.is_main else [*mesh.links] if self._do_all_wait else _in_line(loop)[:1]
-        for worker_id in waiting:
-            if self._released.get(worker_id) != (mesh.epoch, self._section):  # this note would replace that one
-                mesh.send_note(worker_id, REACHED_TAG, reached)
+        if waiting:
+            self._announcer.announce(mesh, waiting, REACHED_TAG, reached)
 
-    def meet_after_training(self, stay: Stay, *, tells_all: bool = False) -> None:
-        """A barrier that waits: see `Meeting`."""
-        self.pass_barrier()
-        self._meetings[stay.training_index] += 1
-        meeting = Meeting(stay, self._last_meeting(stay))
-        meeting.attend(tells_all=tells_all, waiting=partial(stay.mesh.notes_with, WAITS_TAG))
+    def meetings(self, stay: Stay) -> Meetings:
+        """Barriers that wait, and gathers."""
+        if self._meetings is None or self._meetings.stay is not stay:
+            self._meetings = Meetings(stay, meanwhile=partial(self._on_meeting, stay))
+        return self._meetings
 
-    def _last_meeting(self, stay: Stay) -> bytes:
-        return SECTION.pack(stay.training_index, self._meetings[stay.training_index])
+    def _on_meeting(self, stay: Stay) -> None:
+        """Those that wait for the main worker must come, too."""
+        route = _route_after(stay)
+        if route.main_id == stay.client.worker_id:
+            self._announcer.announce(stay.mesh, [*stay.mesh.links], REACHED_TAG, self._section_after(stay))
+        relay(stay.mesh, route)
+
+    def _section_after(self, stay: Stay) -> bytes:
+        return SECTION.pack(stay.training_index, 0, self.meetings(stay).count)
 
     @property
     def is_alone(self) -> bool:
@@ -349,9 +351,9 @@ class MainTasks:
         stay = current_stay()
         loop = self._loop()
         if stay is not None and stay.has_state:
-            section = SECTION.pack(stay.training_index, 0)
+            section = self._section_after(stay)
         elif loop is not None and loop.is_between_batches and not (loop.is_catching_up or loop.member.has_left):
-            section = SECTION.pack(loop.member.training_index, loop.workers.agreements)
+            section = SECTION.pack(loop.member.training_index, loop.workers.agreements, 0)
         else:
             return None
         if section != self._section:
@@ -362,22 +364,15 @@ class MainTasks:
     # -- waiting for the main worker -----------------------------------------------------------------------------
 
     def _wait_in_training(self, loop: "Loop", position: bytes) -> None:
-        mesh = loop.member.mesh
         while not loop.is_main:
-            mesh.send_note(loop.main_id, WAITS_TAG, self._section)
             try:
-                mesh.wait(
-                    partial(_has_answered, mesh, loop.main_id, position),
-                    timeout_s=PATIENCE_SHARE * mesh.timeout_s,
-                    what=lambda: "what the main process does alone",
-                    needs=lambda: [loop.main_id],
-                )
+                task = self._await_answer(loop, position)
             except PeerLost:
                 if loop.engine.abandon_step():  # it will be repeated, and the question with it
                     return
                 loop.workers.recover()
                 continue
-            if (task := _task_begun(mesh, loop.main_id, position)) is None:
+            if task is None:
                 return
             self._take_part(loop, task, task.assist)
             self._assisted.append(task.number)
@@ -385,23 +380,36 @@ class MainTasks:
             if not position:  # the step is abandoned
                 return
 
+    def _await_answer(self, loop: "Loop", position: bytes) -> JointTask | None:
+        """Returns a joint task if the main worker begins one here; raises PeerLost."""
+        mesh = loop.member.mesh
+        wait = Wait(mesh, position)
+        route = _route_in(loop) if self._do_all_wait else Route(loop.main_id, upstream=loop.main_id)
+        mesh.wait(
+            partial(wait.is_answered, route),
+            timeout_s=PATIENCE_SHARE * mesh.timeout_s,
+            what=lambda: "what the main process does alone",
+            needs=lambda: [wait.asked],
+        )
+        return None if (number := wait.joint_task()) is None else _joint_tasks.get(number)
+
     def _wait_after_training(self, stay: Stay, position: bytes) -> None:
         """No view is entered until the next training, so each worker finds the one that leads by itself."""
         mesh = stay.mesh
         client = stay.client
         deadline = Deadline(PATIENCE_SHARE * mesh.timeout_s)
+        wait = Wait(mesh, position)
         for candidate_id in stay.successors:
             if candidate_id == client.worker_id:
                 self._leads_after_training = stay.training_index
                 return
-            mesh.send_note(candidate_id, WAITS_TAG, self._section)
-            while not _has_passed(mesh, candidate_id, position) and client.newest_view.member(candidate_id) is not None:
+            while not (is_answered := wait.is_answered(_route_after(stay))) and client.newest_view.member(candidate_id):
+                self.meetings(stay).release_neighbours()
                 if client.newest_view.successor is not None:  # the job must not end before it has
                     deadline = Deadline(deadline.timeout_s)
                     make_room_if_chosen(client, is_last=False, at_once=True)
                 has_next_training_begun = mesh.inbox.newest_peer_epoch > mesh.epoch
-                is_awaited = mesh.notes_with(MEETS_TAG).get(candidate_id, b"") > self._last_meeting(stay)
-                if deadline.passed() or client.is_leaving or has_next_training_begun or is_awaited:
+                if deadline.passed() or client.is_leaving or has_next_training_begun:
                     return
                 try:
                     mesh.poll(POLL_MAX_S)
@@ -409,18 +417,20 @@ class MainTasks:
                     continue
                 except ElasWaveError:  # the job is over for this worker, and its launcher tells why
                     return
-            if _has_passed(mesh, candidate_id, position) or _has_finished(client.newest_view, candidate_id):
+            if is_answered or _has_finished(client.newest_view, candidate_id):
                 return
 
     def _on_wait(self, mesh: Mesh) -> None:
         """This worker waits for others: release those that wait for it, unless they are a section ahead."""
         loop = self._loop()
-        for worker_id, section in mesh.notes_with(WAITS_TAG).items():
-            if loop is None or section <= SECTION.pack(loop.member.training_index, loop.workers.agreements):
-                mesh.forget_note(worker_id, WAITS_TAG)
-                mesh.send_note(worker_id, REACHED_TAG, section + ALL_BARRIERS)
-                self._released[worker_id] = mesh.epoch, section
-        if loop is not None and (member := loop.member).views.is_recovered:
+        if loop is None:
+            self._announcer.release(mesh, before=None)
+            return
+        member = loop.member
+        self._announcer.release(mesh, before=SECTION.pack(member.training_index, loop.workers.agreements + 1, 0))
+        if loop.workers.has_state:
+            relay(mesh, _route_in(loop))
+        if member.views.is_recovered:
             make_room_if_chosen(member.client, is_last=member.liveness.is_last, at_once=loop.engine.has_whole_state)
 
 
@@ -433,17 +443,14 @@ def _is_next_in_line(loop: "Loop") -> bool:
     return _in_line(loop)[:1] == [loop.workers.own_id] and loop.engine.computes_alone and not has_process_group()
 
 
-def _has_passed(mesh: Mesh, worker_id: str, position: bytes) -> bool:
-    return mesh.notes_with(REACHED_TAG).get(worker_id, b"") > position
+def _route_in(loop: "Loop") -> Route:
+    return route_to(loop.main_id, loop.workers.own_id, loop.workers.ids)
 
 
-def _task_begun(mesh: Mesh, worker_id: str, position: bytes) -> JointTask | None:
-    note = mesh.notes_with(JOINT_TAG).get(worker_id, b"")
-    return _joint_tasks.get(int.from_bytes(note[len(position) :])) if note.startswith(position) else None
-
-
-def _has_answered(mesh: Mesh, worker_id: str, position: bytes) -> bool:
-    return _has_passed(mesh, worker_id, position) or _task_begun(mesh, worker_id, position) is not None
+def _route_after(stay: Stay) -> Route:
+    gone = stay.gone()
+    main_id = next(worker_id for worker_id in stay.successors if worker_id and worker_id not in gone)
+    return route_to(main_id, stay.client.worker_id, stay.worker_ids, gone)
 
 
 def _has_finished(view: View, worker_id: str) -> bool:

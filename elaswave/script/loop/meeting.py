@@ -1,10 +1,11 @@
-"""A barrier after a training, for all workers that have ended it, and have not failed since.
+"""Barriers and gathers after a training, for all workers that have ended it, and have not failed since.
 
 No view is entered then, so there is no group. Every worker tells all others that it has come, and waits until those in
-its newest view have. A large job tells that along the tree instead, as long as no worker is missing from it.
+its newest view have. A large job tells that along the tree of those workers instead.
 """
 
-from collections.abc import Callable, Collection
+import struct
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 
 from elaswave.base.clock import Deadline
@@ -12,74 +13,88 @@ from elaswave.core.stay import Stay
 from elaswave.errors import DeadlineExceeded, PeerLost
 from elaswave.links import tree
 from elaswave.links.mesh import POLL_MAX_S
+from elaswave.links.tree_gather import TreeGather
 
-MEETS_TAG = 0x5A0B  # of a note with the last meeting to which the sender has come
-TREE_TAG = 0x5A0E  # to the parent: the sender's whole subtree has come to it; to a child: all workers have
+COME_TAG = 0x5A0B  # of a note with the last meeting to which the sender has come; in a large job, with its subtree
+PASSED_TAG = 0x5A0E  # the last meeting to which all have come
+NUMBER = struct.Struct(">QQ")  # of a meeting: the training that follows, and the meetings since the last one
+TAGS_PER_TRAINING = 1 << 20
+NUM_TAGS = 1 << 32
 
 
-class Meeting:
-    """`number` is the same on all workers; that of a later meeting compares as greater."""
+class Meetings:
+    """Those between two trainings; `count` of them have begun. `meanwhile` is called again and again in each."""
 
-    def __init__(self, stay: Stay, number: bytes) -> None:
-        self._client = stay.client
+    def __init__(self, stay: Stay, meanwhile: Callable[[], None]) -> None:
+        self.count = 0
+        self.stay = stay
         self._mesh = stay.mesh
-        self._number = number
-        worker_ids = [*dict.fromkeys(stay.successors)]
-        self._others = {*worker_ids} - {stay.client.worker_id}
-        self._is_large = tree.is_large(len(worker_ids))
-        position = tree.position_of(worker_ids.index(stay.client.worker_id), len(worker_ids))
-        self._parent = None if position.parent is None else worker_ids[position.parent]
-        self._children = {worker_ids[rank] for rank in position.children}
-        self._told = set[tuple[str, int]]()
+        self._meanwhile = meanwhile
+        self._is_large = tree.is_large(len(stay.worker_ids))
+        self._last_passed = b""
+        self._neighbours = set[str]()  # also former ones, which may not know the newest view yet
 
-    def attend(self, *, tells_all: bool, waiting: Callable[[], Collection[str]]) -> None:
-        """Wait for the others.
+    def barrier(self) -> None:
+        self._attend("a barrier", is_ready=lambda: True)
 
-        Args:
-            tells_all: also in a large job.
-            waiting: returns the workers that wait for this one elsewhere, until they hear that it has come here.
-        """
-        mesh = self._mesh
-        has_tree = self._is_large and not tells_all
-        deadline = Deadline(mesh.timeout_s)
+    def gather(self, call: str, value: bytes) -> list[bytes]:
+        """Nobody passes before all have the values, as a survivor may need them from any other one."""
+        tag = (self.stay.training_index * TAGS_PER_TRAINING + self.count) % NUM_TAGS
+        gather = TreeGather(self._mesh, tag, self.stay.worker_ids, value)
+        self._attend(call, is_ready=lambda: gather.advance(self._branches()))
+        return gather.values()
+
+    def release_neighbours(self) -> None:
+        """From the last meeting. To be called in every later wait, too: a failure may have cut some off."""
+        if self._is_large:
+            self._neighbours.update(self._branches().neighbours)
+            self._tell(self._neighbours, PASSED_TAG, self._last_passed)
+
+    def _attend(self, call: str, *, is_ready: Callable[[], bool]) -> None:
+        self.count += 1
+        number = NUMBER.pack(self.stay.training_index, self.count)
+        have_all_come = self._ask_tree if self._is_large else self._ask_all
+        deadline = Deadline(self._mesh.timeout_s)
         while True:
-            present = self._others.intersection(self._client.newest_view.worker_ids())
-            self._tell(waiting() if has_tree and present == self._others else self._others, MEETS_TAG)
-            if (has_tree and self._follow_tree()) or present <= self._senders(MEETS_TAG) or self._client.is_leaving:
-                return
+            self._meanwhile()
+            self.release_neighbours()
+            if (is_ready() and have_all_come(number)) or self.stay.client.is_leaving:
+                break
             if deadline.passed():
                 why = "every worker must call it; if one needs longer, raise elasticity.collective_timeout_s"
-                raise DeadlineExceeded(f"a barrier after the training has waited {deadline.timeout_s:g} s: {why}")
+                raise DeadlineExceeded(f"{call} after the training has waited {deadline.timeout_s:g} s: {why}")
             with suppress(PeerLost):
-                mesh.poll(POLL_MAX_S)
+                self._mesh.poll(POLL_MAX_S)
+        if not self.stay.client.is_leaving:
+            self._last_passed = number
+            self.release_neighbours()
 
-    def _follow_tree(self) -> bool:
-        """Pass on what is known; true when all have come.
+    def _ask_all(self, number: bytes) -> bool:
+        others = {*self.stay.worker_ids} - self.stay.gone() - {self._mesh.worker_id}
+        self._tell(others, COME_TAG, number)
+        notes = self._mesh.notes_with(COME_TAG)
+        return all(notes.get(worker_id, b"") >= number for worker_id in others)
 
-        Also after a failure: others may have passed before they knew of it. If those have cut this worker off, it
-        learns of them when they come to the next meeting or training, or end.
-        """
-        if self._has_next_training_begun():
+    def _ask_tree(self, number: bytes) -> bool:
+        if self._mesh.newest_note(PASSED_TAG) >= number or self._has_next_training_begun():
             return True
-        senders = self._senders(TREE_TAG)
-        if not self._children <= senders:
+        branches = self._branches()
+        report = number + len(self.stay.gone()).to_bytes(4)  # one from another tree may be about fewer workers
+        reports = self._mesh.notes_with(COME_TAG)
+        if any(reports.get(child) != report for child in branches.children):
             return False
-        if self._parent is not None and self._parent not in senders:
-            self._tell([self._parent], TREE_TAG)
-            return False
-        self._tell(self._children, TREE_TAG)
-        return True
+        if branches.parent is not None:
+            self._tell([branches.parent], COME_TAG, report)
+        return branches.parent is None
 
     def _has_next_training_begun(self) -> bool:
         """A member without the state may enter a view at any time, and so tells nothing."""
         inbox = self._mesh.inbox
-        return inbox.newest_peer_epoch > self._mesh.epoch and inbox.members <= self._others
+        return inbox.newest_peer_epoch > self._mesh.epoch and inbox.members.issubset(self.stay.worker_ids)
 
-    def _senders(self, tag: int) -> set[str]:
-        return {worker_id for worker_id, number in self._mesh.notes_with(tag).items() if number >= self._number}
+    def _branches(self) -> tree.Branches:
+        return tree.branches_of(self._mesh.worker_id, self.stay.worker_ids, self.stay.gone())
 
-    def _tell(self, worker_ids: Collection[str], tag: int) -> None:
+    def _tell(self, worker_ids: Iterable[str], tag: int, note: bytes) -> None:
         for worker_id in worker_ids:
-            if (worker_id, tag) not in self._told:
-                self._told.add((worker_id, tag))
-                self._mesh.send_note(worker_id, tag, self._number)
+            self._mesh.send_note(worker_id, tag, note)

@@ -57,6 +57,21 @@ def test_the_tree_has_every_member_once_and_in_order(size, data):
     assert rank == goal
 
 
+@given(st.integers(1, 90), st.data())
+def test_survivors_form_one_tree_and_keep_their_links(size, data):
+    ids = tuple(map(str, range(size)))
+    gone = data.draw(st.frozensets(st.sampled_from(ids), max_size=size - 1))
+    trees = {own_id: tree.branches_of(own_id, ids, gone) for own_id in ids if own_id not in gone}
+    assert [branches.parent for branches in trees.values()].count(None) == 1
+    for own_id, branches in trees.items():
+        assert sorted([own_id, *(other for side in branches.behind.values() for other in side)]) == sorted(trees)
+        assert all(trees[child].parent == own_id for child in branches.children)
+        assert all(trees[other].behind[own_id] == trees.keys() - side for other, side in branches.behind.items())
+        before = {ids[rank] for rank in tree.position_of(int(own_id), size).neighbours}
+        assert before - gone <= {*branches.neighbours}
+        assert len(branches.neighbours) <= len(before) + len(gone) * tree.CHILDREN_MAX
+
+
 @pytest.mark.parametrize("size", [1, 2, 9, 10, 75, 200])
 def test_rows_and_summaries_are_those_of_all(size):
     draw = random.Random(size)

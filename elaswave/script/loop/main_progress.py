@@ -1,0 +1,120 @@
+"""How the workers learn how far the main one is in its script; `main_tasks` has the positions, as bytes.
+
+A worker that has a link to the main one asks it. In a large job, the others ask their neighbour in the tree, and the
+answers spread along the tree. So the main worker has no more links and messages than any other.
+"""
+
+import itertools
+from collections.abc import Collection
+from typing import NamedTuple
+
+from elaswave.base.clock import Deadline
+from elaswave.links import tree
+from elaswave.links.mesh import Mesh
+
+WAITS_TAG = 0x5A07  # of a note to the main worker: a position at which somebody waits for it
+FORWARD_TAG = 0x5A0C  # the same to a neighbour, which passes it on
+REACHED_TAG = 0x5A08  # from the main worker: nobody need wait before this position
+JOINT_TAG = 0x5A0A  # its position, and the number of the joint task that it begins there
+HEARTBEAT_TAG = 0x5A0D  # the sender waits, too, and will pass the answer on
+ANSWER_TAGS = (JOINT_TAG, REACHED_TAG)  # in this order, so that nobody is released past a joint task
+
+SILENCE_S = 20.0
+"""A neighbour that doesn't ask may be blocked outside of the mesh. After so long, a worker asks the main one itself."""
+HEARTBEATS_PER_SILENCE = 4
+
+_heartbeats = itertools.count()
+
+
+class Route(NamedTuple):
+    main_id: str
+    upstream: str  # the next worker on the way to the main one
+    downstream: tuple[str, ...] = ()
+
+
+def route_to(main_id: str, own_id: str, worker_ids: tuple[str, ...], gone: frozenset[str] = frozenset()) -> Route:
+    if not tree.is_large(len(worker_ids)) or own_id == main_id:
+        return Route(main_id, main_id)
+    branches = tree.branches_of(own_id, worker_ids, gone)
+    upstream = branches.towards(main_id) or main_id
+    return Route(main_id, upstream, tuple(neighbour for neighbour in branches.neighbours if neighbour != upstream))
+
+
+class Announcer:
+    """The main worker's side."""
+
+    def __init__(self) -> None:
+        self._epoch = 0
+        self._answers = dict[int, bytes]()
+
+    def announce(self, mesh: Mesh, receivers: Collection[str], tag: int, note: bytes) -> None:
+        """The receivers also get what they have missed for lack of a link."""
+        if self._epoch != mesh.epoch:
+            self._epoch = mesh.epoch
+            self._answers.clear()
+        self._answers[tag] = max(note, self._answers.get(tag, b""))
+        for worker_id, answer_tag in itertools.product(receivers, ANSWER_TAGS):
+            mesh.send_note(worker_id, answer_tag, self._answers.get(answer_tag, b""))
+
+    def release(self, mesh: Mesh, *, before: bytes | None) -> None:
+        """Answer those that wait before a position, or anywhere."""
+        for worker_id, position in mesh.notes_with(WAITS_TAG).items():
+            if before is None or position < before:
+                mesh.forget_note(worker_id, WAITS_TAG)
+                self.announce(mesh, [worker_id], REACHED_TAG, position + b"\0")  # before any later position
+
+
+class Wait:
+    """Of a worker at a position; `asked` is the one from which it expects the answer."""
+
+    def __init__(self, mesh: Mesh, position: bytes) -> None:
+        self.asked = ""
+        self._mesh = mesh
+        self._position = position
+        self._last_sign: tuple[str, bytes | None] = "", None
+        self._silence = Deadline(SILENCE_S)
+        self._next_heartbeat = Deadline(0)
+
+    def is_answered(self, route: Route) -> bool:
+        """Never blocks; to be called until it is true."""
+        mesh = self._mesh
+        if self._is_silent(route.upstream):
+            route = route._replace(upstream=route.main_id)
+        self.asked = _whom_to_ask(mesh, route)
+        relay(mesh, route, self._position)
+        if mesh.newest_note(REACHED_TAG) > self._position or self.joint_task() is not None:
+            return True
+        if self._next_heartbeat.passed():
+            self._next_heartbeat = Deadline(SILENCE_S / HEARTBEATS_PER_SILENCE)
+            for worker_id in route.downstream:
+                mesh.send_note(worker_id, HEARTBEAT_TAG, next(_heartbeats).to_bytes(8))
+        return False
+
+    def joint_task(self) -> int | None:
+        """The number of one that the main worker has begun here."""
+        note = self._mesh.newest_note(JOINT_TAG)
+        return int.from_bytes(note.removeprefix(self._position)) if note.startswith(self._position) else None
+
+    def _is_silent(self, worker_id: str) -> bool:
+        sign = worker_id, self._mesh.notes_with(HEARTBEAT_TAG).get(worker_id)
+        if sign != self._last_sign:
+            self._last_sign = sign
+            self._silence = Deadline(SILENCE_S)
+        return self._silence.passed()
+
+
+def relay(mesh: Mesh, route: Route, own_position: bytes = b"") -> None:
+    """Pass answers downstream, and an open question upstream; also while this worker waits for something else."""
+    if not (route.downstream or own_position):
+        return
+    answers = {tag: mesh.newest_note(tag) for tag in ANSWER_TAGS}
+    for worker_id, tag in itertools.product(route.downstream, ANSWER_TAGS):
+        mesh.send_note(worker_id, tag, answers[tag])
+    position = max(own_position, mesh.newest_note(FORWARD_TAG))
+    if position >= answers[REACHED_TAG]:
+        asked = _whom_to_ask(mesh, route)
+        mesh.send_note(asked, WAITS_TAG if asked == route.main_id else FORWARD_TAG, position)
+
+
+def _whom_to_ask(mesh: Mesh, route: Route) -> str:
+    return route.main_id if route.main_id in mesh.links else route.upstream
