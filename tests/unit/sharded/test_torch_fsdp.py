@@ -200,7 +200,8 @@ def test_for_a_file_each_row_travels_once_and_rounded(shape):
     def shift(rank, sends, receives):
         sent.update({(rank, receiver): rows for receiver, rows in sends})
         for sender, rows in receives:
-            rows.copy_(sent[sender, rank])
+            if rows.numel():  # as in `Group.shift`
+                rows.copy_(sent[sender, rank])
 
     for rank in reversed(range(4)):
         join(rank, 4)
