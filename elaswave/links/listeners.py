@@ -12,7 +12,7 @@ from elaswave.errors import LaunchError, ProtocolError
 
 STRANGERS_MAX = 512
 STRANGER_TIMEOUT_S = 10.0
-BACKLOG = 4096  # all workers may dial the main one while it is busy
+BACKLOG = 4096  # without a process group, all workers may dial one while it is busy
 TCP_BUFFER_BYTES = 4 << 20
 KEEPALIVE = {socket.TCP_KEEPIDLE: 2, socket.TCP_KEEPINTVL: 1, socket.TCP_KEEPCNT: 4}
 """TCP keep-alive: probes an idle connection after 2 s, and closes it after 4 unanswered probes."""
