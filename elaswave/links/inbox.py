@@ -175,6 +175,7 @@ class Inbox:
         self._posted: dict[Key, deque[Receive]] = {}
         self._early_frames: dict[Key, deque[EarlyFrame]] = {}
         self._early_bytes = 0
+        self._keys_with_gap = set[Key]()  # a piece was lost with its sender, and later frames must not take its place
         self._links_awaiting_epoch: dict[str, Link] = {}
 
     def enter(self, epoch: int, members: set[str]) -> None:
@@ -185,7 +186,8 @@ class Inbox:
             self._tell_epoch(self._links_awaiting_epoch.popitem()[1])
         self._posted.clear()
         for key in [key for key in self._early_frames if key[2] < epoch]:
-            self._early_bytes -= sum(frame.size for _, frame, _ in self._early_frames.pop(key))
+            self._discard_early_frames(key)
+        self._keys_with_gap = {key for key in self._keys_with_gap if key[2] >= epoch}
         for key in [key for key in self.notes if key[2] < epoch]:
             del self.notes[key]
 
@@ -236,6 +238,8 @@ class Inbox:
             if len(self.notes) >= NOTES_MAX:
                 raise ProtocolError(f"more than {NOTES_MAX} notes have arrived for which nothing waits")
             self.notes[key] = payload or b""
+        elif key in self._keys_with_gap:
+            return
         elif (receive := self._next_receive(key)) is not None:
             self._deliver(link, frame, payload, key, receive)
         else:
@@ -252,7 +256,9 @@ class Inbox:
             raise ProtocolError(f"worker {link.peer} sent {stop} bytes for a receive of {len(receive.view)}")
         if frame.kind in (FrameKind.OFFER, FrameKind.LOAN):
             if not _read_offer(link, frame, receive.buffer[start:stop]):
-                return  # the peer has ended or is about to: the offered data is lost
+                self._keys_with_gap.add(key)
+                self._discard_early_frames(key)
+                return
         elif isinstance(payload, bytes) or (payload is not None and payload.obj is not receive.view.obj):
             receive.view[start:stop] = payload
         receive.received_bytes = stop
@@ -264,6 +270,7 @@ class Inbox:
         if frame.kind == FrameKind.LOAN:  # a peer that has too many loans could not send what this worker waits for
             copy = np.empty(frame.size, np.uint8)
             if not _read_offer(link, frame, copy):
+                self._keys_with_gap.add(key)
                 return
             frame = frame._replace(kind=FrameKind.DATA)
             payload = copy.data
@@ -271,6 +278,9 @@ class Inbox:
         if self._early_bytes > STASH_BYTES_MAX:
             raise ProtocolError(f"more than {STASH_BYTES_MAX} bytes have arrived for which no receive is posted")
         self._early_frames.setdefault(key, deque()).append((link, frame, payload))
+
+    def _discard_early_frames(self, key: Key) -> None:
+        self._early_bytes -= sum(frame.size for _, frame, _ in self._early_frames.pop(key, ()))
 
     def _next_receive(self, key: Key) -> Receive | None:
         queue = self._posted.get(key)

@@ -120,7 +120,11 @@ class Ranks:
             "addresses": {worker_id(rank): self.addresses[worker_id(rank)] for rank in ranks},
         }
         for rank in ranks:
-            self.links[rank].sendall(json.dumps(order).encode() + b"\n")
+            try:
+                self.links[rank].sendall(json.dumps(order).encode() + b"\n")
+            except BrokenPipeError:
+                self.result(rank)  # raises what has ended it
+                raise
 
     def kill(self, rank: int) -> None:
         os.kill(self.pids[rank], signal.SIGKILL)

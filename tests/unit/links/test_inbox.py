@@ -148,3 +148,25 @@ def test_a_worker_of_another_host_reads_nothing_here(link: Link) -> None:
     link.is_on_same_host = False
     entered(1).on_frame(link, frame(FrameKind.READER, 0), None)
     assert not link.peer_reads_memory
+
+
+@pytest.mark.parametrize("kind", [FrameKind.OFFER, FrameKind.LOAN])
+@pytest.mark.parametrize("later_size", [2, 4])
+@pytest.mark.parametrize("num_early", range(5))
+def test_no_later_message_takes_the_place_of_a_lost_one(link: Link, kind: int, later_size: int, num_early: int) -> None:
+    inbox = entered(1)
+    arrivals = [
+        (frame(FrameKind.DATA, 1, size=1), b"a"),
+        (frame(kind, 1, size=4, last=kind == FrameKind.LOAN), None),
+        *2 * [(frame(FrameKind.DATA, 1, size=later_size), bytes(later_size))],
+    ]
+    for arrival in arrivals[:num_early]:
+        inbox.on_frame(link, *arrival)
+    receives = [inbox.post((PEER, GROUP, 1, TAG), np.zeros(size, np.uint8)) for size in (1, 4, later_size)]
+    for arrival in arrivals[num_early:]:
+        inbox.on_frame(link, *arrival)
+    assert [receive.done for receive in receives] == [True, False, False]
+
+    inbox.enter(2, {PEER})
+    inbox.on_frame(link, frame(FrameKind.DATA, 2, size=1), b"b")
+    assert inbox.post((PEER, GROUP, 2, TAG), np.zeros(1, np.uint8)).done
