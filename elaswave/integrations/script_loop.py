@@ -7,7 +7,6 @@ around the loader, and a `break` or `return` that has ended the loop.
 
 import ctypes
 import dis
-import gc
 import inspect
 import sys
 import warnings
@@ -17,6 +16,7 @@ from itertools import islice
 from types import CodeType, FrameType, GeneratorType
 from typing import Any
 
+from elaswave.base.heap import live_instances
 from elaswave.base.patches import Patch
 from elaswave.core.ending import is_left_by_choice
 from elaswave.script.variables.stack import count_of, objects_around
@@ -52,7 +52,7 @@ class ScriptLoop:
 
     def _counts_among_youngest(self) -> list[ctypes.c_ssize_t] | None:
         """An `enumerate` is younger than its generator; None if the garbage collector has run since that was made."""
-        candidates = gc.get_objects(generation=0)
+        candidates = live_instances(GeneratorType, enumerate, generation=0)
         is_young = sum(map(self._is_own_generator, candidates)) == len(self._generator_frame_ids)
         return self._counts_among(candidates) if is_young else None
 
@@ -69,7 +69,7 @@ class ScriptLoop:
         """The generator is about to yield a batch: let `enumerate` give it this number, plus its `start`."""
         if number != self._next_count:
             if self._counts is None:  # a pass over all objects takes tens of milliseconds
-                self._counts = self._counts_among(objects_around(self._is_own_generator))
+                self._counts = self._counts_among(objects_around(GeneratorType, self._is_own_generator))
             for count in self._counts:
                 count.value += number - self._next_count
         self._next_count = number + 1

@@ -6,7 +6,6 @@ so it is seen however a framework shards or wraps them.
 Importing this module must not import torch.
 """
 
-import gc
 import json
 import os
 import random
@@ -20,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from elaswave.base.clock import SYSTEM, Deadline
+from elaswave.base.heap import live_instances
 from elaswave.base.patches import Patch
 from elaswave.launch import seal
 from elaswave.launch.exit_report import this_worker
@@ -151,7 +151,7 @@ class Probe:
     def _shuffles(self) -> bool:
         data = self._torch.utils.data
         drawing = data.RandomSampler, data.SubsetRandomSampler, data.WeightedRandomSampler
-        samplers = (thing for thing in gc.get_objects() if issubclass(type(thing), data.Sampler))
+        samplers = live_instances(data.Sampler)
         return any(isinstance(sampler, drawing) or getattr(sampler, "shuffle", False) for sampler in samplers)
 
     def _pause_after(self, step: int) -> None:

@@ -10,6 +10,7 @@ from support.control import FAST, PATIENCE_S, Cluster, wait_finished, wait_forme
 
 from elaswave.base import background_writes, processes
 from elaswave.base.clock import Deadline
+from elaswave.base.heap import live_instances
 from elaswave.base.life_mutex import DeathWatch
 from elaswave.control.detector import Evidence, Timeouts
 from elaswave.control.node.workers import NodeWorkers
@@ -268,7 +269,7 @@ def test_a_death_is_noticed_although_the_victim_has_much_memory(monkeypatch):
 
 def kept_of_workers():
     """Objects of their connections that are still there."""
-    return sum(type(thing) in (Stream, DeathWatch) for thing in gc.get_objects())
+    return len(live_instances(Stream, DeathWatch))
 
 
 def test_nothing_of_a_lost_worker_waits_for_the_garbage_collector():

@@ -17,13 +17,14 @@ from elaswave.errors import ConfigError
 DECLARED = list(declared_patches())
 LOOKS_INSIDE = re.compile(
     r"\b(_getframe|_current_frames|currentframe|walk_stack|settrace|setprofile|addaudithook|f_locals|meta_path|pythonapi"
-    r"|get_objects|get_referents|get_referrers|cell_contents|replace_everywhere|AfterImport|mock)\b"
+    r"|get_objects|live_instances|get_referents|get_referrers|cell_contents|replace_everywhere|AfterImport|mock)\b"
 )
 SETTINGS = ("sys.argv", "sys.excepthook", "sys.last_value", "tempfile.tempdir", "os.environ", "torch.backends.")
 SETTINGS += ("torch.utils.deterministic.",)
 """What Python and torch offer to be set."""
 OPTIONAL = {"triton", "nemo-automodel", "bitsandbytes", "torchao", "cuda-internals", "gpu-gate", "nccl-backstop"}
 PARTS = {
+    "base/heap.py": "its callers declare what they do with it",
     "base/plugins.py": "finds only elaswave's own modules, under their old names",
     "integrations/world.py": "default-group",
     "launch/import_hooks.py": "its callers declare what they do with it",

@@ -4,7 +4,6 @@ torch has no function that cuts a model of FSDP2 anew in place, for another numb
 stands here, field by field; `tests/unit/sharded/test_torch_fsdp.py` names the fields that a newer torch has changed.
 """
 
-import gc
 import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -31,6 +30,7 @@ from torch.distributed.tensor.debug import _clear_sharding_prop_cache
 from torch.distributed.tensor.placement_types import _StridedShard
 from torch.utils.hooks import RemovableHandle
 
+from elaswave.base.heap import live_instances
 from elaswave.base.patches import Patch
 from elaswave.engines.sharded.grid import ALONG, Grid
 from elaswave.errors import ConfigError
@@ -84,7 +84,7 @@ _init_process_group = dist.init_process_group  # a job replaces it for scripts
 
 def leave_group() -> None:
     """For good. torch's caches keep its meshes alive, which a later job must not take for its own."""
-    _ended_meshes.update((id(thing), thing) for thing in gc.get_objects() if type(thing) is DeviceMesh)
+    _ended_meshes.update((id(thing), thing) for thing in live_instances(DeviceMesh))
     dist.destroy_process_group()
 
 
@@ -210,8 +210,8 @@ def block_names(models: Sequence[nn.Module]) -> dict[nn.Module, str]:
 def others_of(known: Sequence[tuple[Any, Unit]]) -> tuple[str, list[DeviceMesh]]:
     """What else the script has: the name of a sharded module that is not among these, if any, and all device meshes."""
     known_ids = {id(unit) for _, unit in known}
-    every = [*gc.get_objects()]
     kinds = FSDPParamGroup, _AlwaysReduces, _Accumulates
+    every = live_instances(DeviceMesh, *kinds)
     units = (thing for thing in every if type(thing) in kinds and id(thing) not in known_ids)
     name = next((name_of_module(thing.modules[0]) for thing in units), "")
     return name, [thing for thing in every if type(thing) is DeviceMesh and id(thing) not in _ended_meshes]
@@ -521,7 +521,7 @@ def unwatch(tensor: Any) -> None:
 def all_tensors() -> list[torch.Tensor]:
     """All DTensors of this process, but parameters."""
     kinds = DTensor, _Watched
-    return [thing for thing in gc.get_objects() if type(thing) in kinds and not isinstance(thing, nn.Parameter)]
+    return [thing for thing in live_instances(*kinds) if type(thing) in kinds and not isinstance(thing, nn.Parameter)]
 
 
 def place_in_memory(tensor: torch.Tensor) -> tuple[int, int]:

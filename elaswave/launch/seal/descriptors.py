@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from elaswave.base.heap import live_instances
 from elaswave.launch.seal.folder import original_of
 
 BUFFERED_BINARY_TYPES = (io.BufferedWriter, io.BufferedRandom)
@@ -76,11 +77,10 @@ def _flush(descriptors: Collection[int], *, is_text_asked: bool = False) -> set[
 
 def _python_files(descriptors: Collection[int]) -> list[Any]:
     files = []
-    for thing in gc.get_objects() if descriptors else ():
-        if issubclass(type(thing), (io.TextIOWrapper, *BUFFERED_BINARY_TYPES)):
-            with contextlib.suppress(OSError, ValueError, AttributeError):
-                if thing.fileno() in descriptors:
-                    files.append(thing)
+    for file in live_instances(io.TextIOWrapper, *BUFFERED_BINARY_TYPES) if descriptors else ():
+        with contextlib.suppress(OSError, ValueError, AttributeError):
+            if file.fileno() in descriptors:
+                files.append(file)
     return files
 
 

@@ -239,7 +239,7 @@ class Inspector:
 
     def _wrappers_at(self, place: stack.Place) -> list[type]:
         if place not in self._wrappers:
-            self._wrappers[place] = [*map(type, stack.running_wrappers(_is_running_steps))]
+            self._wrappers[place] = [*map(type, stack.running_wrappers(Steps, _is_running_steps))]
         return self._wrappers[place]
 
     # -- skips ---------------------------------------------------------------------------------------------------
@@ -267,7 +267,7 @@ class Inspector:
         loop.script.changes.take_skipped(present, skipped.paths, skipped.values, loop.member.device)
         counts_steps = not self.follows_framework and not loop.script.visible_every
         if counts_steps and enumerate in self._wrappers_at(stack.asking_place()):
-            for wrapper in stack.running_wrappers(_is_running_steps):
+            for wrapper in stack.running_wrappers(Steps, _is_running_steps):
                 if type(wrapper) is enumerate and (count := stack.count_of(wrapper)) is not None:
                     count.value += num_steps
 

@@ -1,6 +1,5 @@
 """A process without the state on its way into the job: it waits as a standby, joins, and reports its replay."""
 
-import gc
 import os
 import sys
 from typing import TYPE_CHECKING
@@ -8,6 +7,7 @@ from typing import TYPE_CHECKING
 import torch
 
 from elaswave.base.clock import Deadline
+from elaswave.base.heap import live_instances
 from elaswave.base.log import worker_log
 from elaswave.base.patches import Patch
 from elaswave.launch import arrival, understudy
@@ -126,9 +126,8 @@ def _close_writers() -> None:
     """A fork would lack the thread of a `SummaryWriter`. A closed one opens a new file when it is used again."""
     STANDBY_WRITERS.check()
     kinds = tuple(sys.modules[name].SummaryWriter for name in WRITER_MODULES if name in sys.modules)
-    for thing in gc.get_objects() if kinds else ():
-        if issubclass(type(thing), kinds):
-            thing.close()
+    for writer in live_instances(*kinds) if kinds else ():
+        writer.close()
 
 
 def _prepare_fork() -> str:

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from types import CodeType, FrameType, GeneratorType
 from typing import Any
 
+from elaswave.base.heap import live_instances
 from elaswave.base.patches import Patch
 from elaswave.script.variables.objects import is_of_product
 
@@ -59,7 +60,7 @@ def is_plain_for(place: Place) -> bool:
     return all(dis.opname[code.co_code[offset]] in ("FOR_ITER", "SEND") for code, offset in place)
 
 
-def running_wrappers(is_source: Callable[[Any], bool]) -> list[Any]:
+def running_wrappers(source_kind: type, is_source: Callable[[Any], bool]) -> list[Any]:
     """The `WRAPPERS` that are asking a source or a generator for an item. It takes a pass over all objects."""
 
     def is_running(thing: Any, depth: int) -> bool:
@@ -69,15 +70,16 @@ def running_wrappers(is_source: Callable[[Any], bool]) -> list[Any]:
             return any(is_running(part, depth - 1) for part in gc.get_referents(thing)[:SOURCES_MAX])
         return is_source(thing)
 
-    return [thing for thing in objects_around(is_source) if type(thing) in WRAPPERS and is_running(thing, DEPTH_MAX)]
+    candidates = objects_around(source_kind, is_source)
+    return [thing for thing in candidates if type(thing) in WRAPPERS and is_running(thing, DEPTH_MAX)]
 
 
-def objects_around(is_source: Callable[[Any], bool]) -> list[Any]:
+def objects_around(source_kind: type, is_source: Callable[[Any], bool]) -> list[Any]:
     """Objects among which are a running iterator and all that wraps it, also if `gc.freeze()` has hidden these."""
-    candidates = gc.get_objects()
+    candidates = live_instances(source_kind, *WRAPPERS)
     if gc.get_freeze_count() and not any(map(is_source, candidates)):
         gc.unfreeze()
-        candidates = gc.get_objects()
+        candidates = live_instances(source_kind, *WRAPPERS)
         gc.freeze()
     return candidates
 
