@@ -298,6 +298,8 @@ class Member:
         self.timings.note_view(view)
         if interrupting_epoch is not None:
             self.mesh.interrupt(interrupting_epoch)
+        elif view.member(self.client.worker_id) is not None:
+            self.mesh.report_broken_links()  # the primary forgets complaints with every view, and this one mends none
         self.engine.note_view(view)
 
     @property

@@ -470,6 +470,10 @@ class Mesh:
         if link.is_up:
             self._suspect(link.peer, why)
 
+    def report_broken_links(self) -> None:
+        for peer in self._epoch_watch.broken_since_s:
+            self._suspect(peer, "the link is still broken")
+
     def want_write(self, link: Link, wanted: bool) -> None:
         if not link.is_closed:
             self._epoll.modify(link.fd, select.EPOLLIN | (select.EPOLLOUT if wanted else 0))

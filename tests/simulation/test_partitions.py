@@ -146,3 +146,20 @@ def test_a_scenario_that_fails_becomes_small():
     small = shrink(scenario, lambda candidate: any(fault.kind is Kind.CUT for fault in candidate.faults))
     assert [fault.kind for fault in small.faults] == [Kind.CUT]
     assert (len(small.hosts), small.workers, small.spares, small.skewed) == (2, 1, 0, False)
+
+
+@pytest.mark.parametrize("kind", [Kind.ADD_NODE, Kind.LEAVE, Kind.KILL_WORKER, Kind.KILL_NODE, Kind.RESET])
+@pytest.mark.parametrize("seed", range(12))
+def test_a_link_that_breaks_while_the_members_change_is_made_again(kind, seed):
+    """The primary forgets complaints with every view, also with one that makes nobody reconnect."""
+    world = World(job(seed, (0, 1, 2, 3), spares=seed % 2))
+    for host in world.scenario.hosts:
+        world.add_node(host)
+    world.let_pass(10.0, lambda: world.checker.committed_max > 2)
+    world.inflict(Fault(kind=kind, gap_s=0.0, which=seed, lasts_s=0.0))
+    world.let_pass(seed * TIMEOUTS.reconnect_s / 3)
+    links = [link for worker in world.workers.values() if not worker.dead for link in worker.mesh.links.values()]
+    world.network.reset(world.engine.random.choice(links))
+    step = world.checker.committed_max + 3
+    world.let_pass(GO_ON_S, lambda: world.checker.committed_max >= step)
+    assert world.checker.committed_max >= step, world.describe()

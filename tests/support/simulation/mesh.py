@@ -66,6 +66,11 @@ class SimMesh:
         """As `Mesh.interrupt`."""
         self.patience.interrupted_by_epoch = max(self.patience.interrupted_by_epoch, epoch)
 
+    def report_broken_links(self) -> None:
+        """As `Mesh.report_broken_links`."""
+        for peer in self.patience.broken_since_s:
+            self.worker.agent.suspect(peer)
+
     def listeners(self) -> list[int]:
         """As `Mesh.listeners`."""
         return []
