@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from elaswave.control.service.node import NodeService
 
 PROOF_TIMEOUT_S = 5.0  # how long a connection may take to authenticate and send its hello
+WORKER_PROOF_TIMEOUT_S = 120.0  # the same for a process of this user, which may wait for a core, and doesn't dial again
 UNIDENTIFIED_MAX = 256  # limit of connections that have not sent a hello, besides one for each other node
 PEERS_MAX = 16_384
 
@@ -73,8 +74,9 @@ class WorkerConnections:
         self._reactor.add(stream, lambda: self._read(worker))
 
     def close_unidentified(self, now: float) -> None:
-        for worker in [candidate for candidate in self._unidentified if now - candidate.opened_at > PROOF_TIMEOUT_S]:
-            self._close(worker)
+        for worker in [*self._unidentified]:
+            if now - worker.opened_at > WORKER_PROOF_TIMEOUT_S:
+                self._close(worker)
 
     def close(self) -> None:
         for worker in [*self._workers.values(), *self._unidentified]:
