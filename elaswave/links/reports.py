@@ -3,11 +3,12 @@
 Each member has a *row*, which all get. Equal rows of neighbours travel once, and are parsed once. What differs between
 the members in every step goes into *summaries*, which are merged along the tree.
 
-The first line of a message has its topic and summaries. Each further one has a number of members, and their row.
+In the tree, a message's first line has its topic and summaries. Each further one has a count of members, and their row.
 """
 
 import base64
 import json
+import struct
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import chain, groupby
@@ -17,7 +18,10 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from elaswave.errors import ProtocolError
+from elaswave.links.agreements import DIRECT_MEMBERS_MAX
 from elaswave.links.group import Group
+
+NUMPY_NUMBERS_MIN = 256  # for fewer, its calls take longer than Python's loops: a batch has emptied the caches
 
 _ENCODER = json.JSONEncoder(separators=(",", ":"))
 
@@ -51,15 +55,41 @@ class TopicsDiffer(ProtocolError):
 
 def exchange(group: Group, row: Any, topic: str = "", **summaries: Summary) -> Reports:
     """Collective, in one round."""
-    head = [topic, {name: summary.value for name, summary in summaries.items()}]
-    own_message = _join(_encode(head), [(1, _encode(row))])
+    own_values = {name: summary.value for name, summary in summaries.items()}
+    if group.size <= DIRECT_MEMBERS_MAX:
+        return _exchange_directly(group, _encode([topic, own_values, row]), topic, summaries)
+    own_message = _join(_encode([topic, own_values]), [(1, _encode(row))])
     head_line, runs = _split(group.reduce_bytes(own_message, partial(_merge, topic, summaries)))
     if (values := _values_in(head_line, topic, summaries)) is None:
-        raise TopicsDiffer(f"the members of group {group.name} are in different exchanges")
-    if sum(count for count, _ in runs) != group.size:
-        raise ProtocolError(f"members did not send the {group.size} rows that group {group.name} expects")
+        raise _topics_differ(group)
+    _check_number_of_rows(group, sum(count for count, _ in runs))
     rows = [*chain.from_iterable([read_row(line)] * count for count, line in runs)]
     return Reports(rows, {name: summary.decode(values[name]) for name, summary in summaries.items()})
+
+
+def _exchange_directly(group: Group, own_message: bytes, topic: str, summaries: Mapping[str, Summary]) -> Reports:
+    """Each gets all messages. To encode and parse a merged one would cost a short step several percent."""
+    parts = list[dict[str, Any]]()
+    rows = list[Any]()
+    for message in read_row(group.reduce_bytes(own_message, lambda messages, _: b"[%b]" % b",".join(messages))):
+        match message:
+            case [its_topic, dict(values), row] if its_topic == topic and values.keys() == summaries.keys():
+                parts.append(values)
+                rows.append(row)
+            case _:
+                raise _topics_differ(group)
+    _check_number_of_rows(group, len(rows))
+    merged = _merge_summaries(summaries, parts, is_whole=True)
+    return Reports(rows, {name: summary.decode(merged[name]) for name, summary in summaries.items()})
+
+
+def _topics_differ(group: Group) -> TopicsDiffer:
+    return TopicsDiffer(f"the members of group {group.name} are in different exchanges")
+
+
+def _check_number_of_rows(group: Group, num_rows: int) -> None:
+    if num_rows != group.size:
+        raise ProtocolError(f"members did not send the {group.size} rows that group {group.name} expects")
 
 
 def _merge(topic: str, summaries: Mapping[str, Summary], messages: list[bytes], is_whole: bool) -> bytes:
@@ -71,10 +101,14 @@ def _merge(topic: str, summaries: Mapping[str, Summary], messages: list[bytes], 
     parts = [values for line in head_lines if (values := _values_in(line, topic, summaries)) is not None]
     if len(parts) < len(messages):
         return _join(_encode(None), [])
+    return _join(_encode([topic, _merge_summaries(summaries, parts, is_whole=is_whole)]), merged_runs)
+
+
+def _merge_summaries(
+    summaries: Mapping[str, Summary], parts: list[dict[str, Any]], *, is_whole: bool
+) -> dict[str, Any]:
     merged = {name: summary.merge([part[name] for part in parts]) for name, summary in summaries.items()}
-    if is_whole:
-        merged = {name: summary.finish(merged[name]) for name, summary in summaries.items()}
-    return _join(_encode([topic, merged]), merged_runs)
+    return {name: summary.finish(merged[name]) for name, summary in summaries.items()} if is_whole else merged
 
 
 def _values_in(head_line: bytes, topic: str, summaries: Mapping[str, Summary]) -> dict[str, Any] | None:
@@ -130,34 +164,42 @@ def sparse_rows(group: Group, row: list[Any] | dict[str, Any]) -> Summary:
 
 
 def maxima(numbers: Sequence[float], dtype: type = float) -> Summary:
-    """For each place, the largest number of any member."""
-    return _of_arrays(np.array(numbers, dtype), lambda arrays: np.maximum.reduce(_as_table(arrays)))
+    """For each place, the largest number of any member; none may be NaN."""
+
+    def merge(parts: list[memoryview]) -> Iterable[float]:
+        if sum(map(len, parts)) < NUMPY_NUMBERS_MIN:
+            return map(max, zip(*_as_table(parts), strict=True))
+        return np.maximum.reduce(np.array(_as_table(parts))).tolist()
+
+    return _packed(numbers, "?" if dtype is bool else "d", merge)
 
 
 def digest_sums(digests: Sequence[int]) -> Summary:
     """For each place, the sum over all members modulo 2**64."""
-    return _of_arrays(np.array(digests, np.uint64), lambda arrays: np.add.reduce(_as_table(arrays)))
+    return _packed(digests, "Q", lambda parts: (sum(place) % 2**64 for place in zip(*_as_table(parts), strict=True)))
 
 
 def digests_by_rank(digest: int) -> Summary:
-    return _of_arrays(np.array([digest], np.uint64), np.concatenate)
+    return _packed([digest], "Q", chain.from_iterable)
 
 
-def _as_table(arrays: list[np.ndarray]) -> list[np.ndarray]:
+def _as_table(parts: list[memoryview]) -> list[memoryview]:
     """A member with another model must not end the one that merges; their rows will tell how it differs."""
-    width = min(map(len, arrays))
-    return [array[:width] for array in arrays]
+    width = min(map(len, parts))
+    return [part[:width] for part in parts]
 
 
-def _of_arrays(own_array: np.ndarray, merge: Callable[[list[np.ndarray]], np.ndarray]) -> Summary:
-    def as_text(array: np.ndarray) -> str:
-        return base64.b64encode(array.tobytes()).decode()
+def _packed(own_numbers: Sequence[float], code: Any, merge: Callable[[list[memoryview]], Iterable[float]]) -> Summary:
+    """`code` is a format character of `struct`."""
 
-    def as_array(text: str) -> np.ndarray:
-        return np.frombuffer(base64.b64decode(text), own_array.dtype)
+    def as_text(numbers: Sequence[float]) -> str:
+        return base64.b64encode(struct.pack(f"{len(numbers)}{code}", *numbers)).decode()
+
+    def as_numbers(text: str) -> memoryview:
+        return memoryview(base64.b64decode(text)).cast(code)
 
     return Summary(
-        as_text(own_array),
-        lambda texts: as_text(merge([*map(as_array, texts)])),
-        decode=lambda text: as_array(text).tolist(),
+        as_text(own_numbers),
+        lambda texts: as_text([*merge([*map(as_numbers, texts)])]),
+        decode=lambda text: as_numbers(text).tolist(),
     )

@@ -37,7 +37,10 @@ def answered(size, call):
         member = Member(rank, size)
         with suppress(Unanswered):
             call(member)
-        return member.merge([member.value, *map(merged, tree.position_of(rank, size).children)], rank == 0)
+        children = tree.position_of(rank, size).children
+        if rank > 0 and not children:
+            return member.value
+        return member.merge([member.value, *map(merged, children)], rank == 0)
 
     return Member(size - 1, size, merged(0))
 
@@ -72,7 +75,7 @@ def test_survivors_form_one_tree_and_keep_their_links(size, data):
         assert len(branches.neighbours) <= len(before) + len(gone) * tree.CHILDREN_MAX
 
 
-@pytest.mark.parametrize("size", [1, 2, 9, 10, 75, 200])
+@pytest.mark.parametrize("size", [1, 2, 3, 9, 10, 75, 200])
 def test_rows_and_summaries_are_those_of_all(size):
     draw = random.Random(size)
     rows = draw.choices([1, 1.0, True, 0.0, -0.0, None, "a b\n\u00fc", {"a": [math.inf]}], k=size)
@@ -86,6 +89,7 @@ def test_rows_and_summaries_are_those_of_all(size):
             group,
             rows[rank],
             largest=reports.maxima(floats[rank]),
+            touched=reports.maxima([False, rank == size // 2], bool),
             total=reports.digest_sums([digests[rank]]),
             each=reports.digests_by_rank(digests[rank]),
             rare=reports.sparse_rows(group, rare[rank]),
@@ -96,11 +100,24 @@ def test_rows_and_summaries_are_those_of_all(size):
     assert repr(received) == repr(rows)
     assert summaries == {
         "largest": [*map(max, zip(*floats, strict=True))],
+        "touched": [False, True],
         "total": [sum(digests) % 2**64],
         "each": digests,
         "rare": rare,
         "in_order": sum(first for first, _ in floats),
     }
+
+
+@pytest.mark.parametrize("size", [2, 20])
+@pytest.mark.parametrize("width", [0, 5, reports.NUMPY_NUMBERS_MIN])
+@pytest.mark.parametrize("values", [[0.0, 5e-324, 0.1, 1e300, math.inf], [False] * 9 + [True]])
+def test_maxima_cover_the_places_that_all_members_have(size, width, values):
+    rows = [random.Random(rank).choices(values, k=width + rank % 2) for rank in range(size)]
+
+    def call(group):
+        return reports.exchange(group, None, largest=reports.maxima(rows[group.rank], type(values[0])))
+
+    assert repr(call(answered(size, call)).summaries["largest"]) == repr([*map(max, zip(*rows, strict=False))])
 
 
 def test_equal_rows_travel_once():
@@ -110,21 +127,29 @@ def test_equal_rows_travel_once():
     assert len(answered(1024, call).answer) <= len(answered(8, call).answer) + 2
 
 
-@pytest.mark.parametrize("odd_rank", [0, 1, 2, 39])
-def test_all_learn_that_one_member_is_elsewhere(odd_rank):
+@pytest.mark.parametrize(("size", "odd_rank"), [(2, 0), (2, 1), (40, 0), (40, 1), (40, 2), (40, 39)])
+def test_all_learn_that_one_member_is_elsewhere(size, odd_rank):
     def call(group):
         if group.rank == odd_rank:
             return reports.exchange(group, None, "evaluates")
         return reports.exchange(group, None, "trains", largest=reports.maxima([1.0]))
 
     with pytest.raises(reports.TopicsDiffer):
-        call(answered(40, call))
+        call(answered(size, call))
 
 
-@pytest.mark.parametrize("rows", [b"", b"\n1 0", b"\nffffffffff 0", b"\n2", b"\nx 0", b"\n2 {", b"\n-9 0\nb 0"])
+@pytest.mark.parametrize("rows", [b"", b"\n1 0", b"\nffffffffff 0", b"\n3", b"\nx 0", b"\n3 {", b"\n-9 0\nc 0"])
 def test_an_answer_must_have_a_row_for_each_member(rows):
     with pytest.raises(ProtocolError):
-        reports.exchange(Member(0, 2, b'["",{}]' + rows), None)
+        reports.exchange(Member(0, 3, b'["",{}]' + rows), None)
+
+
+@pytest.mark.parametrize("message", [b"", b"0", b"{", b'["",{}]', b'["",[],0]', b'["",{},0],["",{},0]'])
+def test_the_other_of_two_members_must_send_one_row(message):
+    member = Member(0, 2)
+    member.reduce_bytes = lambda value, merge: merge([value, message], True)
+    with pytest.raises(ProtocolError):
+        reports.exchange(member, None)
 
 
 @pytest.mark.parametrize("payload", [b"", b"\0\0\0\2a", b"\0\0\0\2abc", (NOTE_BYTES_MAX + 1).to_bytes(4)])
