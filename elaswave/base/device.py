@@ -448,6 +448,7 @@ def record_event(device: torch.device) -> torch.Event:
 
 
 EVENT_POLL_S = 2e-4  # interval at which a thread looks whether a device has finished
+NOTIFIER_CLOSE_S = 2.0  # the thread may be stuck in the driver of a failed device
 
 
 class DeviceNotifier:
@@ -456,14 +457,16 @@ class DeviceNotifier:
     def __init__(self) -> None:
         self.fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         self._watched: queue.SimpleQueue[tuple[torch.Event, threading.Event] | None] = queue.SimpleQueue()
-        threading.Thread(target=self._listen, name="elaswave-device", daemon=True).start()
+        self._is_closed = False
+        self._thread = threading.Thread(target=self._listen, name="elaswave-device", daemon=True)
+        self._thread.start()
 
     def _listen(self) -> None:
         while (watched := self._watched.get()) is not None:
             event, done = watched
             with contextlib.suppress(RuntimeError):  # the next use of the device raises the error again
                 torch.accelerator.set_device_index(event.device.index)  # a new thread would begin to use device 0
-                while not event.query():  # `synchronize` would keep a core busy
+                while not (self._is_closed or event.query()):  # `synchronize` would keep a core busy
                     time.sleep(EVENT_POLL_S)
             done.set()
             os.eventfd_write(self.fd, 1)
@@ -480,7 +483,10 @@ class DeviceNotifier:
             os.eventfd_read(self.fd)
 
     def close(self) -> None:
+        """Wait for the thread: the process aborts if a thread frees an event while the interpreter ends."""
+        self._is_closed = True
         self._watched.put(None)
+        self._thread.join(NOTIFIER_CLOSE_S)
 
 
 def begin_to_fetch(tensor: torch.Tensor) -> torch.Tensor:

@@ -347,4 +347,4 @@ class Carrier:
         self.end()
         deadline = Deadline(CLOSE_S)
         for group in self._ending:
-            group.thread.join(deadline.left_s())
+            group.join_threads(deadline)

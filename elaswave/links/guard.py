@@ -66,9 +66,15 @@ class Guard:
         self._pending = deque[WatchedOperation]()
         self._launch_count = 0
         self.last_finished: torch.Event | None = None
+        self._thread: threading.Thread | None = None
 
     def start(self) -> None:
-        threading.Thread(target=self._watch, name="elaswave-nccl-guard", daemon=True).start()
+        self._thread = threading.Thread(target=self._watch, name="elaswave-nccl-guard", daemon=True)
+        self._thread.start()
+
+    def join(self, timeout_s: float) -> None:
+        if self._thread is not None:
+            self._thread.join(timeout_s)
 
     @contextmanager
     def launching(self) -> Iterator[None]:

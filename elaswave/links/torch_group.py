@@ -385,6 +385,11 @@ class TorchGroup(NoMemoryAccess):
         ending.start()
         self.thread = ending
 
+    def join_threads(self, deadline: Deadline) -> None:
+        """Call this after `end`: the process aborts if a thread is in torch while the interpreter ends."""
+        self.thread.join(deadline.left_s())
+        self._guard.join(deadline.left_s())
+
     def _abort(self) -> None:
         backend = self._backend
         self._backend = None

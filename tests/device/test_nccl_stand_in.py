@@ -24,6 +24,7 @@ from torch._C._distributed_c10d import ErrorType
 from torch.utils.data import DataLoader
 
 import elaswave as ew
+from elaswave.base.clock import Deadline
 from elaswave.base.device import copy_to_device, finish_reads
 from elaswave.base.kernels import in_torch
 from elaswave.config import Collectives, Numerics
@@ -241,6 +242,15 @@ def test_a_link_that_closes_aborts_the_group_while_the_main_thread_hears_nothing
         assert near.recv(9) == b"a message"
     with pytest.raises(RuntimeError, match="aborted"):
         group.finish()
+
+
+def test_an_ended_group_leaves_no_thread_to_use_the_device_while_the_interpreter_ends(members: Any):
+    before = set(threading.enumerate())
+    group = TorchGroup(members, Collectives.NCCL, DEVICE, "127.0.0.1")
+    group.thread.join(30)
+    group.end()
+    group.join_threads(Deadline(30))
+    assert set(threading.enumerate()) <= before
 
 
 def test_a_shift_is_one_batch_in_the_present_stream(group: TorchGroup):

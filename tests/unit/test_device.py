@@ -4,6 +4,7 @@ import os
 import select
 import subprocess
 import sys
+import weakref
 from functools import partial
 from importlib import metadata
 from pathlib import Path
@@ -157,6 +158,24 @@ def test_a_thread_that_waits_uses_the_devices_own_context_and_no_core(current: l
     assert done()
     assert current == [5]
     notifier.close()
+
+
+@pytest.mark.parametrize("completes", [True, False])
+def test_a_closed_notifier_leaves_no_event_to_be_freed_while_the_interpreter_ends(completes, current, monkeypatch):
+    class Event:
+        device = torch.device("cuda", 5)
+
+        def query(self):
+            return completes
+
+    monkeypatch.setattr(device, "NOTIFIER_CLOSE_S", 30)
+    notifier = device.DeviceNotifier()
+    event = Event()
+    reference = weakref.ref(event)
+    notifier.watch(event)
+    del event
+    notifier.close()
+    assert reference() is None
 
 
 def test_any_accelerator_draws_the_same_on_all_workers(monkeypatch: pytest.MonkeyPatch):
