@@ -204,7 +204,8 @@ def test_a_trainer_begins_again_only_for_what_is_not_elastic(parts, told, job: T
 )
 def test_the_collectives_of_deepspeed_have_the_values_of_all_ranks(start, job: ToyJob):
     pytest.importorskip("deepspeed")
-    lines = ["import os", "from transformers import TrainingArguments", start, "from deepspeed import comm"]
+    lines = ["import os", "from transformers import TrainingArguments", start, "from deepspeed import comm, ops"]
+    lines += ["ops.__compatible_ops__['deepspeed_shm_comm'] = False"]  # it would take minutes to compile
     lines += ["import torch", "comm.init_distributed('gloo')", "comm.barrier()"]
     lines += ["total = torch.tensor(comm.get_rank() + 1)", "comm.all_reduce(total)", "print('total:', int(total))"]
     agent = start_command(job, "\n".join(lines))
