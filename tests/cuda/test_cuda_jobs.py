@@ -57,7 +57,8 @@ def healthy(folder, case):
 )
 def test_a_standby_has_its_data_and_takes_only_the_gpu_of_the_killed(case, folder):
     expected = healthy(folder, case)
-    run = train(folder, "killed", case, kill_at=KILL_AT, spares=1)
+    logs_data = case.split()[0] not in SCRIPTS
+    run = train(folder, "killed", case, kill_at=KILL_AT, spares=1, AWAITS_DATA=str(logs_data))
     run.check_same_bits(expected)
     assert run.gpus_used == [0, 1, 1]
     assert run.workers_at_end == 2
@@ -65,7 +66,7 @@ def test_a_standby_has_its_data_and_takes_only_the_gpu_of_the_killed(case, folde
     standby = run.machine.log("context")[-1].pid
     log = run.machine.log("data", "driver", "before-kill")
     events = [entry.event for entry in log if entry.pid == standby or entry.event == "before-kill"]
-    if case.split()[0] not in SCRIPTS:
+    if logs_data:
         assert [*dict.fromkeys(events)] == ["data", "before-kill", "driver"]
         assert {entry.number for entry in log if entry.pid == standby and entry.event == "driver"} == {1}
 

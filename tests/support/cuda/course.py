@@ -23,9 +23,9 @@ def inject(fault):
     Path(os.environ["STAND_IN_FOLDER"], fault).touch()
 
 
-def await_text(path, text):
+def await_text(path, text, times=1):
     deadline = Deadline(60)
-    while text not in path.read_text():
+    while path.read_text().count(text) < times:
         assert not deadline.passed()
         time.sleep(0.05)
 
@@ -88,6 +88,8 @@ def _keep_course(job, step, await_replacement):
         return
     if step == KILL_AT - 1:
         await_spare(job)
+        if os.environ.get("AWAITS_DATA") == "True":  # a standby can take a rank before it has read its data
+            await_text(Path(os.environ["STAND_IN_FOLDER"], "log"), " data ", times=WORKERS + 1)
         log("before-kill")
         if "LOST_GPU" in os.environ:
             inject(f"lost-{os.environ['LOST_GPU']}")
