@@ -103,8 +103,8 @@ def hide_launcher() -> None:
     successor.setup.is_explicit |= elasticity_of({}, os.environ).script_state is ScriptState.EXPLICIT
     device_index = hide_other_gpus()
     hidden_variables.update({name: os.environ.pop(name) for name in LAUNCHER_VARIABLES if name in os.environ})
-    local_rank = hidden_variables.get("LOCAL_RANK", "0")
-    os.environ.setdefault(LOCAL_RANK, local_rank)
+    # with torchrun's --virtual-local-rank the agent has set it, as LOCAL_RANK is 0 for all
+    hidden_variables["LOCAL_RANK"] = os.environ.setdefault(LOCAL_RANK, hidden_variables.get("LOCAL_RANK", "0"))
     this_worker.knows_rank = bool(unedited_script)
     _show_world(hidden_variables.get("RANK", "0"))
     rank_variables.follow_reads(lambda: successor.note_answer(role.is_main(), is_of_script=True))

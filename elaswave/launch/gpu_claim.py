@@ -17,6 +17,8 @@ from elaswave.launch.arrival import is_late, is_spare
 from elaswave.launch.exit_report import exit_with, is_worker, this_worker
 
 WAITS_EARLY = "ELASWAVE_STANDBY_WAITS_EARLY"  # set by an agent whose standby has failed without a GPU
+GPUS_OF_RANKS = "ELASWAVE_GPUS_OF_RANKS"
+"""Set with torchrun's `--virtual-local-rank`: the one GPU that each local rank sees, with commas between them."""
 NO_GPU = "999"  # hides all from the driver, while libraries that read the variable count one
 EXIT_TIMEOUT_S = 30.0  # for the process that had the GPU before
 
@@ -55,6 +57,8 @@ class GpuClaim:
 
     def make_exclusive(self, local_rank: int, wait_for_rank: Callable[[], None]) -> None:
         """Hide the other GPUs, if the driver has not started yet."""
+        if self.is_exclusive:
+            return
         self.fix_visible()
         self.is_exclusive = True
         self._wait_for_rank = wait_for_rank
@@ -72,6 +76,8 @@ class GpuClaim:
         self._predecessor_pid = predecessor_pid
         if self.is_exclusive:
             self._claim(local_rank)
+        elif GPUS_OF_RANKS in os.environ:
+            os.environ[VISIBLE] = os.environ[GPUS_OF_RANKS].split(",")[local_rank]
 
     def before_first_use(self) -> None:
         """torch is about to initialize CUDA."""
@@ -102,6 +108,12 @@ class GpuClaim:
             _end_with(Faulty(f"the driver no longer finds its GPU {gpu.label} ({gpu.uuid})"))
         self.index = self.seen.index(gpu.uuid)
         _wait_for_exit(self._predecessor_pid)
+
+
+def gpus_of_ranks(visible: str | None, workers: int) -> str:
+    """The value of `GPUS_OF_RANKS`, as torchrun deals out the GPUs that its agent sees."""
+    labels = map(str, range(workers)) if visible is None else visible.split(",")[:workers]
+    return ",".join(label.strip() for label in labels)
 
 
 def _end_with(error: ElasWaveError) -> None:

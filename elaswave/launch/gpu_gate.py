@@ -6,15 +6,18 @@ process can't choose its GPU any more. Such questions are answered from the agen
 Only private functions are replaced: torch's compiler knows the public ones by their identity.
 """
 
+import os
 import sys
 from collections.abc import Callable
 from functools import cache
+from importlib import import_module
 from typing import Any
 
-from elaswave.base.gpus import Gpu, GpuModel
+from elaswave.base.gpus import VISIBLE, Gpu, GpuModel
 from elaswave.base.patches import Patch
+from elaswave.launch.arrival import is_spare
 from elaswave.launch.exit_report import is_worker, this_worker
-from elaswave.launch.gpu_claim import gpu_claim
+from elaswave.launch.gpu_claim import GPUS_OF_RANKS, gpu_claim
 from elaswave.launch.import_hooks import AfterImport
 
 GPU_GATE = Patch(
@@ -114,8 +117,23 @@ class Gate:
 
 def install_with_torch() -> None:
     """Call this before the script's first line."""
-    if gpu_claim.candidates:
+    if GPUS_OF_RANKS in os.environ and is_spare():
+        os.environ[VISIBLE] = os.environ[GPUS_OF_RANKS]
+        AfterImport(["torch"], lambda _: _keep_standby_off_gpus()).begin()
+    elif gpu_claim.candidates:
         AfterImport(["torch"], lambda _: install()).begin()
+
+
+def _keep_standby_off_gpus() -> None:
+    """With `--virtual-local-rank` a script takes GPU 0, and which one that is depends on the rank that it replaces."""
+    if install():
+        gpu_claim.make_exclusive(0, _wait_for_rank)
+    elif sys.modules["torch"].accelerator.current_accelerator() is not None:
+        _wait_for_rank()  # nothing would tell of the first use
+
+
+def _wait_for_rank() -> None:
+    import_module("elaswave.core.joining").wait_for_local_rank()
 
 
 @cache

@@ -23,16 +23,16 @@ from elaswave.control.protocol.secret import job_secret
 from elaswave.control.protocol.wire import Channel, Closed, Stream
 from elaswave.errors import DeadlineExceeded, ElasWaveError, Fenced, LaunchError
 from elaswave.launch import successor
-from elaswave.launch.arrival import is_spare, take_over
+from elaswave.launch.arrival import hidden_variables, is_spare, take_over
 from elaswave.launch.bootstrap import WORKER_ID
 from elaswave.launch.exit_report import NODE_SOCKET, this_worker
-from elaswave.launch.gpu_claim import gpu_claim
+from elaswave.launch.gpu_claim import GPUS_OF_RANKS, gpu_claim
 
 RUN_ID = "ELASWAVE_RUN_ID"
 BIND = "ELASWAVE_BIND"
 """The address on which a worker listens for other workers: the node's own, configured or detected."""
 LOCAL_RANK = "ELASWAVE_LOCAL_RANK"
-"""Replaces torchrun's `LOCAL_RANK` where that is hidden from a framework that would act on it."""
+"""Replaces torchrun's `LOCAL_RANK` where that is hidden from a framework that would act on it, or is 0 for all."""
 SPARE_POLL_S = 1.0
 CLOSE_TIMEOUT_S = 1.0
 STACKS_EVERY_S = 1.0  # a worker that has reached no new point for this long publishes its stacks
@@ -101,8 +101,10 @@ def given_local_rank() -> str:
 
 def rank_variables(local_rank: int, environ: Mapping[str, str]) -> dict[str, str]:
     """The rank variables of a spare that takes over `local_rank`; it is started with those of another one."""
-    old_local_rank = int(environ.get("LOCAL_RANK", environ.get(LOCAL_RANK, "0")))
-    changed = {name: str(local_rank) for name in (LOCAL_RANK, "LOCAL_RANK") if name in environ}
+    is_virtual = GPUS_OF_RANKS in environ and not hidden_variables  # these have the true local rank
+    names = [name for name in ([LOCAL_RANK] if is_virtual else ["LOCAL_RANK", LOCAL_RANK]) if name in environ]
+    old_local_rank = int(environ[names[0]]) if names else 0
+    changed = dict.fromkeys(names, str(local_rank))
     if "RANK" in environ:
         changed["RANK"] = str(int(environ["RANK"]) - old_local_rank + local_rank)
     return changed

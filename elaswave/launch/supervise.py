@@ -69,6 +69,9 @@ class Supervisor:
             "TORCHELASTIC_RESTART_COUNT": str(restarts),
         }
         environment.pop(bootstrap.WORKER_PID, None)
+        if environment.get("LOCAL_RANK") == "0":  # it is so for all with torchrun's --virtual-local-rank
+            local_rank = int(environment.get("RANK", "0")) % int(environment.get("LOCAL_WORLD_SIZE", "1"))
+            environment["ELASWAVE_LOCAL_RANK"] = str(local_rank)
         self._child = subprocess.Popen(self._command, env=environment, start_new_session=True)
         if self._stop_signal is not None:  # it arrived while there was no child to forward it to
             self._kill_group(self._stop_signal)

@@ -21,15 +21,18 @@ from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElas
 from torch.distributed.elastic.multiprocessing.api import RunProcsResult, SubprocessContext
 
 from elaswave.base.clock import SYSTEM, Deadline
+from elaswave.base.gpus import VISIBLE
 from elaswave.base.log import agent_log
 from elaswave.base.patches import Patch
 from elaswave.errors import Fenced, LaunchError
 from elaswave.launch import notices, spot
+from elaswave.launch.gpu_claim import GPUS_OF_RANKS, gpus_of_ranks
 from elaswave.launch.launcher.failure_lines import FailureLines
 from elaswave.launch.launcher.local_ranks import Rank
 from elaswave.launch.launcher.local_workers import LocalWorkers
 from elaswave.launch.launcher.output import WaitNotice
 from elaswave.launch.launcher.worker_process import Program, WorkerProcess
+from elaswave.launch.node_client import LOCAL_RANK
 from elaswave.launch.stop_deadline import StopDeadline, stop_timeout_s
 from elaswave.run.run_folder import current_run_folder
 
@@ -93,7 +96,7 @@ class ElasticAgent(LocalElasticAgent):
 
     def _start_workers(self, worker_group: WorkerGroup) -> dict[int, Any]:
         # torch's context starts each worker with this function
-        processes.get_subprocess_handler = partial(WorkerProcess, self._program)  # type: ignore[assignment]
+        processes.get_subprocess_handler = partial(self._start_first_process, worker_group.spec)  # type: ignore[assignment]
         if isinstance(worker_group.spec.entrypoint, str):  # for a function, nobody reports the processes
             self._handler.node().note_launching()
         with _keeping_sighup_ignored():
@@ -102,6 +105,13 @@ class ElasticAgent(LocalElasticAgent):
             self._supervise(self._pcontext, worker_group.spec.max_restarts)
             self._listen_for_notices()
         return pids
+
+    def _start_first_process(self, spec: WorkerSpec, env: dict[str, str], **options: Any) -> WorkerProcess:
+        """`env` stays the rank's, for its later processes."""
+        if getattr(spec, "virtual_local_rank", False):  # LOCAL_RANK is 0 for all, and each sees another GPU
+            env[LOCAL_RANK] = str(options["local_rank_id"])
+            env[GPUS_OF_RANKS] = gpus_of_ranks(os.environ.get(VISIBLE), spec.local_world_size)
+        return WorkerProcess(self._program, env, **options)
 
     def _supervise(self, context: SubprocessContext, max_restarts: int) -> None:
         settings = self._handler.settings
@@ -112,6 +122,10 @@ class ElasticAgent(LocalElasticAgent):
             max_nodes=self._handler.max_nodes,
             start_timeout_s=settings.start_timeout_s,
         )
+        script = self._program.script
+        # only then can `gpu_gate` keep a standby from the GPU of another rank
+        has_gpu_gate = script.is_known and not script.imports.creates_group
+        can_have_spares = has_gpu_gate or GPUS_OF_RANKS not in context.envs[0]
         context.__class__ = PerRankContext
         assert isinstance(context, PerRankContext)
         context.workers = LocalWorkers(
@@ -119,7 +133,7 @@ class ElasticAgent(LocalElasticAgent):
             self._program,
             self._handler.node(),
             max_restarts=max_restarts,
-            spares=settings.spares,
+            spares=settings.spares if can_have_spares else 0,
             wait_notice=wait_notice,
         )
 

@@ -16,6 +16,7 @@ from elaswave.config import ScriptState
 from elaswave.launch import successor
 from elaswave.launch.arrival import hidden_variables
 from elaswave.launch.exit_report import is_worker
+from elaswave.launch.gpu_claim import GPUS_OF_RANKS
 from elaswave.launch.launch_settings import elasticity_of
 from elaswave.launch.node_client import given_local_rank
 
@@ -68,7 +69,7 @@ def _reading_with(read: Callable[[Any, str], str]) -> Callable[[Any, str], str]:
         if name not in hidden_variables or name in environment:
             return read(environment, name)
         if name == "LOCAL_RANK":
-            return "0" if environment.get("RANK") == "0" else given_local_rank()
+            return "0" if environment.get("RANK") == "0" or GPUS_OF_RANKS in environment else given_local_rank()
         return hidden_variables[name]
 
     return read_for_script

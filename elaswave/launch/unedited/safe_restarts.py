@@ -10,6 +10,7 @@ from elaswave.launch import seal
 from elaswave.launch.arrival import is_spare
 from elaswave.launch.import_hooks import AfterImport
 from elaswave.launch.launch_settings import ATOMIC_SAVE, RESUME_ARGS, RESUME_CHECK, is_switched_on
+from elaswave.launch.node_client import given_local_rank
 from elaswave.launch.unedited import marks, resumes
 from elaswave.launch.unedited.board import Board
 from elaswave.launch.unedited.gates import Gates
@@ -23,7 +24,7 @@ def install(board_path: str) -> None:
     board = Board.open(board_path)
     sys.argv.extend(resumes.arguments_for(board.record_at_start(), os.environ.get(RESUME_ARGS, "")))
     rank = int(os.environ["RANK"])
-    local_rank = int(os.environ["LOCAL_RANK"])
+    local_rank = int(given_local_rank())
     AfterImport(["torch"], lambda _: _watch(board, rank, local_rank)).begin()
 
 

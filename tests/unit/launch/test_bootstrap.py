@@ -43,6 +43,10 @@ def test_a_process_without_a_launcher_outlives_the_shell_that_started_it():
     [
         ({"LOCAL_RANK": "0", "RANK": "4"}, {"LOCAL_RANK": "2", "RANK": "6"}),
         ({"ELASWAVE_LOCAL_RANK": "0"}, {"ELASWAVE_LOCAL_RANK": "2"}),
+        (
+            {"LOCAL_RANK": "0", "RANK": "7", "ELASWAVE_LOCAL_RANK": "3", "ELASWAVE_GPUS_OF_RANKS": "0,1,2,3"},
+            {"ELASWAVE_LOCAL_RANK": "2", "RANK": "6"},
+        ),
         ({}, {}),
     ],
 )

@@ -11,10 +11,10 @@ from elaswave.base import gpus
 from elaswave.base.gpus import NODE_GPUS, VISIBLE, Gpu, GpuModel
 from elaswave.errors import Faulty, Fenced
 from elaswave.integrations import single_gpu
-from elaswave.launch import gpu_claim
+from elaswave.launch import gpu_claim, gpu_gate
 from elaswave.launch.arrival import SPARE
 from elaswave.launch.exit_report import this_worker
-from elaswave.launch.gpu_claim import GpuClaim
+from elaswave.launch.gpu_claim import GPUS_OF_RANKS, GpuClaim, gpus_of_ranks
 
 GPUS = [Gpu(str(index), f"GPU-{name}", GpuModel("A", 9, 0, 1, 1)) for index, name in enumerate("abc")]
 
@@ -63,6 +63,25 @@ def test_a_standby_sees_no_gpu_until_it_needs_one_and_its_predecessor_is_gone(dr
         claim.before_first_use()
         assert predecessor.poll() == 0
     assert (driver.seen, os.environ[VISIBLE], claim.index) == (["GPU-b"], "1", 0)
+
+
+@pytest.mark.parametrize(("visible", "expected"), [(None, "0,1"), ("5, GPU-a,7", "5,GPU-a")])
+def test_virtual_local_ranks_get_the_first_gpus_of_their_agent(visible, expected):
+    assert gpus_of_ranks(visible, 2) == expected
+
+
+def test_a_standby_with_a_virtual_local_rank_sees_only_the_gpu_of_the_rank_that_it_replaces(driver, monkeypatch):
+    claim = GpuClaim()
+    os.environ.update({GPUS_OF_RANKS: "2,0,1", VISIBLE: "1"})  # it is started as the last rank
+    monkeypatch.setattr(sys, "meta_path", [*sys.meta_path])
+    monkeypatch.setattr(gpu_gate, "gpu_claim", claim)
+    monkeypatch.setattr(gpu_gate, "install", lambda: True)
+    monkeypatch.setattr(gpu_gate, "_wait_for_rank", lambda: claim.on_activated(0, 0))
+    gpu_gate.install_with_torch()
+    assert (driver.seen, gpus.select(GPUS, os.environ[VISIBLE])) == (None, [])
+    claim.before_first_use()
+    claim.make_exclusive(0, pytest.fail)  # as a framework does that is imported later
+    assert (driver.seen, os.environ[VISIBLE], claim.index_for(0)) == (["GPU-c"], "2", 0)
 
 
 def test_a_gpu_is_found_under_a_new_number_and_a_lost_one_is_not_replaced_by_another(driver):
