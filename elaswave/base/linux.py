@@ -7,6 +7,7 @@ seals of `fcntl`, whatever the kernel offers. So every Python makes these calls 
 import ctypes
 import os
 import platform
+from collections.abc import Callable
 from functools import cache
 
 from elaswave.errors import ElasWaveError
@@ -20,6 +21,7 @@ F_SEAL_GROW = 4
 
 _PIDFD_SEND_SIGNAL = 424  # system calls added since Linux 5.1 have one number on all architectures
 _PIDFD_OPEN = 434
+_CLOCK_MONOTONIC = 1
 _SYSTEM_NAMES = {"Darwin": "macOS"}
 
 
@@ -37,6 +39,14 @@ def memfd_create(name: str, flags: int = MFD_CLOEXEC) -> int:
     return _checked(_libc().memfd_create(os.fsencode(name), flags))
 
 
+def periodic_timer(period_s: float) -> int:
+    """A descriptor that becomes readable after each period, until it is read; a read never blocks."""
+    descriptor = _checked(_libc().timerfd_create(_CLOCK_MONOTONIC, os.O_NONBLOCK | os.O_CLOEXEC))
+    period = divmod(round(period_s * 10**9), 10**9)
+    _checked(_libc().timerfd_settime(descriptor, 0, (ctypes.c_long * 4)(*period, *period), None))
+    return descriptor
+
+
 def require_linux() -> None:
     """Refuse an operating system on which no job can run; call it before importing what needs Linux."""
     system = platform.system()
@@ -45,15 +55,22 @@ def require_linux() -> None:
         raise ElasWaveError(f"ElasWave trains on Linux only, and this is {name}: use a container, a VM or WSL 2")
 
 
-def require_system_calls() -> None:
-    """Refuse a kernel or container that lacks what starts and watches workers."""
-    calls = {"pidfd_open": lambda: pidfd_open(os.getpid()), "memfd_create": lambda: memfd_create("elaswave-probe")}
-    for name, call in calls.items():
-        try:
-            os.close(call())
-        except OSError as error:
-            remedy = "use Linux 5.3 or newer, and allow the call in the container's seccomp profile"
-            raise ElasWaveError(f"the system call {name} fails here ({error.strerror}): {remedy}") from None
+def require_memfd() -> None:
+    """Refuse a kernel or container in which workers can share no memory with their agent."""
+    _require("memfd_create", lambda: memfd_create("elaswave-probe"), "3.17")
+
+
+def require_pidfd() -> None:
+    """For benchmarks, which time the ends of processes; jobs need none."""
+    _require("pidfd_open", lambda: pidfd_open(os.getpid()), "5.3")
+
+
+def _require(name: str, call: Callable[[], int], release: str) -> None:
+    try:
+        os.close(call())
+    except OSError as error:
+        remedy = f"use Linux {release} or newer, and allow the call in the container's seccomp profile"
+        raise ElasWaveError(f"the system call {name} fails here ({error.strerror}): {remedy}") from None
 
 
 @cache

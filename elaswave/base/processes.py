@@ -8,12 +8,12 @@ from collections.abc import Iterator
 from hashlib import sha256
 from pathlib import Path
 
-from elaswave.base import linux
 from elaswave.base.topology import MACHINE_DIGITS
 
 _STOPPED_STATES = frozenset("tT")
 _RUNNING_STATES = frozenset("RD")
 _CPU_TIME_FIELDS = slice(11, 15)  # fields 14 to 17 in proc_pid_stat(5)
+_THREADS_FIELD = 17  # field 20 in proc_pid_stat(5)
 _EXIT_STATUS_FIELD = 49  # field 52 in proc_pid_stat(5)
 
 
@@ -101,28 +101,24 @@ def started_ticks(pid: int) -> int:
     return 0 if fields is None else int(fields[19])
 
 
+def exists(pid: int, ticks: int) -> bool:
+    """Whether there is a process with this start time, even one that only awaits its parent."""
+    fields = _stat(pid)
+    return fields is not None and int(fields[19]) == ticks
+
+
 def is_alive(pid: int, ticks: int) -> bool:
     """Whether the process with this start time has not ended; one that only awaits its parent has."""
     fields = _stat(pid)
-    return fields is not None and fields[0] not in "ZX" and int(fields[19]) == ticks
+    if fields is None or int(fields[19]) != ticks:
+        return False
+    return fields[0] not in "ZX" or int(fields[_THREADS_FIELD]) > 1  # the state is that of the main thread
 
 
 def pid_namespace() -> str:
     """Processes with equal values mean the same by a pid."""
     boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     return f"{boot}:{os.stat('/proc/self/ns/pid').st_ino}"
-
-
-def open_process(pid: int, ticks: int = 0) -> int | None:
-    """A pidfd, readable when the process has ended; None when there is none, or `ticks` is not its start time."""
-    try:
-        descriptor = linux.pidfd_open(pid)
-    except OSError:
-        return None
-    if ticks and started_ticks(pid) != ticks:
-        os.close(descriptor)
-        return None
-    return descriptor
 
 
 def is_readable(descriptor: int, within_s: float) -> bool:

@@ -13,8 +13,9 @@ from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING
 
-from elaswave.base import linux
 from elaswave.base.clock import Deadline
+from elaswave.base.process_watch import ProcessWatch
+from elaswave.base.processes import started_ticks
 from elaswave.config import Config
 from elaswave.control.protocol.secret import variables_on_one_machine
 from elaswave.faults.hosts import Hosts, address
@@ -192,7 +193,7 @@ class Agents:
         self._notice = notices.Notice()
         notices.outlast_terminal()
         self._kill_deadline: Deadline | None = None
-        self._processes: dict[int, subprocess.Popen[bytes]] = {}  # by pidfd
+        self._processes: dict[ProcessWatch, subprocess.Popen[bytes]] = {}
 
     @property
     def is_stopping(self) -> bool:
@@ -204,7 +205,7 @@ class Agents:
         process = None if self._server is None else self._server.fork(words, self._environment, STDOUT, STDERR)
         if process is None:
             process = subprocess.Popen(agent_command(self._job, index), env=self._environment, start_new_session=True)
-        self._processes[linux.pidfd_open(process.pid)] = process
+        self._processes[ProcessWatch(process.pid, started_ticks(process.pid))] = process
         return process
 
     def wait(self, tick: Callable[[], object], tick_s: float) -> int:
@@ -216,15 +217,14 @@ class Agents:
         with self._handling_signals() as wakeup_fd:
             while self._processes:
                 poller = select.poll()
-                for fd in (*self._processes, wakeup_fd):  # `tick` may start further ones
-                    poller.register(fd, select.POLLIN)
+                for source in (*self._processes, wakeup_fd):  # `tick` may start further ones
+                    poller.register(source, select.POLLIN)
                 until_kill_s = tick_s if self._kill_deadline is None else self._kill_deadline.left_s()
-                for fd, _ in poller.poll(1000 * min(tick_s, until_kill_s + 0.01)):
-                    if fd == wakeup_fd:
-                        os.read(wakeup_fd, 64)
-                        continue
-                    status = self._processes.pop(fd).wait()
-                    os.close(fd)
+                if wakeup_fd in dict(poller.poll(1000 * min(tick_s, until_kill_s + 0.01))):
+                    os.read(wakeup_fd, 64)
+                for watch in [watch for watch in self._processes if watch.has_ended()]:
+                    status = self._processes.pop(watch).wait()
+                    watch.close()
                 if self._kill_deadline is not None and self._kill_deadline.passed():
                     self._send_signal(signal.SIGKILL)
                 tick()
@@ -235,9 +235,9 @@ class Agents:
     def kill(self) -> None:
         """SIGKILL all remaining agents; the kernel kills their workers with them."""
         self._send_signal(signal.SIGKILL)
-        for fd, process in self._processes.items():
+        for watch, process in self._processes.items():
             process.wait()
-            os.close(fd)
+            watch.close()
         self._processes.clear()
 
     @contextmanager

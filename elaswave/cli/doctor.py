@@ -167,10 +167,9 @@ def _accelerators(machine: Machine) -> Iterator[Finding]:
 
 
 def _kernel(machine: Machine) -> Iterator[Finding]:
-    remedy = "use Linux 5.3 or newer, and allow it in seccomp"
-    yield _failure_if(
-        "pidfd", "" if machine.has_pidfd else "pidfd_open fails", remedy, "dead processes are detected at once"
-    )
+    problem = "" if machine.has_pidfd else "pidfd_open fails"
+    remedy = "nothing to do, but the ends of processes are polled; to avoid that, use Linux 5.3 and allow it in seccomp"
+    yield _warning_if("pidfd", problem, remedy, "dead processes are detected at once")
     remedy = "allow it in seccomp: no worker can join a job without it"
     yield _failure_if("shared memory", "" if machine.has_memfd else "memfd_create fails", remedy, "memfd")
     problem = "" if machine.can_read_peer_memory else "workers cannot read each other's memory"

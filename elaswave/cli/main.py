@@ -111,7 +111,9 @@ def _dispatch(words: list[str]) -> int:
     if name in NEED_LINUX:
         linux.require_linux()
     if name in START_WORKERS:
-        linux.require_system_calls()
+        linux.require_memfd()
+    if name == "bench":
+        linux.require_pidfd()
     return int(module_of(name).run(rest))
 
 

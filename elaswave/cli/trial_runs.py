@@ -3,7 +3,6 @@
 import contextlib
 import json
 import os
-import select
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
@@ -11,7 +10,8 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from elaswave.base.clock import Deadline
-from elaswave.base.processes import kill_session, open_process
+from elaswave.base.process_watch import ProcessWatch
+from elaswave.base.processes import kill_session
 from elaswave.cli.agents import TORCHRUN_MODULE
 from elaswave.launch import bootstrap, seal
 from elaswave.launch.launch_settings import UNPATCHED, free_port
@@ -125,10 +125,10 @@ def _end_processes_with(variable: str) -> None:
     for path in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):
             is_of_run = os.fsencode(variable) in (path / "environ").read_bytes().split(b"\0")
-            if is_of_run and (process := open_process(int(path.name))) is not None:
+            if is_of_run and (process := ProcessWatch.open(int(path.name))) is not None:
                 processes[process] = os.getpgid(int(path.name))
     for group in processes.values():
         kill_session(group)
     for process in processes:
-        select.select([process], [], [], deadline.left_s())
-        os.close(process)
+        with process:
+            process.wait(deadline)

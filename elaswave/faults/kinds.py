@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING, ClassVar, Literal, Self
 
 from pydantic import Field
 
-from elaswave.base import linux, processes
 from elaswave.base.clock import SYSTEM, Deadline
+from elaswave.base.process_watch import ProcessWatch
 from elaswave.errors import LaunchError
 from elaswave.faults.fault import Fault, Harm, Limits, Process, Refusal, Undo, Victim, Worker, beyond
 from elaswave.faults.hosts import find_router
@@ -97,13 +97,9 @@ class Term(Fault):
 def _send(victims: Sequence[Process], number: signal.Signals) -> None:
     """Signal processes, except those that have ended: their ids may belong to others by now."""
     for victim in victims:
-        opened = processes.open_process(victim.pid, victim.ticks)
-        if opened is not None:
-            try:
-                with suppress(ProcessLookupError):
-                    linux.pidfd_send_signal(opened, number)
-            finally:
-                os.close(opened)
+        if (process := ProcessWatch.open(victim.pid, victim.ticks)) is not None:
+            with process:
+                process.send_signal(number)
 
 
 # -- what a worker does to itself ---------------------------------------------------------------------------------

@@ -5,13 +5,13 @@ does, it gets no context beside a worker's. `gpu_gate` lets it run up to its fir
 """
 
 import os
-import select
 import threading
 from collections.abc import Callable
 
 from elaswave.base import gpus
+from elaswave.base.clock import Deadline
 from elaswave.base.gpus import NODE_GPUS, VISIBLE, Gpu
-from elaswave.base.processes import open_process
+from elaswave.base.process_watch import wait_for_end
 from elaswave.errors import ElasWaveError, Faulty, Fenced
 from elaswave.launch.arrival import is_late, is_spare
 from elaswave.launch.exit_report import exit_with, is_worker, this_worker
@@ -123,11 +123,8 @@ def _end_with(error: ElasWaveError) -> None:
 
 def _wait_for_exit(pid: int) -> None:
     """The driver frees a process's memory when its files close, which may be seconds after its death is known."""
-    if pid and (process := open_process(pid)) is not None:
-        poll = select.poll()
-        poll.register(process, select.POLLIN)
-        poll.poll(1e3 * EXIT_TIMEOUT_S)
-        os.close(process)
+    if pid:
+        wait_for_end(pid, Deadline(EXIT_TIMEOUT_S))
 
 
 gpu_claim = GpuClaim()

@@ -57,12 +57,13 @@ def test_scripts_on_macos_end_with_that_sentence(script):
     assert SENTENCE in done.stderr.splitlines()[-1]
 
 
-@pytest.mark.parametrize("call", ["pidfd_open", "memfd_create"])
-@pytest.mark.parametrize("command", START_WORKERS)
+@pytest.mark.parametrize(
+    ("command", "call"), [("bench", "pidfd_open"), *((command, "memfd_create") for command in START_WORKERS)]
+)
 def test_a_kernel_without_a_system_call_is_named_before_anything_starts(command, call, monkeypatch, capsys):
     def missing(*_):
         raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
 
     monkeypatch.setattr(linux, call, missing)
     assert main([command]) == 1
-    assert f"{call} fails here (Function not implemented): use Linux 5.3" in capsys.readouterr().err
+    assert f"{call} fails here (Function not implemented): use Linux" in capsys.readouterr().err

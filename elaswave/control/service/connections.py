@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from elaswave.base import processes
 from elaswave.base.life_mutex import DeathWatch
+from elaswave.base.process_watch import ProcessWatch
 from elaswave.control.detector import Evidence
 from elaswave.control.node.core import NodeCore
 from elaswave.control.node.failover import SilentPeer
@@ -39,8 +40,15 @@ class _Worker:
     pid: int
     opened_at: float
     worker_id: str = ""
-    pidfd: int | None = None
+    process: ProcessWatch | None = None
     watch: DeathWatch | None = None
+
+
+def _watch_of(pid: int, ticks: int = 0) -> ProcessWatch | None:
+    try:
+        return ProcessWatch.open(pid, ticks)
+    except OSError:  # no descriptor is left; a process's connection tells of its end, too
+        return None
 
 
 class WorkerConnections:
@@ -90,10 +98,10 @@ class WorkerConnections:
         if worker.watch is not None:
             worker.watch.cancel()
             worker.watch = None  # it refers to the worker: a cycle would stay until the next garbage collection
-        if worker.pidfd is not None:
-            self._reactor.unwatch(worker.pidfd)
-            os.close(worker.pidfd)
-            worker.pidfd = None
+        if worker.process is not None:
+            self._reactor.unwatch(worker.process.fileno())
+            worker.process.close()
+            worker.process = None
         self._reactor.close_stream(worker.stream)
 
     def _read(self, worker: _Worker) -> None:
@@ -132,9 +140,9 @@ class WorkerConnections:
         worker.worker_id = hello.worker_id
         self._unidentified.discard(worker)
         self._workers[hello.worker_id] = worker
-        worker.pidfd = processes.open_process(worker.pid)
-        if worker.pidfd is not None:
-            self._reactor.watch(worker.pidfd, lambda: self._on_exit(worker))
+        worker.process = _watch_of(worker.pid)
+        if worker.process is not None:
+            self._reactor.watch(worker.process.fileno(), lambda: self._check_exit(worker))
         welcome = msg.WorkerWelcome(
             node_id=self._core.entry.node_id,
             host_id=self._core.entry.host_id,
@@ -176,7 +184,9 @@ class WorkerConnections:
             self._read(worker)  # messages that it sent before count
             self._death_sign(worker, Evidence.MUTEX)
 
-    def _on_exit(self, worker: _Worker) -> None:
+    def _check_exit(self, worker: _Worker) -> None:
+        if worker.process is None or not worker.process.has_ended():
+            return
         self._read(worker)
         self._close(worker)
         self._death_sign(worker, Evidence.EXIT)
@@ -218,7 +228,7 @@ class NodeConnections:
         self._peers: dict[int, _Peer] = {}
         self._last_peer_key = 0
         self._link: _Link | None = None
-        self._node_pidfds: set[int] = set()
+        self._node_processes: set[ProcessWatch] = set()
         self._seeds_held: set[msg.Address] = set()
         self._next_claim_at = 0.0
         self._claiming = threading.Lock()
@@ -232,10 +242,10 @@ class NodeConnections:
             self._reactor.close_stream(peer.stream)
         self._peers.clear()
         self.drop_link()
-        for pidfd in self._node_pidfds:
-            self._reactor.unwatch(pidfd)
-            os.close(pidfd)
-        self._node_pidfds.clear()
+        for process in self._node_processes:
+            self._reactor.unwatch(process.fileno())
+            process.close()
+        self._node_processes.clear()
         for listener in self._listeners:
             self._reactor.unwatch(listener.fileno())
             listener.close()
@@ -376,18 +386,19 @@ class NodeConnections:
         self._link = None
 
     def watch_node(self, entry: msg.NodeEntry) -> None:
-        pidfd = processes.open_process(entry.pid, entry.started_ticks)
-        if pidfd is None:
+        process = _watch_of(entry.pid, entry.started_ticks)
+        if process is None:
             return
 
-        def ended() -> None:
-            self._node_pidfds.discard(pidfd)
-            self._reactor.unwatch(pidfd)
-            os.close(pidfd)
-            self._core.node_gone(self._now(), entry.node_id)
+        def check_exit() -> None:
+            if process.has_ended():
+                self._node_processes.discard(process)
+                self._reactor.unwatch(process.fileno())
+                process.close()
+                self._core.node_gone(self._now(), entry.node_id)
 
-        self._node_pidfds.add(pidfd)
-        self._reactor.watch(pidfd, ended)
+        self._node_processes.add(process)
+        self._reactor.watch(process.fileno(), check_exit)
 
     def _claim_seeds(self) -> None:
         """As the primary, listen on every free seed of this host, and announce this node to the other seeds."""

@@ -32,7 +32,8 @@ from typing import Any, ClassVar, NoReturn
 
 from elaswave.base.fork_channel import receive_message, send_message
 from elaswave.base.patches import Patch
-from elaswave.base.processes import is_readable, kill_session, open_process, parent_pid
+from elaswave.base.process_watch import ProcessWatch
+from elaswave.base.processes import is_readable, kill_session, parent_pid
 from elaswave.launch import bootstrap, exit_report, late_compiler
 from elaswave.launch.exit_report import NODE_SOCKET
 from elaswave.launch.launch_settings import COUNTS_WITH_NVML
@@ -243,7 +244,7 @@ class ForkServerLoop:
     def __init__(self, agent: int, channel: socket.socket) -> None:
         self._agent = agent
         self._channel = channel
-        self._worker_pids: dict[int, int] = {}  # by a descriptor that tells of the process's end
+        self._workers: list[ProcessWatch] = []
         for number in SIGNAL_HANDLERS:
             signal.signal(number, signal.SIG_IGN)
         self._environment = environment_at_start()
@@ -277,16 +278,16 @@ class ForkServerLoop:
                 self._watch_workers()
                 request, descriptors = self._receive()
             except SystemExit:
-                for worker in self._worker_pids.values():
-                    kill_session(worker)
+                for worker in self._workers:
+                    kill_session(worker.pid)
                 raise
             if self._is_usable and not imports_would_differ(
                 self._environment, request["environment"], self._variables_read
             ):
                 if self._fork():
                     self._channel.close()
-                    for descriptor in self._worker_pids:
-                        os.close(descriptor)
+                    for worker in self._workers:
+                        worker.close()
                     become_worker(**request, descriptors=descriptors, agent=self._agent)
                     return request["words"]
             else:
@@ -300,12 +301,13 @@ class ForkServerLoop:
         If they have ended with the agent, its connection breaks a moment later.
         """
         channel = self._channel.fileno()
-        while channel not in (ready := select.select([channel, *self._worker_pids], [], [])[0]):
-            if select.select([channel], [], [], AGENT_ENDS_S)[0]:
+        while channel not in select.select([channel, *self._workers], [], [])[0]:
+            ended = [worker for worker in self._workers if worker.has_ended()]
+            if ended and is_readable(channel, AGENT_ENDS_S):
                 return
-            for descriptor in ready:
-                del self._worker_pids[descriptor]
-                os.close(descriptor)
+            for worker in ended:
+                self._workers.remove(worker)
+                worker.close()
 
     def _fork(self) -> bool:
         """Fork a worker; true in the worker. Its first parent ends at once: the kernel then gives it to the agent."""
@@ -338,8 +340,8 @@ class ForkServerLoop:
             self._is_usable = False
         self._answer(pid=worker)
         if worker:
-            if (descriptor := open_process(worker)) is not None:
-                self._worker_pids[descriptor] = worker
+            if (watch := ProcessWatch.open(worker)) is not None:
+                self._workers.append(watch)
             os.write(start_writer, b"1")
         os.close(start_writer)
         return False

@@ -17,7 +17,9 @@ from torch.distributed.elastic.multiprocessing.subprocess_handler import Subproc
 from elaswave.base.clock import Deadline
 from elaswave.base.device import WORKSPACE
 from elaswave.base.gpus import NODE_GPUS, GpuListing
-from elaswave.base.processes import is_readable, kill_session, open_process
+from elaswave.base.linux import require_memfd
+from elaswave.base.process_watch import wait_for_end
+from elaswave.base.processes import kill_session
 from elaswave.launch import bootstrap, seal
 from elaswave.launch.bootstrap import WORKER_ID
 from elaswave.launch.exit_report import ERROR_FILE
@@ -36,6 +38,7 @@ class Program:
     """
 
     def __init__(self, command: Sequence[str]) -> None:
+        require_memfd()
         self.script = StartedScript(_words_of(command))
         has_fork_server = self.script.is_known and os.environ.get(USES_FORK_SERVER) != "0"
         self._fork_server = ForkServer(self.script) if has_fork_server else None
@@ -125,9 +128,8 @@ class WorkerProcess(SubprocessHandler):
 
     def wait(self, deadline: Deadline) -> int | None:
         """Like `poll`, once the process has ended or the deadline has passed."""
-        if self.exit_code is None and (descriptor := open_process(self.pid)) is not None:
-            is_readable(descriptor, deadline.left_s())
-            os.close(descriptor)
+        if self.exit_code is None:
+            wait_for_end(self.pid, deadline)
         return self.poll()
 
     def send_signal(self, number: int) -> None:

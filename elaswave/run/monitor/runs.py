@@ -1,8 +1,6 @@
 """What the events in a run folder tell: its history, whether the run is over, and its report."""
 
 import json
-import os
-import select
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -63,16 +61,11 @@ def is_over(run: "RunState") -> bool:
 
 def _is_running(agent: "Agent") -> bool | None:
     """Whether an agent's process is running; None if it is on another machine."""
-    handle = processes.open_process(agent.pid, agent.started_ticks)
-    if handle is None:
-        here = agent.host == processes.host_id() if agent.host else agent.address in LOOPBACK
-        return False if here else None
-    try:
-        poller = select.poll()
-        poller.register(handle, select.POLLIN)
-        return not poller.poll(0)  # readable: it has ended, and its parent has not reaped it yet
-    finally:
-        os.close(handle)
+    ticks = agent.started_ticks or processes.started_ticks(agent.pid)
+    if processes.exists(agent.pid, ticks):
+        return processes.is_alive(agent.pid, ticks)
+    here = agent.host == processes.host_id() if agent.host else agent.address in LOOPBACK
+    return False if here else None
 
 
 def write_report(run_folder: str | Path, reference: str | Path | None = None) -> "RunReport":

@@ -79,7 +79,7 @@ def test_a_good_machine_has_nothing_to_mend():
         ("accelerator", Level.FAILURE, {"gpu_problem": "the driver is too old"}),
         ("accelerator", Level.WARNING, {"accelerators": (("cuda, A", 1 << 34), ("cuda, B", 1 << 34))}),
         ("accelerator", Level.WARNING, {"accelerators": (("cuda, A", 80 << 30),), "loads": ((30 << 30, 97),)}),
-        ("pidfd", Level.FAILURE, {"has_pidfd": False}),
+        ("pidfd", Level.WARNING, {"has_pidfd": False}),
         ("shared memory", Level.FAILURE, {"has_memfd": False}),
         ("workers' memory", Level.WARNING, {"can_read_peer_memory": False}),
         ("huge pages", Level.WARNING, {"huge_pages": "never"}),
@@ -140,10 +140,10 @@ def test_a_machine_that_lacks_much_is_told_all_of_it(tmp_path: Path):
     found = {one["what"]: one["found"] for one in told["findings"] if one["level"] != "ok"}
     failures = {one["what"] for one in told["findings"] if one["level"] == "failure"}
     assert failures == {
-        *("torch", "pidfd", "shared memory", "loopback", "secret", "temporary files", "open files", "run folder"),
+        *("torch", "shared memory", "loopback", "secret", "temporary files", "open files", "run folder"),
         *("node nowhere-2:29400", "node 10.0.0.9:29400"),
     }
-    assert found.keys() >= {"workers' memory", "host name", "network", "/dev/shm"}
+    assert found.keys() >= {"pidfd", "workers' memory", "host name", "network", "/dev/shm"}
     assert found["node 10.0.0.9:29400"] == "this host has no route to its address"
     assert all(one["remedy"] for one in told["findings"] if one["level"] != "ok")
 

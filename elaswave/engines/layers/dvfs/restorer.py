@@ -1,7 +1,7 @@
 """A small process that restores clocks when the process that set them dies without doing so.
 
-It watches that process through a pidfd, in a session of its own, which no signal to the job reaches; but it ends with
-its container or machine. It is started as `python restorer.py PIDFD ORDERS`, with the standard library alone.
+It watches that process from a session of its own, which no signal to the job reaches; but it ends with its container
+or machine. It is started as `python restorer.py PID WATCH ORDERS`, with the standard library alone.
 """
 
 import ctypes
@@ -11,11 +11,13 @@ import select
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 START_TIMEOUT_S = 10.0
+POLL_S = 0.02
 
 Order = dict[str, Any]  # `{"path": ..., "text": ...}` writes a file; `{"nvml": [indices of GPUs]}` resets locked clocks
 
@@ -24,19 +26,17 @@ class Restorer:
     """Carries out orders if this process dies before `close`; start it before changing any clock."""
 
     def __init__(self, orders: Sequence[Order]) -> None:
-        from elaswave.base import linux  # not at the top: the small process can't import this package
+        from elaswave.base import process_watch, processes  # not at the top: the small process can't import them
 
-        watched = linux.pidfd_open(os.getpid())
-        try:
+        with process_watch.ProcessWatch(os.getpid(), processes.started_ticks(os.getpid())) as watch:
+            arguments = [str(watch.pid), str(watch.fileno()), json.dumps(list(orders))]
             self._process = subprocess.Popen(
-                [sys.executable, "-I", "-S", str(Path(__file__)), str(watched), json.dumps(list(orders))],
+                [sys.executable, "-I", "-S", str(Path(__file__)), *arguments],
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
-                pass_fds=(watched,),
+                pass_fds=(watch.fileno(),),
                 start_new_session=True,
             )
-        finally:
-            os.close(watched)
         assert self._process.stdout is not None
         ready, _, _ = select.select([self._process.stdout], [], [], START_TIMEOUT_S)
         if not ready or self._process.stdout.read(1) != b"r":
@@ -74,8 +74,11 @@ def main() -> None:
     for number in (signal.SIGINT, signal.SIGHUP, signal.SIGPIPE):
         signal.signal(number, signal.SIG_IGN)
     os.write(1, b"r")
-    select.select([int(sys.argv[1])], [], [])
-    carry_out(json.loads(sys.argv[2]))
+    parent, watch, orders = sys.argv[1:]
+    select.select([int(watch)], [], [])
+    while os.getppid() == int(parent):  # without pidfds, the watch is readable before the end
+        time.sleep(POLL_S)
+    carry_out(json.loads(orders))
 
 
 if __name__ == "__main__":
