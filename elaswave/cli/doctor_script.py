@@ -5,7 +5,6 @@ import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
-from pathlib import Path
 from typing import Any
 
 from torch.utils._pytree import tree_map_only
@@ -105,4 +104,6 @@ def without_secrets(text: str, words: Sequence[str], environment: Mapping[str, s
     for value in sorted(values, key=len, reverse=True):
         if len(value) >= SECRET_LENGTH_MIN:
             text = text.replace(value, "SECRET")
-    return CREDENTIALS.sub("SECRET", text).replace(f"{Path.home()}/", "~/")
+    text = CREDENTIALS.sub("SECRET", text)
+    home = os.path.expanduser("~").rstrip("/")  # containers give an unknown user the root folder, or none
+    return text.replace(f"{home}/", "~/") if home else text

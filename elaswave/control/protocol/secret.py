@@ -6,20 +6,23 @@ import os
 import secrets
 import stat
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from elaswave.base.files import write_file
 from elaswave.errors import LaunchError
 
-if TYPE_CHECKING:
-    pass
-
-
 VARIABLE = "ELASWAVE_SECRET"
 FILE_VARIABLE = "ELASWAVE_SECRET_FILE"
 BYTES_MIN = 16
-NO_FILE = "cannot make"  # begins the one `secret_problem` that a job on one machine doesn't have
+NO_FILE = "this user can't have a file with a secret"
+"""Begins the one `secret_problem` that a job on one machine doesn't have."""
 REMEDY = "run: chmod 600 {path} (a Secret of Kubernetes: defaultMode 0440, and fsGroup for the pod)"
+
+
+class _NoUserFile(LaunchError):
+    """The home folder is missing, read-only, or somebody else's."""
+
+    def __init__(self, cause: str) -> None:
+        super().__init__(f"{NO_FILE}: {cause}; set {VARIABLE} to a secret or {FILE_VARIABLE} to its file")
 
 
 def job_secret(run_id: str) -> bytes:
@@ -36,8 +39,8 @@ def variables_on_one_machine() -> dict[str, str]:
     if os.environ.get(VARIABLE) or os.environ.get(FILE_VARIABLE):
         return {}
     try:
-        _create(_user_file())
-    except LaunchError:
+        _provide_user_file()
+    except _NoUserFile:
         return {VARIABLE: secrets.token_hex(32)}
     return {}
 
@@ -45,21 +48,20 @@ def variables_on_one_machine() -> dict[str, str]:
 def secret_problem() -> str:
     """Why this user has no usable secret; empty when there is one or it can be created. Creates no file."""
     try:
-        if os.environ.get(VARIABLE) or os.environ.get(FILE_VARIABLE) or (user_file := _user_file()).exists():
+        if os.environ.get(VARIABLE) or os.environ.get(FILE_VARIABLE) or os.path.exists(user_file := _user_file()):
             _base_secret()
             return ""
     except LaunchError as error:
         return str(error)
-    existing_folder = next(folder for folder in user_file.parents if folder.exists())
-    return "" if os.access(existing_folder, os.W_OK) else f"{NO_FILE} {user_file}: {existing_folder} cannot be written"
+    folder = next(filter(os.path.exists, user_file.parents), user_file.parent)
+    return "" if os.access(folder, os.W_OK | os.X_OK) else f"{NO_FILE}: {folder} cannot be written"
 
 
 def _user_file() -> Path:
     try:
         return Path.home() / ".config" / "elaswave" / "secret"
-    except RuntimeError as error:
-        message = f"this user has no home directory; set HOME, or set {VARIABLE} to a secret"
-        raise LaunchError(message) from error
+    except RuntimeError:
+        raise _NoUserFile("HOME is not set, and the user has no home folder") from None
 
 
 def _base_secret() -> bytes:
@@ -69,9 +71,7 @@ def _base_secret() -> bytes:
     path = os.environ.get(FILE_VARIABLE)
     if path:
         return _read(Path(path), FILE_VARIABLE)
-    user_file = _user_file()
-    _create(user_file)
-    return _read(user_file, "the secret of this user")
+    return _read(_provide_user_file(), "the secret of this user")
 
 
 def is_open_to_others(file_status: os.stat_result) -> bool:
@@ -99,19 +99,19 @@ def _read(path: Path, source: str) -> bytes:
     return _long_enough(value, f"{source} ({path})")
 
 
-def _create(path: Path) -> None:
+def _provide_user_file() -> Path:
     """Create the file with a random secret if it is missing; of several concurrent processes, one wins."""
-    if path.exists():
-        return
+    path = _user_file()
 
     def write_secret(hidden: Path) -> None:
         hidden.touch(mode=0o600, exist_ok=False)  # others can't read it at any time
         hidden.write_text(secrets.token_hex(32) + "\n")
 
     try:
-        path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-        write_file(path, write_secret, is_durable=True, overwrites=False)
+        if not os.path.exists(path):
+            path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+            write_file(path, write_secret, is_durable=True, overwrites=False)
+        path.open("rb").close()
     except OSError as error:
-        raise LaunchError(
-            f"cannot create {path}: {error.strerror}; set {VARIABLE} to a secret or {FILE_VARIABLE} to its file"
-        ) from error
+        raise _NoUserFile(f"{path}: {error.strerror}") from error
+    return path

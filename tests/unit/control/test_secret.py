@@ -1,13 +1,25 @@
 """The job's secret: where it comes from, and who may read it."""
 
+import contextlib
 import os
 import stat
+import tempfile
 import threading
+from pathlib import Path
 
 import pytest
 
-from elaswave.control.protocol.secret import FILE_VARIABLE, VARIABLE, job_secret, secret_problem
+from elaswave.control.protocol.secret import (
+    FILE_VARIABLE,
+    NO_FILE,
+    VARIABLE,
+    job_secret,
+    secret_problem,
+    variables_on_one_machine,
+)
 from elaswave.errors import LaunchError
+
+NOBODY = 65534
 
 
 @pytest.fixture(autouse=True)
@@ -74,17 +86,38 @@ def test_a_bad_file_is_an_error_with_a_remedy(home, monkeypatch, content, mode, 
         job_secret("a")
 
 
-@pytest.mark.parametrize("place", ["/proc/nobody", None])
-def test_a_home_where_none_can_be_made_is_told(place, monkeypatch):
-    monkeypatch.setattr(os, "access", lambda path, _: not str(path).startswith("/proc"))  # root may write anywhere
-    if place is None:
-        monkeypatch.delenv("HOME")
-        monkeypatch.setattr("pwd.getpwuid", {}.__getitem__)
-    else:
-        monkeypatch.setenv("HOME", place)
-    assert secret_problem()
-    monkeypatch.setenv(VARIABLE, "x" * 32)
-    assert not secret_problem()
+@contextlib.contextmanager
+def without_privileges():
+    """Root may search, read and write anywhere."""
+    users = os.getresuid()
+    if not os.geteuid():
+        os.setresuid(NOBODY, NOBODY, 0)
+    try:
+        yield
+    finally:
+        os.setresuid(*users)
+
+
+@pytest.mark.parametrize("flaw", ["unset", "missing", "a file", "read-only", "closed", "with a closed secret"])
+def test_one_machine_needs_no_home_and_several_learn_the_remedy(flaw, monkeypatch):
+    with tempfile.TemporaryDirectory(dir="/tmp") as folder:
+        home = Path(folder)
+        monkeypatch.setenv("HOME", {"missing": "/proc/nobody", "a file": os.devnull}.get(flaw, folder))
+        if flaw == "unset":
+            monkeypatch.delenv("HOME")
+            monkeypatch.setattr("pwd.getpwuid", {}.__getitem__)
+        if flaw == "with a closed secret":
+            job_secret("a")
+            (home / ".config" / "elaswave").chmod(0o755)
+            (home / ".config" / "elaswave" / "secret").chmod(0)
+        home.chmod(0o666 if flaw == "closed" else 0o555)
+        with without_privileges():
+            assert secret_problem().startswith(NO_FILE)
+            with pytest.raises(LaunchError, match=f"{NO_FILE}: .+; set {VARIABLE}"):
+                job_secret("a")
+            monkeypatch.setenv(VARIABLE, variables_on_one_machine()[VARIABLE])
+            assert job_secret("a")
+            assert not secret_problem()
 
 
 def test_many_that_start_at_once_agree():
