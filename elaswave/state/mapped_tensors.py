@@ -19,6 +19,7 @@ from typing import NamedTuple
 import torch
 
 from elaswave.base.log import log
+from elaswave.state.numerics.digests import flat
 
 FREE_SHARE_MIN = 0.05  # of a file system, which tensors leave to others
 
@@ -83,10 +84,10 @@ def _region_of(tensor: torch.Tensor, mappings: Sequence[_Mapping]) -> FileRegion
 
 
 def bytes_of(tensor: torch.Tensor) -> torch.Tensor:
-    """The elements of a tensor as flat uint8; in the same memory if it is contiguous."""
+    """The elements of a tensor as flat uint8; in the same memory if it is contiguous, and no conjugate."""
     if not tensor.numel():
         return tensor.new_empty(0, dtype=torch.uint8)
-    return tensor.detach().contiguous().view(-1).view(torch.uint8)
+    return flat(tensor).view(torch.uint8)
 
 
 def have_same_bytes(first: torch.Tensor, second: torch.Tensor) -> bool:

@@ -275,6 +275,7 @@ def pack(value: Any, tensors: list[torch.Tensor]) -> list[Any]:
 
 def _pack(value: Any, tensors: list[torch.Tensor]) -> list[Any]:
     if isinstance(value, torch.Tensor):
+        value = value.resolve_conj().resolve_neg()  # only its memory is sent
         is_dense = value.is_contiguous() or torch.empty_like(value, device="meta").stride() == value.stride()
         tensors.append(value if is_dense else value.contiguous())
         kind = str(value.dtype).removeprefix("torch.")

@@ -105,7 +105,7 @@ def digest_of_values(value: Any) -> str | None:
         if not isinstance(leaf, torch.Tensor):
             parts.append(leaf.type if isinstance(leaf, torch.device) else leaf)
         elif has_values(leaf):
-            values = digest_of_all({"": flat(leaf.resolve_neg())}) if leaf.numel() else 0
+            values = digest_of_all({"": flat(leaf)}) if leaf.numel() else 0
             parts.append((leaf.dtype, leaf.shape, leaf.stride(), values))
         else:
             return None

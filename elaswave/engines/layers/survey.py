@@ -17,13 +17,14 @@ from elaswave.config import Denormals
 from elaswave.core.carrier import gather_json, gather_rows, signed
 from elaswave.core.denormals import choose_denormals
 from elaswave.core.shared_reads import read_once
-from elaswave.engines.layers.pipeline.copies import as_bytes, digest_of_tensor
+from elaswave.engines.layers.pipeline.copies import digest_of_tensor
 from elaswave.engines.layers.pipeline.executor import passes_from_json, passes_to_json
 from elaswave.engines.layers.pipeline.layers import Layers
 from elaswave.engines.layers.salvage import ComputedWork
 from elaswave.errors import ConfigError, CorruptState
 from elaswave.links.group import Group
 from elaswave.run.event_fields import Error
+from elaswave.state.mapped_tensors import bytes_of
 from elaswave.state.numerics.digests import Digests, combine, first_difference
 from elaswave.state.numerics.scales import Scales
 from elaswave.state.rng import Streams
@@ -103,7 +104,7 @@ def _broadcast_differing(group: Group, tensors: Sequence[torch.Tensor], source: 
     for tensor, digests in zip(tensors, zip(*rows, strict=True), strict=True):
         if len(set(digests)) == 1:
             continue
-        data = as_bytes(tensor).clone()
+        data = bytes_of(tensor).clone()
         group.broadcast(data, source)
         if group.rank != source:
             tensor.copy_(data.view(tensor.dtype).view(tensor.shape))

@@ -25,6 +25,7 @@ from elaswave.script.data.permutations import LARGE_SAMPLES, is_plain
 from elaswave.script.data.seeds import DATA, generators_of, seed_all
 from elaswave.script.data.streams import Prefetcher, ShardedStream, Upcoming, WholeStream, no_batches_error
 from elaswave.script.variables.values import digest_of
+from elaswave.state.mapped_tensors import bytes_of
 
 BATCH_FETCHER = Patch(
     name="batch-fetcher",
@@ -289,8 +290,24 @@ class Batches:
 def _bytes_of(leaf: Any) -> bytes:
     """Bytes of a part of a sample; for an object without a stable representation, the name of its class."""
     if isinstance(leaf, torch.Tensor):
-        return leaf.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy().tobytes()
+        return b"".join(bytes_of(part.cpu()).numpy().tobytes() for part in _dense_parts(leaf.detach()))
+    if isinstance(leaf, np.ndarray) and leaf.dtype.hasobject:  # its own bytes are addresses
+        return b"".join(map(_bytes_of, tree_leaves(leaf.tolist())))
     if isinstance(leaf, np.ndarray):
         return np.ascontiguousarray(leaf).tobytes()
     is_value = leaf is None or isinstance(leaf, bool | int | float | str | bytes)
     return (repr(leaf) if is_value else type(leaf).__name__).encode()
+
+
+def _dense_parts(tensor: torch.Tensor) -> Sequence[torch.Tensor]:
+    """Plain tensors that have the values of one of any layout."""
+    if tensor.is_meta:
+        return []
+    if tensor.is_nested:
+        return tensor.unbind()
+    if tensor.is_quantized:
+        return [tensor.dequantize()]
+    if tensor.layout is torch.strided or tensor.is_mkldnn:
+        return [tensor.to_dense()]
+    entries = tensor.to_sparse_coo().coalesce()
+    return [entries.indices(), entries.values()]

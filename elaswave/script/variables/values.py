@@ -17,6 +17,7 @@ from elaswave.script.variables import objects
 from elaswave.script.variables.objects import ARRAYS, LONG_CONTAINER, Key, Reached, Roots
 from elaswave.script.variables.undo import is_plain
 from elaswave.state import rng, states
+from elaswave.state.mapped_tensors import bytes_of
 from elaswave.state.numerics.digests import digest
 from elaswave.state.states import is_immutable
 
@@ -183,7 +184,7 @@ def _digest_of_array(array: Any, read_max: int) -> int:
     if isinstance(array, np.ndarray):
         data = np.ascontiguousarray(array).reshape(-1).view(np.uint8)
         array = torch.from_numpy(data if data.flags.writeable else data.copy())
-    flat = array.detach().cpu().resolve_conj().contiguous().view(-1).view(torch.uint8)
+    flat = bytes_of(array.detach().cpu())
     return short_digest(f"{form} {digest(((0, flat.numel()),), {'': flat})}")
 
 

@@ -27,7 +27,11 @@ _MASK = (1 << 64) - 1
 def flat(tensor: torch.Tensor) -> torch.Tensor:
     """The elements of a tensor in order of index, without gaps; of complex ones, the real and the imaginary parts."""
     tensor = tensor.detach()
-    return (torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor).contiguous().view(-1)
+    if tensor.is_neg():  # as the imaginary part of a conjugate: its memory has the other sign
+        tensor = tensor.resolve_neg()
+    elements = (torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor).contiguous().view(-1)
+    # one element counts as contiguous with any stride, but can't be viewed as another dtype then
+    return elements if elements.stride(0) == 1 else elements.as_strided(elements.shape, (1,))
 
 
 def digest(ranges: Sequence[tuple[int, int]], tensors: Mapping[str, torch.Tensor]) -> int:

@@ -14,6 +14,7 @@ from elaswave.base.splitmix import mix
 from elaswave.engines.layers.data.microbatch import SampleIds
 from elaswave.errors import ConfigError
 from elaswave.state import rng
+from elaswave.state.mapped_tensors import bytes_of
 
 # Random draws while samples are loaded, such as augmentations, are the same for a sample on any worker, at any time:
 # global generators are seeded for each sample, and then get back the state that the script left them in.
@@ -117,7 +118,7 @@ class CollatedDataset:
         for sample in samples:
             for part in tree_leaves(self.collated([sample])):
                 is_tensor = isinstance(part, torch.Tensor)
-                digest.update(part.contiguous().numpy().tobytes() if is_tensor else repr(part).encode())
+                digest.update(bytes_of(part.cpu()).numpy().tobytes() if is_tensor else repr(part).encode())
         return digest.hexdigest()[:16]
 
 

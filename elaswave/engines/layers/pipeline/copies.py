@@ -18,6 +18,7 @@ from torch.nn.utils.spectral_norm import SpectralNorm
 from torch.overrides import TorchFunctionMode
 
 from elaswave.errors import ConfigError
+from elaswave.state.mapped_tensors import bytes_of
 from elaswave.state.numerics.digests import digest_of_all
 
 HOOKS = (
@@ -249,12 +250,7 @@ def digest_of_text(text: str) -> str:
 
 def digest_of_tensor(tensor: torch.Tensor) -> str:
     """Fast, as the frozen weights of a large model are buffers."""
-    return f"{digest_of_all({'bytes': as_bytes(tensor)}):016x}"
-
-
-def as_bytes(tensor: torch.Tensor) -> torch.Tensor:
-    """(bytes,) uint8; a view if the tensor is contiguous."""
-    return tensor.detach().contiguous().reshape(-1).view(torch.uint8)
+    return f"{digest_of_all({'bytes': bytes_of(tensor)}):016x}"
 
 
 # A layer must keep nothing from one micro-batch for the next, so that any worker computes the same bits. Some kernels
@@ -297,7 +293,7 @@ class ChangeWatch:
     def begin(self) -> None:
         self._num_passes += 1
         if self._checks_fully():
-            self._large_before = [as_bytes(buffer).clone() for buffer, _ in self._large]
+            self._large_before = [bytes_of(buffer).clone() for buffer, _ in self._large]
             self._parameter_versions = [parameter._version for _, parameter in self._parameters]
 
     def end(self) -> None:
@@ -310,7 +306,7 @@ class ChangeWatch:
         if not self._checks_fully():
             return
         for (buffer, path), before in zip(self._large, self._large_before, strict=True):
-            if not torch.equal(as_bytes(buffer), before):
+            if not torch.equal(bytes_of(buffer), before):
                 raise self._change_error(f"buffer {path}")
         for (path, parameter), version in zip(self._parameters, self._parameter_versions, strict=True):
             if parameter._version != version:
@@ -332,7 +328,7 @@ def _pack_together(buffers: Sequence[torch.Tensor]) -> torch.Tensor:
     memory = torch.zeros(starts[-1], dtype=torch.uint8, device=buffers[0].device if buffers else None)
     for buffer, start in zip(buffers, starts, strict=False):
         part = memory[start : start + buffer.nbytes]
-        part.copy_(as_bytes(buffer))
+        part.copy_(bytes_of(buffer))
         buffer.data = part.view(buffer.dtype).view(buffer.shape)
     return memory
 

@@ -21,6 +21,7 @@ from elaswave.errors import ConfigError, NumericsError, PeerLost, ProtocolError
 from elaswave.links.group import Group
 from elaswave.links.inbox import PendingMessage
 from elaswave.run.events import StepPart
+from elaswave.state.mapped_tensors import bytes_of
 
 TAG_BASE = 1 << 20
 LEGS_MAX = 1 << 12
@@ -190,7 +191,7 @@ def allocate_payload(shapes: Shapes, *, pinned: bool = False) -> tuple[torch.Ten
 def pack(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
     """The payload; for a single contiguous tensor its own memory, which must not change until it is sent."""
     if len(tensors) == 1 and tensors[0].is_contiguous():
-        return tensors[0].detach().reshape(-1).view(torch.uint8)
+        return bytes_of(tensors[0])
     payload, views = allocate_payload(shapes_of(tensors))
     for view, tensor in zip(views, tensors, strict=True):
         view.copy_(tensor.detach())
