@@ -10,6 +10,8 @@ from elaswave.links.group import Group, GroupSpec
 from elaswave.run.event_fields import RecoveryFields
 
 if TYPE_CHECKING:
+    from torch import Tensor
+
     from elaswave.core.member import Member
 
 
@@ -65,6 +67,10 @@ class Engine:
         return False
 
     # -- a step: see `core.step` -------------------------------------------------------------------------------
+
+    def parameters_of_backward(self) -> Iterable["Tensor"]:
+        """For faults in a backward pass: those that get gradients in it; none if the engine marks that pass itself."""
+        return ()
 
     def reduce(self) -> None:
         """Reduce the gradients of all members, and verify that every batch was counted exactly once."""

@@ -11,6 +11,7 @@ from pydantic.functional_validators import ModelWrapValidatorHandler
 from pydantic_core import PydanticCustomError
 
 from elaswave.base.spelling import did_you_mean
+from elaswave.config import DEEPSPEED_MODEL_NAME, LOOP_MODEL_NAME
 from elaswave.config.section import Section
 from elaswave.run import event_fields
 from elaswave.run.event_fields import HarmFields
@@ -24,6 +25,11 @@ Undo = Callable[[], None]  # ends a fault that was injected from outside
 
 KINDS: dict[str, type["Fault"]] = {}  # all kinds of faults by name, in the order of their definition
 POINTS = (*map(str, StepPart), *map(str, Phase))  # what `phase` may name
+MISSING_POINTS: dict[str, tuple[str, ...]] = {
+    LOOP_MODEL_NAME: (StepPart.VOTE, StepPart.STEP, StepPart.GATHER, Phase.RESUME),
+    DEEPSPEED_MODEL_NAME: (StepPart.STEP, StepPart.GATHER, Phase.MIGRATE),
+}
+"""Those that an engine never reaches, by the `model.name` that it gives its config; pipelines reach all."""
 
 
 class Victim(StrEnum):
@@ -68,6 +74,7 @@ class Limits:
     copies: int
     free_bytes: int  # on the disk of the run folder
     checked: bool = True  # every step's vote detects damaged memory
+    model_name: str = ""  # see `MISSING_POINTS`
 
 
 def _known_kind(what: str) -> str:
@@ -187,12 +194,20 @@ class Fault(Section):
         yield from beyond("node", self.node, job.agents, "agents")
         yield from beyond("stage", self.stage, job.stages, "stages")
         yield from beyond("micro_batch", self.micro_batch, job.micro_batches, "micro-batches")
+        yield from self.refusals_for_engine(job.model_name)
         if self.step > job.steps:
             yield "step", f"the job ends with step {job.steps}"
         if self.holder is not None and not (job.copies and job.workers > 1):
             yield "holder", "nobody holds snapshots: see snapshot.copies"
         if self.ends_agents and self.hits is not Victim.WORKER and job.agents < 2:
             yield "what", "would end the job with its only agent: launch with --agents 2 or more"
+
+    def refusals_for_engine(self, model_name: str) -> Iterator[Refusal]:
+        """The part of `refusals_for` that the launcher of a script can't know: only the script chooses an engine."""
+        missing = MISSING_POINTS.get(model_name, ())
+        if self.phase in missing:
+            points = ", ".join(point for point in POINTS if point not in missing)
+            yield "phase", f"the engine of this job has no such phase; use one of {points}"
 
     # -- what follows from the above ---------------------------------------------------------------------------
 

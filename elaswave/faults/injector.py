@@ -6,16 +6,19 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
+from torch.utils.hooks import RemovableHandle
+
 from elaswave.base.clock import Deadline
 from elaswave.base.topology import failure_domains
 from elaswave.core.member import Member, Probe
+from elaswave.errors import ConfigError
 from elaswave.faults.fault import Fault, Worker
 from elaswave.faults.nemesis import choose_victims
 from elaswave.faults.orders import Orders, agree_on_victims, claim, is_claimed, is_released, ranks_hit
-from elaswave.faults.scenario import FAULTS, Scenario, load
+from elaswave.faults.scenario import FAULTS, Scenario, check_engine, load
 from elaswave.run.events import Recorder, StepPart
 from elaswave.run.monitor.ranks import RankState
-from elaswave.run.run_folder import FIRST_RUN_FOLDER, RUN_FOLDER_VARIABLE
+from elaswave.run.run_folder import FIRST_RUN_FOLDER, RUN_FOLDER_VARIABLE, end_probation
 
 AWAIT_S = 2.0  # for a fault from outside; it never comes if other victims are missing, or if no launcher watches
 AWAIT_POLL_S = 0.005
@@ -26,11 +29,16 @@ class Injector:
 
     Each fault hits each of its victims once in the life of the run, whatever process holds the rank: claims are files,
     so that a replacement that repeats the step is spared. The run folder may bring more: see `orders`.
+
+    Args:
+        path: of the scenario, if it is yet to be checked against the engine.
     """
 
     def __init__(
-        self, scenario: Scenario | None, run_folder: Path, rank: Callable[[], int], recorder: Recorder
+        self, scenario: Scenario | None, run_folder: Path, rank: Callable[[], int], recorder: Recorder, path: str = ""
     ) -> None:
+        self._unchecked = (path, scenario.fault) if path and scenario else None
+        self._backward_hooks: list[RemovableHandle] = []
         self._run_folder = run_folder
         self._rank = rank
         self._recorder = recorder
@@ -60,6 +68,10 @@ class Injector:
         self._lasting_in_step = [(name, fault) for name, fault in self._faults if fault.lasts_in(self._step)]
 
     def __call__(self, step: int, point: str, job: Member) -> None:
+        if self._unchecked is not None:
+            self._check_engine(job)
+        while self._backward_hooks:
+            self._backward_hooks.pop().remove()
         if fresh := self._orders.new():
             self._add_faults(fresh)
         if step in self._awaited and point == StepPart.REDUCE:
@@ -78,6 +90,40 @@ class Injector:
             is_at_point = fault.own_point(step, point, self._reached[point], newcomer=job.has_committed_step)
             if is_at_point and self._is_victim(name, fault, job):
                 self._inject(name, fault, step, point, job)
+        if point == StepPart.FORWARD:
+            self._watch_backward(step, job)
+
+    def _check_engine(self, job: Member) -> None:
+        """At the first point, before any step: the script has chosen its engine by then."""
+        assert self._unchecked is not None
+        path, faults = self._unchecked
+        self._unchecked = None
+        try:
+            if job.training_index == 0:
+                check_engine(path, faults, job.config.model.name)
+        except ConfigError:
+            end_probation(self._run_folder)  # a run without elaswave is no remedy for this
+            raise
+
+    def _watch_backward(self, step: int, job: Member) -> None:
+        """Where the script calls `backward` itself, that point is its batch's first gradient of a parameter.
+
+        Only a victim has these hooks, and only until its fault has come.
+        """
+        is_awaited = any(
+            self._is_victim(name, fault, job) and not is_claimed(self._run_folder, name, self._rank())
+            for name, fault in self._acting_in_step
+            if fault.phase == StepPart.BACKWARD
+        )
+        if not is_awaited:
+            return
+
+        def reach_backward(_gradient: object) -> None:
+            if self._backward_hooks:  # a hook that was removed within this pass may still be called
+                self(step, StepPart.BACKWARD.value, job)
+
+        trained = (parameter for parameter in job.engine.parameters_of_backward() if parameter.requires_grad)
+        self._backward_hooks = [parameter.register_hook(reach_backward) for parameter in trained]
 
     def _await_from_outside(self, faults: Iterable[tuple[str, Fault]], job: Member) -> None:
         """The launcher looks at the job a few times a second: short steps would outrun it, even to the job's end."""
@@ -151,9 +197,10 @@ def roles(job: Member) -> list[RankState]:
 
 def open_probe(recorder: Recorder) -> Probe | None:
     """What injects the faults of this run, as its environment names them; None without a run folder."""
-    path = os.environ.get(FAULTS)
+    path = os.environ.get(FAULTS, "")
     folder = os.environ.get(RUN_FOLDER_VARIABLE)
     if not folder:
         return None
     rank = lambda: int(recorder.identity.get("rank", -1))  # noqa: E731
-    return Injector(load(path) if path else None, Path(os.environ.get(FIRST_RUN_FOLDER, folder)), rank, recorder)
+    first_folder = Path(os.environ.get(FIRST_RUN_FOLDER, folder))
+    return Injector(load(path) if path else None, first_folder, rank, recorder, path)

@@ -23,6 +23,7 @@ __all__ = [
     "Target",
     "Victim",
     "What",
+    "check_engine",
     "check_keys",
     "check_limits",
     "limits_of",
@@ -119,6 +120,11 @@ def check_limits(path: str, faults: Sequence[Fault], limits: Limits) -> None:
     _refuse(path, faults, (fault.refusals_for(limits) for fault in faults))
 
 
+def check_engine(path: str, faults: Sequence[Fault], model_name: str) -> None:
+    """Raise ConfigError for the first fault at a phase that this job's engine lacks."""
+    _refuse(path, faults, (fault.refusals_for_engine(model_name) for fault in faults))
+
+
 def _refuse(path: str, faults: Sequence[Fault], refusals_by_fault: Iterable[Iterator[Refusal]]) -> None:
     for number, (fault, refusals) in enumerate(zip(faults, refusals_by_fault, strict=True)):
         for key, remedy in refusals:
@@ -138,4 +144,5 @@ def limits_of(config: Config, run_folder: Path, workers: int, agents: int, hosts
         copies=config.snapshot.copies,
         free_bytes=shutil.disk_usage(existing).free,
         checked=config.model.name not in (DEEPSPEED_MODEL_NAME, LOOP_MODEL_NAME),
+        model_name=config.model.name,
     )

@@ -13,7 +13,7 @@ from support import given_times, tied_pipeline
 from support.lazy import Lazy, needs
 from support.training import ROOT, MiniJob, Starter, fault
 
-from elaswave.config import load
+from elaswave.config import DEEPSPEED_MODEL_NAME, load
 from elaswave.core.choice import Choice
 from elaswave.engines.deepspeed.settings import Batch, overrides_for
 from elaswave.errors import BenchError
@@ -110,6 +110,7 @@ def test_a_torn_checkpoint_of_deepspeed_is_stepped_over(
 @pytest.mark.parametrize("seed", [SEED, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(20))])
 def test_kills_hangs_leaves_and_joins(warm: Starter, folder: Path, expected: dict[int, float], seed: int) -> None:
     schedule = random_faults(seed, 4, STEPS, faults=4)
+    schedule.fit_engine(DEEPSPEED_MODEL_NAME)
     job = MiniJob(
         warm,
         folder,

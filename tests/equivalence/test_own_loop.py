@@ -38,11 +38,11 @@ def bits(shown: str) -> set[str]:
         pytest.param(
             "gan", "pretend", [([1], "reduce", 2), ([2], "commit", 5)], marks=pytest.mark.slow
         ),  # an example, too
-        ("phases", "pretend", [([1], "forward", 2), ([0], "snapshot", 12), ([2], "commit", 14)]),
+        ("phases", "pretend", [([1], "backward", 2), ([0], "snapshot", 12), ([2], "commit", 14)]),
         pytest.param(
             "mixed", "cpu", [([2], "forward", 2), ([0], "reduce", 8), ([1], "reduce", 14)], marks=pytest.mark.slow
         ),
-        ("apart", "cpu", [([1], "forward", 4), ([0], "commit", 9)]),
+        ("apart", "cpu", [([1], "backward", 4), ([0], "commit", 9)]),
     ],
 )
 def test_a_loop_that_loses_workers_has_the_bits_of_one_process(

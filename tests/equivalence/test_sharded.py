@@ -55,7 +55,7 @@ def test_a_sharded_model_has_the_bits_of_a_plain_one_and_goes_on_from_a_checkpoi
 @pytest.mark.parametrize(
     ("what", "workers", "faults"),
     [
-        ("replicas", 4, [([1], "forward", 8), ([3], "commit", 9)]),
+        ("replicas", 4, [([1], "backward", 8), ([3], "commit", 9)]),
         pytest.param(
             "replicas",
             4,

@@ -67,7 +67,16 @@ the step before `step` is committed. So that short steps don't outrun it, the vi
 at most 2 s; not with `delay_s`, `after` or repetitions, nor under `elaswave inject`.
 
 Phases are the parts of a step (`forward`, `backward`, `reduce`, `vote`, `step`, `gather`, `commit`, `snapshot`) and
-those of a recovery (`detect`, `agree`, `plan`, `relink`, `restore`, `migrate`, `resume`).
+those of a recovery (`detect`, `agree`, `plan`, `relink`, `restore`, `migrate`, `resume`). A scenario that names one
+which the job's engine lacks is refused before the first step.
+
+| the job trains with | it lacks |
+|---|---|
+| a pipeline, or a config | none |
+| your own loop or a framework, also with a sharded model | `vote`, `step`, `gather`, `resume` |
+| a DeepSpeed engine | `step`, `gather`, `migrate` |
+
+In your own loop and in a framework's, `backward` is the moment at which a batch gives its first parameter a gradient.
 
 ## All faults
 """

@@ -44,6 +44,9 @@ class ReplicatedEngine(LoopEngine):
         if copies is not None and is_new and isinstance(thing, torch.optim.Optimizer) and steps_alone(thing):
             self._holders.append(Holders(self.loop.workers, thing, copies))
 
+    def parameters_of_backward(self) -> list[torch.nn.Parameter]:
+        return self.loop.kept.summed_parameters()
+
     def enter_loop(self, *, is_first_step: bool) -> None:
         if is_first_step:
             kept = self.loop.kept

@@ -323,6 +323,10 @@ class ShardedEngine(LoopEngine):
             self.swap.begin_step()
             self.whole_weights.before_step()
 
+    def parameters_of_backward(self) -> list[torch.Tensor]:
+        gathered = [part._unsharded_param for _, unit in self.kept.units for part in unit.fsdp_params]
+        return [*gathered, *(parameter for parameter in self.kept.parameters() if not self.kept.is_sharded(parameter))]
+
     def before_batches(self) -> None:
         self.whole_weights.before_batches()
         self.swap.before_batches()

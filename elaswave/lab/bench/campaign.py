@@ -8,7 +8,16 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-from elaswave.config import Config, Precision, Schedule, SnapshotMode, Transport, ZeroLayout, from_mapping
+from elaswave.config import (
+    LOOP_MODEL_NAME,
+    Config,
+    Precision,
+    Schedule,
+    SnapshotMode,
+    Transport,
+    ZeroLayout,
+    from_mapping,
+)
 from elaswave.errors import BenchError
 from elaswave.faults.checker import check, violations
 from elaswave.faults.scenario import scenario_toml
@@ -56,8 +65,6 @@ GRIDS = (
     *(JobShape(stages=1, replicas=4, program=program) for program in LOOPS),
 )
 TEXT_MODELS = "gpt", "tied gpt"  # that loops train
-IN_LOOP = {"backward": "forward", "vote": "reduce", "step": "snapshot", "gather": "commit"}
-"""Parts of a step that only layers have, and where a loop is hurt instead."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -111,8 +118,7 @@ def case_of(seed: int, *, faults: int, steps: int = STEPS) -> Case:
     standbys = STANDBYS[seed % len(STANDBYS)]
     schedule = random_faults(seed, grid.workers, steps, faults=faults, copies=config.snapshot.copies, standbys=standbys)
     if grid.loop:
-        phases = [{"phase": IN_LOOP.get(str(fault.phase), fault.phase)} for fault in schedule.faults]
-        schedule.faults = [fault.model_copy(update=phase) for fault, phase in zip(schedule.faults, phases, strict=True)]
+        schedule.fit_engine(LOOP_MODEL_NAME)
     return Case(seed=seed, grid=grid, model=model, config=config, schedule=schedule)
 
 

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from elaswave.faults import kinds
-from elaswave.faults.fault import Fault
+from elaswave.faults.fault import MISSING_POINTS, Fault
 from elaswave.run.events import Phase, StepPart
 
 HOLD_AT = StepPart.BACKWARD
@@ -17,6 +17,13 @@ HOLD_AT = StepPart.BACKWARD
 view, and whether it leaves."""
 PARTS = tuple(StepPart)
 PHASES = tuple(Phase)
+SUBSTITUTES: dict[str, str] = {
+    StepPart.VOTE: StepPart.REDUCE,
+    StepPart.STEP: StepPart.SNAPSHOT,
+    StepPart.GATHER: StepPart.COMMIT,
+    Phase.MIGRATE: Phase.RESTORE,
+    Phase.RESUME: Phase.RESTORE,
+}
 GUESTS_MAX = 2
 EXTRA_MAX = 2  # workers that may come in addition to those that the job began with
 STOP_SHARE = 0.22
@@ -59,6 +66,13 @@ class FaultSchedule:
     faults: list[Fault] = field(default_factory=list)
     starts: list[Start] = field(default_factory=list)
     leaves: list[Leave] = field(default_factory=list)
+
+    def fit_engine(self, model_name: str) -> None:
+        """Move the faults at points that an engine lacks to their substitutes; see `MISSING_POINTS`."""
+        substitutes = {point: str(SUBSTITUTES[point]) for point in MISSING_POINTS.get(model_name, ())}
+        self.faults = [
+            fault.model_copy(update={"phase": substitutes.get(str(fault.phase), fault.phase)}) for fault in self.faults
+        ]
 
 
 def random_faults(

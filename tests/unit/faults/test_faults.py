@@ -10,8 +10,10 @@ from types import SimpleNamespace
 from typing import cast
 
 import pytest
+import torch
 
 from elaswave.base.clock import Deadline
+from elaswave.core.engine import Engine
 from elaswave.core.member import Member
 from elaswave.errors import ConfigError
 from elaswave.faults import injector as injecting
@@ -67,7 +69,7 @@ def test_bad_scenarios(tmp_path: Path, text: str, match: str) -> None:
         load(path)
 
 
-JOB = cast(Member, SimpleNamespace(has_committed_step=False, slow_down=None, step=0))
+JOB = cast(Member, SimpleNamespace(has_committed_step=False, slow_down=None, step=0, engine=Engine()))
 """Only some faults look at more of it."""
 
 
@@ -87,6 +89,25 @@ def test_probe_strikes_at_its_point_only_once(tmp_path: Path) -> None:
         probe(3, "backward", JOB)
     probe(3, "backward", JOB)
     assert [event["kind"] for event in memory.events] == [Kind.FAULT]
+
+
+def test_a_scripts_backward_pass_is_watched_once_a_batch_and_only_for_a_fault_to_come(tmp_path: Path) -> None:
+    layer = torch.nn.Linear(2, 1)
+    engine = SimpleNamespace(parameters_of_backward=layer.parameters)
+    job = cast(Member, SimpleNamespace(has_committed_step=False, step=2, engine=engine))
+    scenario = Scenario(fault=(Fault(what=What.ERROR, ranks=(1,), step=3, phase="backward", nth=2),))
+
+    def is_watched(probe: Injector, step: int) -> bool:
+        probe(step, "forward", job)
+        has_hooks = bool(layer.weight._backward_hooks)
+        layer(torch.ones(2)).backward()
+        return has_hooks
+
+    victim, other = (Injector(scenario, tmp_path, lambda rank=rank: rank, Recorder()) for rank in (1, 0))
+    assert [is_watched(other, 3), is_watched(victim, 2), is_watched(victim, 3)] == [False, False, True]
+    with pytest.raises(RuntimeError, match="injected"):
+        is_watched(victim, 3)
+    assert not is_watched(victim, 3)
 
 
 def test_a_slow_worker_is_slow_from_step_to_step_and_only_once(tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ from typing import Any, cast
 
 import pytest
 
-from elaswave.config import DEEPSPEED_MODEL_NAME, Config, Model
+from elaswave.config import DEEPSPEED_MODEL_NAME, LOOP_MODEL_NAME, Config, Model
 from elaswave.core.member import Member
 from elaswave.errors import ConfigError
 from elaswave.faults.fault import KINDS, Limits
@@ -32,6 +32,15 @@ def test_nobody_flips_bits_that_nobody_would_miss():
     limits = limits_of(config, Path(), workers=2, agents=1, hosts=0)
     with pytest.raises(ConfigError, match="nobody would notice"):
         check_limits("s.toml", (Fault(what=What.FLIP, ranks=(1,), phase="vote"),), limits)
+
+
+@pytest.mark.parametrize(("name", "phase"), [(DEEPSPEED_MODEL_NAME, "migrate"), (LOOP_MODEL_NAME, "vote")])
+def test_a_phase_must_be_one_of_the_jobs_engine(name: str, phase: str) -> None:
+    faults = (Fault(ranks=(1,), phase="backward"), Fault(ranks=(1,), phase=phase))
+    check_limits("s.toml", faults, limits_of(Config(), Path(), workers=2, agents=1, hosts=0))
+    limits = limits_of(Config(model=Model(name=name)), Path(), workers=2, agents=1, hosts=0)
+    with pytest.raises(ConfigError, match=f"fault.1.phase = '{phase}': .* no such phase; use one of forward, backward"):
+        check_limits("s.toml", faults, limits)
 
 
 @pytest.mark.parametrize("path", READY, ids=lambda path: path.name)
