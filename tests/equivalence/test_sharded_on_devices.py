@@ -10,6 +10,7 @@ import pytest
 from support import pretended, warm
 from support.torchrun_job import ROOT, TrainJob
 
+from elaswave.engines.sharded.engine import THROUGH_HOST
 from elaswave.faults.checker import check, violations
 from elaswave.run.monitor.recoveries import recoveries
 
@@ -52,6 +53,7 @@ def test_snapshots_outlive_their_owners_whenever_these_die(job: TrainJob, tmp_pa
     saving = ["--checkpoint.every_steps=7", f"--checkpoint.folder={tmp_path / 'saved'}"]  # when no writer dies any more
     output = run(job, tmp_path, 4, ["shards", *saving], 8, mishaps, ELASWAVE_SPARES="0")
     assert RESULT.findall(output) == alone(8) != [], job.story()
+    assert "pass through host memory" not in output
     assert violations(check(job.run_folder)) == []
     resuming = [SCRIPT, "shards", f"--checkpoint.resume={tmp_path}/saved/step-00000007"]
     resumed = warm.run(resuming, timeout_s=150, STEPS="8", **pretended.environment())
@@ -107,11 +109,18 @@ def test_a_step_that_is_offered_again_counts_before_a_new_worker_joins(job: Trai
     assert (workers_by_step[6], workers_by_step[9]) == (2, 3)
 
 
+def test_tensor_parallelism_says_what_it_costs_before_the_first_step(job: TrainJob, tmp_path: Path):
+    output = run(job, tmp_path, 2, ["partners"], 2, ELASWAVE_SPARES="0")
+    assert output.count(THROUGH_HOST.format(partners=2)) == 1, output
+    assert output.index("4 to 21 times") < output.index("step 1/2"), output
+
+
 @pytest.mark.slow
 def test_tensor_parallel_partners_step_the_rows_of_other_partners(job: TrainJob, tmp_path: Path):
     healthy = run(job, tmp_path, 2, ["partners"], 9, ELASWAVE_SPARES="0")
     wounded = run(job, tmp_path, 4, ["partners"], 9, "4:optimizer:1 8:backward:2", WORKERS="4")
     assert RESULT.findall(wounded) == RESULT.findall(healthy) != [], job.story()
+    assert wounded.count(THROUGH_HOST.format(partners=2)) == 1, "replacements don't repeat it"
 
 
 @pytest.mark.slow

@@ -18,6 +18,7 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
 from elaswave.base.device import CPU
+from elaswave.base.log import worker_log
 from elaswave.core.engine import StepResult
 from elaswave.core.joining import SoloClient
 from elaswave.core.member import Member
@@ -53,6 +54,11 @@ from elaswave.state.numerics.collectives import CollectiveGroup
 from elaswave.state.numerics.digests import Digests
 
 Result = TypeVar("Result")
+THROUGH_HOST = (
+    "the collectives of tensor parallelism (tp={partners}) pass through host memory, not through NCCL. By estimate, a "
+    "step takes 4 to 21 times as long as under plain torchrun. If the model fits, shard it without tensor parallelism; "
+    "otherwise consider training without elaswave. See docs/sharded.md"
+)
 
 
 class ShardedEngine(LoopEngine):
@@ -307,6 +313,12 @@ class ShardedEngine(LoopEngine):
         self._first_step = self.member.step + 1
         if is_first_step:
             self.loop.workers.run_together(self._copy_first_rows)
+        if self.loop.is_founder and self.loop.workers.is_first and self._has_partners_on_devices:
+            worker_log.warning(THROUGH_HOST.format(partners=self.script_grid.partners))
+
+    @property
+    def _has_partners_on_devices(self) -> bool:
+        return self.script_grid.partners > 1 and any(unit.device != CPU for _, unit in self.kept.units)
 
     def _copy_first_rows(self) -> None:
         self.whole_weights.after_restoring()
