@@ -15,7 +15,7 @@ def live_instances(*kinds: type, generation: int | None = None) -> list[Any]:
     on while the list refers to its tuple. So the last line makes, filters and clears the list without running any
     Python code, in which threads could switch.
     """
-    wanted = {*map(_identity, _with_subclasses(kinds))}
+    wanted = {*map(_identity, with_subclasses(kinds))}
     objects = list[Any]()
     listing = filter(None, map(objects.extend, map(gc.get_objects, [generation])))  # noqa: TID251
     selecting = compress(objects, map(wanted.__contains__, map(_identity, map(type, objects))))
@@ -23,7 +23,7 @@ def live_instances(*kinds: type, generation: int | None = None) -> list[Any]:
     return [*chain(listing, selecting, clearing)]
 
 
-def _with_subclasses(kinds: Iterable[type]) -> Iterator[type]:
+def with_subclasses(kinds: Iterable[type]) -> Iterator[type]:
     for kind in kinds:
         yield kind
-        yield from _with_subclasses(type.__subclasses__(kind))
+        yield from with_subclasses(type.__subclasses__(kind))

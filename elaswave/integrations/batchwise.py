@@ -16,6 +16,7 @@ import torch
 from torch.utils._pytree import tree_leaves
 from torch.utils.data import DataLoader
 
+from elaswave.base.log import worker_log
 from elaswave.config import Config, ScriptState
 from elaswave.engines.selection import loop_for_kept_models
 from elaswave.errors import ConfigError
@@ -26,6 +27,7 @@ from elaswave.integrations.script_loop import ScriptLoop, formats_result
 from elaswave.integrations.shared_outputs import SharedOutputs
 from elaswave.integrations.world import calling_frame
 from elaswave.job import Job, loop_of
+from elaswave.launch.exit_report import this_worker
 from elaswave.launch.launch_settings import with_launcher_settings
 from elaswave.script.data import bookmark
 from elaswave.script.data.batch_sizes import batch_size_of
@@ -41,6 +43,10 @@ SKIPPED = "_skipped"  # logged by a batch that the script has left out
 LEFT_TOO_SOON = (
     "ends the function of the training loop, and this worker has a further batch in the step; write the `break` or "
     "`return` on one line of its own, outside of `with` and `finally`"
+)
+ADVANCED_IN_BODY = (
+    "advances in the body of the training loop, and so once more for each batch that an elastic job repeats. Compute "
+    "the value from a count of the steps, or load both data sets with one loader over torch's StackDataset"
 )
 EARLY_LENGTH = (
     "is asked before the loader's first loop, and is {told}. But a loop that trains gets {rounds} batches, and one "
@@ -111,9 +117,8 @@ class BatchwiseTraining:
         self._batches: Iterator[Any] = iter(())
         self._next_batch: Any = NO_BATCH
         self._script_loop: ScriptLoop | None = None  # set while the script's loop has a batch
-        self._unfinished_epoch: Iterator[Any] | None = (
-            None  # the epoch of a loop that the script is about to enter again
-        )
+        self._unfinished: tuple[ScriptLoop, Iterator[Any]] | None = None  # a loop to be entered again, and its epoch
+        self._told = set[str]()
 
     @property
     def accumulate(self) -> int:
@@ -141,19 +146,19 @@ class BatchwiseTraining:
     def batches(self, loader: DataLoader, skipped: int, to_device: Callable[[Any], Any]) -> Iterator[Any]:
         """This worker's batches; `skipped`: those that the script leaves out at the start, counted for one worker."""
         role.pass_barrier()
-        script_loop = ScriptLoop(next(frames_above(0)))
-        epoch = self._unfinished_epoch or self._epoch_batches(loader, skipped)
-        self._unfinished_epoch = None
+        left_loop, epoch = self._unfinished or (None, self._epoch_batches(loader, skipped))
+        self._unfinished = None
+        script_loop = ScriptLoop(next(frames_above(0)), left_loop)
         for batch in epoch:
             if self._step is not None:
                 self._present_round = self._batches_before(self._step)
-                script_loop.set_count(self._present_round - skipped)
+                script_loop.begin_batch(next(frames_above(0)), self._present_round - skipped)
             self._script_loop = script_loop
             try:
                 yield to_device(batch)
             except GeneratorExit:
                 self._script_loop = None
-                self._unfinished_epoch = epoch if script_loop.on_generator_close() else None
+                self._unfinished = (script_loop, epoch) if script_loop.on_generator_close() else None
                 raise
             self._script_loop = None
             script_loop.release_trap()
@@ -337,11 +342,37 @@ class BatchwiseTraining:
         if not self._awaits_backward:
             why = "was called again for the same batch; add the losses and call it once, or see docs/loop.md"
             raise ConfigError(self._backward_name, "called twice", why)
+        self._check_loop()
         self._advance()
+        self._check_iterators()
         if self._script_loop is not None and loop_of(self.job).script.will_put_back:
             # The script counts the step as done and may leave its loop, but this worker has a further batch in the
             # step. There the count is put back, and the script will leave its loop again.
             self._script_loop.trap_exit(ConfigError("return", f"step {self._step.number}", LEFT_TOO_SOON))
+
+    def _check_loop(self) -> None:
+        """A run that has begun with this loop is not taken from its checkpoint."""
+        refusal = None if self._script_loop is None else self._script_loop.refusal()
+        if refusal is None:
+            return
+        if not (self.is_resumed or this_worker.has_earlier_work):
+            raise refusal
+        world.tell(f"{refusal}. Until then, this run may make fewer updates than the script counts")
+
+    def _check_iterators(self) -> None:
+        """A worker may be the only one to repeat a batch, so each tells for itself."""
+        script = loop_of(self.job).script
+        moved = script.moved_iterators
+        if not moved or self._script_loop is None:
+            return
+        script.moved_iterators = {}
+        for path in sorted(path for number, path in moved.items() if not self._script_loop.feeds_from(number)):
+            difference = ConfigError("the iterator", f"{path}, {self._script_loop.place}", ADVANCED_IN_BODY)
+            if this_worker.may_fall_back and not self.is_resumed:
+                raise difference
+            if path not in self._told:
+                self._told.add(path)
+                worker_log.warning(f"in step {self.job.step + 1}, {difference}")
 
     def weigh(self, count: float | torch.Tensor) -> None:
         if self._step is not None:

@@ -2,31 +2,32 @@
 
 A worker that has the batches of a lost one must run the loop's body for each of them. What the body changes in these
 additional runs is put back, but two things lie in the interpreter, and not in variables: the count of an `enumerate`
-around the loader, and a `break` or `return` that has ended the loop.
+around the loader, and a `break` or `return` that has ended the loop. `batch_route` decides whether a loop holds
+anything else there.
 """
 
-import ctypes
 import dis
-import inspect
 import sys
 import warnings
-from collections.abc import Container
 from functools import cache
 from itertools import islice
-from types import CodeType, FrameType, GeneratorType
-from typing import Any
+from types import CodeType, FrameType
+from typing import Any, ClassVar
 
-from elaswave.base.heap import live_instances
 from elaswave.base.patches import Patch
 from elaswave.core.ending import is_left_by_choice
-from elaswave.script.variables.stack import count_of, objects_around
+from elaswave.errors import ConfigError
+from elaswave.integrations import batch_route
+from elaswave.integrations.batch_route import Links
+from elaswave.script.variables.objects import frames_above
+from elaswave.script.variables.stack import Place
 
 SCRIPT_LOOP = Patch(
     name="script-loop",
-    reads=("sys:settrace", "types:FrameType.f_lineno", "gc:get_objects"),
+    reads=("sys:settrace", "types:FrameType.f_lineno", "gc:get_objects", "gc:get_referents"),
     reason=(
-        "With Accelerate and Fabric, the script's loop runs again for the batches of a failed worker. This sets the "
-        "count of its `enumerate`, and takes back a `break` by tracing."
+        "With Accelerate and Fabric, the script's loop runs again for the batches of a failed worker. This finds "
+        "the iterators around the loader, sets the count of an `enumerate`, and takes back a `break` by tracing."
     ),
     tested="python",
     switch="`elasticity.script_state=explicit`: such a script is refused, or keeps its processes if it is unedited.",
@@ -34,45 +35,85 @@ SCRIPT_LOOP = Patch(
 
 
 class ScriptLoop:
-    """The loop that takes batches from a generator; `frame` is that of the generator, while it runs."""
+    """The loop that takes batches from a generator; `frame` is that of the generator, while it runs.
 
-    def __init__(self, frame: FrameType | None) -> None:
+    `left_loop`: the same loop, if the script has left it within a step, and is entering it again.
+    """
+
+    _kinds_by_place: ClassVar[dict[Place, tuple[type, ...]]] = {}  # of the links that a pass over all objects has found
+
+    def __init__(self, frame: FrameType, left_loop: "ScriptLoop | None" = None) -> None:
         SCRIPT_LOOP.check()
-        self._generator_frame_ids: set[int] = set()  # ids of the frames between the loop and the loader, such as tqdm's
-        while frame is not None and frame.f_code.co_flags & inspect.CO_GENERATOR:
-            self._generator_frame_ids.add(id(frame))
-            frame = frame.f_back
-        is_for = frame is not None and dis.opname[frame.f_code.co_code[frame.f_lasti]] == "FOR_ITER"
-        self._frame = frame if is_for else None
-        self._line = frame.f_lineno if frame is not None else 0
-        self._next_count = 0
+        self._next_number = 0
+        self._last_counts = list[int]()  # that each `enumerate` has given to the present batch
+        self._left_loop = left_loop
         self._tracers: tuple[Any, Any] | None = None  # of the thread and of the frame, while the exit is trapped
         self._must_reenter = False
-        self._counts = self._counts_among_youngest()
+        self._refusal: ConfigError | None = None
+        self._follow(batch_route.asking_frames(frame))
 
-    def _counts_among_youngest(self) -> list[ctypes.c_ssize_t] | None:
-        """An `enumerate` is younger than its generator; None if the garbage collector has run since that was made."""
-        candidates = live_instances(GeneratorType, enumerate, generation=0)
-        is_young = sum(map(self._is_own_generator, candidates)) == len(self._generator_frame_ids)
-        return self._counts_among(candidates) if is_young else None
+    def _follow(self, frames: list[FrameType]) -> None:
+        """These frames are asking for a batch, and have not asked for the one before."""
+        self._askers = batch_route.askers_of(frames)
+        self._frame = frames[-1]
+        self._line = self._frame.f_lineno
+        self.place = batch_route.place_of(self._frame)
+        self._offsets = range(0)  # of the loop's instructions, if it is safe
+        self._links: Links | None = None
+        self._refusal = self._refusal or batch_route.refusal_of_frames(frames)
+        if self._refusal is not None:
+            return
+        self._offsets = batch_route.loop_offsets(*self._askers.place[-1])
+        known_kinds = self._kinds_by_place.get(self._askers.place)
+        if known_kinds is None:
+            self._inspect()
+        elif (links := batch_route.youngest_links(self._askers)) is None:
+            pass  # `begin_batch` looks for them when a batch is repeated
+        elif links.kinds == known_kinds:
+            self._adopt(links)
+        else:
+            self._inspect()
 
-    def _counts_among(self, candidates: list[Any]) -> list[ctypes.c_ssize_t]:
-        """The count of each `enumerate` around the loader. Only these stay in the list, as references are counted."""
-        candidates[:] = [candidate for candidate in candidates if type(candidate) is enumerate]
-        counts = [count_of(counter) for counter in candidates if _is_sole_owner(counter, self._generator_frame_ids)]
-        return [count for count in counts if count is not None]
+    def _inspect(self) -> None:
+        links = batch_route.all_links(self._askers)
+        self._kinds_by_place[self._askers.place] = links.kinds
+        self._adopt(links)
 
-    def _is_own_generator(self, thing: Any) -> bool:
-        return type(thing) is GeneratorType and thing.gi_running and id(thing.gi_frame) in self._generator_frame_ids
+    def _adopt(self, links: Links) -> None:
+        self._links = links
+        if links.obstacle:
+            self._refusal = batch_route.refusal_at(self.place, links.obstacle)
 
-    def set_count(self, number: int) -> None:
+    def begin_batch(self, frame: FrameType, number: int) -> None:
         """The generator is about to yield a batch: let `enumerate` give it this number, plus its `start`."""
-        if number != self._next_count:
-            if self._counts is None:  # a pass over all objects takes tens of milliseconds
-                self._counts = self._counts_among(objects_around(GeneratorType, self._is_own_generator))
-            for count in self._counts:
-                count.value += number - self._next_count
-        self._next_count = number + 1
+        frames = batch_route.asking_frames(frame)
+        if batch_route.askers_of(frames) != self._askers:
+            self._follow(frames)
+        is_in_order = number == self._next_number and self._left_loop is None
+        if not is_in_order and self._links is None and self._refusal is None:
+            self._inspect()
+        counts = [] if self._links is None else self._links.counts
+        if self._left_loop is not None and len(self._left_loop._last_counts) == len(counts):
+            self._next_number = self._left_loop._next_number
+            for count, last in zip(counts, self._left_loop._last_counts, strict=True):
+                count.value = last + 1
+        for count in counts:
+            count.value += number - self._next_number
+        self._last_counts = [count.value for count in counts]
+        self._left_loop = None
+        self._next_number = number + 1
+
+    def refusal(self) -> ConfigError | None:
+        """The script has computed a batch: why its loop can't repeat one without a trace; None if it can."""
+        if self._refusal is None and self._links is not None and self._links.is_held:
+            is_running = any(frame is self._frame for frame in frames_above(0))
+            if not is_running or self._frame.f_lasti not in self._offsets:
+                return batch_route.refusal_at(self.place, "computes its batch outside of the `for` that has taken it")
+        return self._refusal
+
+    def feeds_from(self, iterator_id: int) -> bool:
+        """Whether the batches come through this iterator."""
+        return self._links is not None and iterator_id in self._links.ids
 
     def trap_exit(self, refusal: Exception) -> None:
         """Until `release_trap`, a script that leaves the loop goes on at its `for`, as after a debugger's `jump`.
@@ -80,12 +121,18 @@ class ScriptLoop:
         `refusal` is raised in the script where that can't be: if its function returns in the very line that decides to.
         """
         frame = self._frame
-        if frame is None:
+        if not self._offsets:
             return
+        self.release_trap()
+        # A `break` doesn't close an iterator that the script holds. Then only the offset tells, but not in a handler.
+        watches_offset = (self._links is None or self._links.is_held) and frame.f_lasti in self._offsets
 
         def trace(_frame: FrameType, event: str, _argument: object) -> None:
+            nonlocal watches_offset
+            watches_offset &= event != "exception"
+            has_left = event == "line" and watches_offset and frame.f_lasti not in self._offsets
             is_about_to_return = event == "line" and frame.f_lasti in _offsets_that_return(frame.f_code)
-            if self._must_reenter or is_about_to_return:
+            if self._must_reenter or has_left or is_about_to_return:
                 self._must_reenter = True
                 try:
                     # From 3.12 on, Python sets the variables that have no value yet to None, and warns of that.
@@ -104,7 +151,7 @@ class ScriptLoop:
 
     def release_trap(self) -> None:
         """Put back the trace functions that `trap_exit` has replaced, such as a debugger's or that of coverage."""
-        if self._frame is not None and self._tracers is not None:
+        if self._tracers is not None:
             tracer, self._frame.f_trace = self._tracers
             self._tracers = None
             self._must_reenter = False
@@ -126,13 +173,9 @@ def formats_result(code: CodeType, offset: int) -> bool:
     return following[call == "PRECALL"].startswith("FORMAT_")  # Python 3.11 may call in either of two instructions
 
 
-def _is_breaking(frame: FrameType | None) -> bool:
+def _is_breaking(frame: FrameType) -> bool:
     """Whether a loop is being left by the script, and has not come to the end of something like a `zip`."""
-    return (
-        frame is not None
-        and is_left_by_choice(frame)
-        and dis.opname[frame.f_code.co_code[frame.f_lasti - 2]] != "END_FOR"
-    )
+    return is_left_by_choice(frame) and dis.opname[frame.f_code.co_code[frame.f_lasti - 2]] != "END_FOR"
 
 
 @cache
@@ -149,19 +192,3 @@ def _offsets_that_return(code: CodeType) -> frozenset[int]:
         if returning_line is not None:
             offsets.add(instruction.offset)
     return frozenset(offsets)
-
-
-def _is_sole_owner(counter: Any, frames: Container[int]) -> bool:
-    """Whether an `enumerate` alone refers to the generator of one of these frames: then it lives while that runs.
-
-    A reference to it would make sure of that, too, but would keep `break` from closing the generators.
-    """
-    iterator, references = _source_of(counter)
-    is_on_the_way = isinstance(iterator, GeneratorType) and id(iterator.gi_frame) in frames
-    return is_on_the_way and references == _source_of(enumerate(item for item in ()))[1]
-
-
-def _source_of(counter: Any) -> tuple[object, int]:
-    """What an `enumerate` takes its items from, and the reference count of that."""
-    iterator = counter.__reduce__()[1][0]
-    return iterator, sys.getrefcount(iterator)

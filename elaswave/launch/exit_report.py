@@ -65,10 +65,14 @@ class WorkerStatus:
     unserved_call: str = ""  # the last one of an unedited script that has got this worker's value for all ranks
 
     @property
+    def has_earlier_work(self) -> bool:
+        """Whether its run had steps before this process began."""
+        return self.has_joined_late or self.is_replaying or bool(self.has_resumed)
+
+    @property
     def may_fall_back(self) -> bool:
         """Whether the script can begin again without losing its work."""
-        has_earlier_work = self.has_joined_late or self.is_replaying or self.has_resumed
-        return self.steps_trained <= FALLBACK_STEPS_MAX and not has_earlier_work
+        return self.steps_trained <= FALLBACK_STEPS_MAX and not self.has_earlier_work
 
     @property
     def lacks_state(self) -> bool:

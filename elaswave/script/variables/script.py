@@ -28,6 +28,7 @@ class Script:
     visible_every: a script that gets a step's batches one by one sees only one of so many in a row, those that all
         workers had at the start: so it counts the same on each of them, also when others are lost. 0: it sees all.
     shown_rows: numbers of such rows of which it has seen a batch in this step.
+        moved_iterators: by id, the paths of iterators that such a script has advanced in code that was put back.
     """
 
     def __init__(self, setting: ScriptState, changes: Changes, kept: Kept, recorder: Recorder) -> None:
@@ -41,6 +42,7 @@ class Script:
         self.main_values = MainValues()
         self.visible_every = 0
         self.shown_rows = set[int]()
+        self.moved_iterators = dict[int, str]()
         self._repeated_batches = set[
             int
         ]()  # batches of this pass that the script has seen, and that are computed again
@@ -95,7 +97,15 @@ class Script:
             return None
         # FSDP2 swaps sharded and gathered parameters, and leaves those of a model without a backward pass gathered.
         layers = (layer for module in self._kept.modules if self._kept.takes_sharded for layer in module.modules())
-        return Undo(self._undone_roots(), self._kept_ids() | {id(layer._parameters) for layer in layers})
+        undo = Undo(self._undone_roots(), self._kept_ids() | {id(layer._parameters) for layer in layers})
+        if self.visible_every:
+            undo.note_iterators()
+        return undo
+
+    def _put_back(self, undo: Undo) -> list[str]:
+        paths = undo.put_back()
+        self.moved_iterators |= undo.moved_iterators()
+        return paths
 
     def hides(self, number: int) -> bool:
         """Whether the script is not to see that it computes this batch of the step."""
@@ -128,7 +138,7 @@ class Script:
         undo = self._before_iteration
         self._before_iteration = None
         if undo is not None:
-            undo.put_back()
+            self._put_back(undo)
 
     @property
     def will_put_back(self) -> bool:
@@ -143,7 +153,7 @@ class Script:
         """The script has computed a batch; returns the paths of what it had changed, if that is put back."""
         undo = self._before_batch
         self._before_batch = None
-        return [] if undo is None else undo.put_back()
+        return [] if undo is None else self._put_back(undo)
 
     def snapshot_before_step(self) -> None:
         """A step follows that is offered again if a member is lost in it."""
@@ -154,7 +164,7 @@ class Script:
         undo = self._before_step
         self._before_step = None
         if is_offered_again and undo is not None:
-            undo.put_back()
+            self._put_back(undo)
             if paths := undo.too_large():
                 worker_log.warning(
                     f"the repeated step changes {format_paths(paths)} a second time: give such large ones to job.keep"

@@ -6,7 +6,7 @@ import gc
 import inspect
 import itertools
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from types import CodeType, FrameType, GeneratorType
 from typing import Any
 
@@ -40,14 +40,14 @@ def asking_place() -> Place:
     while frame is not None:
         module = frame.f_globals.get("__name__")
         if not is_of_product(module) and module != "contextlib":
-            place.append((frame.f_code, _instruction_of(frame)))
+            place.append((frame.f_code, instruction_of(frame)))
             if not frame.f_code.co_flags & inspect.CO_GENERATOR:
                 break
         frame = frame.f_back
     return tuple(place)
 
 
-def _instruction_of(frame: FrameType) -> int:
+def instruction_of(frame: FrameType) -> int:
     """Once Python 3.12 has specialized a loop over a generator, its frame points into the caches of the instruction."""
     offset = frame.f_lasti
     while dis.opname[frame.f_code.co_code[offset]] == "CACHE":
@@ -74,12 +74,14 @@ def running_wrappers(source_kind: type, is_source: Callable[[Any], bool]) -> lis
     return [thing for thing in candidates if type(thing) in WRAPPERS and is_running(thing, DEPTH_MAX)]
 
 
-def objects_around(source_kind: type, is_source: Callable[[Any], bool]) -> list[Any]:
+def objects_around(
+    source_kind: type, is_source: Callable[[Any], bool], wrappers: Collection[type] = WRAPPERS, num_sources: int = 1
+) -> list[Any]:
     """Objects among which are a running iterator and all that wraps it, also if `gc.freeze()` has hidden these."""
-    candidates = live_instances(source_kind, *WRAPPERS)
-    if gc.get_freeze_count() and not any(map(is_source, candidates)):
+    candidates = live_instances(source_kind, *wrappers)
+    if gc.get_freeze_count() and sum(map(is_source, candidates)) < num_sources:
         gc.unfreeze()
-        candidates = live_instances(source_kind, *WRAPPERS)
+        candidates = live_instances(source_kind, *wrappers)
         gc.freeze()
     return candidates
 

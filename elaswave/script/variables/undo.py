@@ -14,6 +14,7 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from elaswave.script.variables import objects
+from elaswave.script.variables.iterators import is_iterator_type, position_of
 from elaswave.script.variables.objects import ARRAYS, CONTAINERS, LONG_CONTAINER, Reached, Roots, is_of_script
 from elaswave.state import rng
 from elaswave.state.mapped_tensors import have_same_bytes
@@ -42,6 +43,7 @@ class Undo:
         self._empty_dicts: list[Reached] = []  # every module has a dozen of them
         self._copies: list[tuple[Reached, Any]] = []
         self._versions: list[tuple[Reached, int]] = []  # of tensors that are too large to be copied
+        self._iterators: list[tuple[str, Any, Any]] = []  # each with its path and its position
         self._bytes_left = COPIED_MAX
         for reached in objects.walk(roots, PARTS_MAX, left_out, is_entered=_is_entered):
             if type(reached.thing) in (dict, OrderedDict):  # most are, so they come first
@@ -88,6 +90,18 @@ class Undo:
         paths += [reached.path for reached, before in self._copies if _is_other_value(before, reached.thing)]
         return [*dict.fromkeys(map(objects.readable, paths))]
 
+    def note_iterators(self) -> None:
+        """For `moved_iterators`. One whose class is the script's is put back like its other objects."""
+        holders = (reached for reached in self._objects if _is_entered(reached) and _holds_iterator(reached))
+        parts = [(path, part) for reached in holders for path, _, part in reached.parts()]
+        foreign = [(path, part) for path, part in parts if is_iterator_type(type(part)) and not _is_undone(part)]
+        self._iterators = [(path, iterator, position_of(iterator)) for path, iterator in foreign]
+
+    def moved_iterators(self) -> dict[int, str]:
+        """By id, the paths of those that have advanced, and that `put_back` leaves as they are."""
+        moved = [(path, iterator) for path, iterator, before in self._iterators if position_of(iterator) != before]
+        return {id(iterator): objects.readable(path) for path, iterator in reversed(moved)}
+
     def too_large(self) -> list[str]:
         """Paths of tensors that have changed, and that `put_back` leaves as they are."""
         return [
@@ -113,6 +127,11 @@ def is_plain(array: Any) -> bool:
 
 def _is_entered(reached: Reached) -> bool:
     return len(reached.entries or ()) <= LONG_CONTAINER and _is_undone(reached.thing)
+
+
+def _holds_iterator(reached: Reached) -> bool:
+    entries = reached.entries.values() if isinstance(reached.entries, dict) else reached.entries or ()
+    return any(map(is_iterator_type, {*map(type, entries), *map(type, reached.attributes.values())}))
 
 
 def _are_equal(now: Any, before: Any) -> bool:

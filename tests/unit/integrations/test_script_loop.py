@@ -15,18 +15,20 @@ class Twice:
 
     def __init__(self):
         self.left = [0, 0, 1, 1, 2, 2]
+        self.left_loop = None
 
     def __iter__(self):
-        loop = ScriptLoop(sys._getframe())
+        loop = ScriptLoop(sys._getframe(), self.left_loop)
+        self.left_loop = None
         while self.left:
             number = self.left.pop(0)
-            loop.set_count(number)
+            loop.begin_batch(sys._getframe(), number)
             if number in self.left:
                 loop.trap_exit(LookupError("no line is left"))
             try:
                 yield number
             except GeneratorExit:
-                loop.on_generator_close()
+                self.left_loop = loop if loop.on_generator_close() else None
                 raise
             loop.release_trap()
 
@@ -75,10 +77,22 @@ def test_a_function_ends_after_the_last_batch_of_a_step_or_with_an_error(body, l
     assert sys.gettrace() is tracer
 
 
-def test_a_loop_that_comes_to_its_end_is_not_entered_again():
-    assert [number for _, number in zip(range(3), Twice(), strict=False)] == [0, 0, 1]
-
-
 def test_an_iterator_that_outlives_its_enumerate_is_left_alone():
     batches = iter(Twice())
     assert [next(enumerate(batches)) for _ in range(3)] == [(0, 0), (0, 0), (0, 1)]
+
+
+def test_a_loop_that_comes_to_its_end_is_not_entered_again():
+    seen = []
+    for _, number in zip(range(3), Twice(), strict=False):
+        seen.append(number)
+    assert seen == [0, 0, 1]
+
+
+def test_an_error_leaves_a_loop_over_a_held_iterator():
+    batches, seen = iter(Twice()), []
+    with suppress(ZeroDivisionError):
+        for number in batches:
+            seen.append(number)
+            seen.append(1 / number)
+    assert seen == [0]
