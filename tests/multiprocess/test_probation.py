@@ -70,6 +70,20 @@ def test_what_fails_only_with_elaswave_runs_without_it(step, failure, options, e
     assert error in kept.read_text()
 
 
+FAILS_ONCE_THEN_REFUSES = (
+    "sys = __import__('sys'); "
+    "is_first = os.environ['ELASWAVE_LOCAL_RANK'] == '1' and os.environ['TORCHELASTIC_RESTART_COUNT'] == '0'; "
+    "is_first and {}['unforeseen']; "
+    "os.environ['ELASWAVE_LOCAL_RANK'] == '0' and __import__('signal').pause(); "
+    "raise sys.modules['elaswave.errors'].ConfigError('this', 'call', 'is not elastic')"
+)
+
+
+def test_errors_before_a_fallback_do_not_fail_the_script_that_finishes(job: ToyJob):
+    status, shown = run(job, "is_elastic", FAILS_ONCE_THEN_REFUSES, ELASWAVE_SPARES="0")
+    assert (status, "unforeseen" in shown, shown.count(AGAIN), shown.count("stock: 2")) == (0, True, 1, 2), shown
+
+
 @pytest.mark.slow
 def test_an_error_of_the_script_is_tried_once_more_and_shown_once(job: ToyJob):
     status, shown = run(job, "step == 1", f"is_elastic or accelerator.wait_for_everyone(); {RAISE}")

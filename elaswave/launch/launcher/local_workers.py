@@ -57,11 +57,15 @@ class LocalWorkers:
             agent_log.error("there is no standby, as %s", seal.UNAVAILABLE)
             spares = 0
         self.spares = Spares(self.ranks, spares, max_restarts)
-        self.rounds = RoundRunner(self.ranks, self.spares, program.script, max_restarts)
-        self.first_failure = ""
+        self.rounds = RoundRunner(self.ranks, self.spares, program.script, max_restarts, self._begin_attempt)
         self._program = program
         self._max_restarts = max_restarts
         self._wait_notice = wait_notice
+        self._begin_attempt()
+
+    def _begin_attempt(self) -> None:
+        """The script begins, or begins again as under torchrun: only what happens from here on decides its status."""
+        self.first_failure = ""
         self._has_job_failed = False  # a member has ended with an error that would repeat
         self._has_failed_after_loop = False
         self._script_errors = ScriptErrors(self.ranks)
@@ -86,12 +90,7 @@ class LocalWorkers:
 
     def fall_back_on_probation(self) -> bool:
         """The job has failed. True if its script begins again as under torchrun."""
-        if self.ranks.is_job_finished or not self.rounds.fall_back_on_probation():
-            return False
-        self.first_failure = ""
-        self._has_job_failed = False
-        self._script_errors = ScriptErrors(self.ranks)
-        return True
+        return not self.ranks.is_job_finished and self.rounds.fall_back_on_probation()
 
     def _check_successor(self) -> None:
         """Tell the job if it waits for a successor of the main worker that this node will not start."""

@@ -7,6 +7,7 @@ They get a new port for their process group. The script continues from its own s
 import contextlib
 import os
 import signal
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import NoReturn
@@ -44,9 +45,20 @@ EXIT_TOO_FEW_NODES = os.EX_UNAVAILABLE  # the same command can go on when the ma
 
 
 class RoundRunner:
-    """Stops and starts the processes of this node together; the first round runs already."""
+    """Stops and starts the processes of this node together; the first round runs already.
 
-    def __init__(self, ranks: LocalRanks, spares: Spares, script: StartedScript, max_restarts: int) -> None:
+    `on_fallback` is called when the script is to begin again as under torchrun.
+    """
+
+    def __init__(
+        self,
+        ranks: LocalRanks,
+        spares: Spares,
+        script: StartedScript,
+        max_restarts: int,
+        on_fallback: Callable[[], None],
+    ) -> None:
+        self._on_fallback = on_fallback
         self._ranks = ranks
         self._spares = spares
         self._max_restarts = max_restarts
@@ -179,11 +191,15 @@ class RoundRunner:
             return False
         report, path = failure
         agent_log.warning("the job has failed before its second step was done; see %s. %s", short_path(path), AGAIN)
-        self._was_refused = True
         self._has_failed_probation = True
         self._history = RestartHistory(error_kind=error_kind_of(report.error), same_errors=SAME_ERRORS_MAX - 1)
-        self._announce(replace(self._announcement, round=0))
+        self._fall_back()
         return True
+
+    def _fall_back(self) -> None:
+        self._was_refused = True
+        self._announce(replace(self._announcement, round=0))  # the first one of the script as it is
+        self._on_fallback()
 
     # -- a round that runs -------------------------------------------------------------------------------------
 
@@ -415,8 +431,7 @@ class RoundRunner:
             if not self._may_fall_back:
                 _exit(f"{refusal}. {NOT_AGAIN}", 1)
             agent_log.warning("%s. %s", refusal, AGAIN)
-            self._was_refused = True
-            self._announce(replace(self._announcement, round=0))  # the first one of the script as it is
+            self._fall_back()
             return 0.0
         where = f" on {len(nodes)} node{'s' * (len(nodes) > 1)}" if self.has_peers else ""
         loss = rounds.cause_of(self._round_nodes, nodes)
