@@ -201,6 +201,7 @@ class Epoch:
         }
         reordered = partial(_shuffled, self._loader) if self._is_shuffled_by_lightning else None
         return Corrections(
+            loader=self._loader,
             changes=[change for change in applies if applies[change]],
             world_changes=[*data_parallel.world_changes(self._workers), *size_changes],
             workers=self._workers,

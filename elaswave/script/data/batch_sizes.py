@@ -66,7 +66,7 @@ def _reaches_bookmark(loader: DataLoader, seed: int, lanes: int, bookmarks: Mapp
     for known in (bookmarks[lane], bookmarks[lane][:-1]):
         reader = LaneReader(loader, seed, lanes)
         reader.bookmarks = {lane: known}
-        batch, _ = reader.__getitems__([(epoch, batches_read * lanes + int(lane))])
+        batch, *_ = reader.__getitems__([(epoch, batches_read * lanes + int(lane))])
         digests.add(digest_of_batch(batch))
     return len(digests) == 1
 

@@ -20,6 +20,7 @@ from elaswave.errors import ConfigError
 from elaswave.script.data import streams
 from elaswave.script.data.epochs import BatchPosition
 from elaswave.script.data.generators import OwnGenerators
+from elaswave.script.data.interleaved import InterleavedLoader, can_interleave
 from elaswave.script.data.order import Order
 from elaswave.script.data.permutations import LARGE_SAMPLES, is_plain
 from elaswave.script.data.seeds import DATA, generators_of, seed_all
@@ -88,6 +89,7 @@ class Batches:
 
     Args:
         ends_with_data: the loop ends with one pass over iterable data, so every worker must see where that ends.
+        keeps_loader_order: a stream has the batches that its loader yields, so it isn't read in lanes.
         reordered: for an epoch, the loader whose order it has in place of the script's own, if any.
     """
 
@@ -99,6 +101,7 @@ class Batches:
         per_step: int = 1,
         *,
         ends_with_data: bool = False,
+        keeps_loader_order: bool = False,
         reordered: Callable[[int], Any | None] = lambda epoch: None,
     ) -> None:
         if not isinstance(loader, DataLoader):
@@ -120,6 +123,8 @@ class Batches:
         self._digest_of_copies = ""
         self._per_step = per_step
         self._ends_with_data = ends_with_data
+        self._keeps_loader_order = keeps_loader_order
+        self._prefers_lanes = not keeps_loader_order
         self.stream = self._open_stream() if is_stream else None
         if self.size(0) == 0:
             raise no_batches_error(loader.dataset)
@@ -133,13 +138,14 @@ class Batches:
         if isinstance(loader.dataset, streams.Stream):  # of an integration, which knows how its data is split
             return loader.dataset
         per_step = self._per_step
-        num_lanes = (
-            0 if self._ends_with_data else streams.count_lanes(loader.dataset, per_step * max(1, loader.num_workers))
-        )
-        return (
-            ShardedStream(loader, self._seed, self._upcoming, num_lanes)
-            if num_lanes
-            else WholeStream(loader, self._seed, per_step)
+        if self._ends_with_data:
+            return WholeStream(loader, self._seed, per_step)
+        num_lanes = streams.count_lanes(loader.dataset, per_step * max(1, loader.num_workers))
+        if num_lanes and self._prefers_lanes:
+            return ShardedStream(loader, self._seed, self._upcoming, num_lanes)
+        is_interleaved = self._keeps_loader_order and can_interleave(loader)
+        return WholeStream(
+            loader, self._seed, per_step, InterleavedLoader(loader, self._seed) if is_interleaved else None
         )
 
     def reseed(self, seed: int) -> None:
@@ -246,16 +252,25 @@ class Batches:
     def resume(self, state: Mapping[str, Any]) -> None:
         """Resume from a saved state.
 
-        States without `stream` are of iterable data that every worker read whole; with None, it has no bookmarks.
+        A run keeps the way in which it reads a stream: the bookmarks of lanes are a mapping, and others a list. States
+        without `stream` are of iterable data that every worker read whole; with None, it has no bookmarks.
         """
         self.forget_order()
         if state.get("order"):
             self._order = Order.from_stored(state["order"])
-        if self.stream and state.get("stream") is not None:
-            self.stream.resume(state["stream"])
-        elif self.stream and "stream" not in state:
+        bookmarks = state.get("stream", [])
+        if not self.stream or bookmarks is None:
+            return
+        if isinstance(self._loader.dataset, streams.Stream):  # of an integration
+            self.stream.resume(state.get("stream", self.stream.bookmarks))
+            return
+        had_lanes = isinstance(bookmarks, Mapping)
+        if had_lanes != isinstance(self.stream, ShardedStream):
             self.stream.close()
-            self.stream = WholeStream(self._loader, self._seed, self._per_step)
+            self._prefers_lanes = had_lanes
+            self.stream = self._open_stream()
+        if had_lanes == isinstance(self.stream, ShardedStream):  # unless the script has changed its data
+            self.stream.resume(bookmarks)
 
     def _order_of(self, epoch: int) -> Order:
         if self._order is None or self._order.epoch != epoch:

@@ -6,7 +6,7 @@ import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
@@ -41,6 +41,7 @@ SHARDABLE_PARTS = {
 BUFFERING_PARTS = {"BufferShuffledExamplesIterable"}  # their buffered samples are missing from their state
 UNREAD_STATE: dict[str, Any] = {"number": 0, "ended": False, "data": None, "samples": None}
 """State of data that has not been read yet."""
+ENDED = "ended"  # in place of the state of a lane that doesn't start over
 NO_BATCH: Any = object()  # stands for a missing batch
 Upcoming = Callable[[BatchPosition], Iterator[BatchPosition]]
 """Gives the batches that this worker will need after one, as far as that is known now."""
@@ -191,19 +192,37 @@ def count_lanes(data: Any, per_round: int) -> int:
     return max(lanes for lanes in range(1, data.num_shards + 1) if per_round % lanes == 0)
 
 
+class LaneProgress(NamedTuple):
+    """The passes that a lane has finished, and its batches, before one of its batches."""
+
+    passes: int
+    batches: int
+
+    def lags_behind(self, lead: "LaneProgress") -> bool:
+        """`lead`: where another lane has begun a pass. Lanes of equal shards may differ by one batch."""
+        return self.passes < lead.passes - 1 or (self.passes < lead.passes and self.batches > lead.batches)
+
+
 class ShardedStream(Stream):
     """A stream of which every worker reads only the shards that its batches come from.
 
     The shards are assigned to lanes. Batch `n` comes from lane `n % lanes`, so a worker with the same share of every
     step keeps the same lanes. Their number depends on the data and the size of a step, never on the workers. A lane
-    starts over when its shards end.
+    starts over when its shards end, so a shorter one repeats its samples before the others have given all of theirs.
 
     Every few steps, workers tell each other the positions of their lanes, and one that takes over a lane reads on from
     there. This must be exact, so data of unknown kinds, or with a shuffle buffer, is read whole by every worker.
+
+    Attributes:
+        imbalance: how the lanes are known to differ in length, for the user; empty if they aren't.
     """
 
     def __init__(self, loader: Any, seed: int, upcoming: Upcoming, lanes: int) -> None:
         super().__init__()
+        shards = loader.dataset.num_shards
+        self.imbalance = f"{shards} shards don't divide evenly among {lanes} lanes" if shards % lanes else ""
+        self._lead = LaneProgress(passes=0, batches=0)  # of the first lane that has begun the latest pass
+        self._news = dict[str, Any]()
         self._reader = LaneReader(loader, seed, lanes)
         self._num_lanes = lanes
         self._new_bookmarks = dict[str, Any]()
@@ -212,22 +231,37 @@ class ShardedStream(Stream):
 
     def get(self, position: BatchPosition) -> Any:
         if position not in self._batches:
-            self._batches[position], state = self._prefetcher.get(position)
+            self._batches[position], state, passes = self._prefetcher.get(position)
+            batches_before, index = divmod(position[1], self._num_lanes)
             if state:
-                self._new_bookmarks[str(position[1] % self._num_lanes)] = [position[0], *state]
+                self._new_bookmarks[str(index)] = [position[0], *state]
+            if self._num_lanes > 1 and not self.imbalance:
+                self._note_progress(LaneProgress(passes - position[0], batches_before))
         return self._batches[position]
+
+    def _note_progress(self, progress: LaneProgress) -> None:
+        if progress.passes > self._lead.passes:
+            self._news.setdefault("lead", [*progress])
+        elif progress.lags_behind(self._lead):
+            self._news["lags"] = True
 
     def close(self) -> None:
         self._prefetcher.close()
 
     def report(self, *, is_first: bool = True) -> Any:
-        return self._new_bookmarks or None
+        return [self._new_bookmarks, self._news] if self._new_bookmarks or self._news else None
 
     def learn(self, reports: Sequence[Any]) -> None:
-        for lane, state in (pair for report in reports if report for pair in report.items()):
-            # a lost worker's batches may start before the last state
-            self.bookmarks[lane] = [*self.bookmarks.get(lane, []), state][-2:]
+        for bookmarks, news in filter(None, reports):
+            for lane, state in bookmarks.items():
+                # a lost worker's batches may start before the last state
+                self.bookmarks[lane] = [*self.bookmarks.get(lane, []), state][-2:]
+            if "lags" in news:
+                self.imbalance = f"one of {self._num_lanes} lanes has started over while another has samples left"
+            if "lead" in news and news["lead"][0] > self._lead.passes:
+                self._lead = LaneProgress(*news["lead"])
         self._new_bookmarks = {}
+        self._news = {}
 
     def resume(self, bookmarks: Any) -> None:
         self.bookmarks = self._reader.bookmarks = bookmarks
@@ -237,6 +271,68 @@ def _as_it_is(batch: Any) -> Any:
     return batch
 
 
+class Lane:
+    """Every n-th shard of a stream, repeated without end; `epoch`: of the first pass."""
+
+    repeats = True
+
+    def __init__(self, data: Any, index: int, lanes: int, epoch: int, state: Sequence[Any] | None) -> None:
+        self._data = data
+        self._index = index
+        self._num_lanes = lanes
+        self.epoch = epoch
+        self.batches_read, self.passes, self._reads_all_shards, text = state or (0, epoch, lanes == 1, None)
+        self._maps_batches = any(getattr(part, "batched", False) for part in _parts(data))
+        self._has_samples = text is not None
+        self._resumes_exactly = True
+        self._has_ended = text == ENDED
+        self._begin_pass(states.from_text(text) if text and not self._has_ended else None)
+
+    def _take_shards(self) -> Any:
+        STREAM_SHARDS.check()
+        torch.utils.data._utils.worker._worker_info = None  # otherwise `datasets` would split the shards again
+        if get_worker_info() is not None:
+            why = f"can't be read in loader processes with torch {torch.__version__}; set num_workers=0"
+            raise ConfigError("loader", type(self._data).__name__, why)
+        return self._data.shard(*((1, 0) if self._reads_all_shards else (self._num_lanes, self._index)), False)
+
+    def _begin_pass(self, state: Any = None) -> None:
+        self._shards = self._take_shards()
+        self._shards.set_epoch(self.passes)
+        if state is not None:
+            self._shards.load_state_dict(state)
+        self._samples = iter(() if self._has_ended else self._shards)
+
+    def read(self, size: int, script_generators: Iterable[Any], *, drop_last: bool) -> list[Any]:
+        """The samples of the next batch."""
+        watched = [*GLOBAL_GENERATORS, *script_generators] if self._maps_batches and self._resumes_exactly else []
+        before = [*map(state_text, watched)]
+        while not (samples := list(islice(self._samples, size))) or (drop_last and len(samples) < size):
+            if not self.repeats:
+                self._has_ended = True
+                samples = []
+                break
+            if not self._has_samples:  # all shards of this lane are empty: read all shards instead
+                if self._reads_all_shards:
+                    raise no_batches_error(self._data)
+                self._reads_all_shards = True
+            self.passes += 1
+            self._has_samples = False
+            self._begin_pass()
+        # a batched map function would draw other random numbers after a resume
+        self._resumes_exactly &= before == [*map(state_text, watched)]
+        self._has_samples = True
+        self.batches_read += 1
+        return samples
+
+    def state(self) -> list[Any] | None:
+        """State from which another worker can resume this lane; None if that would not be exact."""
+        if self._has_ended:
+            return [self.batches_read, self.passes, self._reads_all_shards, ENDED]
+        text = states.as_text(self._shards.state_dict(), STATE_BYTES_MAX) if self._resumes_exactly else None
+        return [self.batches_read, self.passes, self._reads_all_shards, text] if text else None
+
+
 class LaneReader:
     """Gives a loader whole batches of lanes, by their position; each loader process has its own copy.
 
@@ -244,6 +340,7 @@ class LaneReader:
     """
 
     bookmarks: dict[str, list[Any]]
+    lane_type = Lane
 
     def __init__(self, loader: Any, seed: int, lanes: int) -> None:
         self._data = loader.dataset
@@ -255,8 +352,8 @@ class LaneReader:
         self._open_lanes: dict[int, Lane] = {}
         self._generators: OwnGenerators | None = None
 
-    def __getitems__(self, request: Sequence[BatchPosition]) -> tuple[Any, Any]:
-        """A batch, and the state after it if that is to be reported."""
+    def __getitems__(self, request: Sequence[BatchPosition]) -> tuple[Any, Any, int]:
+        """A batch, the state after it if that is to be reported, and the number of its pass."""
         ((epoch, number),) = request
         batches_before, index = divmod(number, self._num_lanes)
         generators = self._own_generators()
@@ -274,15 +371,18 @@ class LaneReader:
             state = lane.state() if lane.batches_read % REPORT_EVERY == 0 else None
             seed_all(self._seed, *key, 1)  # draws for the batch must not depend on what was read ahead
             generators.seed(self._seed, *key, 1)
-            return self._collate(samples if self._batch_size else samples[0]), state
+            return self._batch_of(samples), state, lane.passes
 
-    def _open_lane(self, index: int, epoch: int, batches_before: int) -> "Lane":
+    def _batch_of(self, samples: list[Any]) -> Any:
+        return self._collate(samples if self._batch_size else samples[0])
+
+    def _open_lane(self, index: int, epoch: int, batches_before: int) -> Lane:
         """From the last bookmark that isn't behind the wanted batch."""
         state = None
         for its_epoch, batches_read, *rest in self.bookmarks.get(str(index), []):
             if its_epoch == epoch and batches_read <= batches_before:
                 state = [batches_read, *rest]
-        self._open_lanes[index] = Lane(self._data, index, self._num_lanes, epoch, state)
+        self._open_lanes[index] = self.lane_type(self._data, index, self._num_lanes, epoch, state)
         return self._open_lanes[index]
 
     def _own_generators(self) -> OwnGenerators:
@@ -296,76 +396,26 @@ class LaneReader:
         return self._generators
 
 
-class Lane:
-    """Every n-th shard of a stream, repeated without end; `epoch`: of the first pass."""
-
-    def __init__(self, data: Any, index: int, lanes: int, epoch: int, state: Sequence[Any] | None) -> None:
-        STREAM_SHARDS.check()
-        torch.utils.data._utils.worker._worker_info = None  # otherwise `datasets` would split the shards again
-        if get_worker_info() is not None:
-            why = f"can't be read in loader processes with torch {torch.__version__}; set num_workers=0"
-            raise ConfigError("loader", type(data).__name__, why)
-        self._data = data
-        self._index = index
-        self._num_lanes = lanes
-        self.epoch = epoch
-        self.batches_read, self._passes, self._reads_all_shards, text = state or (0, epoch, lanes == 1, None)
-        self._maps_batches = any(getattr(part, "batched", False) for part in _parts(data))
-        self._has_samples = text is not None
-        self._resumes_exactly = True
-        self._begin_pass(states.from_text(text) if text else None)
-
-    def _begin_pass(self, state: Any = None) -> None:
-        self._shards = self._data.shard(
-            1 if self._reads_all_shards else self._num_lanes, 0 if self._reads_all_shards else self._index, False
-        )
-        self._shards.set_epoch(self._passes)
-        if state is not None:
-            self._shards.load_state_dict(state)
-        self._samples = iter(self._shards)
-
-    def read(self, size: int, script_generators: Iterable[Any], *, drop_last: bool) -> list[Any]:
-        """The samples of the next batch."""
-        watched = [*GLOBAL_GENERATORS, *script_generators] if self._maps_batches and self._resumes_exactly else []
-        before = [*map(state_text, watched)]
-        while not (samples := list(islice(self._samples, size))) or (drop_last and len(samples) < size):
-            if not self._has_samples:  # all shards of this lane are empty: read all shards instead
-                if self._reads_all_shards:
-                    raise no_batches_error(self._data)
-                self._reads_all_shards = True
-            self._passes += 1
-            self._has_samples = False
-            self._begin_pass()
-        # a batched map function would draw other random numbers after a resume
-        self._resumes_exactly &= before == [*map(state_text, watched)]
-        self._has_samples = True
-        self.batches_read += 1
-        return samples
-
-    def state(self) -> list[Any] | None:
-        """State from which another worker can resume this lane; None if that would not be exact."""
-        text = states.as_text(self._shards.state_dict(), STATE_BYTES_MAX) if self._resumes_exactly else None
-        return [self.batches_read, self._passes, self._reads_all_shards, text] if text else None
-
-
 class WholeStream(Stream):
     """A stream that every worker reads whole: batches of others are kept as long as they may be needed.
 
     A worker that joins later, or resumes from a checkpoint, reads the data from its start; or from a state that a
     stateful loader (`StatefulDataLoader` of torchdata) had a few steps ago.
+
+    Args:
+        resumable: has the loader's batches and a state, to be read in its place.
     """
 
-    def __init__(self, loader: Any, seed: int, per_step: int) -> None:
+    def __init__(self, loader: Any, seed: int, per_step: int, resumable: Any = None) -> None:
         super().__init__()
         self._data = loader.dataset
         self._seed = seed
         self._report_every = REPORT_EVERY * per_step
-        self._seeded_data = SeededSamples(self._data, seed) if _has_state(loader) and is_resumable(self._data) else None
-        self._loader = copy.copy(loader)  # which refuses to have its data changed, except like this
-        vars(self._loader).update(dataset=self._seeded_data or self._data, _iterator=None, next_iter_state=None)
-        vars(self._loader).pop("state_dict", None)  # see `bookmark`
-        if loader.num_workers:
-            self._loader.worker_init_fn = LoaderProcessInit(loader.worker_init_fn)
+        self._seeded_data: Any = resumable
+        if _has_state(loader) and is_resumable(self._data):
+            self._seeded_data = SeededSamples(self._data, seed)
+        self._loader: Any = resumable or _with_data(loader, self._seeded_data or self._data)
+        self._first_needed: BatchPosition = (0, 0)  # on the way to it, a resumed run keeps no batch
         self._epoch = -1
         self._batches_read = 0
         self._passes = 0
@@ -375,11 +425,16 @@ class WholeStream(Stream):
 
     def get(self, position: BatchPosition) -> Any:
         epoch, number = position
+        self._first_needed = min(self._first_needed, position)
         if self._epoch != epoch or (position not in self._batches and number < self._batches_read):
             self._open(epoch, number)
         while self._batches_read <= number:
             self._read_next(repeats=True)
         return self._batches[position]
+
+    def forget_before(self, position: BatchPosition) -> None:
+        super().forget_before(position)
+        self._first_needed = position
 
     def close(self) -> None:
         self._epoch = -1
@@ -389,6 +444,7 @@ class WholeStream(Stream):
     def num_left(self, position: BatchPosition, limit: int) -> int:
         """Number of batches to the end of this pass, up to `limit`; no other pass follows."""
         epoch, number = position
+        self.forget_before(position)
         if self._epoch != epoch:
             self._open(epoch, number)
         while self._batches_read < number + limit and not self._has_ended:
@@ -449,9 +505,19 @@ class WholeStream(Stream):
                 raise no_batches_error(self._data)
         if batch is NO_BATCH:
             self._has_ended = True
-        else:
-            self._batches[self._epoch, self._batches_read] = batch
-            self._batches_read += 1
+            return
+        if (position := (self._epoch, self._batches_read)) >= self._first_needed:
+            self._batches[position] = batch
+        self._batches_read += 1
+
+
+def _with_data(loader: Any, data: Any) -> Any:
+    copied = copy.copy(loader)  # which refuses to have its data changed, except like this
+    vars(copied).update(dataset=data, _iterator=None, next_iter_state=None)
+    vars(copied).pop("state_dict", None)  # see `bookmark`
+    if loader.num_workers:
+        copied.worker_init_fn = LoaderProcessInit(loader.worker_init_fn)
+    return copied
 
 
 def _has_state(thing: Any) -> bool:

@@ -34,12 +34,14 @@ class Corrections:
     """Those that concern one loop of an adapter.
 
     Attributes:
+        loader: of this loop. A stream has the batches that it yields, unless its run has begun with lanes.
         changes: for the user, what this loop does differently since the revision `DATA`.
         world_changes: the same since `WORLD`.
         workers: the world size that the script sees since then.
         reordered: given a seed, a loader whose sampler replaces that of the script's; only its order is used.
     """
 
+    loader: DataLoader | None = None
     changes: Sequence[str] = ()
     world_changes: Sequence[str] = ()
     workers: int = 1

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from elaswave.base.log import worker_log
 from elaswave.config import Numerics
+from elaswave.script.data.streams import ShardedStream
 from elaswave.script.kept import is_sharded
 from elaswave.script.variables.changes import format_paths
 from elaswave.state.numerics.scales import compact_bits
@@ -17,6 +18,12 @@ if TYPE_CHECKING:
 CALLS = "calls "  # begins the activity of a worker that is in a call of the script, such as job.save
 COMPACT_BITS_MIN = 16  # with fewer, a gradient of a thousandth of the largest is off by more than 1 %
 LOOP_PACKAGES = ("elaswave.engines.loop.", "elaswave.script.")  # their frames lie between a script's and a step's
+UNEVEN_LANES = (
+    "the stream is read in lanes, each of which starts over by itself, and {imbalance}. Samples of shorter lanes are "
+    "repeated before those of longer ones have come once, so the training may skip some. {remedy}; see docs/data.md"
+)
+EVEN_LANES = "Give all lanes equally many samples, or leave out steps= and write one loop for each pass"
+NEW_RUN = "This run keeps the order in which an earlier release has begun it; a new one gets the batches of its loader"
 
 
 def remedy_for(activities: Iterable[str]) -> str:
@@ -70,9 +77,16 @@ class Hints:
     def look_at_step(self, step: "Step") -> None:
         """Look at a step that is being committed."""
         self._tell_of_idle_workers()
+        self._tell_of_uneven_lanes()
         self._tell_of_changing_buffers(step)
         self._tell_of_nonfinite_weights(step)
         self._tell_of_coarse_sums(len(step.batches))
+
+    def _tell_of_uneven_lanes(self) -> None:
+        stream = self._loop.batches.stream
+        if isinstance(stream, ShardedStream) and stream.imbalance:
+            remedy = EVEN_LANES if self._is_for_script else NEW_RUN
+            self.tell_any_script("lanes", UNEVEN_LANES.format(imbalance=stream.imbalance, remedy=remedy))
 
     def _tell_of_coarse_sums(self, num_batches: int) -> None:
         if self._loop.gradients.numerics is Numerics.COMPACT and (bits := compact_bits(num_batches)) < COMPACT_BITS_MIN:

@@ -370,6 +370,7 @@ class Loop:
             self._coming_batches,
             request.batches_per_step,
             ends_with_data=request.steps is None,
+            keeps_loader_order=loader is self.corrections.loader,
             reordered=self._reordered_loader,
         )
         bookmark.attach(loader, partial(position_for_script, self))

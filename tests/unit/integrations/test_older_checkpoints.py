@@ -3,6 +3,7 @@
 import json
 import random
 import warnings
+from contextlib import contextmanager
 from dataclasses import asdict
 from functools import partial
 from unittest import mock
@@ -18,6 +19,7 @@ from elaswave.config import Config
 from elaswave.errors import ConfigError
 from elaswave.launch.exit_report import WorkerStatus, this_worker
 from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
+from elaswave.script.data.batches import Batches
 from elaswave.script.loop import corrections
 
 lightning = Lazy("lightning")
@@ -130,8 +132,37 @@ def by_batch_sampler(batch):
     return DataLoader(SAMPLES, batch_sampler=BatchSampler(SAMPLES, batch, drop_last=False))
 
 
-def earlier_release():
-    return mock.patch.object(corrections, "NEWEST", corrections.DATA)
+@contextmanager
+def earlier_release(revision=corrections.DATA):
+    """It has read the streams of frameworks in lanes."""
+    with_lanes = lambda *args, keeps_loader_order, **more: Batches(*args, **more)  # noqa: E731
+    with (
+        mock.patch.object(corrections, "NEWEST", revision),
+        mock.patch("elaswave.script.loop.loop.Batches", with_lanes),
+    ):
+        yield
+
+
+def in_uneven_files(batch):
+    tables = [datasets.Dataset.from_dict({"x": rows}) for rows in (range(20), range(20, 24))]
+    read = lambda tables: (row for table in tables for row in table)  # noqa: E731
+    stream = datasets.IterableDataset.from_generator(read, gen_kwargs={"tables": tables})
+    return DataLoader(stream, batch, collate_fn=lambda rows: torch.tensor([row["x"] for row in rows]))
+
+
+def test_a_new_run_gets_each_row_of_uneven_files_once_and_an_older_one_keeps_its_lanes(tmp_path, capsys):
+    train = partial(fit, loader_of=in_uneven_files, max_steps=6)
+    assert train(tmp_path / "new") == SAMPLES
+    assert train(tmp_path / "new", resume=2) == SAMPLES[8:]
+    assert "is read in lanes" not in capsys.readouterr().err
+    with earlier_release(corrections.ZERO):
+        older = train(tmp_path)
+    assert sorted(older) == sorted([*range(12), *3 * SAMPLES[20:]])
+    capsys.readouterr()
+    assert train(tmp_path, resume=1) == older[4:]
+    assert capsys.readouterr().err.count("This run keeps the order in which an earlier release has begun it") == 1
+    (tmp_path / "step=3-v1.ckpt").replace(tmp_path / "step=3.ckpt")
+    assert train(tmp_path, resume=3) == older[12:]
 
 
 @pytest.fixture

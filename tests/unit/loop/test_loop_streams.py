@@ -1,10 +1,12 @@
 """Streams are read on from a state with the same bits, and by each worker only where its batches are from."""
 
+from itertools import accumulate, pairwise
+
 import pytest
 import torch
 from support.lazy import Lazy
 from torch import nn
-from torch.utils.data import DataLoader, IterableDataset, get_worker_info
+from torch.utils.data import DataLoader, IterableDataset, default_collate, get_worker_info
 
 import elaswave
 from elaswave.errors import ConfigError
@@ -126,6 +128,126 @@ def test_loader_processes_that_would_split_a_stream_again_are_refused(monkeypatc
     monkeypatch.setattr("elaswave.script.data.streams.get_worker_info", lambda: "process 1 of 2")
     with pytest.raises(ConfigError, match="set num_workers=0"):
         Batches(DataLoader(rows(), 4), 7, ahead, 4).get((0, 0))
+
+
+def slow(*values):
+    return pytest.param(*values, marks=pytest.mark.slow)
+
+
+def in_files(*sizes):
+    """A stream whose files have so many rows, numbered throughout."""
+    files = [range(start, stop) for start, stop in pairwise([0, *accumulate(sizes)])]
+    return datasets.IterableDataset.from_generator(read_files, gen_kwargs={"files": files})
+
+
+def read_files(files):
+    for numbers in files:
+        yield from ({"a": number} for number in numbers)
+
+
+def read_as_framework(loader, numbers, bookmarks=None):
+    """Some batches as lists, and the bookmarks after them, with one batch in a step."""
+    batches = Batches(loader, 7, ahead, keeps_loader_order=True)
+    batches.resume({"stream": bookmarks})
+    read = []
+    for number in numbers:
+        batches.stream.forget_before((0, number))
+        read.append({name: column.tolist() for name, column in batches.get((0, number)).items()})
+        batches.stream.learn([batches.stream.report()])
+    batches.close()
+    return read, batches.stream.bookmarks
+
+
+@pytest.mark.filterwarnings("ignore:This DataLoader will create")
+@pytest.mark.parametrize(
+    ("sizes", "processes", "drop_last"),
+    [
+        ((41, 5, 6), 0, False),
+        ((41, 5, 0, 6, 30), 2, False),
+        ((9, 30), 0, True),
+        slow((9, 60), 3, True),
+        slow((31, 4), 2, False),
+    ],
+)
+def test_a_framework_gets_the_batches_of_its_loader_also_from_any_bookmark(sizes, processes, drop_last):
+    loader = DataLoader(in_files(*sizes), 2, num_workers=processes, drop_last=drop_last)
+    expected = []
+    for epoch in range(3):
+        loader.dataset.set_epoch(epoch)
+        expected += [{"a": batch["a"].tolist()} for batch in loader]
+    read, bookmarks = [], []
+    for start in range(0, len(expected), 11):
+        more, bookmarks = read_as_framework(loader, range(start, start + 11), bookmarks)
+        read += more
+    assert read[: len(expected)] == expected
+
+
+class Noise:
+    def __init__(self):
+        self.generator = torch.Generator().manual_seed(0)
+
+    def __call__(self, rows):
+        return default_collate(rows) | {"c": torch.rand(2, generator=self.generator)}
+
+
+@pytest.mark.parametrize(("processes", "is_batched"), [(0, False), (0, True), (2, False), slow(2, True)])
+def test_a_framework_resumes_near_its_place_with_the_same_draws(processes, is_batched, tmp_path):
+    def note(row):
+        with (tmp_path / "read").open("a") as file:
+            file.write(".")
+        return row
+
+    def loader():
+        stream = in_files(200, 20, 200).map(note)
+        stream = stream.map(many_noisy, batched=True, batch_size=3) if is_batched else stream.map(noisy)
+        return DataLoader(stream, 2, num_workers=processes, collate_fn=Noise())
+
+    _, bookmarks = read_as_framework(loader(), range(390))
+    expected, _ = read_as_framework(loader(), range(390, 430))
+    (tmp_path / "read").unlink()
+    assert read_as_framework(loader(), range(390, 430), bookmarks)[0] == expected
+    rows_read = len((tmp_path / "read").read_text())
+    assert rows_read < (420 + 80 if is_batched else 80 + 70), "a batched function that draws needs its whole pass"
+
+
+def test_the_batches_before_a_resumed_step_are_not_kept():
+    batches = Batches(DataLoader(Plain(), 2), 7, ahead, 4)
+    batches.stream.forget_before((0, 100))
+    expected = batches.get((0, 102))[0].tolist()
+    assert len(batches.stream._batches) == 3
+    assert batches.get((0, 102 - 15))[0].tolist() == expected
+
+
+def test_a_run_that_has_begun_with_lanes_keeps_them_also_with_another_seed():
+    loader = DataLoader(in_files(8, 2), 2)
+    batches = Batches(loader, 7, ahead, 2, keeps_loader_order=True)
+    batches.resume({"stream": {}})
+    batches.reseed(8)
+    assert [batches.get((0, number))["a"][0].item() for number in range(4)] == [0, 8, 2, 8]
+
+
+@pytest.mark.parametrize(
+    ("sizes", "steps", "told"),
+    [
+        ((60, 6), 8, "one of 2 lanes has started over while another has samples left"),
+        ((60, 0), 3, "one of 2 lanes has started over"),
+        ((8, 8, 8), 1, "3 shards don't divide evenly among 2 lanes"),
+        ((60, 6), 3, ""),
+        ((8, 8), 20, ""),
+        ((8, 9), 7, ""),
+        ((9,), 20, ""),
+    ],
+)
+def test_lanes_that_repeat_samples_before_others_have_ended_say_so_once(sizes, steps, told, capsys):
+    net = nn.Linear(1, 1)
+    with elaswave.join(elaswave.load_config(None, ["--run.progress=false"])) as job:
+        job.keep(net)
+        for step in job.steps(DataLoader(in_files(*sizes), 2), batches_per_step=2, steps=steps):
+            for batch in step:
+                net(batch["a"].float()[:, None]).mean().backward()
+    shown = capsys.readouterr().err
+    assert shown.count("is read in lanes") == shown.count("leave out steps=") == bool(told)
+    assert told in shown
 
 
 def train(loader, state=None, stop=None, **length):

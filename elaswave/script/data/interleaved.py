@@ -1,0 +1,106 @@
+"""The batches that a DataLoader makes of a stream of `datasets`, from a reader that can be resumed within a pass."""
+
+import itertools
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing
+from typing import Any, NamedTuple
+
+from torch.utils.data import DataLoader, get_worker_info
+
+from elaswave.script.data.epochs import BatchPosition
+from elaswave.script.data.streams import Lane, LaneReader, Prefetcher, count_lanes
+
+
+class Snapshot(NamedTuple):
+    """The states of all processes after some rounds of a pass, which had so many batches; none at its start."""
+
+    rounds: int = 0
+    batches: int = 0
+    lanes: Sequence[Any] = ()
+
+
+def can_interleave(loader: DataLoader) -> bool:
+    """A subclass of the loader or the stream may make other batches."""
+    stream_type = getattr(sys.modules.get("datasets"), "IterableDataset", None)
+    is_plain = type(loader) is DataLoader and type(loader.dataset) is stream_type
+    return is_plain and count_lanes(loader.dataset, 1) > 0
+
+
+class InterleavedLoader:
+    """As in a DataLoader, each process reads some shards, and gives one batch in every round until they have ended.
+
+    Attributes:
+        passes: number of the pass that begins next.
+    """
+
+    def __init__(self, loader: DataLoader, seed: int) -> None:
+        self._loader = loader
+        self._seed = seed
+        self._num_lanes = max(1, loader.num_workers)
+        self.passes = 0
+        self._snapshot = Snapshot()
+        self._batches_given = 0  # of the present pass
+        self._is_resumed = False
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"snapshot": [*self._snapshot], "batches": self._batches_given}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """With another `num_workers`, the loader has another order, in which the pass is read up to there."""
+        snapshot = Snapshot(*state["snapshot"])
+        self._snapshot = snapshot if len(snapshot.lanes) == self._num_lanes else Snapshot()
+        self._batches_given = state["batches"]
+        self._is_resumed = True
+
+    def __iter__(self) -> Iterator[Any]:
+        if not self._is_resumed:
+            self._snapshot = Snapshot()
+            self._batches_given = 0
+        self._is_resumed = False
+        return self._read(self.passes, self._snapshot)
+
+    def _read(self, epoch: int, start: Snapshot) -> Iterator[Any]:
+        reader = ProcessReader(self._loader, self._seed, self._num_lanes)
+        reader.bookmarks = {str(index): [[epoch, *state]] for index, state in enumerate(start.lanes)}
+        batches_read = start.batches
+        with closing(Prefetcher(self._loader, reader, _turns_after)) as prefetcher:
+            for rounds in itertools.count(start.rounds + 1):
+                states = []
+                batches_before = batches_read
+                for turn in range((rounds - 1) * self._num_lanes, rounds * self._num_lanes):
+                    batches, state, _ = prefetcher.get((epoch, turn))
+                    states.append(state)
+                    batches_read += len(batches)
+                    if batches_read > self._batches_given:
+                        self._batches_given = batches_read
+                        yield from batches
+                if batches_read == batches_before:
+                    return
+                if all(states):
+                    self._snapshot = Snapshot(rounds, batches_read, states)
+
+
+def _turns_after(position: BatchPosition) -> Iterator[BatchPosition]:
+    epoch, turn = position
+    return ((epoch, later) for later in itertools.count(turn + 1))
+
+
+class ProcessLane(Lane):
+    """One pass over the shards that `datasets` gives to this process of a loader; then batches without samples."""
+
+    repeats = False
+
+    def _take_shards(self) -> Any:
+        info = get_worker_info()
+        assert info is None or info.id == self._index, "a loader gives requests to its processes in turn"
+        return self._data.shard(1, 0, False)  # a copy, which takes the state
+
+
+class ProcessReader(LaneReader):
+    """Gives a list with one batch, or an empty one when the process has no more."""
+
+    lane_type = ProcessLane
+
+    def _batch_of(self, samples: list[Any]) -> list[Any]:
+        return [super()._batch_of(samples)] if samples else []
