@@ -4,10 +4,30 @@ Every process that imports torch's rendezvous package loads it, also in jobs tha
 it lies outside of the package, which is imported only when its backend is chosen.
 """
 
+import os
+import re
+import sys
 from collections.abc import Callable
+from functools import partial
 from importlib import import_module
 from typing import Any
 
 
 def get_handler() -> Callable[[Any], Any]:
-    return lambda parameters: import_module("elaswave.launch.rendezvous").create_handler(parameters)
+    named = re.search(r"--rdzv[-_]backend[= ](\S+)", " ".join(sys.argv))
+    if (named[1] if named else os.environ.get("PET_RDZV_BACKEND")) == "elaswave":
+        _wrap_torch_backends()
+    return partial(_create_handler, "elaswave.launch.rendezvous")
+
+
+def _wrap_torch_backends() -> None:
+    """The patch of `elaswave/launch/standalone.py`: once torchrun has read `--standalone`, it calls nothing of ours."""
+    from torch.distributed.elastic.rendezvous.api import rendezvous_handler_registry
+
+    creators = getattr(rendezvous_handler_registry, "_registry", {})
+    for backend in creators.keys() & {"c10d", "static"}:
+        creators[backend] = partial(_create_handler, "elaswave.launch.standalone", creators[backend])
+
+
+def _create_handler(module: str, *arguments: Any) -> Any:
+    return import_module(module).create_handler(*arguments)

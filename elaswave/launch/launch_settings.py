@@ -73,13 +73,17 @@ def is_switched_on(variable: str, environ: Mapping[str, str]) -> bool:
 
 
 def seeds_of(endpoint: str, max_nodes: int = 1) -> list[tuple[str, int]]:
-    """Parse `host:port,host:port`; the port is optional."""
+    """Parse `host:port,host:port`; the port is optional. A node that needs no others may have port 0: a free one."""
     words = [word.strip() for word in endpoint.split(",") if word.strip()]
     if not words:
         if max_nodes == 1:
             return [("127.0.0.1", 0)]
         raise ConfigError("--rdzv-endpoint", endpoint, "name one or more nodes as host:port,host:port")
-    return [_seed_of(word) for word in words]
+    seeds = [_seed_of(word) for word in words]
+    if any(port == 0 for _, port in seeds) and (max_nodes > 1 or len(seeds) > 1):
+        why = f"port 0 is a free one, which other nodes can't know; name a port, such as {DEFAULT_PORT}"
+        raise ConfigError("--rdzv-endpoint", endpoint, why)
+    return seeds
 
 
 def _seed_of(word: str) -> tuple[str, int]:
@@ -87,7 +91,7 @@ def _seed_of(word: str) -> tuple[str, int]:
     if not colon or word.endswith("]"):
         host = word
         port = str(DEFAULT_PORT)
-    if not host or not port.isdigit() or not 0 < int(port) < 65536:
+    if not host or not port.isdigit() or int(port) >= 65536:
         raise ConfigError("--rdzv-endpoint", word, f"write it as host:port, such as 10.0.0.1:{DEFAULT_PORT}")
     return host.strip("[]"), int(port)
 

@@ -25,6 +25,7 @@ NOTICE_SIGNALS = (
     signal.SIGINT,
     signal.SIGUSR1,
 )  # the last is what Slurm's users ask for before the end
+TORCH_SIGNALS = "TORCHELASTIC_SIGNALS_TO_HANDLE"  # at which torch kills all workers; from torch 2.9 on
 ONE_NOTICE_S = 2.0  # a signal within this time of the first is a repetition of it, unless a person has pressed Ctrl-C
 _DEFAULT_HANDLERS = (signal.SIG_DFL, signal.default_int_handler)
 
@@ -49,7 +50,15 @@ class Notice:
 
 def launcher_signals() -> tuple[signal.Signals, ...]:
     """The signals at which a launcher stops its job: also that of a closed terminal, unless `nohup` has started it."""
-    return NOTICE_SIGNALS if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else (*NOTICE_SIGNALS, signal.SIGHUP)
+    of_terminal = [] if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else [signal.SIGHUP]
+    return (*NOTICE_SIGNALS, *of_terminal, *_added_signals(os.environ.get(TORCH_SIGNALS, "")))
+
+
+def _added_signals(names: str) -> list[signal.Signals]:
+    """What `--signals-to-handle` names beyond the usual: torchrun passes these on, so that a script can save."""
+    named = {name.strip() for name in names.split(",")}
+    usual = (*NOTICE_SIGNALS, signal.SIGHUP, signal.SIGQUIT, signal.SIGKILL, signal.SIGSTOP)
+    return [number for number in signal.Signals if number.name in named and number not in usual]
 
 
 def forwarded_signal(number: int) -> int:

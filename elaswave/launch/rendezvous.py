@@ -27,9 +27,10 @@ from elaswave.base.linux import require_linux
 from elaswave.base.log import agent_log
 from elaswave.base.topology import LOOPBACK_ONLY
 from elaswave.errors import ElasWaveError, LaunchError
-from elaswave.launch import bootstrap
+from elaswave.launch import bootstrap, torchrun_flags
 from elaswave.launch.launcher.output import MonitorProcess
 from elaswave.launch.notices import end_as_first_process
+from elaswave.launch.torchrun_flags import TorchrunFlags
 from elaswave.run import run_folder
 
 if TYPE_CHECKING:
@@ -54,7 +55,7 @@ def create_handler(params: RendezvousParameters) -> "ElasticRendezvous":
     from elaswave.config.loading import check_overrides
     from elaswave.control.protocol.secret import variables_on_one_machine
     from elaswave.launch.command import COMMAND_VARIABLE, Command, program_words
-    from elaswave.launch.launch_settings import FOLLOWED_VARIABLE, RANKS_PENDING, are_loopback, elasticity_of, seeds_of
+    from elaswave.launch.launch_settings import FOLLOWED_VARIABLE, RANKS_PENDING, are_loopback
     from elaswave.launch.launcher import torch_contract
 
     end_as_first_process()
@@ -63,14 +64,17 @@ def create_handler(params: RendezvousParameters) -> "ElasticRendezvous":
         agent_log.setLevel(logging.ERROR)
     if (message := torch_contract.why_too_old()) is not None:
         raise LaunchError(message)
-    settings = elasticity_of(params.config, os.environ, _module_of_workers())
+    flags = torchrun_flags.of_running_torchrun()
+    settings = _settings_of(params, flags)
     check_overrides(launcher_overrides(os.environ))
     if COMMAND_VARIABLE not in os.environ:
         torchrun = program_words("torchrun", "torch.distributed.run")
         is_torchrun = Path(sys.argv[0]).name in ("torchrun", "run.py")
         program = torchrun if is_torchrun else sys.argv[:1]
         os.environ.update(Command.of(program, sys.argv[1:], os.environ).as_variable())
-    handler = ElasticRendezvous(params, settings, seeds_of(params.endpoint, params.max_nodes))
+    handler = ElasticRendezvous(params, settings, flags)
+    if handler.meeting.is_at_master:  # torchrun has just said that it ignores these flags
+        agent_log.info("--master-addr and --node-rank do apply: the nodes meet at %s, port %d", *handler.seeds[0])
     if params.max_nodes == 1 or are_loopback(handler.seeds):
         os.environ.update(variables_on_one_machine())
     if params.min_nodes > 1 and are_loopback(handler.seeds):
@@ -106,24 +110,26 @@ class ElasticRendezvous(RendezvousHandler):
         has_parent_launcher: another process of ElasWave runs this agent, and tells the user about signals.
     """
 
-    def __init__(self, params: RendezvousParameters, settings: "Elasticity", seeds: list[tuple[str, int]]) -> None:
+    def __init__(self, params: RendezvousParameters, settings: "Elasticity", flags: TorchrunFlags) -> None:
         from elaswave.run.event_files import JsonlSink
 
         self.settings = settings
-        self.seeds = seeds
+        self.meeting = torchrun_flags.meeting_of(params.endpoint, flags, params.min_nodes, params.max_nodes)
+        self.seeds = self.meeting.seeds
         self.local_world_size: int | None = None
         self.is_leaving = False
         self.is_supervised = False
         self.has_parent_launcher = bootstrap.PARENT_PID in os.environ
         self.max_nodes = params.max_nodes
         self._params = params
+        self._flags = flags
         self._service: NodeService | None = None
         self._events = JsonlSink()
         self._monitor = MonitorProcess(settings.monitor)
         self._known_folder = run_folder.known_before_start(params.run_id, os.environ)
 
     def get_backend(self) -> str:
-        return "elaswave"
+        return torchrun_flags.BACKEND
 
     @property
     def use_agent_store(self) -> bool:
@@ -158,7 +164,7 @@ class ElasticRendezvous(RendezvousHandler):
         # torchrun then assigns ranks without the store, on which nodes that join later would block
         os.environ["TORCH_ELASTIC_WORKER_IDENTICAL"] = "1"
         # a run that goes on with other workers may keep its steps: with the number that it began with
-        os.environ.setdefault(WORKERS, str(self._params.min_nodes * (self.local_world_size or _workers_per_node())))
+        os.environ.setdefault(WORKERS, str(self._params.min_nodes * self._workers_per_node()))
         index = self.node().node_index
         size = max(index + 1, self._params.min_nodes)
         store = RendezvousStoreInfo("127.0.0.1", free_port())  # for a script that creates its own process group
@@ -242,7 +248,9 @@ class ElasticRendezvous(RendezvousHandler):
             secret=job_secret(run_id),
             seeds=self.seeds,
             bind=self._bind_address(),
-            expected_workers=self.local_world_size or _workers_per_node(),
+            may_hold_seed=not (self.meeting.is_at_master and self._flags.node_rank),
+            wished_index=torchrun_flags.wished_index(self._flags, self._params.min_nodes),
+            expected_workers=self._workers_per_node(),
             min_nodes=self._params.min_nodes,
             max_nodes=self.max_nodes,
             folder_of=self._folder_of,
@@ -253,6 +261,15 @@ class ElasticRendezvous(RendezvousHandler):
             recorder=Recorder((self._events,), {"pid": os.getpid()}),
             tls=Tls.from_settings(self.settings),
         )
+
+    def _workers_per_node(self) -> int:
+        """Only our own agent tells this handler."""
+        from torch.distributed.run import determine_local_world_size
+
+        workers = self.local_world_size or os.environ.get(WORKERS_PER_NODE) or self._flags.nproc_per_node
+        if not workers:
+            raise LaunchError(f"cannot determine the number of workers of this node; set {WORKERS_PER_NODE}")
+        return int(str(determine_local_world_size(str(workers))))
 
     def _bind_address(self) -> str:
         """The configured address; otherwise that of the interface towards the first seed on another host."""
@@ -285,29 +302,13 @@ class ExitBarrier:
         self._handler.wait_for_others(Deadline(self.timeout.total_seconds()))
 
 
-def _workers_per_node() -> int:
-    """`--nproc-per-node` of the running torchrun, parsed again as torchrun doesn't pass it to handlers."""
-    from torch.distributed import run
+def _settings_of(params: RendezvousParameters, flags: TorchrunFlags) -> "Elasticity":
+    from elaswave.launch.launch_settings import elasticity_of
 
-    if configured := os.environ.get(WORKERS_PER_NODE):
-        return int(configured)
-    try:
-        return int(str(run.determine_local_world_size(run.parse_args(sys.argv[1:]).nproc_per_node)))
-    except (SystemExit, ValueError, AttributeError) as error:
-        raise LaunchError(f"cannot determine the number of workers of this node; set {WORKERS_PER_NODE}") from error
-
-
-def _module_of_workers() -> list[str]:
-    """The module that the running torchrun starts with `-m`, and its arguments; empty for any other program."""
-    from torch.distributed import run
-
-    try:
-        arguments = run.parse_args(sys.argv[1:])
-        if not arguments.module or "PYTHON_EXEC" in os.environ:
-            return []
-        return [arguments.training_script, *arguments.training_script_args]
-    except (SystemExit, AttributeError):
-        return []
+    module_words = flags.script_words if flags.module and "PYTHON_EXEC" not in os.environ else []
+    settings = elasticity_of(params.config, os.environ, module_words)
+    timeouts = torchrun_flags.longer_timeouts(flags, settings, os.environ)
+    return elasticity_of(params.config | timeouts, os.environ, module_words) if timeouts else settings
 
 
 def _show_our_errors_plainly() -> None:

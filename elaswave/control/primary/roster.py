@@ -51,11 +51,15 @@ class NodeRegistry:
     def register(self, now: float, hello: msg.NodeHello, host: str) -> msg.NodeEntry:
         previous = self.nodes.get(hello.node.node_id)
         listener_host, port = hello.node.address
-        index = previous.entry.index if previous else lowest_free({node.entry.index for node in self.nodes.values()})
+        index = previous.entry.index if previous else self._free_index(hello.node.index)
         entry = replace(hello.node, address=(listener_host or host, port), index=index)
         epoch = hello.view.epoch if hello.view else msg.NO_EPOCH
         self.nodes[entry.node_id] = KnownNode(entry, hello.report, heard_at=now, sent_epoch=epoch, seen_epoch=epoch)
         return entry
+
+    def _free_index(self, wished: int) -> int:
+        taken = {node.entry.index for node in self.nodes.values()}
+        return wished if wished >= 0 and wished not in taken else lowest_free(taken)
 
     def record_message(self, now: float, node_id: str) -> KnownNode | None:
         node = self.nodes.get(node_id)

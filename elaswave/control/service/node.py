@@ -57,6 +57,8 @@ class NodeService:
     run_folder: Path | None  # for the witness file; None when there is no storage that all nodes share
     timeouts: Timeouts
     recorder: Recorder  # is called from the service's thread
+    may_hold_seed: bool = True  # False leaves the seeds of this host to another node, as long as that is the primary
+    wished_index: int = 0  # among the nodes of the job; it gets the lowest free one if that is taken
     min_workers: int = 1  # the job pauses with fewer
     max_nodes: int = NODES_MAX  # the job never has more; this node doesn't join one that already has as many
     folder_of: Callable[[str], Path] | None = None  # the run folder for the job's UTC start time
@@ -86,7 +88,7 @@ class NodeService:
         self._stopped = False
 
     def start(self) -> None:
-        listener, self.address, seed_index = tcp.open_listener(self.seeds, self.bind)
+        listener, self.address, seed_index = tcp.open_listener(self.seeds if self.may_hold_seed else (), self.bind)
         core = self._core = self._make_core(seed_index)
         self.recorder.emit(
             Node,
@@ -115,6 +117,7 @@ class NodeService:
                 pid=os.getpid(),
                 started_ticks=processes.started_ticks(os.getpid()),
                 address=self.address,
+                index=self.wished_index,
             ),
             limits=JobLimits(
                 min_nodes=self.min_nodes,

@@ -79,7 +79,7 @@ class Primary:
 
     def connects(self, name, **fields):
         self.beating.add(name)
-        defaults = {"version": msg.VERSION, "node": entry(name), "report": report(f"w{name}")}
+        defaults = {"version": msg.VERSION, "node": entry(name, index=0), "report": report(f"w{name}")}
         return self.gets(Coordinator.connected, msg.NodeHello(**defaults | fields), "10.0.0.1")
 
     def reconnects(self, name, known_view, **fields):
@@ -141,6 +141,13 @@ def test_nodes_get_differences_and_the_whole_view_only_if_they_need_it():
     assert sent(actions, msg.NewView) == {"a": delta, "b": delta, "c": delta, "d": msg.NewView(view=second)}
     assert primary.hears("b", msg.Resend()) == [Send("b", msg.NewView(view=second))]
     assert primary.runs(1.0) == [], "nothing is sent twice"
+
+
+def test_a_new_node_gets_the_index_that_it_wishes_for_if_that_is_free():
+    primary = Primary(min_nodes=4)
+    wishes = {"a": 2, "b": 2, "c": -1, "d": 3}
+    welcomes = [sent(primary.connects(name, node=entry(name, index=wishes[name])), msg.NodeWelcome) for name in wishes]
+    assert [welcome[name].index for name, welcome in zip(wishes, welcomes, strict=True)] == [2, 0, 1, 3]
 
 
 def test_a_node_that_connects_again_keeps_its_index_and_gets_only_what_it_lacks():

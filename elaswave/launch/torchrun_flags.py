@@ -1,0 +1,111 @@
+"""What torchrun's flags mean to ElasWave. torchrun passes only some of them to a rendezvous backend.
+
+The others are read from its running `run(args)`, and not from the command line: `accelerate launch` has other flags,
+and calls that function with what it has made of them and of its config.
+"""
+
+import argparse
+import inspect
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, fields
+
+from elaswave.base.patches import Patch
+from elaswave.config import Elasticity
+from elaswave.errors import ConfigError
+from elaswave.launch.launch_settings import seeds_of
+
+TORCHRUN_FLAGS = Patch(
+    name="torchrun-flags",
+    reads=("inspect:currentframe", "torch.distributed.run:run"),
+    reason=(
+        "torchrun doesn't pass `--master-addr`, `--node-rank` and other flags to a rendezvous backend, so they are "
+        "read from the argument of its running function."
+    ),
+    tested="torch",
+    switch="Only with `--rdzv-backend=elaswave`.",
+)
+
+BACKEND = "elaswave"
+TORCHRUN_MODULE = "torch.distributed.run"
+SHUTDOWN_TIMEOUT = "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"  # torchrun's default for `--shutdown-timeout`
+JOIN_TIMEOUTS = ("join_timeout", "timeout")  # keys of `--rdzv-conf`: how long c10d and static wait for the nodes
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TorchrunFlags:
+    """Under torchrun's names and with its `PET_*` variables applied; the defaults are for `elastic_launch`."""
+
+    master_addr: str = ""
+    master_port: int | str = 0
+    node_rank: int = 0
+    nproc_per_node: str = ""
+    rdzv_conf: str = ""
+    standalone: bool = False
+    shutdown_timeout: int | None = None
+    module: bool = False
+    training_script: str = ""
+    training_script_args: Sequence[str] = ()
+
+    @property
+    def script_words(self) -> list[str]:
+        return [self.training_script, *self.training_script_args] if self.training_script else []
+
+
+def of_running_torchrun() -> TorchrunFlags:
+    frame = inspect.currentframe()
+    while frame is not None:
+        module = getattr(frame.f_globals.get("__spec__"), "name", "")  # also if it runs as `__main__`
+        if (module, frame.f_code.co_name) == (TORCHRUN_MODULE, "run"):
+            TORCHRUN_FLAGS.check()
+            given = vars(frame.f_locals["args"])
+            names = [field.name for field in fields(TorchrunFlags)]
+            return TorchrunFlags(**{name: given[name] for name in names if given.get(name) is not None})
+        frame = frame.f_back
+    return TorchrunFlags()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Meeting:
+    """Where the nodes of a job find each other."""
+
+    seeds: list[tuple[str, int]]
+    is_at_master: bool = False  # by `--master-addr`, whose port belongs to the node with `--node-rank=0`
+
+
+def meeting_of(endpoint: str, flags: TorchrunFlags, min_nodes: int, max_nodes: int) -> Meeting:
+    """A single node needs no known port, so it leaves that of `--master-port` to other jobs."""
+    if endpoint.strip() or max_nodes == 1 or not flags.master_addr:
+        return Meeting(seeds=seeds_of(endpoint, min_nodes if endpoint.strip() else max_nodes))
+    port = int(flags.master_port)
+    if not 0 < port < 65536:
+        raise ConfigError("--master-port", port, "several nodes need a port that all know, such as 29500")
+    return Meeting(seeds=[(flags.master_addr.strip("[]"), port)], is_at_master=True)
+
+
+def wished_index(flags: TorchrunFlags, min_nodes: int) -> int:
+    """`--node-rank`, unless the job may begin without a node before it: ranks have no gaps."""
+    return flags.node_rank if 0 <= flags.node_rank < min_nodes else 0
+
+
+def longer_timeouts(flags: TorchrunFlags, settings: Elasticity, environ: Mapping[str, str]) -> dict[str, float]:
+    """Settings that the user has left alone, and for which torchrun's own timeouts allow more time."""
+    pairs = (pair.partition("=") for pair in flags.rdzv_conf.split(","))
+    conf = {key.strip(): value.strip() for key, _, value in pairs}
+    given = {
+        "wait_for_workers_s": next((conf[key] for key in JOIN_TIMEOUTS if key in conf), ""),
+        "leave_timeout_s": str(flags.shutdown_timeout or environ.get(SHUTDOWN_TIMEOUT, "")),
+    }
+    return {
+        name: float(seconds)
+        for name, seconds in given.items()
+        if seconds.isdecimal() and name not in settings.model_fields_set and int(seconds) > getattr(settings, name)
+    }
+
+
+def as_typed(argv: Sequence[str], flags: TorchrunFlags, environ: Mapping[str, str]) -> tuple[str, str]:
+    """The backend and the job's name that the user has given, before anything has overridden them."""
+    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
+    parser.add_argument("--rdzv-backend", "--rdzv_backend", nargs="?", default=environ.get("PET_RDZV_BACKEND", ""))
+    parser.add_argument("--rdzv-id", "--rdzv_id", nargs="?", default=environ.get("PET_RDZV_ID"))
+    typed, _ = parser.parse_known_args(argv[1 : len(argv) - len(flags.script_words)])
+    return typed.rdzv_backend, typed.rdzv_id or "none"
