@@ -128,6 +128,42 @@ def test_a_late_refusal_saves_the_state_and_says_how_to_continue(kind, code, sav
     assert continued == undisturbed
 
 
+STORES_RANK = "globals().update(get_rank=lambda rank=get_rank(): rank)"
+
+
+@pytest.mark.parametrize(
+    ("kind", "code", "saved"),
+    [
+        ("accelerate", {"DURING": "step == 5 and 1 / 0"}, 5),
+        slow("accelerate", {"DURING": "step == 3 and 1 / 0"}, 3),
+        slow("accelerate", {"DURING": "step == 5 and not get_rank() and 1 / 0", "ELASWAVE_SPARES": "1"}, 5),
+        slow("accelerate", {"SAVING": "1 / 0"}, 6),
+        slow("accelerate", {"BEFORE": STORES_RANK, "SAVING": "1 / 0"}, 6),
+        slow("trainer", {"DURING": "step == 4 and 1 / 0"}, 4),
+        slow("trainer", {"SAVING": "1 / 0"}, 6),
+        slow("zero3", {"DURING": "step == 5 and 1 / 0"}, 4),
+    ],
+)
+def test_an_error_that_ends_the_job_after_its_probation_saves_the_state(kind, code, saved, job: TrainJob):
+    output = run(job, kind, status=1, **code)
+    assert FALLS_BACK not in output
+    assert "ZeroDivisionError" in output
+    resumes = re.findall(rf"step {saved} is saved.*continue with: .*(--checkpoint.resume=[^\s']+)", output)
+    assert len(resumes) == 1, output
+    run(job, kind, ELASWAVE_SETTINGS=resumes[0])
+    run(job, kind)
+    continued, undisturbed = results(job)
+    assert continued == undisturbed
+
+
+@pytest.mark.slow
+def test_an_error_that_the_job_survives_saves_nothing(job: TrainJob):
+    output = run(job, "accelerate", DURING="step == 5 and get_rank() and 1 / 0")
+    assert "ZeroDivisionError" in output
+    assert "is saved" not in output
+    assert len(results(job)) == 1
+
+
 @pytest.mark.slow
 def test_a_refusal_after_zero_2_saves_the_weights(job: TrainJob):
     (path,) = re.findall(r"weights are in (\S+),", run(job, "zero2", status=1, AFTER=REFUSED))

@@ -1,19 +1,23 @@
 """A script asks for something that is not elastic when it has trained too much to begin again: its state is saved.
 
-One worker alone may be refused, at any line. So nothing here communicates: a file in the run folder tells the others.
+So it is if an error of an unedited script ends the job, as the cause may be elaswave. One worker alone may be refused
+or fail, at any line. So the workers don't communicate here: a file in the run folder tells the others.
 """
 
+import sys
 import weakref
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from elaswave.base.clock import Deadline
 from elaswave.base.log import worker_log
 from elaswave.core.checkpoint_writer import describe_failure
-from elaswave.errors import ElasWaveError
+from elaswave.errors import DeadlineExceeded, ElasWaveError, LaunchError
 from elaswave.launch import exit_report
 from elaswave.launch.command import short_path
-from elaswave.launch.exit_report import is_refusal, this_worker
+from elaswave.launch.exit_report import FALLBACK_STEPS_MAX, is_refusal, report_of, this_worker
 from elaswave.run.events import StepPart
 from elaswave.script.kept import is_sharded
 from elaswave.state.checkpoint import kept_file
@@ -21,39 +25,93 @@ from elaswave.state.checkpoint import kept_file
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
 
-REFUSED_FILE = "refused"  # in the run folder
+REFUSED_FILE = "refused"  # in the run folder: the job is ending, and a worker has begun to save
+FAILED_FILE = "failed"  # in the run folder: the script has raised an error in a worker
+VERDICT_S = 2.0  # how long a worker with an error waits to hear that the job ends; the others wait as long for it
+CHANGE_REFUSED = "Change what is refused"
+MEND_ERROR = "If the job ends with this error, mend it"
 WEIGHTS_FILE = "weights.pt"
 
 
 class LateRefusal:
     def __init__(self, loop: "Loop") -> None:
         self._loop = loop
-        self._has_saved = False
+        self._is_done = False
+        self._remedy = CHANGE_REFUSED
 
     def watch(self) -> None:
         """This worker has the state. A refusal may come after the training, too; this doesn't keep it in memory."""
         exit_report.on_uncaught_error = partial(_save_if_alive, weakref.ref(self))
 
     def save(self, error: BaseException) -> None:
-        """The script ends with an error: save if that is a late refusal, of this worker or of another one."""
+        """The script ends with an error: save if a refusal or an error ends the job, here or in another worker."""
         loop = self._loop
-        folder = loop.member.run_folder
+        member = loop.member
+        folder = member.run_folder
         has_state = loop.step_is_abandoned or not loop.is_catching_up
-        has_work = has_state and loop.member.has_committed_step and not this_worker.may_fall_back
-        if folder is None or self._has_saved or not has_work or not isinstance(error, ElasWaveError):
+        if folder is None or self._is_done or not (has_state and member.has_committed_step):
             return
-        if not (is_refusal(error) or (folder / REFUSED_FILE).exists()):
-            return
-        self._has_saved = True
-        loop.member.checkpoints.stop_estimate.begin_saving()
         try:
-            self._save_share(folder, is_first=_create(folder / REFUSED_FILE))
-        except Exception as failure:  # it must not hide the refusal
+            if isinstance(error, ElasWaveError):
+                self._save_after_refusal(folder, error)
+            elif isinstance(error, Exception) and this_worker.is_unedited and member.step >= FALLBACK_STEPS_MAX:
+                self._is_done = True
+                self._save_after_error(folder, error)
+        except Exception as failure:  # it must not hide the script's error
             worker_log.error(f"the state could not be saved: {describe_failure(failure)}")
+
+    def _save_after_refusal(self, folder: Path, error: ElasWaveError) -> None:
+        has_ended_by_error = type(error) is LaunchError and (folder / FAILED_FILE).exists()
+        is_refused = is_refusal(error) or (folder / REFUSED_FILE).exists()
+        if has_ended_by_error or (is_refused and not this_worker.may_fall_back):
+            self._is_done = True
+            self._remedy = MEND_ERROR if has_ended_by_error else CHANGE_REFUSED
+            self._save_last(folder)
+
+    def _save_after_error(self, folder: Path, error: Exception) -> None:
+        """Under torchrun the script might not have had this error, and would then have saved its work."""
+        loop = self._loop
+        self._remedy = MEND_ERROR
+        with suppress(OSError):
+            (folder / FAILED_FILE).touch()
+        if loop.member.has_finished or self._ends_job(error):
+            self._save_last(folder)
+        elif this_worker.is_main and loop.present_step is None and loop.engine.computes_alone:
+            # Behind a loop the others may end the job without repeating what has failed here.
+            self._save_share(folder, is_first=_create(self._saved_file(folder)))
+
+    def _ends_job(self, error: Exception) -> bool:
+        """Report the error, and wait for the job's verdict. Of workers that fail together, the last one hears it."""
+        client = self._loop.member.client
+        client.report_error(report_of(error).error)
+        try:
+            if self._has_other_holders:
+                client.wait_view(sys.maxsize, Deadline(VERDICT_S))
+        except LaunchError:
+            return True
+        except DeadlineExceeded:
+            pass
+        except ElasWaveError:  # the job goes on without this worker
+            return False
+        return not self._has_other_holders
+
+    @property
+    def _has_other_holders(self) -> bool:
+        """Whether the state outlives this worker."""
+        workers = self._loop.workers
+        return bool({*workers.ids} & {*self._loop.member.client.newest_view.worker_ids()} - {workers.own_id})
+
+    def _saved_file(self, folder: Path) -> Path:
+        return folder / f"{FAILED_FILE}-after-step-{self._loop.member.step}"
+
+    def _save_last(self, folder: Path) -> None:
+        is_first = _create(folder / REFUSED_FILE) and not self._saved_file(folder).exists()
+        self._save_share(folder, is_first=is_first)
 
     def _save_share(self, folder: Path, *, is_first: bool) -> None:
         engine = self._loop.engine
         member = self._loop.member
+        member.checkpoints.stop_estimate.begin_saving()
         if not member.has_finished:
             member.liveness.note_point(member.step, StepPart.SNAPSHOT)  # a slow checkpoint is no hang
         if not engine.computes_alone and not member.has_finished:  # each has a snapshot of its shard
@@ -85,9 +143,7 @@ class LateRefusal:
         self._loop.saver.save()
         if checkpoints.saved_step == member.step:
             command = checkpoints.resume_command(checkpoints.newest() or checkpoints.origin or "auto")
-            worker_log.error(
-                f"step {member.step} is saved{caveat}. Change what is refused, and continue with: {command}"
-            )
+            worker_log.error(f"step {member.step} is saved{caveat}. {self._remedy}, and continue with: {command}")
 
     def _save_weights(self, path: Path) -> None:
         """The optimizer's state is gone, or lies with other workers."""
