@@ -7,11 +7,13 @@ wait has timed out, nobody waits until the thread has caught up.
 import os
 import threading
 from collections.abc import Callable, Hashable
+from functools import partial
 
 from elaswave.base.log import log
 
 STALL_S = 0.5  # well below the time after which a silent process is suspected
 FLUSH_S = 60.0
+RETRY_S = 0.2
 THREAD_NAME = "elaswave-writes"
 
 
@@ -25,14 +27,19 @@ class BackgroundWrites:
         self._has_work = threading.Condition(lock)
         self._has_caught_up = threading.Condition(lock)
         self._pending = dict[Hashable, Callable[[], object]]()
+        self._failed = dict[Hashable, Callable[[], object]]()  # to be tried again
         self._is_busy = False
         self._is_stalled = False
         self._thread: threading.Thread | None = None
 
-    def write(self, target: Hashable, work: Callable[[], object], *, waits: bool = True) -> None:
-        """Call `work` in the thread, in place of a pending write to the same target. An OSError of it is dropped."""
+    def write(self, target: Hashable, work: Callable[[], object], *, waits: bool = True, retries: bool = False) -> None:
+        """Call `work` in the thread, in place of a pending write to the same target. An OSError of it is dropped.
+
+        With `retries`, it is called again until it succeeds or its folder is gone. Nobody waits for those calls.
+        """
         with self._has_work:
-            self._pending[target] = work
+            self._failed.pop(target, None)
+            self._pending[target] = partial(self._try, target, work) if retries else work
             self._is_busy = True
             if self._thread is None:
                 self._thread = threading.Thread(target=self._run, name=THREAD_NAME, daemon=True)
@@ -45,6 +52,16 @@ class BackgroundWrites:
         """Wait for all pending writes, also if the storage stalls; false if some are left."""
         with self._has_caught_up:
             return self._has_caught_up.wait_for(lambda: not self._is_busy, timeout_s)
+
+    def _try(self, target: Hashable, work: Callable[[], object]) -> None:
+        try:
+            work()
+        except FileNotFoundError:
+            pass
+        except OSError:
+            with self._has_work:
+                if target not in self._pending:
+                    self._failed[target] = partial(self._try, target, work)
 
     def _run(self) -> None:
         while True:
@@ -60,7 +77,9 @@ class BackgroundWrites:
             while not self._pending:
                 self._is_busy = self._is_stalled = False
                 self._has_caught_up.notify_all()
-                self._has_work.wait()
+                if not self._has_work.wait(RETRY_S if self._failed else None):
+                    self._pending = self._failed | self._pending
+                    self._failed = {}
             return self._pending.pop(next(iter(self._pending)))
 
 

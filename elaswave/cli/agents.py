@@ -5,6 +5,7 @@ import select
 import signal
 import subprocess
 import sys
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
@@ -13,6 +14,7 @@ from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING
 
+from elaswave.base import outages
 from elaswave.base.clock import Deadline
 from elaswave.base.process_watch import ProcessWatch
 from elaswave.base.processes import started_ticks
@@ -21,7 +23,7 @@ from elaswave.control.protocol.secret import variables_on_one_machine
 from elaswave.faults.hosts import Hosts, address
 from elaswave.faults.nemesis import Nemesis
 from elaswave.faults.scenario import load
-from elaswave.launch import bootstrap, notices
+from elaswave.launch import arrival, bootstrap, mailbox, notices
 from elaswave.launch.command import Command, elaswave_command, short_path
 from elaswave.launch.restarts import shell_status
 from elaswave.launch.stop_deadline import StopDeadline
@@ -47,6 +49,8 @@ _PER_PROCESS_VARIABLES = (
     "ELASWAVE_SPARE",
     "ELASWAVE_RANKS_PENDING",
     marks.OWN_MARK,
+    mailbox.VARIABLE,
+    arrival.ALL_RESTART,
     bootstrap.SUPERVISE,
     bootstrap.SUPERVISED,
     "TORCHELASTIC_RUN_ID",
@@ -109,7 +113,10 @@ def run_to_end(
         agents.kill()
         observer.finish(status, table=not brief)
     if status > 128:
-        say(_describe_stop(job.started_by, folder))
+        try:
+            say(_describe_stop(job.started_by, folder))
+        except OSError:  # the run folder can't be read
+            say("stopped by a signal")
     elif not status and not brief:  # an error has printed its own message
         say_finished(folder)
     return status
@@ -180,14 +187,15 @@ class Agents:
     def __init__(
         self,
         job: JobSpec,
-        begin_stop: Callable[[], Deadline],
+        begin_stop: Callable[[Sequence[mailbox.Mailbox]], Deadline],
         has_steps: Callable[[], bool] = lambda: True,
         server: "ForkServer | None" = None,
     ) -> None:
         """With a `server`, agents are forked from it where that is possible."""
         self._job = job
         self._server = server if job.hosts is None else None
-        self._environment = agent_environment(job)
+        self._mailbox = mailbox.Mailbox()  # of all agents
+        self._environment = agent_environment(job) | self._mailbox.variables
         self._begin_stop = begin_stop
         self._has_steps = has_steps
         self._notice = notices.Notice()
@@ -239,6 +247,7 @@ class Agents:
             process.wait()
             watch.close()
         self._processes.clear()
+        self._mailbox.close()
 
     @contextmanager
     def _handling_signals(self) -> Iterator[int]:
@@ -261,8 +270,8 @@ class Agents:
         if self._notice.record(number):
             self._kill_deadline = Deadline(0.0)
         if is_first:
-            self._kill_deadline = self._begin_stop()
-            when = " after the current step" if self._has_steps() else ""
+            self._kill_deadline = self._begin_stop([self._mailbox])
+            when = " after the current step" if outages.attempt(self._has_steps, False) else ""
             say(f"{signal.Signals(number).name}: stopping{when}; repeat it to stop at once")
             self._send_signal(notices.forwarded_signal(number))
 
@@ -280,16 +289,20 @@ class RunObserver:
         self._recorder = Recorder((JsonlSink(folder, node_id="nemesis"),), {"pid": os.getpid()})
         self._nemesis = None if faults is None else Nemesis(load(faults), folder, self._recorder)
         self._run = RunState()  # of injected faults alone, which `elaswave inject` may bring, too
+        self._unseen_events: deque[RawEvent] = deque()
         self._missed_faults: list[str] = []
         self._unmet_faults: list[str] = []
 
-    def tick(self) -> Sequence[RawEvent]:
-        """Returns the new events."""
+    def _follow(self) -> None:
         try:
-            events = self._console.tick() if self._console is not None else self._follower.poll()
+            self._unseen_events += self._console.tick() if self._console is not None else self._follower.poll()
         except OSError:  # the output is closed: continue without printing
             self._console = None
-            events = self._follower.poll()
+
+    def tick(self) -> Sequence[RawEvent]:
+        """Returns the new events. Signals must be forwarded also while their storage stalls."""
+        outages.attempt(self._follow, None)
+        events = [self._unseen_events.popleft() for _ in range(len(self._unseen_events))]
         for event in events:
             if event["kind"] in (Kind.FAULT, Kind.WRONG):
                 self._run.observe(event)

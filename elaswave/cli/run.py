@@ -12,6 +12,7 @@ from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import Any
 
+from elaswave.base import outages
 from elaswave.base.bundled import path_or_bundled
 from elaswave.base.formatting import counted
 from elaswave.cli import preflight
@@ -101,14 +102,22 @@ def _run_script(parser: Parser, arguments: argparse.Namespace) -> int:
         config, job, folder, faults, brief=True, has_steps=lambda: not marks.any_keeps_processes(folder)
     )
     if not status:
-        if any((folder / EVENTS_FOLDER).glob("rank-*")) and not (workers > 1 and marks.have_run_alone(folder)):
-            say_finished(folder)
-        elif outcome := marks.describe_end(folder):
-            say(outcome)
-        else:
-            problem = f"has ended without elaswave.join(): if it trains, each of {workers} workers did so on its own"
-            raise ConfigError("SCRIPT", arguments.script, f"{problem}; see docs/loop.md")
+        try:
+            _say_how_it_ended(arguments.script, folder, workers)
+        except OSError:  # the run folder can't be read
+            say("finished")
     return status
+
+
+def _say_how_it_ended(script: str, folder: Path, workers: int) -> None:
+    names = os.listdir(folder / EVENTS_FOLDER) if outages.exists(folder / EVENTS_FOLDER) else []
+    if any(name.startswith("rank-") for name in names) and not (workers > 1 and marks.have_run_alone(folder)):
+        say_finished(folder)
+    elif outcome := marks.describe_end(folder):
+        say(outcome)
+    else:
+        problem = f"has ended without elaswave.join(): if it trains, each of {workers} workers did so on its own"
+        raise ConfigError("SCRIPT", script, f"{problem}; see docs/loop.md")
 
 
 def script_command(arguments: argparse.Namespace) -> tuple[str, ...]:

@@ -11,13 +11,14 @@ from functools import partial
 from signal import SIGINT
 from typing import Any, TypeVar
 
+from elaswave.base.background_writes import background
 from elaswave.core import ending
 from elaswave.core.engine import StepResult
 from elaswave.core.joining import take_rank
 from elaswave.core.member import Member
 from elaswave.core.recovery import rearrange, recover
 from elaswave.errors import Damaged, Dismissed, PeerLost
-from elaswave.launch import seal, successor
+from elaswave.launch import mailbox, seal, successor
 from elaswave.launch.exit_report import FALLBACK_STEPS_MAX, this_worker
 from elaswave.links.group import Group
 from elaswave.links.reports import Reports, exchange
@@ -90,7 +91,8 @@ def record_commit(member: Member, result: StepResult) -> None:
     member.mark_begun()
     this_worker.steps_trained += 1
     if this_worker.steps_trained <= FALLBACK_STEPS_MAX <= max(result.number, this_worker.steps_trained):
-        end_probation(member.run_folder)
+        mailbox.post(mailbox.Topic.TRAINED, True)
+        background.write(end_probation, partial(end_probation, member.run_folder))
     member.restart.note_commit()
     member.checkpoints.note_commit(result.number)
     if member.engine.takes_newcomers:  # all members have the state; a recovery commits without an exchange of reports

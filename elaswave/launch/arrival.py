@@ -14,6 +14,7 @@ from elaswave.run.run_folder import BEGAN_FILE, current_run_folder, has_begun, o
 SPARE = "ELASWAVE_SPARE"
 WORKERS = "ELASWAVE_WORKERS"  # that the job starts with, as its nodes have agreed
 EVERY_OPERATION = "ELASWAVE_REPLAY_EVERY_OPERATION"  # a replay runs all steps, and computes a batch in each
+ALL_RESTART = "ELASWAVE_ALL_RESTART"  # 1: the processes before this one had a process group of their own, and no job
 POLL_S = 0.05
 
 hidden_variables: dict[str, str] = {}  # of the launcher, which frameworks must not find in the environment
@@ -69,7 +70,8 @@ def seal_if_late() -> None:
     global _arrived_pid
     _arrived_pid = os.getpid()
     successor.begin_setup(0)
-    if is_worker() and is_late() and not os.environ.get(OWN_PROCESSES):
+    starts_anew = os.environ.get(OWN_PROCESSES) or os.environ.get(ALL_RESTART)
+    if is_worker() and not starts_anew and is_late():
         folder = first_folder()
         seal.begin(job_paths(), folder and folder / BEGAN_FILE, _first_step_timeout_s())
 

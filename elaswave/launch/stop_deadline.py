@@ -1,22 +1,26 @@
 """How long a stop may take, and whether the scheduler allows that much.
 
 A stop finishes the step and saves it. Its timeout is the largest of `elasticity.leave_timeout_s`, the notice that the
-scheduler gives, and what the workers have asked for: they time their steps and checkpoints, and tell the launchers
-through a file in the run folder. So no launcher cuts a save short that the scheduler would still allow.
+scheduler gives, and what the workers have asked for: they time their steps and checkpoints, and tell their own
+launchers through their mailboxes, and all others through a file in the run folder. So no launcher cuts a save short
+that the scheduler would still allow.
 """
 
 import contextlib
 from collections import deque
+from collections.abc import Iterable, Sequence
 from functools import partial
 from pathlib import Path
 
+from elaswave.base import outages
 from elaswave.base.background_writes import background
 from elaswave.base.clock import SYSTEM, Clock, Deadline
 from elaswave.base.files import write_file
 from elaswave.base.formatting import duration
 from elaswave.base.log import log
 from elaswave.config import Elasticity
-from elaswave.launch import spot
+from elaswave.launch import mailbox, spot
+from elaswave.launch.mailbox import Mailbox, Topic
 
 REQUEST_FILE = "stop_timeout_s"  # in the run folder; absent while the settings allow enough
 RESERVE = 2.0  # a stop may first have to wait for a periodic checkpoint
@@ -28,28 +32,36 @@ def notice_s(settings: Elasticity) -> float:
     return settings.notice_s or spot.NOTICE_S.get(settings.spot_cloud, 0.0)
 
 
-def stop_timeout_s(settings: Elasticity, run_folder: Path | None) -> float:
-    requested_s = 0.0
+def stop_timeout_s(settings: Elasticity, run_folder: Path | None, mailboxes: Iterable[Mailbox] = ()) -> float:
+    """`mailboxes`: of the caller's processes."""
+    requests_s = [seconds for child_mailbox in mailboxes for seconds in child_mailbox.facts(Topic.STOP_TIMEOUT)]
     if run_folder is not None:
-        with contextlib.suppress(OSError, ValueError):
-            requested_s = int((run_folder / REQUEST_FILE).read_text())
-    return max(settings.leave_timeout_s, notice_s(settings), requested_s)
+        with contextlib.suppress(ValueError):
+            requests_s.append(int(outages.attempt((run_folder / REQUEST_FILE).read_text, "0")))
+    return max(settings.leave_timeout_s, notice_s(settings), *requests_s)
 
 
 class StopDeadline(Deadline):
     """A launcher's deadline for a stop that begins now. When it is reached, it moves if workers have asked for more."""
 
     def __init__(
-        self, settings: Elasticity, run_folder: Path | None, margin_s: float = 0.0, clock: Clock = SYSTEM
+        self,
+        settings: Elasticity,
+        run_folder: Path | None,
+        margin_s: float = 0.0,
+        mailboxes: Sequence[Mailbox] = (),
+        clock: Clock = SYSTEM,
     ) -> None:
         super().__init__(stop_timeout_s(settings, None) + margin_s, clock)  # NFS would remember a missing file
-        self._current_timeout_s = lambda: stop_timeout_s(settings, run_folder) + margin_s
+        self._current_timeout_s = lambda: stop_timeout_s(settings, run_folder, mailboxes) + margin_s
 
     def left_s(self) -> float:
         if not super().left_s():
             extension_s = max(0.0, self._current_timeout_s() - self.timeout_s)
             self.timeout_s += extension_s
             self._end += extension_s
+            if extension_s:
+                mailbox.post(Topic.STOP_TIMEOUT, self.timeout_s)  # `elaswave run` has a deadline for its agents
         return super().left_s()
 
     def passed(self) -> bool:
@@ -69,7 +81,7 @@ class StopEstimate:
 
     @property
     def timeout_s(self) -> float:
-        return stop_timeout_s(self._settings, self._run_folder)
+        return max(self._granted_s, stop_timeout_s(self._settings, self._run_folder))
 
     def note_step(self, seconds: float) -> None:
         self._steps_s.append(seconds)
@@ -100,4 +112,5 @@ class StopEstimate:
         if seconds > self._granted_s:
             self._granted_s = int(seconds) + 1
             path = self._run_folder / REQUEST_FILE
-            background.write(path, partial(write_file, path, str(self._granted_s)))
+            background.write(path, partial(write_file, path, str(self._granted_s)), retries=True)
+        mailbox.post(Topic.STOP_TIMEOUT, self._granted_s)

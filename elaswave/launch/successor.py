@@ -7,7 +7,6 @@ first line, sealed, and is told "yes". `script/loop/succession.py` brings it to 
 Imports no torch: frameworks ask before the script has joined its job.
 """
 
-import contextlib
 import json
 import os
 import sys
@@ -16,11 +15,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from types import FrameType
 
-from elaswave.base.files import write_file
 from elaswave.base.patches import Patch
-from elaswave.launch.bootstrap import WORKER_ID
+from elaswave.launch import mailbox
 from elaswave.launch.exit_report import is_worker, this_worker
-from elaswave.run.run_folder import SUCCESSION_FOLDER, current_run_folder, of_first_training
+from elaswave.launch.mailbox import Mailbox, Topic
+from elaswave.run.run_folder import SUCCESSION_FOLDER, of_first_training
 
 MAIN_WORKER_QUESTIONS = Patch(
     name="main-worker-questions",
@@ -134,30 +133,20 @@ def note_tracker_runs(training_index: int, variables: Mapping[str, str]) -> None
 def request_successor() -> None:
     """When this process ends, its launcher starts a successor in its place."""
     setup.needs_successor = True
-    path = _request_of(os.environ.get(WORKER_ID, ""), current_run_folder())
-    if path is not None and is_worker():
-        with contextlib.suppress(OSError):  # then an ordinary worker comes, by which the node knows that none does
-            path.parent.mkdir(exist_ok=True)
-            write_file(path, json.dumps(setup.tracker_runs))
+    if is_worker():
+        mailbox.post(Topic.SUCCESSOR, setup.tracker_runs)
 
 
 def folder_in(run_folder: Path) -> Path:
     return of_first_training(run_folder) / SUCCESSION_FOLDER
 
 
-def _request_of(worker_id: str, run_folder: Path | None) -> Path | None:
-    return folder_in(run_folder) / f"after-{worker_id}.json" if run_folder and worker_id else None
-
-
 # -- in a launcher ---------------------------------------------------------------------------------------------
 
 
-def variables_after(worker_id: str, variables: Mapping[str, str], run_folder: Path | None) -> dict[str, str]:
+def variables_after(worker_mailbox: Mailbox, variables: Mapping[str, str]) -> dict[str, str]:
     """Those for the process that follows a worker, which was given `variables`; none unless it is a successor."""
-    if (path := _request_of(worker_id, run_folder)) is not None:
-        with contextlib.suppress(OSError):
-            runs = path.read_text(encoding="utf-8")
-            path.unlink()
-            return {ATTEMPT: "1", TRACKER_RUNS: runs}
+    if (runs := worker_mailbox.newest(Topic.SUCCESSOR)) is not None:
+        return {ATTEMPT: "1", TRACKER_RUNS: json.dumps(runs)}
     attempt = int(variables.get(ATTEMPT, ATTEMPTS_MAX))
     return {**variables, ATTEMPT: str(attempt + 1)} if attempt < ATTEMPTS_MAX else {}

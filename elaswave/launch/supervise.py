@@ -11,14 +11,15 @@ import subprocess
 import sys
 import time
 from collections.abc import Sequence
+from contextlib import closing, suppress
 from types import FrameType
 
 from elaswave.base.clock import SYSTEM, Deadline
 from elaswave.base.log import log
 from elaswave.base.processes import describe_exit, kill_session
 from elaswave.launch import bootstrap, exit_report, successor
+from elaswave.launch.mailbox import Mailbox
 from elaswave.launch.restarts import JOINED_S, Action, RestartHistory, WorkerEnd, decide, shell_status
-from elaswave.run.run_folder import current_run_folder
 
 _FORWARDED_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
 _STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
@@ -38,7 +39,9 @@ class Supervisor:
             signal.signal(number, self._forward)
         history = RestartHistory()
         while True:
-            exit_code, lived_s = self._run_once(history.restarts)
+            with closing(Mailbox()) as worker_mailbox:
+                exit_code, lived_s = self._run_once(history.restarts, worker_mailbox)
+            self._successor_variables = successor.variables_after(worker_mailbox, self._successor_variables)
             if self._stop_signal is not None:
                 return shell_status(exit_code)
             report = exit_report.read(os.environ.get(exit_report.ERROR_FILE, "")) if exit_code else None
@@ -54,18 +57,19 @@ class Supervisor:
             if self._stop_signal is not None:
                 return shell_status(exit_code)
 
-    def _run_once(self, restarts: int) -> tuple[int, float]:
+    def _run_once(self, restarts: int, worker_mailbox: Mailbox) -> tuple[int, float]:
         started_s = SYSTEM.monotonic()
         if (file := os.environ.get(exit_report.ERROR_FILE)) and os.path.exists(file):
-            os.remove(file)  # the previous worker's error report
-        worker_id = secrets.token_hex(6)
+            with suppress(OSError):
+                os.remove(file)  # torchrun would show the previous worker's error
         environment = {
             **os.environ,
             **bootstrap.worker_variables(os.environ),
             **self._successor_variables,
+            **worker_mailbox.variables,
             bootstrap.SUPERVISED: "1",
             bootstrap.PARENT_PID: str(os.getpid()),
-            bootstrap.WORKER_ID: worker_id,
+            bootstrap.WORKER_ID: secrets.token_hex(6),
             "TORCHELASTIC_RESTART_COUNT": str(restarts),
         }
         environment.pop(bootstrap.WORKER_PID, None)
@@ -79,9 +83,6 @@ class Supervisor:
         self._kill_group(signal.SIGKILL)  # its leftover children; it isn't reaped yet, so its pid can't be reused
         exit_code = self._child.wait()
         self._child = None
-        self._successor_variables = successor.variables_after(
-            worker_id, self._successor_variables, current_run_folder()
-        )
         return exit_code, SYSTEM.monotonic() - started_s
 
     def _forward(self, number: int, _frame: FrameType | None) -> None:

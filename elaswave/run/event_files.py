@@ -179,7 +179,7 @@ class Follower:
     def files(self) -> list[Path]:
         try:
             return sorted((self.run_folder / EVENTS_FOLDER).glob("*.jsonl"))
-        except FileNotFoundError:  # `latest` has just become a newer run, which has no events yet
+        except OSError:  # the storage is down, or `latest` has just become a newer run, which has no events yet
             return []
 
     def _read(self, path: Path) -> list[dict[str, Any]] | None:

@@ -1,11 +1,12 @@
-"""Storage that stalls."""
+"""Storage that stalls or fails."""
 
+import errno
 import os
 import sys
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from elaswave.base.background_writes import background
@@ -41,3 +42,26 @@ def stall_writes(folder: Path, flag: Path) -> None:
 
     os.write = write
     sys.addaudithook(lambda event, given: event == "open" and given[2] & os.O_ACCMODE and stall(given[0]))
+
+
+def take_down(folder: str, flag: str) -> None:
+    """While the file `flag` exists, every access below `folder` fails with EIO; if it says so, the access stalls."""
+    plain_stat = os.stat
+
+    def check(path: object) -> None:
+        deadline = Deadline(STALL_MAX_S)
+        while str(path).startswith(folder) and os.access(flag, os.F_OK) and not deadline.passed():
+            with suppress(FileNotFoundError):
+                if Path(flag).read_text() != "stalls":
+                    raise OSError(errno.EIO, os.strerror(errno.EIO), path)
+            time.sleep(0.02)
+
+    def stat(path, **options):
+        check(path)
+        return plain_stat(path, **options)
+
+    os.stat = stat
+    for supported in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
+        supported.add(stat)
+    accesses = {"open", "os.listdir", "os.scandir", "os.mkdir", "os.rename", "os.remove", "os.utime"}
+    sys.addaudithook(lambda event, given: event in accesses and check(given[0]))

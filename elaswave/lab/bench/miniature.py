@@ -10,7 +10,7 @@ from functools import partial
 from multiprocessing import connection
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Self
+from typing import NamedTuple, Self
 
 from elaswave.base import linux
 from elaswave.base.clock import Deadline
@@ -24,6 +24,7 @@ from elaswave.launch import arrival, bootstrap, successor
 from elaswave.launch.launch_settings import TRAINER_MODULE
 from elaswave.launch.launcher.fork_server import AdoptedProcess, ForkServer
 from elaswave.launch.launcher.started_script import StartedScript
+from elaswave.launch.mailbox import Mailbox
 from elaswave.run.event_files import JsonlSink
 from elaswave.run.events import Recorder
 from elaswave.run.monitor.history import History
@@ -68,6 +69,12 @@ class Starter:
         self._server.stop()
 
 
+class _Start(NamedTuple):
+    worker_id: str
+    mailbox: Mailbox
+    successor_variables: dict[str, str]
+
+
 class MiniJob:
     """One job on this machine, of a first node and perhaps others."""
 
@@ -109,7 +116,8 @@ class MiniJob:
         self.running: dict[int, int] = {}  # local rank of each worker that has not ended, by pid; nodes share none
         self.standbys: set[int] = set()  # pids of those that have no local rank yet
         self.statuses: list[int] = []
-        self._last_started: dict[int, tuple[str, dict[str, str]]] = {}  # worker id and variables, by local rank
+        self._last_started: dict[int, _Start] = {}  # by local rank
+        self._mailboxes: dict[int, Mailbox] = {}  # of each worker that has not ended, by pid
 
     def _make_node(self, seed: tuple[str, int], workers: int) -> NodeService:
         self._num_nodes += 1
@@ -155,11 +163,22 @@ class MiniJob:
         node = self._nodes.get(local_rank, self.service)
         size = max(self._workers, local_rank + 1)
         rank = {"LOCAL_RANK": str(local_rank), "RANK": str(local_rank), "WORLD_SIZE": str(size)}
-        of_successor = successor.variables_after(*self._last_started.get(local_rank, ("", {})), self.folder)
+        last = self._last_started.get(local_rank)
+        of_successor = {} if last is None else successor.variables_after(last.mailbox, last.successor_variables)
+        mailbox = Mailbox()
         worker_id = {bootstrap.WORKER_ID: secrets.token_hex(6)}
-        environment = {**self._env, **node.worker_env(), **rank, **worker_id, **of_successor, **env}
-        self._last_started[local_rank] = environment[bootstrap.WORKER_ID], of_successor
+        environment = {
+            **self._env,
+            **node.worker_env(),
+            **rank,
+            **worker_id,
+            **mailbox.variables,
+            **of_successor,
+            **env,
+        }
+        self._last_started[local_rank] = _Start(environment[bootstrap.WORKER_ID], mailbox, of_successor)
         pid = self._starter.start(self._words, environment, self.folder / "workers.log").pid
+        self._mailboxes[pid] = mailbox
         self.running[pid] = local_rank
         return pid
 
@@ -193,6 +212,7 @@ class MiniJob:
             return None
         status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
         self.statuses.append(status)
+        self._mailboxes.pop(pid).close()
         return pid, self.running.pop(pid), status
 
     def wait(self, timeout_s: float = WAIT_TIMEOUT_S) -> History:
@@ -208,7 +228,7 @@ class MiniJob:
                 self.spawn(local_rank)
             elif status > 0:
                 raise BenchError(f"{self.folder.name}: a worker ended with {status}\n{self.log()}")
-            elif (view := self.service.view) is not None and view.main == self._last_started[local_rank][0]:
+            elif (view := self.service.view) is not None and view.main == self._last_started[local_rank].worker_id:
                 self._nodes.get(local_rank, self.service).give_up_successor()
         return read_history(self.folder)
 

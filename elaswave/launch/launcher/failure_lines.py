@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
+from elaswave.base import outages
 from elaswave.base.topology import View, ViewMember, lost_between
 from elaswave.run.event_files import Follower
 from elaswave.run.event_reading import as_integer
@@ -72,7 +73,7 @@ class FailureLines:
                 yield f"rank {member.rank} on another node died" + (f": {cause}" if cause else "")
 
     def _measure(self, failure: _Failure, view: View, *, is_last_call: bool = False) -> Iterator[str]:
-        self._read(failure)
+        outages.attempt(lambda: self._read(failure), None)
         commits = [
             event
             for event in failure.events
@@ -98,8 +99,9 @@ class FailureLines:
         if failure.follower is not None:
             failure.events += failure.follower.poll()
         elif (folder := current_run_folder()) is not None:
-            failure.follower = Follower(of_newest_training(folder))
-            events = events_since(failure.follower, failure.seen_t - MARGIN_S, failure.before.worker_ids())
+            follower = Follower(of_newest_training(folder))
+            events = events_since(follower, failure.seen_t - MARGIN_S, failure.before.worker_ids())
+            failure.follower = follower if events else None  # it would read a long run from its beginning
             failure.events = [
                 event
                 for event in events

@@ -219,7 +219,7 @@ class ElasticAgent(LocalElasticAgent):
             self._enter_job(context, is_new=True)
             return
         if not isinstance(error, Fenced):
-            context.workers.let_end(Deadline(self._stop_timeout_s()))
+            context.workers.let_end(Deadline(self._stop_timeout_s(context)))
             if not context.workers.rounds.needs_job:  # known only when the worker that has failed has told why
                 return
             if context.workers.fall_back_on_probation():
@@ -239,11 +239,11 @@ class ElasticAgent(LocalElasticAgent):
         for local_rank, pid in context.pids().items():
             worker_group.workers[local_rank].id = pid
 
-    def _stop_timeout_s(self) -> float:
-        return stop_timeout_s(self._handler.settings, current_run_folder())
+    def _stop_timeout_s(self, context: PerRankContext) -> float:
+        return stop_timeout_s(self._handler.settings, current_run_folder(), context.workers.ranks.mailboxes)
 
     def _leave(self, context: PerRankContext) -> None:
-        deadline = StopDeadline(self._handler.settings, current_run_folder())
+        deadline = StopDeadline(self._handler.settings, current_run_folder(), mailboxes=context.workers.ranks.mailboxes)
         received = self._notice.signal or signal.SIGTERM
         view = self._handler.node().view
         has_steps = not context.workers.rounds.keeps_processes
@@ -265,7 +265,8 @@ class ElasticAgent(LocalElasticAgent):
         if is_interrupt and is_at_rest:  # behind its training, a script reads no messages
             for rank in context.workers.ranks:
                 rank.process.send_signal(signal.SIGINT)
-        deadline = Deadline(self._stop_timeout_s() if is_interrupt else EXIT_AFTER_LEAVE_S)  # scripts save at Ctrl-C
+        exit_s = self._stop_timeout_s(context) if is_interrupt else EXIT_AFTER_LEAVE_S  # scripts save at Ctrl-C
+        deadline = Deadline(exit_s)
         for rank in context.workers.ranks:
             rank.process.wait(deadline)
         context.close(signal.SIGTERM)
@@ -274,7 +275,8 @@ class ElasticAgent(LocalElasticAgent):
         service = self._handler.node()
         settings = self._handler.settings
         # a scheduler that stops all together may kill the others as soon as this node has ended
-        view = service.wait_empty(Deadline(self._stop_timeout_s() if settings.stop_together else WAIT_FOR_OTHERS_S))
+        wait_s = self._stop_timeout_s(context) if settings.stop_together else WAIT_FOR_OTHERS_S
+        view = service.wait_empty(Deadline(wait_s))
         stopped = 128 + (self._notice.signal or signal.SIGTERM)
         if view is not None and view.finished:  # one worker has come to the script's end; another may still have saved
             is_cut_short = any(rank.has_joined and rank.process.exit_code != 0 for rank in running)

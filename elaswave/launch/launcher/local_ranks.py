@@ -7,11 +7,13 @@ import inspect
 import socket
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
 from torch.distributed.elastic.multiprocessing.api import ProcessFailure, RunProcsResult, SubprocessContext
 from torch.distributed.elastic.multiprocessing.subprocess_handler import get_subprocess_handler
 
+from elaswave.base import outages
 from elaswave.base.clock import SYSTEM
 from elaswave.base.log import agent_log
 from elaswave.base.processes import describe_exit
@@ -19,6 +21,7 @@ from elaswave.launch import exit_report
 from elaswave.launch.exit_report import ERROR_FILE, ExitReport
 from elaswave.launch.launcher.output import ErrorPrinter, OutputPaths, WorkerLogs, last_line
 from elaswave.launch.launcher.worker_process import Program, WorkerProcess
+from elaswave.launch.mailbox import Mailbox
 from elaswave.launch.restarts import RestartHistory
 
 if TYPE_CHECKING:
@@ -84,11 +87,16 @@ class LocalRanks:
         view = self.service.view
         return view is not None and view.finished
 
-    def error_file(self, rank: Rank) -> str:
-        return self._context.error_files[rank.local_rank]
+    @property
+    def mailboxes(self) -> list[Mailbox]:
+        """Of the newest process of each rank."""
+        return [rank.process.mailbox for rank in self._ranks]
 
     def exit_report(self, rank: Rank) -> ExitReport | None:
-        return exit_report.read(self.error_file(rank))
+        return outages.attempt(partial(exit_report.read, self.error_file(rank)), None)
+
+    def error_file(self, rank: Rank) -> str:
+        return self._context.error_files[rank.local_rank]
 
     # -- starting ----------------------------------------------------------------------------------------------
 
@@ -161,9 +169,9 @@ class LocalRanks:
         """Retire a rank whose process has failed; returns the message that torchrun has for it."""
         exit_code = rank.process.exit_code
         assert exit_code is not None
-        failure = ProcessFailure(
-            local_rank=rank.local_rank, pid=rank.process.pid, exitcode=exit_code, error_file=self.error_file(rank)
-        )
+        failure_of = partial(ProcessFailure, local_rank=rank.local_rank, pid=rank.process.pid, exitcode=exit_code)
+        error_file = self._context.error_files[rank.local_rank]
+        failure = outages.attempt(partial(failure_of, error_file=error_file), None) or failure_of(error_file="")
         lines = f"{describe_exit(exit_code)}: {why}", last_line(self._context.stderrs[rank.local_rank])
         failure.message = "\n".join(filter(None, lines))
         self._context._failures[rank.local_rank] = failure

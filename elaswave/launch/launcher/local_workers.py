@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from torch.distributed.elastic.multiprocessing.api import RunProcsResult, SubprocessContext
 
+from elaswave.base import outages
 from elaswave.base.clock import SYSTEM, Deadline
 from elaswave.base.log import agent_log
 from elaswave.base.processes import describe_exit
@@ -25,8 +26,7 @@ from elaswave.launch.launcher.script_errors import ScriptErrors
 from elaswave.launch.launcher.spares import Spares
 from elaswave.launch.launcher.worker_process import Program
 from elaswave.launch.restarts import FAILURES_MAX, Action, WorkerEnd, decide
-from elaswave.launch.unedited import marks
-from elaswave.run.run_folder import current_run_folder, goes_back
+from elaswave.run.run_folder import GOING_BACK_FILE, current_run_folder
 
 if TYPE_CHECKING:
     from elaswave.control.service.node import NodeService
@@ -105,7 +105,7 @@ class LocalWorkers:
         """Whether the script will join the job, as far as that is known before it has."""
         if self.rounds.keeps_processes:
             return False
-        are_all_elastic = all(marks.has_become_elastic(rank.process.worker_id) for rank in self.ranks)
+        are_all_elastic = all(rank.process.marks.has_become_elastic for rank in self.ranks)
         return self._program.script.joins_job or are_all_elastic
 
     def _show_wait_notice(self) -> None:
@@ -133,11 +133,11 @@ class LocalWorkers:
                 rank.process.kill()  # it may be far from the line at which it would learn that it comes too late
                 self.ranks.retire(rank)
                 return
-        if rank.process.poll() == EXIT_GOES_BACK and goes_back(current_run_folder()):
+        if rank.process.poll() == EXIT_GOES_BACK and _has_asked_to_go_back(rank):
             self._go_back()
         elif (exit_code := rank.process.exit_code) is not None:
             self.ranks.service.forget(rank.process.worker_id)
-            self.rounds.probation.note_exit(rank.process.worker_id, exit_code, self.ranks.exit_report(rank))
+            self.rounds.probation.note_exit(rank.process, exit_code, self.ranks.exit_report(rank))
             if not self.rounds.ends_round(rank):
                 self._handle_exit(rank, exit_code)
 
@@ -162,7 +162,7 @@ class LocalWorkers:
         if decision.action is Action.DONE:
             if exit_code < 0 and worker_end.is_job_finished:  # the others have finished before this end was seen
                 self._explain_exit(rank, exit_code, report)
-                if successor.variables_after(rank.process.worker_id, {}, current_run_folder()):
+                if successor.variables_after(rank.process.mailbox, {}):
                     self._has_failed_after_loop = True
                     self._give_up(rank, MAIN_LEFT_UNDONE, report)
             self.ranks.retire(rank)
@@ -191,8 +191,7 @@ class LocalWorkers:
 
     def _choose_next_process(self, rank: Rank) -> None:
         """No spare can replace a worker that has run the script's setup as the main one."""
-        worker_id = rank.process.worker_id
-        rank.successor_variables = successor.variables_after(worker_id, rank.successor_variables, current_run_folder())
+        rank.successor_variables = successor.variables_after(rank.process.mailbox, rank.successor_variables)
 
     def _worker_end_of(self, rank: Rank, exit_code: int, report: ExitReport | None) -> WorkerEnd:
         has_finished_steps = exit_code > 0 and self.ranks.service.has_finished(rank.process.worker_id)
@@ -283,7 +282,7 @@ class LocalWorkers:
                     report = self.ranks.exit_report(rank)
                     self._show_traceback(rank, report)
                     if report is not None:  # otherwise it may be a newcomer that was killed above
-                        self.rounds.probation.note_exit(rank.process.worker_id, exit_code, report)
+                        self.rounds.probation.note_exit(rank.process, exit_code, report)
         self.kill_all()
 
     def kill_newcomers(self) -> None:
@@ -304,6 +303,14 @@ class LocalWorkers:
         self.ranks.logs.stop()
         self._program.close()
         seal.remove_abandoned_folders()
+
+
+def _has_asked_to_go_back(rank: Rank) -> bool:
+    """A script may end with the same status. Where the storage can't tell, a member is believed."""
+    folder = current_run_folder()
+    if folder is None or rank.process.marks.keeps_processes:
+        return False
+    return outages.attempt(lambda: outages.exists(folder / GOING_BACK_FILE), True)
 
 
 def _describe(rank: Rank) -> str:

@@ -1,21 +1,23 @@
 """If a job fails in its first two steps, and its script has not asked to be elastic, the fault may be elaswave's.
 
-The script then runs once more as under torchrun. A file marks the probation until a worker commits its second step: to
-remove a file works on a full disk, too.
+The script then runs once more as under torchrun. A worker that commits the second step tells its agent. For the agents
+of other nodes, it also removes a file that marks the probation: that works on a full disk, too.
 """
 
-import contextlib
 import os
-from collections.abc import Iterable
+from functools import partial
 from pathlib import Path
 
+from elaswave.base import outages
+from elaswave.base.background_writes import background
 from elaswave.base.processes import describe_exit
 from elaswave.config.given import given_to_launcher
 from elaswave.launch.arrival import first_folder
 from elaswave.launch.exit_report import FALLBACK_STEPS_MAX, ExitReport
 from elaswave.launch.launch_settings import CHECKPOINT_VARIABLE_PREFIX
+from elaswave.launch.launcher.local_ranks import LocalRanks
 from elaswave.launch.launcher.rounds import EXTERNAL_SIGNALS
-from elaswave.launch.unedited import marks
+from elaswave.launch.launcher.worker_process import WorkerProcess
 from elaswave.run.run_folder import PROBATION_FILE, has_begun
 
 ERROR_FILE = "first-error.txt"  # in the run folder
@@ -39,19 +41,36 @@ def suspicious_failure(exit_code: int, report: ExitReport | None, resume: str) -
 class Probation:
     """Create it before the workers have trained."""
 
-    def __init__(self) -> None:
+    def __init__(self, ranks: LocalRanks) -> None:
+        self._ranks = ranks
         self._folder = first_folder()
         self._has_seen_failure = False
         self._first_failure: ExitReport | None = None
-        if self._folder is not None and not has_begun(self._folder):
-            with contextlib.suppress(OSError):
-                (self._folder / PROBATION_FILE).touch()
+        self._has_file = False
+        self._is_over = ranks.service.view is not None  # stays so if the storage can't tell
+        outages.attempt(self._create_file, None)
 
-    def note_exit(self, worker_id: str, exit_code: int, report: ExitReport | None) -> None:
+    def _create_file(self) -> None:
+        self._is_over = self._folder is None or has_begun(self._folder)
+        if self._folder is not None and not self._is_over:
+            (self._folder / PROBATION_FILE).touch()
+            self._has_file = True
+
+    def _ask_workers(self) -> None:
+        self._is_over = self._is_over or any(rank.process.has_trained for rank in self._ranks)
+
+    def _is_running(self) -> bool:
+        self._ask_workers()
+        if self._is_over or self._folder is None:
+            return False
+        return not self._has_file or outages.attempt(partial(outages.exists, self._folder / PROBATION_FILE), True)
+
+    def note_exit(self, process: WorkerProcess, exit_code: int, report: ExitReport | None) -> None:
         """Later failures may only follow from the first one."""
+        self._ask_workers()  # before this one's rank gets another process
         if exit_code and not self._has_seen_failure:
             self._has_seen_failure = True
-            if marks.has_become_elastic(worker_id):
+            if process.marks.has_become_elastic:
                 self._first_failure = suspicious_failure(exit_code, report, resume_setting())
 
     def note_end_of_job(self, error: str) -> None:
@@ -59,22 +78,22 @@ class Probation:
         if not self._has_seen_failure:
             self._first_failure = suspicious_failure(1, ExitReport(error=error), resume_setting())
 
-    def concerns(self, worker_ids: Iterable[str]) -> bool:
-        """Whether the job is on probation, and the script of these workers has become elastic without asking."""
-        is_running = self._folder is not None and (self._folder / PROBATION_FILE).exists()
-        return is_running and (self._first_failure is not None or any(map(marks.has_become_elastic, worker_ids)))
+    def concerns_workers(self) -> bool:
+        """Whether the job is on probation, and the script of this node's workers has become elastic without asking."""
+        is_any_elastic = any(rank.process.marks.has_become_elastic for rank in self._ranks)
+        return (self._first_failure is not None or is_any_elastic) and self._is_running()
 
     def fail(self) -> tuple[ExitReport, Path] | None:
         """The job is about to end with an error. If it is on probation: its first error, and the file with that."""
         failure = self._first_failure
-        if failure is None or self._folder is None or not (self._folder / PROBATION_FILE).exists():
+        if failure is None or self._folder is None or not self._is_running():
             return None
         self._first_failure = None
-        with contextlib.suppress(OSError):
-            (self._folder / ERROR_FILE).write_text(failure.trace or f"{failure.error}\n", encoding="utf-8")
-        return failure, self._folder / ERROR_FILE
+        path = self._folder / ERROR_FILE
+        text = failure.trace or f"{failure.error}\n"
+        background.write(path, lambda: path.write_text(text, encoding="utf-8"), retries=True)
+        return failure, path
 
     def close(self) -> None:
         if self._folder is not None:
-            with contextlib.suppress(OSError):
-                (self._folder / PROBATION_FILE).unlink()
+            outages.attempt((self._folder / PROBATION_FILE).unlink, None)

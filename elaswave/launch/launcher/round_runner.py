@@ -9,14 +9,15 @@ import os
 import signal
 from collections.abc import Callable
 from dataclasses import replace
-from pathlib import Path
 from typing import NoReturn
 
+from elaswave.base import outages
 from elaswave.base.clock import SYSTEM, Deadline
 from elaswave.base.log import agent_log
 from elaswave.base.processes import describe_exit
 from elaswave.base.topology import View
 from elaswave.errors import ElasWaveError, Fenced, LaunchError
+from elaswave.launch.arrival import ALL_RESTART
 from elaswave.launch.command import short_path
 from elaswave.launch.exit_report import ExitReport
 from elaswave.launch.launch_settings import FALLBACK, OWN_PROCESSES, RANKS_PENDING, UNPATCHED, free_port, is_switched_on
@@ -30,7 +31,7 @@ from elaswave.launch.launcher.spares import Spares
 from elaswave.launch.launcher.standstill import HangWatch
 from elaswave.launch.launcher.started_script import StartedScript
 from elaswave.launch.restarts import SAME_ERRORS_MAX, Action, RestartHistory, decide, error_kind_of, shell_status
-from elaswave.launch.unedited import marks, progress
+from elaswave.launch.unedited import progress
 from elaswave.run.script_events import ScriptEnd
 
 STOP_S = 30.0  # as with torchrun: how long a process that handles SIGTERM may take, perhaps to save a snapshot
@@ -66,7 +67,7 @@ class RoundRunner:
         self._steps = ScriptSteps(ranks, script)
         self._has_restarted = False
         self._was_refused = False  # by an elastic class, so that the script has begun again as it is
-        self.probation = Probation()
+        self.probation = Probation(ranks)
         self._has_failed_probation = False
         self._is_founder = ranks.service.view is None  # a later node can't know how far the job has come
         self._may_found_job = False  # in place of the one that has failed, until the script begins as under torchrun
@@ -131,10 +132,14 @@ class RoundRunner:
         view = self._ranks.service.view
         return view is None or bool(announcements_in(view))
 
+    @property
+    def _has_own_group(self) -> bool:
+        return any(rank.process.marks.creates_group for rank in self._ranks)
+
     def _refusal_of(self, rank: Rank) -> str:
         """Why an elastic class, which the script has not asked for, can't do what it wants; empty if it can."""
         report = self._ranks.exit_report(rank)
-        if report is None or not report.refused or not marks.has_become_elastic(rank.process.worker_id):
+        if report is None or not report.refused or not rank.process.marks.has_become_elastic:
             return ""
         has_joined = rank.has_joined or report.epoch >= 0  # perhaps too briefly for this agent to see it
         return report.error if has_joined or self._no_worker_has_joined else ""  # otherwise the others go on
@@ -142,7 +147,7 @@ class RoundRunner:
     def _needs_peers(self, rank: Rank) -> bool:
         """Whether a process wants a process group, for which the nodes have not agreed on ranks yet."""
         are_ranks_pending = not self.has_peers and _are_ranks_pending()
-        return are_ranks_pending and not rank.has_joined and marks.creates_group(rank.process.worker_id)
+        return are_ranks_pending and not rank.has_joined and rank.process.marks.creates_group
 
     def fall_back_on_probation(self) -> bool:
         """The job has failed. True if its script begins again as under torchrun."""
@@ -170,8 +175,7 @@ class RoundRunner:
     def _can_all_nodes_fall_back(self) -> bool:
         """False if the others may go on without this node, or too few are there."""
         service = self._ranks.service
-        worker_ids = [rank.process.worker_id for rank in self._ranks]
-        if self.has_peers or not self._is_founder or not self.probation.concerns(worker_ids):
+        if self.has_peers or not self._is_founder or not self.probation.concerns_workers():
             return False
         if service.view is None and service.error is None and service.min_nodes == service.max_nodes:
             return True
@@ -208,7 +212,7 @@ class RoundRunner:
         if self._restart_message and all(map(_runs_unchanged_script, self._ranks)):
             agent_log.warning("%s after %.1f s", self._restart_message, SYSTEM.monotonic() - self._stopped_s)
             self._restart_message = ""
-        if not self._may_fall_back and any(marks.creates_group(rank.process.worker_id) for rank in self._ranks):
+        if not self._may_fall_back and self._has_own_group:
             self._kill_processes()
             self._end_with(f"the script creates a process group of its own, so it is not elastic. {NOT_AGAIN}", 1)
         if any(map(self._needs_peers, self._ranks)):
@@ -306,11 +310,11 @@ class RoundRunner:
         loss = ProcessLoss(rank=int(rank.environment["RANK"]), pid=rank.process.pid, exit_code=exit_code)
         if (report := self._ranks.exit_report(rank)) is None:
             return loss
-        failed_at = Path(self._ranks.error_file(rank)).stat().st_mtime
+        failed_at = outages.attempt(lambda: os.path.getmtime(self._ranks.error_file(rank)), None)
         return replace(loss, error=report.error[:ERROR_MAX], failed_at=failed_at)
 
     def _stop_round(self, loss: ProcessLoss | None) -> None:
-        snapshots_read = progress.snapshots_read(rank.process.worker_id for rank in self._ranks)
+        snapshots_read = progress.snapshots_read(self._ranks.mailboxes)
         stopping = replace(
             self._announcement,
             round=self._announcement.round + 1,
@@ -483,7 +487,7 @@ class RoundRunner:
                 self._ranks.restart(rank)
 
     def _variables_of_round(self) -> dict[str, str]:
-        variables = {progress.ROUND_BEFORE: ""}
+        variables = {progress.ROUND_BEFORE: "", ALL_RESTART: "1" * self._has_own_group}
         if self._history.error_kind:
             variables |= progress.variables(self._began_wall_s, SYSTEM.wall())
         if self._was_refused or self.has_peers:
@@ -563,7 +567,7 @@ def _are_ranks_pending() -> bool:
 
 def _runs_unchanged_script(rank: Rank) -> bool:
     """Whether the script of a rank's process has begun, and uses nothing elastic so far."""
-    return marks.keeps_processes(rank.process.worker_id)
+    return rank.process.marks.keeps_processes
 
 
 def _exit(error: str, status: int) -> NoReturn:

@@ -15,7 +15,7 @@ from elaswave.launch.launch_settings import RESUME_ARGS
 from elaswave.launch.launcher import stored_record
 from elaswave.launch.launcher.local_ranks import LocalRanks, Rank
 from elaswave.launch.launcher.started_script import StartedScript
-from elaswave.launch.unedited import marks, resumes
+from elaswave.launch.unedited import resumes
 from elaswave.launch.unedited.resumes import ResumeRecord, Verdict
 from elaswave.launch.unedited.staged_files import StagedFile
 from elaswave.run.event_fields import Error
@@ -144,7 +144,7 @@ class ScriptSteps:
         ranks = list(self._ranks)
         if self._has_told_start or any(rank.restart_at_s is not None for rank in ranks):
             return
-        if not (self.record.initial or self._board.steps()[0] or marks.creates_group(ranks[0].process.worker_id)):
+        if not (self.record.initial or self._board.steps()[0] or ranks[0].process.marks.creates_group):
             return
         self._has_told_start = True
         pids = {int(rank.environment["RANK"]): rank.process.pid for rank in ranks}

@@ -9,6 +9,7 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
+from elaswave.base import outages
 from elaswave.base.background_writes import background
 from elaswave.base.files import write_file
 from elaswave.control.protocol.codec import from_json, to_json
@@ -27,19 +28,23 @@ def _file_name(words: Sequence[str]) -> str:
 def store(words: Sequence[str], record: ResumeRecord) -> None:
     if (folder := current_run_folder()) is not None:
         path = folder / _file_name(words)
-        background.write(path, lambda: write_file(path, json.dumps(to_json(record))))
+        background.write(path, lambda: write_file(path, json.dumps(to_json(record))), retries=True)
 
 
 def _read(path: Path) -> ResumeRecord | None:
     try:
         return from_json(ResumeRecord, json.loads(path.read_text()))
-    except (OSError, ValueError, ProtocolError):
+    except (ValueError, ProtocolError):
+        return None
+    except OSError as error:
+        if error.errno in outages.OUTAGE_ERRORS:
+            raise
         return None
 
 
 def of_this_run(words: Sequence[str]) -> ResumeRecord | None:
     folder = current_run_folder()
-    return None if folder is None else _read(folder / _file_name(words))
+    return None if folder is None else outages.attempt(lambda: _read(folder / _file_name(words)), None)
 
 
 def first_record(words: Sequence[str]) -> ResumeRecord:
@@ -47,9 +52,14 @@ def first_record(words: Sequence[str]) -> ResumeRecord:
     folder = current_run_folder()
     if folder is None or "SLURM_JOB_ID" not in os.environ or os.environ.get("SLURM_RESTART_COUNT", "0") == "0":
         return ResumeRecord()
-    # A node that joins late learns of this run from the others.
-    earlier = (
-        path for path in folder.parent.glob(f"*/{_file_name(words)}") if path.parent.resolve() != folder.resolve()
-    )
+    try:
+        return outages.wait_out(lambda: _newest_before(folder, _file_name(words)))  # or the script would start over
+    except PermissionError:
+        return ResumeRecord()
+
+
+def _newest_before(folder: Path, file_name: str) -> ResumeRecord:
+    """A node that joins late learns of this run from the others."""
+    earlier = (run / file_name for run in folder.parent.iterdir() if run.resolve() != folder.resolve())
     records = map(resumes.for_next_start, filter(None, map(_read, earlier)))
     return max(records, key=lambda record: record.order, default=ResumeRecord())

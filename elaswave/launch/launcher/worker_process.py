@@ -27,6 +27,8 @@ from elaswave.launch.launch_settings import HAS_SET_WORKSPACE, UNPATCHED
 from elaswave.launch.launcher import copies, started_script
 from elaswave.launch.launcher.fork_server import AdoptedProcess, ForkServer
 from elaswave.launch.launcher.started_script import PYTHON, StartedScript
+from elaswave.launch.mailbox import Mailbox, Topic
+from elaswave.launch.unedited.marks import Marks
 
 USES_FORK_SERVER = "ELASWAVE_FORK_SERVER"  # 0 starts an interpreter for every worker
 
@@ -89,18 +91,23 @@ class WorkerProcess(SubprocessHandler):
         self, program: Program, env: Mapping[str, str], copy: socket.socket | None = None, **options: Any
     ) -> None:
         self.worker_id = secrets.token_hex(6)
+        self.mailbox = Mailbox()
+        self.marks = Marks(self.worker_id, self.mailbox)
         self._program = program
         self._copy_connection = copy
-        variables = {**env, WORKER_ID: self.worker_id}
+        variables = {**env, WORKER_ID: self.worker_id, **self.mailbox.variables}
         variables |= bootstrap.worker_variables(os.environ)
-        variables |= program.variables()
-        super().__init__(env=variables, **options)
+        try:
+            super().__init__(env=variables | program.variables(), **options)
+        except BaseException:
+            self.mailbox.close()
+            raise
 
     def _popen(self, args: tuple[str, ...], env: dict[str, str]) -> Any:
         stdout = 1 if self._stdout is None else self._stdout.fileno()
         stderr = 2 if self._stderr is None else self._stderr.fileno()
         if self._copy_connection is not None:
-            variables = {name: env[name] for name in (WORKER_ID, ERROR_FILE) if name in env}
+            variables = {name: env[name] for name in (WORKER_ID, ERROR_FILE, *self.mailbox.variables) if name in env}
             return copies.adopt(self._copy_connection, args, variables, stdout, stderr)
         words = _words_of(args)  # torch may have put another program in front, such as numactl
         if not words or not self._program.script.is_known:
@@ -120,8 +127,14 @@ class WorkerProcess(SubprocessHandler):
         """As of the last `poll`, `wait` or `kill`; None while it runs."""
         return self.proc.returncode
 
+    @property
+    def has_trained(self) -> bool:
+        """Whether it has committed the job's second step, or a later one."""
+        return bool(self.mailbox.newest(Topic.TRAINED))
+
     def poll(self) -> int | None:
         """The exit code, None while it runs; once it has ended, also kills the processes that it has started."""
+        self.marks.record()
         if self.exit_code is None and os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT):
             self.kill()
         return self.exit_code
@@ -138,10 +151,13 @@ class WorkerProcess(SubprocessHandler):
 
     def kill(self) -> None:
         if self.exit_code is not None:
+            self.mailbox.close()  # torch may have reaped it
             return
         self.send_signal(signal.SIGKILL)  # a process that was just forked leads no session yet
         kill_session(self.pid)  # before it is reaped: until then its pid can't be reused
         self.proc.wait()
+        self.mailbox.close()
+        self.marks.record()
         seal.remove_abandoned_folders()
         for file in (self._stdout, self._stderr):
             if file is not None:

@@ -30,7 +30,6 @@ from elaswave.launch.launch_settings import OWN_PROCESSES, RANKS_PENDING
 from elaswave.launch.unedited import collectives, marks, progress, rank_variables, safe_restarts
 from elaswave.launch.unedited.assigned_methods import watch_assignments
 from elaswave.launch.unused_settings import warn_without_job
-from elaswave.run.run_folder import current_run_folder
 
 FRAMEWORK_CLASSES = Patch(
     name="framework-classes",
@@ -307,7 +306,8 @@ def _exit_if_ranks_are_pending() -> None:
         return
     if marks.note_group():
         os._exit(EXIT_FENCED)
-    raise LaunchError(f"this process could not tell its agent that it needs a rank; is {current_run_folder()} full?")
+    remedy = "run both as the same user, in one container"
+    raise LaunchError(f"this process could not tell its agent that it needs a rank; {remedy}")
 
 
 def _before_process_group() -> None:

@@ -4,9 +4,11 @@ A gate is a file in the run folder, named after its step. Whoever injects the fa
 """
 
 import contextlib
+import os
 import time
 from pathlib import Path
 
+from elaswave.base import outages
 from elaswave.base.clock import Deadline
 
 FOLDER = "faults/gates"
@@ -27,12 +29,13 @@ class Gates:
 
     def __init__(self, run_folder: Path | None) -> None:
         self._by_step: dict[int, list[Path]] = {}
-        for gate in () if run_folder is None else (run_folder / FOLDER).glob("*-*"):
+        gates = [] if run_folder is None else outages.attempt(lambda: [*(run_folder / FOLDER).glob("*-*")], [])
+        for gate in gates:
             with contextlib.suppress(ValueError):
                 self._by_step.setdefault(int(gate.name.partition("-")[0]), []).append(gate)
 
     def wait_at(self, step: int) -> None:
         if gates := self._by_step.pop(step, None):
             deadline = Deadline(WAIT_S)
-            while any(map(Path.exists, gates)) and not deadline.passed():
+            while any(map(os.path.exists, gates)) and not deadline.passed():
                 time.sleep(POLL_S)

@@ -1,25 +1,30 @@
-"""How the worker of a script that doesn't import elaswave tells its launcher what the script does: by a file, its mark.
+"""How the worker of a script that doesn't import elaswave tells its agent what the script does: by a mark.
 
-The mark appears before the script's first line, and says that the script keeps its own processes. It gets a text when
-the script creates a process group, and another name as soon as the script uses an elastic class.
+The first mark is in its mailbox before the script's first line, and says that the script keeps its own processes.
+Others follow when it creates a process group, and as soon as it uses an elastic class. The agent keeps a record of them
+in the run folder, for the last words of `elaswave run` and for Slurm's requeues.
 """
 
-import contextlib
 import os
+from enum import StrEnum
 from pathlib import Path
 
-from elaswave.launch.bootstrap import WORKER_ID
+from elaswave.base.background_writes import background
+from elaswave.launch import mailbox
 from elaswave.launch.exit_report import this_worker
+from elaswave.launch.mailbox import Mailbox, Topic
 from elaswave.run import run_folder
 
-FOLDER = "processes"  # in the run folder
-GROUP = "has created a process group"
-ELASTIC = ".elastic"
-OWN_MARK = "ELASWAVE_WORKER_MARK"  # path of this worker's mark, while its script keeps its processes
+FOLDER = "processes"  # of the record, in the run folder
+GROUP = "has created a process group"  # the text of a worker's file there
+ELASTIC = ".elastic"  # the suffix of its name
+OWN_MARK = "ELASWAVE_WORKER_MARK"  # set in a worker while its script keeps its processes
 
 
-def _path_of(worker_id: str) -> Path:
-    return Path(os.environ[run_folder.RUN_FOLDER_VARIABLE], FOLDER, worker_id)
+class Mark(StrEnum):
+    PLAIN = "plain"
+    GROUP = "group"
+    ELASTIC = "elastic"
 
 
 # -- in the worker ---------------------------------------------------------------------------------------------
@@ -27,11 +32,8 @@ def _path_of(worker_id: str) -> Path:
 
 def create() -> None:
     this_worker.is_unedited = True
-    with contextlib.suppress(KeyError, OSError):  # it has no agent that would look, or its disk is full
-        mark = _path_of(os.environ[WORKER_ID])
-        mark.parent.mkdir(exist_ok=True)
-        mark.touch()
-        os.environ[OWN_MARK] = str(mark)
+    if mailbox.post(Topic.MARK, Mark.PLAIN):
+        os.environ[OWN_MARK] = "1"
 
 
 def is_plain() -> bool:
@@ -41,35 +43,63 @@ def is_plain() -> bool:
 
 def note_group() -> bool:
     """The script creates a process group; false if that could not be noted."""
-    try:
-        Path(os.environ[OWN_MARK]).write_text(GROUP)
-    except (KeyError, OSError):
-        return False
-    return True
+    return OWN_MARK in os.environ and mailbox.post(Topic.MARK, Mark.GROUP)
 
 
 def note_elastic() -> None:
-    if mark := os.environ.pop(OWN_MARK, ""):
-        with contextlib.suppress(OSError):
-            Path(mark).rename(mark + ELASTIC)
+    if os.environ.pop(OWN_MARK, ""):
+        mailbox.post(Topic.MARK, Mark.ELASTIC)
 
 
-# -- in its launchers ------------------------------------------------------------------------------------------
+# -- in its agent ----------------------------------------------------------------------------------------------
 
 
-def keeps_processes(worker_id: str) -> bool:
-    return _path_of(worker_id).exists()
+class Marks:
+    """Those of one worker."""
+
+    def __init__(self, worker_id: str, worker_mailbox: Mailbox) -> None:
+        self._worker_id = worker_id
+        self._mailbox = worker_mailbox
+        self._recorded: set[str] = set()
+
+    @property
+    def _posted(self) -> set[str]:
+        return set(self._mailbox.facts(Topic.MARK))
+
+    @property
+    def has_become_elastic(self) -> bool:
+        return Mark.ELASTIC in self._posted
+
+    @property
+    def keeps_processes(self) -> bool:
+        """Whether its script has begun, and uses nothing elastic so far."""
+        posted = self._posted
+        return bool(posted) and Mark.ELASTIC not in posted
+
+    @property
+    def creates_group(self) -> bool:
+        posted = self._posted
+        return Mark.GROUP in posted and Mark.ELASTIC not in posted
+
+    def record(self) -> None:
+        """Bring the run folder up to date, as soon as it can be written."""
+        posted = self._posted
+        if posted == self._recorded or (folder := run_folder.current_run_folder()) is None:
+            return
+        self._recorded = posted
+        path = folder / FOLDER / self._worker_id
+
+        def write() -> None:
+            path.parent.mkdir(exist_ok=True)
+            is_elastic = Mark.ELASTIC in posted
+            path.with_suffix(ELASTIC * is_elastic).write_text(GROUP * (Mark.GROUP in posted))
+            if is_elastic:
+                path.unlink(missing_ok=True)
+
+        background.write(path, write, retries=True)
 
 
-def has_become_elastic(worker_id: str) -> bool:
-    return _path_of(worker_id).with_suffix(ELASTIC).exists()
-
-
-def creates_group(worker_id: str) -> bool:
-    try:
-        return _path_of(worker_id).read_text() == GROUP
-    except OSError:
-        return False
+# -- in the record ---------------------------------------------------------------------------------------------
 
 
 def any_keeps_processes(folder: Path) -> bool:

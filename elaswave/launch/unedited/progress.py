@@ -11,12 +11,11 @@ import os
 import stat
 import sys
 from collections.abc import Iterable
-from pathlib import Path
 from typing import Any
 
 from elaswave.base.patches import Patch
-from elaswave.launch.bootstrap import WORKER_ID
-from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
+from elaswave.launch import mailbox
+from elaswave.launch.mailbox import Mailbox, Topic
 
 FILES_READ = Patch(
     name="files-read",
@@ -29,7 +28,6 @@ FILES_READ = Patch(
 )
 
 ROUND_BEFORE = "ELASWAVE_ROUND_BEFORE"  # wall times at which the round before began, and this one
-FOLDER = "snapshots-read"
 TAIL_BYTES = 1 << 16  # the end of a file of `torch.save` has the checksums of its tensors
 
 
@@ -43,7 +41,6 @@ def watch() -> None:
     if not (times := os.environ.pop(ROUND_BEFORE, "")):
         return
     first_s, last_s = map(float, times.split())
-    digests_file = _digests_file_of(os.environ[WORKER_ID])
     seen: set[tuple[int, int]] = set()
 
     def on_event(event: str, arguments: tuple[Any, ...]) -> None:
@@ -54,29 +51,18 @@ def watch() -> None:
             is_new = stat.S_ISREG(status.st_mode) and status.st_size and first_s <= status.st_mtime < last_s
             if is_new and (status.st_dev, status.st_ino) not in seen:
                 seen.add((status.st_dev, status.st_ino))  # first, as reading it below is such an event, too
-                _append_digest(digests_file, arguments[0], status.st_size)
+                mailbox.post(Topic.SNAPSHOT_READ, _digest_of(arguments[0], status.st_size))
 
     FILES_READ.check()
     sys.addaudithook(on_event)
 
 
-def _append_digest(digests_file: Path, path: str, size: int) -> None:
+def _digest_of(path: str, size: int) -> str:
     with open(path, "rb") as file:
         file.seek(max(0, size - TAIL_BYTES))
-        digest = hashlib.sha256(file.read(TAIL_BYTES)).hexdigest()
-    digests_file.parent.mkdir(exist_ok=True)
-    with digests_file.open("a") as file:
-        file.write(f"{size}-{digest}\n")
+        return f"{size}-{hashlib.sha256(file.read(TAIL_BYTES)).hexdigest()}"
 
 
-def snapshots_read(worker_ids: Iterable[str]) -> set[str]:
-    """Digests of the files that these workers have read, and the round before had written."""
-    digests = set[str]()
-    for worker_id in worker_ids:
-        with contextlib.suppress(OSError):
-            digests.update(_digests_file_of(worker_id).read_text().split())
-    return digests
-
-
-def _digests_file_of(worker_id: str) -> Path:
-    return Path(os.environ[RUN_FOLDER_VARIABLE], FOLDER, worker_id)
+def snapshots_read(mailboxes: Iterable[Mailbox]) -> set[str]:
+    """Digests of the files that the workers with these mailboxes have read, and the round before had written."""
+    return {digest for worker_mailbox in mailboxes for digest in worker_mailbox.facts(Topic.SNAPSHOT_READ)}

@@ -7,7 +7,8 @@ from elaswave.control.detector import Evidence, Standing, Timeouts
 from elaswave.control.node.workers import NodeWorkers, ToWorker
 from elaswave.control.primary.membership import MembershipState, NodeState, next_view
 from elaswave.control.protocol import messages as msg
-from elaswave.launch import successor
+from elaswave.launch import mailbox, successor
+from elaswave.launch.mailbox import Mailbox
 
 TIMEOUTS = Timeouts()
 
@@ -132,16 +133,18 @@ def test_a_delta_tells_of_the_successor():
     assert msg.apply_delta(old, msg.decode(msg.encode(msg.delta_between(old, new)))) == new
 
 
-def test_launchers_start_only_a_few_successors_in_a_row(tmp_path, monkeypatch):
+def test_launchers_start_only_a_few_successors_in_a_row(monkeypatch):
     monkeypatch.setattr(successor, "setup", successor.Setup())
     monkeypatch.setattr(successor, "is_worker", lambda: True)
-    monkeypatch.setenv("ELASWAVE_RUN_FOLDER", str(tmp_path))
-    monkeypatch.setenv("ELASWAVE_WORKER_ID", "main")
-    assert successor.variables_after("main", {}, tmp_path) == {}
+    of_main, of_another = Mailbox(), Mailbox()
+    of_another.close()
+    monkeypatch.setenv(mailbox.VARIABLE, of_main.variables[mailbox.VARIABLE])
+    assert successor.variables_after(of_main, {}) == {}
     successor.note_answer(True)
     successor.note_tracker_runs(0, {"MLFLOW_RUN_ID": "run"})
-    starts = [successor.variables_after("main", {}, tmp_path)]
+    of_main.close()
+    starts = [successor.variables_after(of_main, {})]
     while starts[-1]:
         assert "run" in starts[-1][successor.TRACKER_RUNS]
-        starts.append(successor.variables_after("another", starts[-1], tmp_path))
+        starts.append(successor.variables_after(of_another, starts[-1]))
     assert len(starts) == successor.ATTEMPTS_MAX + 1

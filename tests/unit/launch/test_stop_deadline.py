@@ -1,8 +1,11 @@
 """A stop gets the time that the scheduler allows and that saving needs, and the job says early if those don't fit."""
 
+from contextlib import closing
+
 import pytest
 
 from elaswave.config import Elasticity
+from elaswave.launch import mailbox
 from elaswave.launch.stop_deadline import StopDeadline, StopEstimate, stop_timeout_s
 
 WARNING = "a stop may not be saved in time"
@@ -55,3 +58,20 @@ def test_the_first_save_of_a_job_moves_a_deadline_that_runs_already(tmp_path):
     assert (saving.left_s(), hanging.passed()) == (300, True)
     clock.now = 321.0
     assert saving.passed()
+
+
+def test_a_save_gets_its_time_from_all_launchers_without_the_run_folder(tmp_path, monkeypatch):
+    settings = Elasticity()
+    clock = SetClock()
+    gone = tmp_path / "gone"
+    with closing(mailbox.Mailbox()) as of_worker, closing(mailbox.Mailbox()) as of_agent:
+        in_agent = StopDeadline(settings, gone, 0, [of_worker], clock)
+        in_command = StopDeadline(settings, gone, 10, [of_agent], clock)
+        monkeypatch.setenv(mailbox.VARIABLE, of_worker.variables[mailbox.VARIABLE])
+        estimate = StopEstimate(settings, gone)
+        estimate.begin_saving()
+        monkeypatch.setenv(mailbox.VARIABLE, of_agent.variables[mailbox.VARIABLE])
+        clock.now = 21.0
+        assert (estimate.timeout_s, in_agent.left_s()) == (321, 300)
+        clock.now = 31.0
+        assert in_command.left_s() == 300

@@ -1,0 +1,86 @@
+"""While the storage of the run folder fails or stalls, a job restarts, replaces and stops as it would otherwise."""
+
+import os
+import signal
+import sys
+import time
+
+import pytest
+from support import warm
+from support.agents import LOOK_S
+from support.launch_job import ToyJob
+
+from elaswave.base.clock import Deadline
+
+SITE = """
+import os
+from support.stalls import take_down
+take_down(os.environ["ELASWAVE_RUNS"], "outage")
+"""
+PLAIN = """
+import os, pathlib, signal, time, torch.distributed as dist
+signal.signal(signal.SIGTERM, lambda *_: (pathlib.Path("saved").touch(), os._exit(0)))
+dist.init_process_group("gloo")
+start = os.environ["TORCHELASTIC_RESTART_COUNT"]
+if start == "0":
+    pathlib.Path("outage").write_text({kind!r})
+    os.kill(os.getpid(), signal.SIGKILL)
+if start == "1":
+    raise KeyError("unforeseen")
+pathlib.Path("ready").touch()
+time.sleep(600)
+"""
+LOOP = """
+import os, pathlib, time, torch, elaswave as ew
+torch.manual_seed(0)
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.SGD(model.parameters())
+loader = torch.utils.data.DataLoader(torch.randn(12, 4))
+outage, killed = pathlib.Path("outage"), pathlib.Path("killed")
+with ew.join() as job:
+    job.keep(model, optimizer)
+    for step in job.steps(loader, batches_per_step=4, steps=2000):
+        if step.number == {first_step} and not killed.exists():
+            outage.touch()
+        if step.number == 4 and job.rank == 1 and not killed.exists():
+            killed.touch()
+            os.kill(os.getpid(), 9)
+        for x in step:
+            model(x).square().sum().backward()
+        optimizer.step()
+        time.sleep(0.05)
+        if step.number == 30 and job.rank == 0:
+            pathlib.Path("ready").touch()
+        if step.number > 30 and job.size == 2:
+            break
+print("ends with", job.size, "workers")
+"""
+
+
+def start(job: ToyJob, script: str, *options: str):
+    (job.folder / "script.py").write_text(script)
+    (job.folder / "site").mkdir()
+    (job.folder / "site" / "sitecustomize.py").write_text(SITE)
+    paths = os.pathsep.join([str(job.folder / "site"), str(warm.TESTS), str(warm.TESTS.parent)])
+    command = [sys.executable, "-m", "elaswave.cli.main", "run", *options, "script.py"]
+    return job.start(command, {"PYTHONPATH": paths, "ELASWAVE_FORK_SERVER": "1"})
+
+
+def wait_until(job: ToyJob, condition) -> None:
+    deadline = Deadline(150)
+    while not condition():
+        assert job.agents[0].poll() is None, job.story()
+        assert not deadline.passed(), job.story()
+        time.sleep(LOOK_S)
+
+
+@pytest.mark.parametrize("kind", ["fails", pytest.param("stalls", marks=pytest.mark.slow)])
+def test_a_script_with_its_own_processes_restarts_and_stops(kind, job: ToyJob):
+    launcher = start(job, PLAIN.format(kind=kind), "--workers=1")
+    wait_until(job, (job.folder / "ready").exists)
+    launcher.terminate()
+    wait_until(job, (job.folder / "saved").exists)
+    (job.folder / "outage").unlink()
+    assert job.ended(launcher) == 128 + signal.SIGTERM, job.story()
+    shown = job.output(launcher)
+    assert shown.count("Traceback") == 1, shown
