@@ -52,6 +52,7 @@ class Trial:
 
     def under_torchrun(self) -> TrialRun:
         options = [f"--nproc-per-node={self.workers}", "--master-addr=127.0.0.1", f"--master-port={free_port()}"]
+        options.append("--rdzv-backend=static")  # whatever PET_RDZV_BACKEND says
         command = [TORCHRUN_MODULE, *options, "-m", "--", started_script.__name__, *self.words]
         return self._run("torchrun", command, without_own_settings(os.environ) | {UNPATCHED: "1"})
 
