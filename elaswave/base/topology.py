@@ -98,7 +98,7 @@ def absent_from(old: View, new: View) -> tuple[ViewMember, ...]:
 
 
 CUT_OFF = "cut off"  # in the reason of a view: members were left out as their node is silent
-LOOPBACK_ONLY = "--rdzv-endpoint names a loopback address, which nodes on other machines can't reach"
+LOOPBACK_ONLY = "the endpoint names a loopback address, which nodes on other machines can't reach"
 
 
 def is_loopback(host: str) -> bool:

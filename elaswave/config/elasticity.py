@@ -111,7 +111,8 @@ class Elasticity(Section):
     """Share of batches that a second worker recomputes, to detect [silent data corruption](wrong_results.md). Unless
     you set it, it applies only on CPUs, with several workers and exact numerics."""
     bind: str = "127.0.0.1"
-    """Address on which this node listens."""
+    """Address on which this node listens. Unless you set it, a job with several hosts
+    [chooses one](clusters.md#which-network-the-workers-use)."""
     monitor: Annotated[str, Field(pattern=r"^(\S+:\d{1,5})?$")] = ""
     """HOST:PORT at which one agent per host serves the run as a web page, with metrics for Prometheus; empty: none."""
     tls_certificate: str = ""

@@ -73,8 +73,8 @@ def create_handler(params: RendezvousParameters) -> "ElasticRendezvous":
         program = torchrun if is_torchrun else sys.argv[:1]
         os.environ.update(Command.of(program, sys.argv[1:], os.environ).as_variable())
     handler = ElasticRendezvous(params, settings, flags)
-    if handler.meeting.is_at_master:  # torchrun has just said that it ignores these flags
-        agent_log.info("--master-addr and --node-rank do apply: the nodes meet at %s, port %d", *handler.seeds[0])
+    if handler.meeting.is_at_master:
+        _explain_master(*handler.seeds[0], flags.node_rank)
     if params.max_nodes == 1 or are_loopback(handler.seeds):
         os.environ.update(variables_on_one_machine())
     if params.min_nodes > 1 and are_loopback(handler.seeds):
@@ -272,14 +272,20 @@ class ElasticRendezvous(RendezvousHandler):
         return int(str(determine_local_world_size(str(workers))))
 
     def _bind_address(self) -> str:
-        """The configured address; otherwise that of the interface towards the first seed on another host."""
-        from elaswave.control.service.tcp import own_address
+        from torch.distributed import is_nccl_available
 
-        if "bind" in self.settings.model_fields_set:
-            return self.settings.bind
-        if self._params.local_addr:
-            return self._params.local_addr
-        return own_address(self.seeds) or self.settings.bind
+        from elaswave.launch import link_address
+        from elaswave.launch.launch_settings import are_loopback
+
+        bind = self.settings.bind if "bind" in self.settings.model_fields_set else ""
+        local_addr = self._params.local_addr or ""
+        if self.max_nodes == 1 or are_loopback(self.seeds):
+            return link_address.for_one_host(self.seeds, bind, local_addr)
+        network = link_address.observe(self.seeds, bind, local_addr, os.environ, has_nccl=is_nccl_available())
+        choice = link_address.choose(network)
+        for warning in choice.warnings:
+            agent_log.warning("%s", warning)
+        return choice.address
 
 
 class ExitBarrier:
@@ -300,6 +306,19 @@ class ExitBarrier:
 
     def wait(self, _keys: list[str], *_: object) -> None:
         self._handler.wait_for_others(Deadline(self.timeout.total_seconds()))
+
+
+def _explain_master(host: str, port: int, node_rank: int) -> None:
+    """torchrun has just said that it ignores these flags. Its own first node would listen on all interfaces."""
+    from elaswave.control.service.tcp import is_this_host
+
+    agent_log.info("--master-addr and --node-rank do apply: the nodes meet at %s, port %d", host, port)
+    if node_rank == 0 and not is_this_host(host):
+        agent_log.warning(
+            "this node has --node-rank=0, and %s is no address of its host; if the others reach it there, as through "
+            "NAT, give this node alone 0.0.0.0 as the master's address",
+            host,
+        )
 
 
 def _settings_of(params: RendezvousParameters, flags: TorchrunFlags) -> "Elasticity":

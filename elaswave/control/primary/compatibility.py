@@ -7,6 +7,7 @@ and `all parameters`.
 
 from collections.abc import Mapping, Sequence
 
+from elaswave.base.topology import is_loopback
 from elaswave.control.protocol import messages as msg
 
 DATA = "data set"
@@ -24,6 +25,12 @@ _OPTIONS = {"lr": "learning rate", "weight_decay": "weight decay"}
 
 def mismatch(reference: msg.Join, join: msg.Join, worker_id: str, *, formed: bool = True) -> str | None:
     """Why a worker can't train with `reference`, and the remedy; `formed`: that is a member, not the first newcomer."""
+    if loopback := _loopback_between_hosts(reference.address, join.address):
+        return (
+            f"worker {worker_id} is on another host than the job's first one, and one of the two listens at "
+            f"{loopback}, which only its own host can reach. On all hosts, leave out elasticity.bind or give the "
+            "address of an interface, and name a host in --rdzv-endpoint that all can reach"
+        )
     expected = reference.versions
     actual = join.versions
     in_reference = "in the job" if formed else "on the first worker"
@@ -62,6 +69,15 @@ def mismatch(reference: msg.Join, join: msg.Join, worker_id: str, *, formed: boo
     if not shown:
         shown.append(f"it has another configuration ({join.config_digest[:12]}, not {reference.config_digest[:12]})")
     return f"this worker cannot train with the others: {'; '.join(shown)}. {_remedy(causes, formed=formed)}"
+
+
+def _loopback_between_hosts(first: Mapping[str, object], second: Mapping[str, object]) -> str:
+    if first.get("host_id") != second.get("host_id"):
+        for address in (first, second):
+            match address.get("tcp"):
+                case [str(host), *_] if is_loopback(host):
+                    return host
+    return ""
 
 
 def _differing(expected: Mapping[str, str], actual: Mapping[str, str]) -> list[str]:

@@ -17,6 +17,7 @@ from elaswave.control.protocol.messages import Message, NodeEntry, Report, Terms
 from elaswave.run.events import TypedEvent
 
 P = ParamSpec("P")
+HOST_MAX = 64  # characters of an address in the reason of a view
 REASONS_SHOWN = 8  # of the changes in one view
 
 
@@ -410,6 +411,9 @@ def reason_for(old: View, state: MembershipState, changes: Changes, joined: Sequ
 def _cause_of_absence(member: ViewMember, state: MembershipState) -> str:
     node = state.nodes.get(member.node_id)
     if member.worker_id in state.evicted:
+        match member.address.get("tcp"):
+            case [str(host), *_] if not is_loopback(host):
+                return f": others cannot reach it at {host[:HOST_MAX]}"
         return ": others cannot reach it"
     if node is not None and (evidence := node.report.evidence.get(member.worker_id)):
         return f": {evidence}"

@@ -6,8 +6,10 @@ import ipaddress
 import socket
 from collections.abc import Sequence
 
+from elaswave.base import interfaces
 from elaswave.base.clock import Deadline
 from elaswave.base.processes import port_holder
+from elaswave.base.topology import is_loopback
 from elaswave.control.protocol.messages import Address, Message
 from elaswave.control.protocol.tls import Tls
 from elaswave.control.protocol.wire import RECEIVE_BYTES, Channel, tune_tcp
@@ -18,6 +20,7 @@ BACKLOG = 1024
 OUTSIDE = ("192.0.2.1", 9)
 OUTSIDE_6 = ("2001:db8::1", 9)
 """Documentation addresses (RFC 5737, 3849): no host has them, so the route to them is the default route."""
+EVERYWHERE = ("", "0.0.0.0", "::")  # to listen there is possible, but others need another address
 _NOT_OURS = frozenset({errno.EADDRNOTAVAIL, errno.EADDRINUSE, errno.EACCES})
 
 
@@ -52,7 +55,7 @@ def listen_on_seed(seed: Address) -> socket.socket | None:
 
 def _listen_anywhere(port: int) -> socket.socket | None:
     with contextlib.suppress(OSError):
-        only_6 = _source_address(OUTSIDE) is None and _source_address(OUTSIDE_6) is not None
+        only_6 = ":" in (_default_address() or _likeliest_address() or "")
         return listen("::" if only_6 else "0.0.0.0", port)
     return None
 
@@ -69,16 +72,43 @@ def _is_exact(host: str) -> bool:
 
 
 def own_address(seeds: Sequence[Address]) -> str | None:
-    """This host's address towards the first seed elsewhere; loopback only for loopback seeds, None without a route."""
+    """This host's address towards the first seed elsewhere; None without a route to any.
+
+    It is loopback only for loopback seeds, and on a host that has nothing else.
+    """
     fallback = None
     for seed in seeds:
         address = _source_address(seed)
         if address is None:
             continue
-        if _is_exact(seed[0]) or not ipaddress.ip_address(address).is_loopback:
+        if is_loopback(seed[0]) or not is_loopback(address):
             return address
-        fallback = fallback or _source_address(OUTSIDE) or _source_address(OUTSIDE_6) or address
+        fallback = fallback or _default_address() or _likeliest_address() or address
     return fallback
+
+
+def routed_address(seeds: Sequence[Address]) -> str | None:
+    """An address that is not loopback: that towards the first seed with one, or else that of the default route."""
+    addresses = filter(None, map(_source_address, seeds))
+    return next((address for address in addresses if not is_loopback(address)), None) or _default_address()
+
+
+def _default_address() -> str | None:
+    addresses = filter(None, map(_source_address, (OUTSIDE, OUTSIDE_6)))
+    return next((address for address in addresses if not is_loopback(address)), None)
+
+
+def _likeliest_address() -> str | None:
+    interface = interfaces.likeliest(interfaces.of_this_host())
+    return None if interface is None else interface.address
+
+
+def is_this_host(host: str) -> bool:
+    """Whether a node here can listen at a seed of this host."""
+    listener = listen_on_seed((host, 0))
+    if listener is not None:
+        listener.close()
+    return listener is not None
 
 
 def _source_address(target: Address) -> str | None:
@@ -94,14 +124,15 @@ def open_listener(seeds: Sequence[Address], bind: str) -> tuple[socket.socket, A
     for index, seed in enumerate(seeds):
         listener = listen_on_seed(seed)
         if listener is not None:
-            return listener, (seed[0], listener.getsockname()[1]), index
+            host = bind if seed[0] in EVERYWHERE else seed[0]
+            return listener, (host, listener.getsockname()[1]), index
     try:
         listener = listen(bind, 0)
     except OSError as error:
         raise LaunchError(
             f"cannot listen on {bind}: {error.strerror or error}; set elasticity.bind to an address of this host"
         ) from error
-    everywhere = bind in ("", "0.0.0.0", "::")  # then others reach it at the interface towards the seed
+    everywhere = bind in EVERYWHERE  # then others reach it at the interface towards the seed
     reachable_host = own_address(seeds[:1]) or socket.gethostname() if everywhere else bind
     return listener, (reachable_host, listener.getsockname()[1]), None
 
