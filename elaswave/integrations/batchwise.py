@@ -22,6 +22,7 @@ from elaswave.engines.selection import loop_for_kept_models
 from elaswave.errors import ConfigError
 from elaswave.integrations import data_parallel, launched, step_size
 from elaswave.integrations.launched import role, world
+from elaswave.integrations.loader_epochs import LoaderEpochs
 from elaswave.integrations.runtime import Runtime
 from elaswave.integrations.script_loop import ScriptLoop, formats_result
 from elaswave.integrations.shared_outputs import SharedOutputs
@@ -80,6 +81,7 @@ class BatchwiseTraining:
         is_training: the script is in a training loop.
         is_step_complete: the last backward pass has completed a step, so optimizers may use the gradients.
         around_loop: returns the context of a loop over a prepared loader.
+        sets_epoch: given a loader and the world size, returns whether the framework calls its data set's `set_epoch`.
         was_step_skipped: returns whether an optimizer has left out the step, as a GradScaler may have it do.
     """
 
@@ -105,6 +107,8 @@ class BatchwiseTraining:
         self.is_step_complete = True
         self.was_step_skipped = lambda: False
         self.around_loop: Callable[[Loader], AbstractContextManager[Any]] = nullcontext
+        self.sets_epoch: Callable[[DataLoader, int], bool] = data_parallel.accelerate_sets_epoch
+        self.loader_epochs = LoaderEpochs()
         self._is_skipped = False
         self._last_output: torch.Tensor | None = None  # of a sharded model, until the backward pass
         self._epochs_begun = 0
@@ -143,10 +147,15 @@ class BatchwiseTraining:
             return 1.0
         return data_parallel.share_of_full_step(len(self._step.batches), launched.initial_workers(), self.accumulate)
 
-    def batches(self, loader: DataLoader, skipped: int, to_device: Callable[[Any], Any]) -> Iterator[Any]:
-        """This worker's batches; `skipped`: those that the script leaves out at the start, counted for one worker."""
+    def batches(self, loader: DataLoader, number: int, skipped: int, to_device: Callable[[Any], Any]) -> Iterator[Any]:
+        """This worker's batches.
+
+        Args:
+            number: of the loader, see `LoaderEpochs`.
+            skipped: the batches that the script leaves out at the start, counted for one worker.
+        """
         role.pass_barrier()
-        left_loop, epoch = self._unfinished or (None, self._epoch_batches(loader, skipped))
+        left_loop, epoch = self._unfinished or (None, self._epoch_batches(loader, number, skipped))
         self._unfinished = None
         script_loop = ScriptLoop(next(frames_above(0)), left_loop)
         for batch in epoch:
@@ -176,7 +185,7 @@ class BatchwiseTraining:
         loop = loop_of(self.job)
         return step.batches[loop.assignment.current if loop.is_computing else 0] // launched.initial_workers()
 
-    def _epoch_batches(self, loader: DataLoader, skipped: int) -> Iterator[Any]:
+    def _epoch_batches(self, loader: DataLoader, number: int, skipped: int) -> Iterator[Any]:
         """This worker's batches of the next epoch, or of the rest of the epoch in which a checkpoint was saved."""
         job = self.job
         workers = launched.initial_workers()
@@ -199,7 +208,10 @@ class BatchwiseTraining:
         self._epochs_begun = epoch + 1
         loop.script.visible_every = workers
         limit = self._epoch_limit(loader, workers)
+        loader_epoch = self.loader_epochs.begin_training(number, epoch, skips_batches=skipped > 0)
         loop.corrections = corrections.Corrections(
+            loader=loader,
+            dataset_epoch=(lambda _: loader_epoch) if self.sets_epoch(loader, workers) else None,
             changes=self._changes_for(loader, limit),
             world_changes=[*data_parallel.world_changes(workers), *self._size.changes],
             workers=workers,
@@ -215,6 +227,7 @@ class BatchwiseTraining:
                 yield copy.deepcopy(next(iter(loader)))
         finally:
             self._step = None
+            self.loader_epochs.end_training()
             self.is_training = False
             self.is_step_complete = True
             loop.script.visible_every = 0
@@ -386,6 +399,7 @@ class BatchwiseTraining:
             "epochs": self._epochs_begun,
             "counted": [launched.initial_workers(), self.accumulate],
             step_size.KEY: self._size.kept,
+            **self.loader_epochs.state(),
             **job_state,
             **position,
         }
@@ -393,6 +407,7 @@ class BatchwiseTraining:
     def resume(self, state: dict[str, Any]) -> None:
         self._resumed_state = state
         self._epochs_begun = state["epochs"]
+        self.loader_epochs.resume(state)
         self.is_resumed = True
         workers_now = launched.initial_workers()
         workers, accumulation = state.get("counted", (workers_now, self.accumulate))
@@ -434,19 +449,27 @@ def _place_that_uses_length() -> str:
 class Loader:
     """A prepared loader: in training it gives this worker's batches of every step, otherwise all batches.
 
-    `skipped`: batches to leave out at the start of an epoch, counted as in `len`.
+    Args:
+        skipped: batches to leave out at the start of an epoch, counted as in `len`.
+        number: of the prepared loader of which it leaves them out; see `LoaderEpochs`.
     """
 
     remainder = 0  # for Accelerate: no sample was repeated to fill the last batch
 
     def __init__(
-        self, training: BatchwiseTraining, loader: DataLoader, to_device: Callable[[Any], Any], skipped: int = 0
+        self,
+        training: BatchwiseTraining,
+        loader: DataLoader,
+        to_device: Callable[[Any], Any],
+        skipped: int = 0,
+        number: int | None = None,
     ) -> None:
         vars(self).update(vars(loader))  # Fabric reads the attributes of a loader there
         self.loader = loader
         self._training = training
         self._to_device = to_device
         self._skipped = skipped
+        self._number = training.loader_epochs.add_loader() if number is None else number
         self._evaluates = False  # in its last loop
         self._has_trained = False
         self._outputs: SharedOutputs | None = None  # while it evaluates
@@ -512,11 +535,12 @@ class Loader:
         return (self.loader.batch_size or 1) * launched.initial_workers()
 
     def set_epoch(self, epoch: int) -> None:
-        """Does nothing: each epoch is shuffled differently anyway."""
+        """For the data set, when the next loop begins. Samplers get the job's epoch in any case."""
+        self._training.loader_epochs.set_epoch(self._number, epoch)
 
     def skipping(self, batches: int) -> "Loader":
         """The same loader without its first batches, counted as in `len`."""
-        return Loader(self._training, self.loader, self._to_device, batches)
+        return Loader(self._training, self.loader, self._to_device, batches, self._number)
 
     def __iter__(self) -> Iterator[Any]:
         training = self._training
@@ -529,7 +553,8 @@ class Loader:
                 if self._evaluates:
                     yield from self._all_batches()
                 else:
-                    yield from training.batches(self.loader, self._skipped, self._to_device)
+                    yield from training.batches(self.loader, self._number, self._skipped, self._to_device)
+            training.loader_epochs.finish_loop(self._number)
         finally:
             self._outputs = None
 
@@ -542,6 +567,9 @@ class Loader:
         if loop.index < 0 and not loop.engine.computes_alone:
             why = "needs all workers if the model is sharded; evaluate before the model is prepared, or after a step"
             raise ConfigError("an evaluation", "before the training loop", why)
+        dataset: Any = self.loader.dataset
+        if hasattr(dataset, "set_epoch") and training.sets_epoch(self.loader, launched.initial_workers()):
+            dataset.set_epoch(training.loader_epochs.epoch_of(self._number))
         outputs = SharedOutputs(training.job, training.modules, self._to_device, all_take_part=False)
         self._outputs = outputs
         with closing(world.evaluate(outputs.iterate(self._unskipped()))) as host_batches:

@@ -61,6 +61,13 @@ def _limit(loader: Any, rounds: int, workers: int) -> int | None:
     return rounds * workers
 
 
+def accelerate_sets_epoch(loader: Any, workers: int) -> bool:
+    """Whether it calls the data set's `set_epoch`. It doesn't if a sampler within a wrapped batch sampler has one."""
+    batch_sampler = loader.batch_sampler
+    wrapped = batch_sampler if workers > 1 else getattr(batch_sampler, "batch_sampler", None)
+    return not hasattr(getattr(wrapped, "sampler", None), "set_epoch")
+
+
 def rounds_in(batches: int, workers: int) -> int:
     return math.ceil(batches / workers)
 

@@ -202,6 +202,8 @@ class Epoch:
         reordered = partial(_shuffled, self._loader) if self._is_shuffled_by_lightning else None
         return Corrections(
             loader=self._loader,
+            # Lightning leaves that to the script's hooks, which can't tell where a pass over a stream begins here
+            dataset_epoch=(lambda epoch: epoch) if self.is_stream else None,
             changes=[change for change in applies if applies[change]],
             world_changes=[*data_parallel.world_changes(self._workers), *size_changes],
             workers=self._workers,

@@ -46,6 +46,7 @@ class FabricStrategy(InWorld, SingleDeviceStrategy):
         )
         self.__was_optimizer_called = False
         self.__training.was_step_skipped = lambda: self.__was_optimizer_called
+        self.__training.sets_epoch = lambda loader, workers: False
         role.follow_job(self.job, self.__update_role)
         self.__update_role()
 

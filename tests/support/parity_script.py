@@ -53,13 +53,31 @@ class Backwards(torch.utils.data.Sampler):
         return self.rows
 
 
+class Growing(torch.utils.data.Dataset):
+    """Its samples show the epoch that the framework has set, if any."""
+
+    def __init__(self, rows, make_sample=lambda x, row: x):
+        self.rows = rows
+        self.make_sample = make_sample
+        self.factor = 0.5
+
+    def set_epoch(self, epoch):
+        self.factor = 1 + epoch / 4
+
+    def __getitem__(self, row):
+        return self.make_sample(self.factor * self.rows[row], row)
+
+    def __len__(self):
+        return len(self.rows)
+
+
 def samples(case):
     return torch.randn(case["rows"], FEATURES, generator=torch.Generator().manual_seed(1))
 
 
 def loader_of(case):
     sampler = Backwards(case["rows"]) if case["own_sampler"] else None
-    return DataLoader(samples(case), case["batch"], sampler=sampler, drop_last=case["drop_last"])
+    return DataLoader(Growing(samples(case)), case["batch"], sampler=sampler, drop_last=case["drop_last"])
 
 
 def rate_of(case, world_size):
@@ -114,7 +132,7 @@ def with_trainer(case, name):
 
     bases = [*[Doubling] * case["overrides"], *[OwnLoss] * case["own_loss"], transformers.Trainer]
     labels = [torch.arange(FEATURES).masked_fill(torch.arange(FEATURES) > row % 3, IGNORED) for row in range(3)]
-    data = [{"x": x, "labels": labels[row % 3]} for row, x in enumerate(samples(case))]
+    data = Growing(samples(case), lambda x, row: {"x": x, "labels": labels[row % 3]})
     for resumes in (False, True)[: 1 + case["ignore_data_skip"]]:
         arguments = transformers.TrainingArguments(
             f"out-{name}",

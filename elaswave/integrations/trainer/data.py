@@ -48,7 +48,16 @@ class EpochData:
         world_changes = [*data_parallel.world_changes(self._workers), *[OWN_LOSS] * (self._workers > 1)]
         if kept_size:
             world_changes.append(KEPT_SIZE.format(*kept_size))
-        return Corrections(loader=self.loader, changes=changes, world_changes=world_changes, workers=self._workers)
+        sets_epoch = isinstance(self.loader, DataLoader) and data_parallel.accelerate_sets_epoch(
+            self.loader, self._workers
+        )
+        return Corrections(
+            loader=self.loader,
+            dataset_epoch=(lambda epoch: epoch) if sets_epoch else None,
+            changes=changes,
+            world_changes=world_changes,
+            workers=self._workers,
+        )
 
 
 class WholeLoader(DataLoaderShard):

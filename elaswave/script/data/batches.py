@@ -23,10 +23,11 @@ from elaswave.script.data.generators import OwnGenerators
 from elaswave.script.data.interleaved import InterleavedLoader, can_interleave
 from elaswave.script.data.order import Order
 from elaswave.script.data.permutations import LARGE_SAMPLES, is_plain
-from elaswave.script.data.seeds import DATA, generators_of, seed_all
+from elaswave.script.data.seeds import BEFORE_BATCHES, DATA, generators_of, seed_all
 from elaswave.script.data.streams import Prefetcher, ShardedStream, Upcoming, WholeStream, no_batches_error
 from elaswave.script.variables.values import digest_of
 from elaswave.state.mapped_tensors import bytes_of
+from elaswave.state.rng import GLOBAL_GENERATORS, restoring
 
 BATCH_FETCHER = Patch(
     name="batch-fetcher",
@@ -91,6 +92,7 @@ class Batches:
         ends_with_data: the loop ends with one pass over iterable data, so every worker must see where that ends.
         keeps_loader_order: a stream has the batches that its loader yields, so it isn't read in lanes.
         reordered: for an epoch, the loader whose order it has in place of the script's own, if any.
+        dataset_epoch: for an epoch, or a pass of a stream, what the data set's `set_epoch` gets; None for no call.
     """
 
     def __init__(
@@ -103,6 +105,7 @@ class Batches:
         ends_with_data: bool = False,
         keeps_loader_order: bool = False,
         reordered: Callable[[int], Any | None] = lambda epoch: None,
+        dataset_epoch: Callable[[int], int | None] = lambda epoch: epoch,
     ) -> None:
         if not isinstance(loader, DataLoader):
             why = "give a torch.utils.data.DataLoader; for a data set: DataLoader(data, batch_size, shuffle=True)"
@@ -117,7 +120,10 @@ class Batches:
         self._seed = seed
         self._upcoming = upcoming
         self._reordered = reordered
+        self._dataset_epoch = dataset_epoch
+        self._begun_epoch = -1
         self._order: Order | None = None
+        self._has_stored_order = False
         self._prefetcher: Prefetcher | None = None
         self._loaded_epoch = -1
         self._digest_of_copies = ""
@@ -139,14 +145,34 @@ class Batches:
             return loader.dataset
         per_step = self._per_step
         if self._ends_with_data:
-            return WholeStream(loader, self._seed, per_step)
+            return WholeStream(loader, self._seed, per_step, self._begin_pass)
         num_lanes = streams.count_lanes(loader.dataset, per_step * max(1, loader.num_workers))
         if num_lanes and self._prefers_lanes:
             return ShardedStream(loader, self._seed, self._upcoming, num_lanes)
         is_interleaved = self._keeps_loader_order and can_interleave(loader)
-        return WholeStream(
-            loader, self._seed, per_step, InterleavedLoader(loader, self._seed) if is_interleaved else None
-        )
+        resumable = InterleavedLoader(loader, self._seed) if is_interleaved else None
+        return WholeStream(loader, self._seed, per_step, self._begin_pass, resumable)
+
+    def begin_epoch(self, epoch: int) -> None:
+        """Call this before an epoch's size or batches are asked for, but after `identity`, which is of any epoch."""
+        dataset: Any = self._loader.dataset
+        if self.stream or epoch == self._begun_epoch or (number := self._number_for_dataset(epoch)) is None:
+            return
+        self._begun_epoch = epoch
+        samples_before = len(dataset)
+        with restoring(GLOBAL_GENERATORS):  # all workers must draw the same
+            seed_all(self._seed, DATA, epoch, BEFORE_BATCHES, script_generators=generators_of([dataset]))
+            dataset.set_epoch(number)
+        if len(dataset) != samples_before and not self._has_stored_order:
+            self.forget_order()
+
+    def _begin_pass(self, passes: int) -> None:
+        stream: Any = self._loader.dataset
+        if (number := self._number_for_dataset(passes)) is not None:
+            stream.set_epoch(number)
+
+    def _number_for_dataset(self, epoch: int) -> int | None:
+        return self._dataset_epoch(epoch) if hasattr(self._loader.dataset, "set_epoch") else None
 
     def reseed(self, seed: int) -> None:
         if seed != self._seed:
@@ -256,6 +282,7 @@ class Batches:
         without `stream` are of iterable data that every worker read whole; with None, it has no bookmarks.
         """
         self.forget_order()
+        self._has_stored_order = bool(state.get("order"))
         if state.get("order"):
             self._order = Order.from_stored(state["order"])
         bookmarks = state.get("stream", [])
@@ -275,6 +302,7 @@ class Batches:
     def _order_of(self, epoch: int) -> Order:
         if self._order is None or self._order.epoch != epoch:
             reordered = self._reordered(epoch)
+            self._has_stored_order = False
             self._order = Order.drawn(self._loader if reordered is None else reordered, self._seed, epoch)
         return self._order
 

@@ -403,13 +403,17 @@ class WholeStream(Stream):
     stateful loader (`StatefulDataLoader` of torchdata) had a few steps ago.
 
     Args:
+        set_epoch: called with the number of a pass before it begins.
         resumable: has the loader's batches and a state, to be read in its place.
     """
 
-    def __init__(self, loader: Any, seed: int, per_step: int, resumable: Any = None) -> None:
+    def __init__(
+        self, loader: Any, seed: int, per_step: int, set_epoch: Callable[[int], None], resumable: Any = None
+    ) -> None:
         super().__init__()
         self._data = loader.dataset
         self._seed = seed
+        self._set_epoch = set_epoch
         self._report_every = REPORT_EVERY * per_step
         self._seeded_data: Any = resumable
         if _has_state(loader) and is_resumable(self._data):
@@ -487,8 +491,7 @@ class WholeStream(Stream):
 
     def _begin_pass(self) -> Iterator[Any]:
         """Read the data from its start; `set_epoch` gives shuffled data another order in each pass."""
-        if hasattr(self._data, "set_epoch"):
-            self._data.set_epoch(self._passes)
+        self._set_epoch(self._passes)
         if self._seeded_data is not None:
             self._seeded_data.passes = self._passes
         self._passes += 1

@@ -8,16 +8,18 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset
 
 from elaswave.config import ENDLESS
 
 KEY = "corrected"  # in a state or a position: its first epoch with the framework's order
+SET_EPOCH_KEY = "set_epoch_from"  # there, too: its first epoch with the framework's calls of the data set's `set_epoch`
 REVISION_KEY = "rules"  # there, too: the revision of the rules by which it was trained
 DATA = 1  # the revision that took the frameworks' rules for epochs and steps
 WORLD = 2  # the one that shows scripts all ranks
 ZERO = 3  # the one that follows DeepSpeed's rules for ZeRO
-NEWEST = ZERO
+SET_EPOCH = 4  # the one that calls a data set's `set_epoch` as the frameworks do
+NEWEST = SET_EPOCH
 UNKNOWN_SIZE = (
     "the checkpoint is of a release that showed scripts a world size of 1, and its batch size {doubt}. The run goes "
     "on with {size}. If the script divides a batch size by the world size, samples may be repeated or lost: stop, "
@@ -27,6 +29,8 @@ ZERO_CHANGES = (
     "DeepSpeed's rules hold for steps whose gradients aren't finite, and for dividing the loss of a "
     "script's own training_step by the accumulated batches"
 )
+CALLS_SET_EPOCH = "the data set's set_epoch is called, beginning with the next whole epoch"
+LEAVES_SET_EPOCH = "the stream's set_epoch is left to the script, beginning with the next whole epoch"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -35,6 +39,8 @@ class Corrections:
 
     Attributes:
         loader: of this loop. A stream has the batches that it yields, unless its run has begun with lanes.
+        dataset_epoch: given an epoch of the job, what the `set_epoch` of that loader's data set gets; None if the
+            framework doesn't call it.
         changes: for the user, what this loop does differently since the revision `DATA`.
         world_changes: the same since `WORLD`.
         workers: the world size that the script sees since then.
@@ -42,6 +48,7 @@ class Corrections:
     """
 
     loader: DataLoader | None = None
+    dataset_epoch: Callable[[int], int] | None = None
     changes: Sequence[str] = ()
     world_changes: Sequence[str] = ()
     workers: int = 1
@@ -53,14 +60,25 @@ class Corrections:
         changes = [*(self.changes if revision < DATA else ()), *(self.world_changes if revision < WORLD else ())]
         if has_zero and revision < ZERO:
             changes.append(ZERO_CHANGES)
+        if revision < SET_EPOCH:
+            changes += self._changes_of_set_epoch()
         if not changes:
             return ""
         return f"the checkpoint is of an earlier release; from here on, as under torchrun, {'; '.join(changes)}"
 
+    def _changes_of_set_epoch(self) -> list[str]:
+        """Earlier releases called that of streams, and no other."""
+        if self.loader is None or not hasattr(self.loader.dataset, "set_epoch"):
+            return []
+        is_called = self.dataset_epoch is not None
+        if is_called == isinstance(self.loader.dataset, IterableDataset):
+            return []
+        return [CALLS_SET_EPOCH if is_called else LEAVES_SET_EPOCH]
 
-def marks(first_epoch: int) -> dict[str, int]:
+
+def marks(first_epoch: int, first_set_epoch: int = 0) -> dict[str, int]:
     """For a state or a position that is saved now."""
-    return {KEY: first_epoch, REVISION_KEY: NEWEST}
+    return {KEY: first_epoch, SET_EPOCH_KEY: first_set_epoch, REVISION_KEY: NEWEST}
 
 
 def revision_of(saved: Mapping[str, Any]) -> int:
@@ -76,9 +94,9 @@ def unknown_size(size: int | None, doubt: str = "isn't stored") -> str:
     return UNKNOWN_SIZE.format(doubt=doubt, size=size or "the script's batches")
 
 
-def first_corrected_epoch(saved: Mapping[str, Any]) -> int:
-    if KEY in saved:
-        return saved[KEY]
+def first_corrected_epoch(saved: Mapping[str, Any], key: str = KEY) -> int:
+    if key in saved:
+        return saved[key]
     if saved.get("place") is None:  # the oldest ones name no epoch, so theirs keep their order for good
         return ENDLESS
     epoch, batch = saved["place"]

@@ -37,7 +37,7 @@ from elaswave.script.loop.boundaries import BetweenTrainings, Boundaries
 from elaswave.script.loop.buffers import Buffers
 from elaswave.script.loop.checkpoints import StateSaver
 from elaswave.script.loop.comparison import StateComparison
-from elaswave.script.loop.corrections import Corrections
+from elaswave.script.loop.corrections import SET_EPOCH_KEY, Corrections
 from elaswave.script.loop.files import Files
 from elaswave.script.loop.gradients import Gradients
 from elaswave.script.loop.hints import LOOP_PACKAGES, Hints
@@ -236,6 +236,8 @@ class Loop:
         assert self._cursor.next_batch is not None
         epoch, number = self._cursor.next_batch
         while epoch != self.epochs.stop_epoch:
+            if self.member.step != self.epochs.final_step:
+                self.batches.begin_epoch(epoch)
             size = request.limited(self.batches.size(epoch, range(number, number + request.batches_per_step)))
             if size is None or number < size:
                 break
@@ -372,6 +374,7 @@ class Loop:
             ends_with_data=request.steps is None,
             keeps_loader_order=loader is self.corrections.loader,
             reordered=self._reordered_loader,
+            dataset_epoch=self._dataset_epoch,
         )
         bookmark.attach(loader, partial(position_for_script, self))
         kept = self.kept
@@ -451,6 +454,7 @@ class Loop:
             "before": self._cursor.steps_before,
             "step": self.member.step,
             "seeds": [self._cursor.seed, self._cursor.script_seed],
+            SET_EPOCH_KEY: self._cursor.first_set_epoch,
             "older": self.replay.encode(older_values),
         }
 
@@ -469,7 +473,7 @@ class Loop:
         if self.is_founder:
             choose_denormals(member, Denormals.FLUSH)
         last_trained = member.step
-        self.move_to(last_trained, steps_before=last_trained, first_corrected_epoch=0)
+        self.move_to(last_trained, steps_before=last_trained, first_corrected_epoch=0, first_set_epoch=0)
         if self.workers.loop_index < self.index:
             self.workers.loop_index = self.index
             self.engine.share_newly_kept()
@@ -638,6 +642,13 @@ class Loop:
     def _reordered_loader(self, epoch: int) -> Any | None:
         reordered = self.corrections.reordered
         return reordered(self.data_seed) if reordered and epoch >= self._cursor.first_corrected_epoch else None
+
+    def _dataset_epoch(self, epoch: int) -> int | None:
+        """See `Batches`. In a loop of the script's own, only a stream is told its pass, which the script can't see."""
+        corrections = self.corrections
+        if self.batches.loader is corrections.loader and epoch >= self._cursor.first_set_epoch:
+            return None if corrections.dataset_epoch is None else corrections.dataset_epoch(epoch)
+        return epoch if self.batches.stream else None
 
     def _coming_batches(self, position: BatchPosition) -> Iterator[BatchPosition]:
         """Those that this worker will need after one, if members stay the same."""

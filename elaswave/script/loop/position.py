@@ -25,6 +25,7 @@ class Cursor:
     steps_before: int = 0  # number of the last step before the present loop
     next_batch: BatchPosition | None = None  # the first one of the next step; None until the loop has begun
     first_corrected_epoch: int = 0  # later in a run that an earlier release has begun; see `corrections`
+    first_set_epoch: int = 0  # the same, for the calls of a data set's `set_epoch`
 
 
 def position_for_framework(loop: "Loop") -> dict[str, Any] | None:
@@ -62,6 +63,6 @@ def _position(loop: "Loop") -> dict[str, Any]:
         "place": step._next_batch if step and is_computed else loop.cursor.next_batch,
         "seed": loop.cursor.seed,
         "stream": loop.batches.stream and loop.batches.stream.bookmarks,
-        **corrections.marks(loop.cursor.first_corrected_epoch),
+        **corrections.marks(loop.cursor.first_corrected_epoch, loop.cursor.first_set_epoch),
         **loop.gradients.marks(),
     }

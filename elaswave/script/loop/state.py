@@ -28,7 +28,7 @@ def state_of(loop: "Loop") -> dict[str, Any]:
         "before": loop.cursor.steps_before,
         "place": loop.cursor.next_batch,
         "seed": [loop.cursor.seed, loop.cursor.script_seed],
-        **corrections.marks(loop.cursor.first_corrected_epoch),
+        **corrections.marks(loop.cursor.first_corrected_epoch, loop.cursor.first_set_epoch),
         **loop.gradients.marks(),
         "exponents": loop.gradients.exponents,
         "denormals": loop.member.config.training.denormals.value,
@@ -48,12 +48,18 @@ def adopt_position(loop: "Loop", state: Mapping[str, Any]) -> None:
         state["step"], seed=seed, script_seed=script_seed, steps_before=state["before"], next_batch=state.get("place")
     )
     adopt_corrections(loop, state)
+    if loop.cursor.next_batch is not None:  # before the script's values arrive, which have what that call has changed
+        loop.batches.begin_epoch(loop.cursor.next_batch[0])
 
 
 def adopt_corrections(loop: "Loop", saved: Mapping[str, Any]) -> None:
     """`saved`: a state or a position."""
     loop.gradients.adopt_marks(saved)
-    loop.move_to(loop.member.step, first_corrected_epoch=corrections.first_corrected_epoch(saved))
+    loop.move_to(
+        loop.member.step,
+        first_corrected_epoch=corrections.first_corrected_epoch(saved),
+        first_set_epoch=corrections.first_corrected_epoch(saved, corrections.SET_EPOCH_KEY),
+    )
     if loop.workers.is_first and (notice := loop.corrections.notice_for(saved, has_zero=loop.has_zero)):
         worker_log.warning(notice)
 

@@ -11,10 +11,12 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch.utils._pytree import tree_map
 
+from elaswave.config import ENDLESS
 from elaswave.errors import ConfigError
 from elaswave.launch import arrival
 from elaswave.run.event_fields import Replayed
 from elaswave.script.data.seeds import AFTER_BATCHES, BEFORE_BATCHES
+from elaswave.script.loop.corrections import SET_EPOCH_KEY
 from elaswave.script.replay import fallback, shortcuts
 from elaswave.script.replay.inspection import SkippedSteps
 from elaswave.script.replay.replay import ReplayKind
@@ -115,6 +117,7 @@ class ReplayedSteps:
         loop.index = beginning["index"]
         seed, script_seed = beginning["seeds"]
         loop.move_to(beginning["step"], steps_before=beginning["before"], seed=seed, script_seed=script_seed)
+        loop.move_to(beginning["step"], first_set_epoch=beginning.get(SET_EPOCH_KEY, ENDLESS))
         loop.script.restore_older(replay.decode(beginning["older"]), tells=False)
         return True
 
@@ -141,6 +144,7 @@ class ReplayedSteps:
         loop.move_to(number - 1)
         self._num_steps += 1
         loop.member.replayed_size = size
+        loop.batches.begin_epoch(epoch)
         step = loop.open_step(epoch, range(start, stop), ends_epoch=ends_epoch)
         loop.seed_generators(number, BEFORE_BATCHES)
         yield from loop.offer(step)

@@ -1,0 +1,59 @@
+"""The epoch that Accelerate counts for each prepared loader, and gives to the `set_epoch` of its data set."""
+
+from collections.abc import Mapping
+from typing import Any
+
+KEY = "loader_epochs"  # in a checkpoint
+
+
+class LoaderEpochs:
+    """A loader's epoch grows with each loop that ends by itself, unless the script sets it.
+
+    Accelerate begins at 0 again after a resume. Here a resumed run goes on as one that was never stopped. Loaders are
+    numbered in the order in which they were prepared.
+    """
+
+    def __init__(self) -> None:
+        self._num_loaders = 0
+        self._epochs = dict[int, int]()
+        self._training: int | None = None  # the loader whose loop runs
+        self._interrupted: int | None = None  # the one whose loop ran when the loaded checkpoint was saved
+        self._is_counted = False  # by a checkpoint, or by a training loop of this process
+
+    def add_loader(self) -> int:
+        self._num_loaders += 1
+        return self._num_loaders - 1
+
+    def epoch_of(self, loader: int) -> int:
+        return self._epochs.get(loader, 0)
+
+    def set_epoch(self, loader: int, epoch: int) -> None:
+        self._epochs[loader] = int(epoch)
+        if self._interrupted == loader:
+            self._interrupted = None
+
+    def begin_training(self, loader: int, epoch_of_job: int, *, skips_batches: bool) -> int:
+        """Returns the loader's epoch. A run that begins in a later one, and has no count, takes that of the job."""
+        if not self._is_counted:
+            self._epochs.setdefault(loader, epoch_of_job)
+        if self._interrupted == loader and not skips_batches:
+            self.finish_loop(loader)
+        self._is_counted = True
+        self._interrupted = None
+        self._training = loader
+        return self.epoch_of(loader)
+
+    def end_training(self) -> None:
+        self._training = None
+
+    def finish_loop(self, loader: int) -> None:
+        self._epochs[loader] = self.epoch_of(loader) + 1
+
+    def state(self) -> dict[str, Any]:
+        return {KEY: {"epochs": sorted(self._epochs.items()), "training": self._training}}
+
+    def resume(self, state: Mapping[str, Any]) -> None:
+        if KEY in state:
+            self._epochs = dict(state[KEY]["epochs"])
+            self._interrupted = state[KEY]["training"]
+            self._is_counted = True
