@@ -173,6 +173,7 @@ def agent_command(job: JobSpec, index: int) -> list[str]:
 
 def agent_environment(job: JobSpec) -> dict[str, str]:
     environment = {name: value for name, value in os.environ.items() if name not in _PER_PROCESS_VARIABLES}
+    environment.pop("PET_STANDALONE", None)  # torchrun would drop the backend and the endpoint that it is given
     environment |= variables_on_one_machine()
     environment |= {**job.environment, **job.started_by.as_variable(), bootstrap.PARENT_PID: str(os.getpid())}
     environment |= bootstrap.worker_variables(environment)  # workers may be forked from an agent that has them

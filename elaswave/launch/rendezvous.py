@@ -122,7 +122,7 @@ class ElasticRendezvous(RendezvousHandler):
         self.has_parent_launcher = bootstrap.PARENT_PID in os.environ
         self.max_nodes = params.max_nodes
         self._params = params
-        self._flags = flags
+        self.flags = flags
         self._service: NodeService | None = None
         self._events = JsonlSink()
         self._monitor = MonitorProcess(settings.monitor)
@@ -248,8 +248,8 @@ class ElasticRendezvous(RendezvousHandler):
             secret=job_secret(run_id),
             seeds=self.seeds,
             bind=self._bind_address(),
-            may_hold_seed=not (self.meeting.is_at_master and self._flags.node_rank),
-            wished_index=torchrun_flags.wished_index(self._flags, self._params.min_nodes),
+            may_hold_seed=not (self.meeting.is_at_master and self.flags.node_rank),
+            wished_index=torchrun_flags.wished_index(self.flags, self._params.min_nodes),
             expected_workers=self._workers_per_node(),
             min_nodes=self._params.min_nodes,
             max_nodes=self.max_nodes,
@@ -266,7 +266,7 @@ class ElasticRendezvous(RendezvousHandler):
         """Only our own agent tells this handler."""
         from torch.distributed.run import determine_local_world_size
 
-        workers = self.local_world_size or os.environ.get(WORKERS_PER_NODE) or self._flags.nproc_per_node
+        workers = self.local_world_size or os.environ.get(WORKERS_PER_NODE) or self.flags.nproc_per_node
         if not workers:
             raise LaunchError(f"cannot determine the number of workers of this node; set {WORKERS_PER_NODE}")
         return int(str(determine_local_world_size(str(workers))))

@@ -43,6 +43,7 @@ class TorchrunFlags:
     standalone: bool = False
     shutdown_timeout: int | None = None
     module: bool = False
+    run_path: bool = False
     training_script: str = ""
     training_script_args: Sequence[str] = ()
 

@@ -90,3 +90,21 @@ def test_a_signal_that_torchrun_is_to_handle_lets_the_job_stop_in_order(job: Tra
     os.kill(agent.pid, signal.SIGUSR2)
     assert job.ended(agent) == 128 + signal.SIGUSR2
     assert "SIGUSR2: leaving after the current step" in job.output(agent)
+
+
+@pytest.mark.slow
+def test_a_script_that_torchrun_is_to_run_by_its_path_survives_a_kill(job: TrainJob):
+    script = [str(ROOT / "tests/support/around_training_script.py"), "accelerate", "12"]
+    code = {"DURING": "step == 5 and os.environ['RANK'] == '1' and die_once(); step == 8 and wait_for_two()"}
+    agent = job.torchrun(2, options=["--run-path"], command=script, environment=code)
+    assert job.ended(agent) == 0, job.story()
+    assert (job.folder / "died").exists()
+    assert "trains elastically as it is" in job.output(agent)
+
+
+@pytest.mark.slow
+def test_our_own_command_keeps_its_backend_whatever_torchrun_is_told_by_variables(job: TrainJob):
+    words = [sys.executable, "-m", "elaswave", "launch", str(job.config), "--workers=2", "--agents=2"]
+    job.hurry()
+    assert job.ended(job.start(words, {"PET_STANDALONE": "1"})) == 0, job.story()
+    assert len(job.wait_size(2)) == 2

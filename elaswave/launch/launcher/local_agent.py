@@ -31,8 +31,10 @@ from elaswave.launch.launcher.failure_lines import FailureLines
 from elaswave.launch.launcher.local_ranks import Rank
 from elaswave.launch.launcher.local_workers import LocalWorkers
 from elaswave.launch.launcher.output import WaitNotice
+from elaswave.launch.launcher.started_script import PYTHON
 from elaswave.launch.launcher.worker_process import Program, WorkerProcess
 from elaswave.launch.node_client import LOCAL_RANK
+from elaswave.launch.notices import TORCH_SIGNALS
 from elaswave.launch.stop_deadline import StopDeadline, stop_timeout_s
 from elaswave.run.run_folder import current_run_folder
 
@@ -57,7 +59,6 @@ EXIT_AFTER_LEAVE_S = 5.0  # how long workers may take to exit after they have le
 WAIT_FOR_OTHERS_S = (
     2.0  # how long a node that has left waits for the others to leave, too, which decides its exit status
 )
-TORCH_SIGNALS = "TORCHELASTIC_SIGNALS_TO_HANDLE"  # at which torch kills all workers; from torch 2.9 on
 
 
 class PerRankContext(SubprocessContext):
@@ -75,9 +76,12 @@ class PerRankContext(SubprocessContext):
 
 class ElasticAgent(LocalElasticAgent):
     def __init__(self, spec: WorkerSpec, *args: Any, **kwargs: Any) -> None:
+        self._handler: ElasticRendezvous = spec.rdzv_handler  # type: ignore[assignment]
+        if self._handler.flags.run_path:  # torch would call a function, and end all workers when one fails
+            spec.entrypoint, *options = PYTHON
+            spec.args = (*options, *spec.args)
         super().__init__(spec, *args, **kwargs)
         self._program = Program([str(word) for word in (spec.entrypoint, *spec.args)])
-        self._handler: ElasticRendezvous = spec.rdzv_handler  # type: ignore[assignment]
         self._handler.local_world_size = spec.local_world_size
         self._notice = notices.Notice()
         self._notice_signals = notices.launcher_signals()

@@ -123,7 +123,7 @@ class StartedScript:
         for switch in (ATOMIC_SAVE, FALLBACK, RESUME_CHECK):
             is_switched_on(switch, os.environ)
         if resumes.split_arguments(os.environ.get(RESUME_ARGS, "")) and not self.words:
-            remedy = "needs a Python script or module; start it without --no-python, --run-path and PYTHON_EXEC"
+            remedy = "needs a Python script or module; start it without --no-python and PYTHON_EXEC"
             raise ConfigError(RESUME_ARGS, os.environ[RESUME_ARGS], remedy)
 
     @property
