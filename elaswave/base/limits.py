@@ -32,7 +32,7 @@ def memory_limit() -> int | None:
 def cpu_quota() -> float | None:
     """CPU quota of the control group, in cores; None without one."""
     quotas = []
-    for folder in _cgroup_folders():
+    for folder in cgroup_folders():
         words = (kernel_text(folder / "cpu.max") or "").split()
         words = words or [kernel_text(folder / f"cpu.cfs_{name}_us") or "" for name in ("quota", "period")]
         if len(words) == 2 and all(word.isdigit() for word in words) and int(words[1]):
@@ -61,11 +61,11 @@ def raise_open_files_limit() -> int:
 
 
 def _cgroup_numbers(*names: str) -> Iterator[int]:
-    texts = (kernel_text(folder / name) or "" for folder in _cgroup_folders() for name in names)
+    texts = (kernel_text(folder / name) or "" for folder in cgroup_folders() for name in names)
     return (int(text) for text in texts if text.isdigit())
 
 
-def _cgroup_folders() -> Iterator[Path]:
+def cgroup_folders() -> Iterator[Path]:
     """Folders of this process's control groups and their parents; the lowest limit of any of them applies."""
     for line in (kernel_text(OWN_CGROUPS) or "").splitlines():
         _, controllers, path = line.split(":", 2)

@@ -61,6 +61,11 @@ def children(pid: int) -> list[int]:
         return []
 
 
+def family(pid: int) -> list[int]:
+    """A process, its `children`, theirs, and so on."""
+    return [pid, *(descendant for child in children(pid) for descendant in family(child))]
+
+
 def read_memory_file(pid: int, name: str) -> bytes | None:
     """The content of a file that a process has made by `memfd_create`; None if it has none of this name."""
     with contextlib.suppress(OSError), os.scandir(f"/proc/{pid}/fd") as descriptors:
@@ -81,7 +86,9 @@ def exit_code(pid: int) -> int | None:
     return None
 
 
-def describe_exit(exit_code: int) -> str:
+def describe_exit(exit_code: int, *, is_out_of_memory: bool = False) -> str:
+    if is_out_of_memory:
+        return "SIGKILL (out of memory)"
     if exit_code >= 0:
         return f"exit code {exit_code}"
     try:

@@ -380,6 +380,10 @@ class NodeWorkers:
         """Whether a member's training has ended, and perhaps its script needs nobody any more."""
         return any(worker.progress.stage == msg.RESTS for worker in self._workers.values())
 
+    def has_local_rank(self, worker_id: str) -> bool:
+        worker = self._workers.get(worker_id)
+        return worker is not None and not worker.spare
+
     def why_killed(self, worker_id: str) -> str:
         """Why this node has killed a live worker that made no progress or did not answer; empty if it hasn't."""
         return self._dead[worker_id].killed_for if worker_id in self._dead else ""

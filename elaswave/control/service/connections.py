@@ -194,7 +194,8 @@ class WorkerConnections:
     def _death_sign(self, worker: _Worker, evidence: Evidence) -> None:
         now = self._now()
         exit_code = processes.exit_code(worker.pid)
-        how = "" if exit_code is None else processes.describe_exit(exit_code)
+        is_out_of_memory = self._service.oom_kills.has_killed(worker.worker_id, exit_code)
+        how = "" if exit_code is None else processes.describe_exit(exit_code, is_out_of_memory=is_out_of_memory)
         self._core.workers.death_sign(now, worker.worker_id, evidence, how)
         self._core.advance(now)
 

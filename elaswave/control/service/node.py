@@ -14,6 +14,7 @@ from elaswave.base import processes, stacks
 from elaswave.base.background_writes import background
 from elaswave.base.clock import SYSTEM, Clock, Deadline
 from elaswave.base.files import write_file
+from elaswave.base.host_memory import OomKills
 from elaswave.base.limits import raise_open_files_limit
 from elaswave.base.log import agent_log
 from elaswave.base.topology import View
@@ -75,6 +76,7 @@ class NodeService:
         self.node_id = secrets.token_hex(6)
         self.host_id = processes.host_id()
         self.address = ("", 0)  # of this node's listener
+        self.oom_kills = OomKills(self.clock)
         self._core: NodeCore | None = None  # None before the start
         self._tick_at = 0.0
         self._commands: collections.deque[Callable[[NodeCore, float], object]] = collections.deque()
@@ -194,6 +196,7 @@ class NodeService:
         now = self.clock.monotonic()
         if now >= due():
             self._tick_at = now + self.timeouts.heartbeat_s / TICKS_PER_HEARTBEAT
+            self.oom_kills.poll()
             self._worker_connections.close_unidentified(now)
             self._node_connections.tick(now)
             self._carry_out(core)
@@ -369,6 +372,10 @@ class NodeService:
     @property
     def is_told_to_stop(self) -> bool:
         return self._core is not None and self._core.is_told_to_stop
+
+    def has_local_rank(self, worker_id: str) -> bool:
+        """Whether a process is a worker, and not a spare; answers without waiting for the service's thread."""
+        return self._core is not None and self._core.workers.has_local_rank(worker_id)
 
     def failed(self, failed: Failed) -> None:
         self._post_to_thread(lambda core, now: core.workers.failed(failed))

@@ -23,6 +23,7 @@ from elaswave.launch.launcher.output import ErrorPrinter, OutputPaths, WorkerLog
 from elaswave.launch.launcher.worker_process import Program, WorkerProcess
 from elaswave.launch.mailbox import Mailbox
 from elaswave.launch.restarts import RestartHistory
+from elaswave.run.event_fields import Error
 
 if TYPE_CHECKING:
     from elaswave.control.service.node import NodeService
@@ -98,6 +99,19 @@ class LocalRanks:
     def error_file(self, rank: Rank) -> str:
         return self._context.error_files[rank.local_rank]
 
+    def is_out_of_memory(self, process: WorkerProcess) -> bool:
+        """Whether the kernel has killed a process for that."""
+        return self.service.oom_kills.has_killed(process.worker_id, process.exit_code)
+
+    def describe_exit(self, process: WorkerProcess) -> str:
+        assert process.exit_code is not None
+        return describe_exit(process.exit_code, is_out_of_memory=self.is_out_of_memory(process))
+
+    def warn(self, message: str) -> None:
+        """On the console, and in the run's events."""
+        agent_log.warning("%s", message)
+        self.service.recorder.emit(Error, message=message, is_warning=True)
+
     # -- starting ----------------------------------------------------------------------------------------------
 
     def restart(self, rank: Rank) -> None:
@@ -172,7 +186,7 @@ class LocalRanks:
         failure_of = partial(ProcessFailure, local_rank=rank.local_rank, pid=rank.process.pid, exitcode=exit_code)
         error_file = self._context.error_files[rank.local_rank]
         failure = outages.attempt(partial(failure_of, error_file=error_file), None) or failure_of(error_file="")
-        lines = f"{describe_exit(exit_code)}: {why}", last_line(self._context.stderrs[rank.local_rank])
+        lines = f"{self.describe_exit(rank.process)}: {why}", last_line(self._context.stderrs[rank.local_rank])
         failure.message = "\n".join(filter(None, lines))
         self._context._failures[rank.local_rank] = failure
         self.retire(rank)

@@ -11,6 +11,8 @@ from torch.distributed.elastic.multiprocessing.api import RunProcsResult, Subpro
 
 from elaswave.base import outages
 from elaswave.base.clock import SYSTEM, Deadline
+from elaswave.base.formatting import size
+from elaswave.base.host_memory import MemoryGauge
 from elaswave.base.log import agent_log
 from elaswave.base.processes import describe_exit
 from elaswave.control.protocol.messages import Failed
@@ -68,6 +70,7 @@ class LocalWorkers:
         self.first_failure = ""
         self._has_job_failed = False  # a member has ended with an error that would repeat
         self._has_failed_after_loop = False
+        self._has_lacked_memory = False
         self._script_errors = ScriptErrors(self.ranks)
 
     def poll(self) -> RunProcsResult | None:
@@ -138,8 +141,23 @@ class LocalWorkers:
         elif (exit_code := rank.process.exit_code) is not None:
             self.ranks.service.forget(rank.process.worker_id)
             self.rounds.probation.note_exit(rank.process, exit_code, self.ranks.exit_report(rank))
+            self._note_lack_of_memory(rank)
             if not self.rounds.ends_round(rank):
                 self._handle_exit(rank, exit_code)
+
+    def _note_lack_of_memory(self, rank: Rank) -> None:
+        """Once: each death says so, too."""
+        if self._has_lacked_memory or not self.ranks.is_out_of_memory(rank.process):
+            return
+        if self.ranks.service.why_killed(rank.process.worker_id):  # the kernel's victim was another process
+            return
+        self._has_lacked_memory = True
+        self.spares.start_no_more()
+        pool = min(MemoryGauge().pools(), key=lambda pool: pool.free_bytes)
+        problem = (
+            f"the kernel has killed {_describe(rank)} for lack of memory; {pool.name} has {size(pool.limit_bytes)}"
+        )
+        self.ranks.warn(f"{problem}. Give the job more, or use fewer workers or loader processes on this node")
 
     def _replace_if_due(self, rank: Rank, due_s: float) -> None:
         waited_s = SYSTEM.monotonic() - due_s
@@ -210,7 +228,7 @@ class LocalWorkers:
         service = self.ranks.service
         if report is None:
             why = service.why_killed(rank.process.worker_id)
-            how = f"was ended: {why}" if why else f"died: {describe_exit(exit_code)}"
+            how = f"was ended: {why}" if why else f"died: {self.ranks.describe_exit(rank.process)}"
             has_left = exit_code == EXIT_FENCED and not why
             agent_log.warning("%s %s", _describe(rank), "has left, as it was told to" if has_left else how)
         elif exit_code == EXIT_REFUSED and rank.is_replacement and not rank.has_joined and service.error is None:

@@ -14,7 +14,6 @@ from typing import NoReturn
 from elaswave.base import outages
 from elaswave.base.clock import SYSTEM, Deadline
 from elaswave.base.log import agent_log
-from elaswave.base.processes import describe_exit
 from elaswave.base.topology import View
 from elaswave.errors import ElasWaveError, Fenced, LaunchError
 from elaswave.launch.arrival import ALL_RESTART
@@ -309,7 +308,7 @@ class RoundRunner:
     def _loss_of(self, rank: Rank, exit_code: int) -> ProcessLoss:
         loss = ProcessLoss(rank=int(rank.environment["RANK"]), pid=rank.process.pid, exit_code=exit_code)
         if (report := self._ranks.exit_report(rank)) is None:
-            return loss
+            return replace(loss, is_out_of_memory=self._ranks.is_out_of_memory(rank.process))
         failed_at = outages.attempt(lambda: os.path.getmtime(self._ranks.error_file(rank)), None)
         return replace(loss, error=report.error[:ERROR_MAX], failed_at=failed_at)
 
@@ -512,7 +511,7 @@ class RoundRunner:
 
     def _fail(self, loss: ProcessLoss, why: str) -> NoReturn:
         """End the job, and this agent with the script's own exit status."""
-        error = loss.error or f"{describe_exit(loss.exit_code)}: {why}"
+        error = loss.error or f"{loss.how}: {why}"
         self._peers.end_job(error)
         if loss == self._announcement.loss and self._loss_report is not None:
             error = self._loss_report.error  # in full

@@ -39,12 +39,17 @@ class ProcessLoss:
     error: str = ""  # the last line of its traceback, if it has one
     failed_at: float | None = None  # wall time of that error
     is_hung: bool = False  # it still runs; `error` names its line
+    is_out_of_memory: bool = False  # the kernel has killed it for that
+
+    @property
+    def how(self) -> str:
+        return describe_exit(self.exit_code, is_out_of_memory=self.is_out_of_memory)
 
     @property
     def description(self) -> str:
         if self.is_hung:
             return f"was ended: {self.error}"
-        return f"{'died' if self.exit_code < 0 else 'ended'}: {describe_exit(self.exit_code)}"
+        return f"{'died' if self.exit_code < 0 else 'ended'}: {self.how}"
 
     @property
     def order(self) -> tuple[bool, bool, bool, float, int]:

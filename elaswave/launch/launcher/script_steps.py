@@ -18,7 +18,6 @@ from elaswave.launch.launcher.started_script import StartedScript
 from elaswave.launch.unedited import resumes
 from elaswave.launch.unedited.resumes import ResumeRecord, Verdict
 from elaswave.launch.unedited.staged_files import StagedFile
-from elaswave.run.event_fields import Error
 from elaswave.run.event_files import JsonlSink
 from elaswave.run.events import Recorder
 from elaswave.run.run_folder import current_run_folder
@@ -134,8 +133,7 @@ class ScriptSteps:
             except OSError as error:
                 outcome = f"other hard links of the file may be cut: {error}"
         message = f"rank {rank.environment['RANK']} ended while it saved {short_path(path)}; {outcome}"
-        agent_log.warning("%s", message)
-        self._ranks.service.recorder.emit(Error, message=message, is_warning=True)
+        self._ranks.warn(message)
 
     # -- events ------------------------------------------------------------------------------------------------
 

@@ -5,7 +5,7 @@ import socket
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from elaswave.base.clock import SYSTEM
+from elaswave.base.clock import SYSTEM, Deadline
 from elaswave.base.log import agent_log
 from elaswave.launch import exit_report
 from elaswave.launch.arrival import SPARE
@@ -13,6 +13,7 @@ from elaswave.launch.exit_report import ExitReport
 from elaswave.launch.gpu_claim import WAITS_EARLY
 from elaswave.launch.launcher.copies import CopyListener
 from elaswave.launch.launcher.local_ranks import LocalRanks, Rank
+from elaswave.launch.launcher.memory_guard import MemoryGuard
 from elaswave.launch.launcher.output import OutputPaths
 from elaswave.launch.launcher.worker_process import WorkerProcess
 from elaswave.launch.restarts import Action, RestartHistory, WorkerEnd, decide
@@ -22,6 +23,8 @@ DELAY_VARIABLE = "ELASWAVE_SPARE_DELAY_S"
 DEFAULT_DELAY_S = 3.0
 """How long the members must have been unchanged before a spare is started, as its imports would slow a recovery."""
 READY_WITHIN_S = 3.0  # a lost rank waits this long for a spare that has started with the workers, and is a bit behind
+ROOM_CHECK_S = 2.0  # between two tries to find room for a spare
+WITHOUT_STANDBY = "Failed workers are replaced by new processes, which takes longer"
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +35,7 @@ class _Spare:
 
 
 class Spares:
-    """Keeps `wanted_count` spares running, while any rank has restarts left."""
+    """Keeps `wanted_count` spares running, while any rank has restarts left and the memory has room for them."""
 
     def __init__(self, ranks: LocalRanks, wanted_count: int, max_restarts: int) -> None:
         self._ranks = ranks
@@ -47,22 +50,29 @@ class Spares:
         self._history = RestartHistory()  # since a spare has last taken a rank
         self._view_epoch = -1
         self._last_change_s = SYSTEM.monotonic()
+        self._guard = MemoryGuard(lambda worker_id: ranks.service.has_local_rank(worker_id))
+        self._next_room_check = Deadline(0.0)
+        self._waits_for_measure = False  # a spare has given way to workers that had not trained yet
+        self._has_told_of_no_room = False
 
     def poll(self, will_script_join: Callable[[], bool]) -> None:
         """Handle spares that have ended, and start or adopt new ones.
 
         The first ones start with the workers if `will_script_join` the job, so that they find the same files as these;
-        otherwise as soon as the workers are members.
+        otherwise as soon as the workers are members. Where memory is scarce, they wait until the workers have trained.
         """
-        for spare in list(self._spares):
-            if spare in self._spares and (exit_code := spare.process.poll()) is not None:
+        self._guard.note_training(self._workers)
+        exit_codes = [(spare, spare.process.poll()) for spare in self._spares]
+        self._bury_guarded()  # after that poll, so that none of them is taken for a failure
+        for spare, exit_code in exit_codes:
+            if spare in self._spares and exit_code is not None:
                 self._handle_exit(spare, exit_code)
         while (copy := self._copies.take_ready(self._spare_pids)) is not None:
             with copy:
                 if self._adopts_copies and self._has_restarts_left and not self._ranks.is_job_finished:
-                    self._start(copy)
+                    self._start_if_room(copy)
         if len(self._spares) < self._wanted_count and self._is_next_due(will_script_join):
-            self._start()
+            self._start_if_room()
 
     def take_over(self, rank: Rank) -> bool:
         """Make the spare that the service has activated for this rank, or activates now, its process."""
@@ -73,7 +83,7 @@ class Spares:
         spare = next((spare for spare in self._spares if spare.process.worker_id == worker_id), None)
         if spare is None:
             return False
-        self._spares.remove(spare)
+        self._remove(spare)
         self._history = RestartHistory()
         self._ranks.assign(rank, spare.process, spare.destination)
         agent_log.debug("spare (pid %d) took over local rank %d", spare.process.pid, rank.local_rank)
@@ -105,18 +115,33 @@ class Spares:
         for worker_id in worker_ids:
             self._ranks.service.forget(worker_id)
 
+    def start_no_more(self) -> None:
+        self._wanted_count = 0
+        self._adopts_copies = False
+
     def forget_view(self) -> None:
         """The node has joined its job anew."""
         self._view_epoch = -1
 
     def kill_all(self) -> None:
         while self._spares:
-            self._spares.pop().process.kill()
+            spare = self._spares[-1]
+            spare.process.kill()
+            self._remove(spare)
         self._copies.drop_all()
 
     def close(self) -> None:
         self.kill_all()
         self._copies.close()
+        self._guard.close()
+
+    def _remove(self, spare: _Spare) -> None:
+        self._spares.remove(spare)
+        self._guard.release(spare.process)
+
+    @property
+    def _workers(self) -> list[WorkerProcess]:
+        return [rank.process for rank in self._ranks.active if rank.process.exit_code is None]
 
     @property
     def _spare_pids(self) -> list[int]:
@@ -129,10 +154,28 @@ class Spares:
     def _is_copy_pending(self) -> bool:
         return self._adopts_copies and bool(self._copies.pending(self._spare_pids))
 
+    def _bury_guarded(self) -> None:
+        """Those that have given way to the workers have not failed."""
+        ended = self._guard.take_ended()
+        for spare in [spare for spare in self._spares if spare.process in ended]:
+            spare.process.kill()
+            self._remove(spare)
+            self._ranks.service.forget(spare.process.worker_id)
+        self._waits_for_measure |= bool(ended)
+        if room := next(filter(None, ended.values()), None):
+            self._give_up_for_memory(f"the standby was ended to leave the workers their memory, as {room.describe()}")
+
+    def _give_up_for_memory(self, problem: str) -> None:
+        self.start_no_more()
+        self._ranks.warn(f"{problem}; this node starts no other. {WITHOUT_STANDBY}")
+
     def _handle_exit(self, spare: _Spare, exit_code: int) -> None:
         service = self._ranks.service
-        self._spares.remove(spare)
+        self._remove(spare)
         service.forget(spare.process.worker_id)
+        if self._ranks.is_out_of_memory(spare.process):
+            self._give_up_for_memory(f"the kernel has killed the standby (pid {spare.process.pid}) for lack of memory")
+            return
         report = exit_report.read(spare.destination.error_file)
         if report is not None and report.trace and self._history.failures:  # not the first: the next may do better
             self._ranks.error_printer.show(f"a spare (pid {spare.process.pid})", report)
@@ -150,7 +193,7 @@ class Spares:
             agent_log.warning("spares end before they are activated; starting no more")
 
     def _is_next_due(self, will_script_join: Callable[[], bool]) -> bool:
-        if not self._has_restarts_left or self._is_copy_pending():
+        if not self._has_restarts_left or self._is_copy_pending() or not self._next_room_check.passed():
             return False
         view = self._ranks.service.view
         is_among_first = self._started_count < self._wanted_count
@@ -164,7 +207,24 @@ class Spares:
         is_settled = SYSTEM.monotonic() - self._last_change_s >= self._delay_s
         return (is_among_first or is_settled) and not self._ranks.service.at_rest()
 
-    def _start(self, copy: socket.socket | None = None) -> None:
+    def _start_if_room(self, copy: socket.socket | None = None) -> None:
+        """A copy shares its memory with the new worker at first, which then grows by as much as a new spare would."""
+        is_measured = self._guard.are_workers_measured
+        if self._waits_for_measure and not is_measured:
+            return
+        workers = self._workers
+        if not (problem := self._guard.why_no_room(workers)):
+            self._start(copy)
+        elif not is_measured:
+            self._waits_for_measure = True
+        else:
+            self._next_room_check = Deadline(ROOM_CHECK_S)
+            if not self._has_told_of_no_room and all(worker.has_trained for worker in workers):
+                self._has_told_of_no_room = True
+                outcome = "" if self._spares else f". {WITHOUT_STANDBY}"
+                self._ranks.warn(f"no {'further ' * bool(self._spares)}standby fits into memory: {problem}{outcome}")
+
+    def _start(self, copy: socket.socket | None) -> None:
         self._started_count += 1
         destination = self._ranks.logs.for_spare(self._started_count)
         *_, last_rank = self._ranks  # scripts do more on rank 0
@@ -178,3 +238,4 @@ class Spares:
             self._last_change_s = SYSTEM.monotonic()
             return
         self._spares.append(_Spare(process, destination, is_copy=copy is not None))
+        self._guard.add(process)
