@@ -1,7 +1,7 @@
 """A worker's end: how far it was in the job, its error report, and the exit status that decides on a restart.
 
-The report is torchrun's error file, so it also arrives before the worker has joined the job. The agent reads it, and
-shows an error that all workers hit only once.
+The report goes to the worker's mailbox, so it also arrives before the worker has joined the job. The agent reads it,
+and shows an error that all workers hit only once. torchrun's error file gets a copy.
 """
 
 import contextlib
@@ -11,22 +11,23 @@ import os
 import sys
 import traceback
 from collections.abc import Callable
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from types import TracebackType
 from typing import Any
 
 from elaswave import errors
+from elaswave.base import outages
 from elaswave.base.clock import SYSTEM
 from elaswave.base.files import write_file
-from elaswave.launch import bootstrap, seal
+from elaswave.launch import bootstrap, mailbox, seal
+from elaswave.launch.mailbox import Mailbox, Topic
 
 ERROR_FILE = "TORCHELASTIC_ERROR_FILE"  # torchrun's variable that names a worker's error file
 NODE_SOCKET = "ELASWAVE_NODE_SOCKET"
 FALLBACK_STEPS_MAX = 2  # that a fallback may throw away
 TEXT_MAX = 2000
 TRACE_MAX = 20_000
-FILE_MAX = 1 << 20
 _LASTING_ERRORS = errors.ConfigError | errors.RefusedError | errors.AuthenticationError | errors.LaunchError
 _LASTING_ERRORS |= errors.Unrecoverable | errors.CorruptState | errors.NumericsError
 """Errors that a restarted worker would hit again: a wrong setting, a job that refuses this worker or has failed, lost
@@ -89,6 +90,7 @@ class ExitReport(WorkerStatus):
     trace: str = ""  # the whole traceback; empty for an ElasWave error, whose message says what to do
     refused: bool = False  # the script asks for something that is not elastic, early enough to fall back
     is_faulty: bool = False  # its processor computes wrong results
+    failed_at: float = 0.0  # wall time at which it was sent
 
 
 def is_worker() -> bool:
@@ -146,14 +148,13 @@ def _blamed_on_collective(error: BaseException) -> BaseException:
 
 def send(error: BaseException) -> bool:
     """Report an error to the agent; false when the caller has to print it."""
-    path = os.environ.get(ERROR_FILE)
-    if not path or not is_worker():
+    if not is_worker():
         return False
-    try:
-        _write(Path(path), report_of(error))
-    except OSError:
-        return False
-    return os.environ.get(bootstrap.SUPERVISED) != "1" and _shares_stderr()
+    report = replace(report_of(error), failed_at=SYSTEM.wall())
+    is_posted = mailbox.post(Topic.EXIT_REPORT, asdict(report))
+    if (path := os.environ.get(ERROR_FILE, "")) not in ("", os.devnull):
+        outages.attempt(lambda: _write(Path(path), report), None)
+    return is_posted and os.environ.get(bootstrap.SUPERVISED) != "1" and _shares_stderr()
 
 
 def exit_with(error: BaseException) -> None:
@@ -189,7 +190,8 @@ def report_of(error: BaseException) -> ExitReport:
 
 
 def _write(path: Path, report: ExitReport) -> None:
-    values = {"message": report.error, "timestamp": int(SYSTEM.wall()), "elaswave": asdict(report)}
+    values = {"message": report.error, "timestamp": int(report.failed_at), "elaswave": asdict(report)}
+    path.parent.mkdir(parents=True, exist_ok=True)
     write_file(path, json.dumps(values))
 
 
@@ -203,12 +205,9 @@ def _shares_stderr() -> bool:
     return os.path.samestat(our_stderr, agent_stderr)
 
 
-def read(path: str) -> ExitReport | None:
-    """The report in an error file; None if there is none, or if torch has written the file."""
-    with contextlib.suppress(OSError, ValueError, TypeError, KeyError):
-        if path not in ("", os.devnull) and os.path.getsize(path) <= FILE_MAX:
-            return ExitReport(**json.loads(Path(path).read_text())["elaswave"])
-    return None
+def read(worker_mailbox: Mailbox) -> ExitReport | None:
+    fields = worker_mailbox.newest(Topic.EXIT_REPORT)
+    return None if fields is None else ExitReport(**fields)
 
 
 def failed_after_loop(exit_code: int, report: ExitReport | None) -> bool:

@@ -17,8 +17,8 @@ from types import FrameType
 from elaswave.base.clock import SYSTEM, Deadline
 from elaswave.base.log import log
 from elaswave.base.processes import describe_exit, kill_session
-from elaswave.launch import bootstrap, exit_report, successor
-from elaswave.launch.mailbox import Mailbox
+from elaswave.launch import bootstrap, exit_report, mailbox, successor
+from elaswave.launch.mailbox import Mailbox, Topic
 from elaswave.launch.restarts import JOINED_S, Action, RestartHistory, WorkerEnd, decide, shell_status
 
 _FORWARDED_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
@@ -44,11 +44,12 @@ class Supervisor:
             self._successor_variables = successor.variables_after(worker_mailbox, self._successor_variables)
             if self._stop_signal is not None:
                 return shell_status(exit_code)
-            report = exit_report.read(os.environ.get(exit_report.ERROR_FILE, "")) if exit_code else None
+            report = exit_report.read(worker_mailbox) if exit_code else None
             has_joined = lived_s >= JOINED_S if report is None else report.epoch >= 0
             decision = decide(WorkerEnd(exit_code=exit_code, has_joined=has_joined), history, self._max_restarts)
             history = decision.history
             if decision.action is not Action.RESTART:
+                mailbox.post(Topic.EXIT_REPORT, worker_mailbox.newest(Topic.EXIT_REPORT))
                 if decision.action is Action.GIVE_UP:
                     _log(f"worker ended ({describe_exit(exit_code)}); not restarting it: {decision.why}")
                 return 0 if exit_code == bootstrap.EXIT_DIFFERS else shell_status(exit_code)  # the others go on

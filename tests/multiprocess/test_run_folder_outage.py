@@ -84,3 +84,4 @@ def test_a_script_with_its_own_processes_restarts_and_stops(kind, job: ToyJob):
     assert job.ended(launcher) == 128 + signal.SIGTERM, job.story()
     shown = job.output(launcher)
     assert shown.count("Traceback") == 1, shown
+    assert "ended with an error:" in shown, "the agent has got the worker's report"

@@ -94,10 +94,7 @@ class LocalRanks:
         return [rank.process.mailbox for rank in self._ranks]
 
     def exit_report(self, rank: Rank) -> ExitReport | None:
-        return outages.attempt(partial(exit_report.read, self.error_file(rank)), None)
-
-    def error_file(self, rank: Rank) -> str:
-        return self._context.error_files[rank.local_rank]
+        return exit_report.read(rank.process.mailbox)
 
     def is_out_of_memory(self, process: WorkerProcess) -> bool:
         """Whether the kernel has killed a process for that."""

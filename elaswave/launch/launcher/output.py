@@ -101,8 +101,8 @@ def _tails_of(context: SubprocessContext) -> "list[tail_log.TailLog]":
 
 
 def _writable(destination: OutputPaths) -> OutputPaths:
-    """Make the folders of these files: those of a long job may have been cleaned away, as from /tmp after ten days."""
-    for path in set(destination) - {TERMINAL, os.devnull}:
+    """Make the folders of the logs: those of a long job may have been cleaned away, as from /tmp after ten days."""
+    for path in {destination.stdout, destination.stderr} - {TERMINAL, os.devnull}:
         with contextlib.suppress(OSError):  # the start of the process fails if it needs the file, and is tried again
             Path(path).parent.mkdir(parents=True, exist_ok=True)
     return destination

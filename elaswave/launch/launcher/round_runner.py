@@ -11,7 +11,6 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import NoReturn
 
-from elaswave.base import outages
 from elaswave.base.clock import SYSTEM, Deadline
 from elaswave.base.log import agent_log
 from elaswave.base.topology import View
@@ -309,8 +308,7 @@ class RoundRunner:
         loss = ProcessLoss(rank=int(rank.environment["RANK"]), pid=rank.process.pid, exit_code=exit_code)
         if (report := self._ranks.exit_report(rank)) is None:
             return replace(loss, is_out_of_memory=self._ranks.is_out_of_memory(rank.process))
-        failed_at = outages.attempt(lambda: os.path.getmtime(self._ranks.error_file(rank)), None)
-        return replace(loss, error=report.error[:ERROR_MAX], failed_at=failed_at)
+        return replace(loss, error=report.error[:ERROR_MAX], failed_at=report.failed_at)
 
     def _stop_round(self, loss: ProcessLoss | None) -> None:
         snapshots_read = progress.snapshots_read(self._ranks.mailboxes)

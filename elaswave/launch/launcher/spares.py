@@ -176,7 +176,7 @@ class Spares:
         if self._ranks.is_out_of_memory(spare.process):
             self._give_up_for_memory(f"the kernel has killed the standby (pid {spare.process.pid}) for lack of memory")
             return
-        report = exit_report.read(spare.destination.error_file)
+        report = exit_report.read(spare.process.mailbox)
         if report is not None and report.trace and self._history.failures:  # not the first: the next may do better
             self._ranks.error_printer.show(f"a spare (pid {spare.process.pid})", report)
         self.note_failure(report)

@@ -12,9 +12,18 @@ from elaswave.launch import exit_report
 from elaswave.launch.bootstrap import EXIT_REFUSED, PARENT_PID
 from elaswave.launch.exit_report import ERROR_FILE, NODE_SOCKET, ExitReport
 from elaswave.launch.launcher.output import ErrorPrinter
+from elaswave.launch.mailbox import VARIABLE, Mailbox
 
 BUG = "import elaswave\nnothing_of_that_name"
 SETTING = "import elaswave\nelaswave.load_config(None, ['--training.steps=0'])"
+
+
+@pytest.fixture
+def worker_mailbox(monkeypatch: pytest.MonkeyPatch):
+    opened = Mailbox()
+    monkeypatch.setenv(VARIABLE, opened.variables[VARIABLE])
+    yield opened
+    opened.close()
 
 
 def run(code: str, file: Path, parent: int | None = None) -> subprocess.CompletedProcess[str]:
@@ -26,11 +35,11 @@ def run(code: str, file: Path, parent: int | None = None) -> subprocess.Complete
     ("code", "status", "error"), [(BUG, 1, "NameError: name"), (SETTING, EXIT_REFUSED, "training.steps")]
 )
 def test_importing_elaswave_is_enough(
-    tmp_path: Path, capfd: pytest.CaptureFixture[str], code: str, status: int, error: str
+    tmp_path: Path, capfd: pytest.CaptureFixture[str], code: str, status: int, error: str, worker_mailbox: Mailbox
 ):
     file = tmp_path / "error.json"
     assert run(code, file).returncode == status
-    words = exit_report.read(str(file))
+    words = exit_report.read(worker_mailbox)
     assert words is not None
     assert words.error.startswith(error)
     assert words.trace.startswith("Traceback") == (status == 1)
@@ -40,7 +49,7 @@ def test_importing_elaswave_is_enough(
 
 def test_the_error_is_shown_where_torch_has_a_process_group(tmp_path: Path, capfd: pytest.CaptureFixture[str]):
     group = "dist.init_process_group('gloo', store=dist.HashStore(), rank=0, world_size=1)"
-    file = tmp_path / "missing" / "error.json"  # so that the worker has to say it itself
+    file = tmp_path / "error.json"  # without a mailbox, the worker has to say it itself
     assert run(f"import elaswave, torch.distributed as dist\n{group}\n{SETTING}", file).returncode == EXIT_REFUSED
     assert "elaswave: error: training.steps" in capfd.readouterr().err
 
@@ -57,19 +66,17 @@ def test_a_script_between_agent_and_worker_changes_nothing(tmp_path: Path, capfd
     inner = f"import os, subprocess, sys; subprocess.run([sys.executable, '-c', {BUG!r}])"
     code = f"import elaswave, subprocess, sys\nsubprocess.run([sys.executable, '-c', {BUG!r}])"
     assert run(inner, file).returncode == 0
-    assert exit_report.read(str(file)) is not None
+    assert file.exists()
     file.unlink()
     assert run(code, file).returncode == 0
     assert not file.exists(), "what a worker starts is none"
     assert "NameError" in capfd.readouterr().err
 
 
-@pytest.mark.parametrize("text", ["", "{", '{"message": "x"}', '{"elaswave": {"other": 1}}'])
-def test_what_cannot_be_read_says_nothing(tmp_path: Path, text: str):
-    file = tmp_path / "error.json"
-    file.write_text(text)
-    assert exit_report.read(str(file)) is None
-    assert exit_report.read(os.devnull) is None
+def test_the_report_needs_no_storage(worker_mailbox: Mailbox):
+    assert exit_report.read(worker_mailbox) is None
+    assert run(BUG, Path("/proc/nowhere/error.json")).returncode == 1
+    assert exit_report.read(worker_mailbox).error.startswith("NameError")
 
 
 def test_errors_that_differ_in_numbers_are_shown_once():
