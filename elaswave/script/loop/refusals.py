@@ -28,8 +28,8 @@ if TYPE_CHECKING:
 REFUSED_FILE = "refused"  # in the run folder: the job is ending, and a worker has begun to save
 FAILED_FILE = "failed"  # in the run folder: the script has raised an error in a worker
 VERDICT_S = 2.0  # how long a worker with an error waits to hear that the job ends; the others wait as long for it
-CHANGE_REFUSED = "Change what is refused"
-MEND_ERROR = "If the job ends with this error, mend it"
+CHANGE_REFUSED = "Change what is refused, and continue with"
+MEND_ERROR = "If the job ends with this error, mend it, and continue with"
 WEIGHTS_FILE = "weights.pt"
 
 
@@ -143,7 +143,7 @@ class LateRefusal:
         self._loop.saver.save()
         if checkpoints.saved_step == member.step:
             command = checkpoints.resume_command(checkpoints.newest() or checkpoints.origin or "auto")
-            worker_log.error(f"step {member.step} is saved{caveat}. {self._remedy}, and continue with: {command}")
+            worker_log.error(f"step {member.step} is saved{caveat}. {self._remedy}: {command}")
 
     def _save_weights(self, path: Path) -> None:
         """The optimizer's state is gone, or lies with other workers."""
