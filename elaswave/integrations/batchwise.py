@@ -27,6 +27,7 @@ from elaswave.integrations.runtime import Runtime
 from elaswave.integrations.script_loop import ScriptLoop, formats_result
 from elaswave.integrations.shared_outputs import SharedOutputs
 from elaswave.integrations.world import calling_frame
+from elaswave.integrations.wrapped_models import offer_module
 from elaswave.job import Job, loop_of
 from elaswave.launch.exit_report import this_worker
 from elaswave.launch.launch_settings import with_launcher_settings
@@ -131,9 +132,13 @@ class BatchwiseTraining:
     def with_batch_size_of_run(self, loader: DataLoader) -> DataLoader:
         return self._size.loader_for(loader, partial(Runtime(self.job).planned_steps_of_run, self.modules))
 
-    def keep(self, *objects: Any) -> None:
+    def keep(self, *objects: Any, has_wrapper: bool = False) -> None:
+        """`has_wrapper`: the framework wraps the models here, too, so they need no `module` of their own."""
         self.job.keep(*objects)
-        self.modules += [candidate for candidate in objects if isinstance(candidate, torch.nn.Module)]
+        modules = [candidate for candidate in objects if isinstance(candidate, torch.nn.Module)]
+        self.modules += modules
+        for module in () if has_wrapper else modules:
+            offer_module(module)
 
     def rounds_of(self, loader: DataLoader) -> int:
         """Batches of an epoch per worker, for the workers that the job started with."""

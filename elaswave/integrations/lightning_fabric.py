@@ -74,7 +74,7 @@ class FabricStrategy(InWorld, SingleDeviceStrategy):
         return device_of(self.accelerator)
 
     def setup_module(self, module: Any) -> Any:
-        self.__training.keep(module)
+        self.__training.keep(module, has_wrapper=True)
         return module
 
     def setup_optimizer(self, optimizer: Any) -> Any:

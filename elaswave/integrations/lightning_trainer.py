@@ -35,6 +35,7 @@ from elaswave.integrations.lightning_world import DividedPrediction, InWorld
 from elaswave.integrations.runtime import Runtime
 from elaswave.integrations.shared_outputs import PLAIN, SharedOutputs, callable_modules
 from elaswave.integrations.world import is_script_calling
+from elaswave.integrations.wrapped_models import offer_module
 from elaswave.job import Job
 from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
 from elaswave.script.data.streams import NO_BATCH
@@ -237,6 +238,7 @@ class TrainerStrategy(InWorld, SingleDeviceStrategy):
                 self.runtime.trackers.resume(runs, logs=role.is_main())
                 take_over_logs(trainer.loggers if role.is_main() else (), runs)
         self.__limits.enter_context(evaluating_for_all(trainer, self.workers))
+        offer_module(self.lightning_module, replaces_model=False)  # as `trainer.model`
         super().setup(trainer)
 
     def __keep_step_size(self, saved: dict[str, Any], checkpoint: dict[str, Any]) -> None:

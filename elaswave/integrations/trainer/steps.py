@@ -12,6 +12,7 @@ from elaswave.errors import ConfigError
 from elaswave.integrations.launched import world
 from elaswave.integrations.runtime import Runtime
 from elaswave.integrations.trainer.metrics import StepMetrics
+from elaswave.integrations.wrapped_models import offer_module
 from elaswave.job import Job
 from elaswave.script.loop.step import Step
 
@@ -37,6 +38,7 @@ class TrainerSteps:
     """
 
     def __init__(self, trainer: Any, job: Job, workers: int) -> None:
+        offer_module(trainer.model)  # for `compute_loss`, and as `model_wrapped`
         self._trainer = trainer
         self._job = job
         self._counts: Mapping[int, Any] = {}  # the items of each batch of the step
