@@ -5,6 +5,7 @@ runs/<utc>-<name>-training-2/     a script's second training
 runs/latest -> the newest
 """
 
+import calendar
 import contextlib
 import json
 import os
@@ -26,6 +27,7 @@ RUN_FOLDER_VARIABLE = "ELASWAVE_RUN_FOLDER"  # the folder of this run; the launc
 FIRST_RUN_FOLDER = "ELASWAVE_FIRST_RUN_FOLDER"  # the launcher's, once a worker has begun a later training
 PARENT_VARIABLE = "ELASWAVE_RUNS"  # takes the place of `RUNS`
 RUNS = "runs"  # default parent of all run folders
+STAMP = "%Y%m%d-%H%M%S"
 RUN_NAME = re.compile(r"(?P<began>\d{8}-\d{6})-(?P<name>.+)")  # the start in UTC, and the name that the user gave
 LATER_TRAINING = "-training-"
 """Ends the names of the run folders of a script's later trainings, with their numbers; they lie beside the first."""
@@ -47,7 +49,7 @@ SPACE_BYTES = 64 * 2**20  # free space that a run's events, logs and reports may
 
 def utc_stamp(wall_s: float) -> str:
     """UTC time as in the folders' names: `20260131-235959`."""
-    return time.strftime("%Y%m%d-%H%M%S", time.gmtime(wall_s))
+    return time.strftime(STAMP, time.gmtime(wall_s))
 
 
 def name_of(folder: Path | None) -> str:
@@ -94,7 +96,8 @@ def create(
 
     `option` is the setting that chooses another parent, for the error; `space_bytes` must be free on the disk.
     """
-    started = utc_stamp(SYSTEM.wall() if wall_s is None else wall_s)
+    wall_s = SYSTEM.wall() if wall_s is None else wall_s
+    started = utc_stamp(_not_before_earlier_runs(wall_s, parent / f"{utc_stamp(wall_s)}-{_safe_name(name)}"))
     try:
         parent.mkdir(parents=True, exist_ok=True)
         folder = _make_new(parent, f"{started}-{_safe_name(name)}")
@@ -109,6 +112,7 @@ def create(
 
 def reserve_start(wall_s: float, folder_of: Callable[[str], Path]) -> str:
     """Make a new job's folder; returns the start time in its name, some seconds later if other jobs have the first."""
+    wall_s = _not_before_earlier_runs(wall_s, folder_of(utc_stamp(wall_s)))
     for later_s in range(60):
         started = utc_stamp(wall_s + later_s)
         try:
@@ -119,6 +123,16 @@ def reserve_start(wall_s: float, folder_of: Callable[[str], Path]) -> str:
             break  # `ensure` tells the user
         return started
     return utc_stamp(wall_s)
+
+
+def _not_before_earlier_runs(wall_s: float, folder: Path) -> float:
+    """A resume tells the newest run by its name, and the host of an earlier one may have had a clock that is ahead."""
+    with contextlib.suppress(OSError, ValueError):
+        runs = filter(None, map(RUN_NAME.fullmatch, os.listdir(folder.parent)))
+        newest = max(run["began"] for run in runs if run["name"] == name_of(folder))
+        if newest > utc_stamp(wall_s):
+            return calendar.timegm(time.strptime(newest, STAMP)) + 1
+    return wall_s
 
 
 def ensure(folder: Path, node_index: int) -> Path:

@@ -10,6 +10,7 @@ import pytest
 from elaswave.base import files
 from elaswave.config import from_mapping
 from elaswave.errors import ConfigError
+from elaswave.run import run_folder
 from elaswave.state.checkpoint import folders
 
 
@@ -493,3 +494,16 @@ def test_steps_are_in_the_order_of_their_numbers_beyond_eight_digits(tmp_path: P
 def test_older_checkpoints_stay_only_if_some_are_wanted(count, milestones):
     steps = range(10, 70, 10)
     assert [step for step in steps if folders.is_milestone(step, 69, 10, count)] == milestones
+
+
+@pytest.mark.parametrize("by_torchrun", [False, True])
+def test_a_run_is_found_although_the_clock_of_its_host_was_ahead(tmp_path: Path, by_torchrun: bool):
+    def start(name: str, wall_s: float) -> Path:
+        if not by_torchrun:
+            return run_folder.create(tmp_path, name, wall_s=wall_s)
+        started = run_folder.reserve_start(wall_s, lambda started: tmp_path / f"{started}-{name}")
+        return tmp_path / f"{started}-{name}"
+
+    ahead = start("job", 1e9 + 3600)
+    assert folders.runs_before(start("job", 1e9), same_name=True) == [ahead]
+    assert start("other", 1e9).name == f"{run_folder.utc_stamp(1e9)}-other"
