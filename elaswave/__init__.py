@@ -64,6 +64,13 @@ def __dir__() -> list[str]:
 
 
 @atexit.register
+def _exit_if_unsaved() -> None:
+    """Registered at the import, so that the exit handlers of the script run first."""
+    if (ending := sys.modules.get("elaswave.core.ending")) is not None:
+        ending.exit_if_unsaved()
+
+
+@atexit.register
 def _let_triton_end_quietly() -> None:
     """Triton prints a page about leaks at exit if `gc.freeze` has kept its objects from being collected."""
     if "triton" in sys.modules:

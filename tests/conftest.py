@@ -77,6 +77,13 @@ def _the_fixtures_of_a_file_leave_the_environment_as_it_was() -> Iterator[None]:
 
 
 @pytest.fixture(autouse=True)
+def _a_failed_save_in_this_process_does_not_fail_pytest() -> Iterator[None]:
+    yield
+    if (ending := sys.modules.get("elaswave.core.ending")) is not None:
+        ending.failed_saves.clear()
+
+
+@pytest.fixture(autouse=True)
 def _a_test_leaves_the_environment_as_it_was() -> Iterator[None]:
     """Workers set variables for their libraries. In this process, those would reach the jobs of later tests."""
     with mock.patch.dict(os.environ):

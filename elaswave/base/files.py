@@ -1,9 +1,24 @@
-"""Files that appear whole or not at all, also if their writer is killed, or several processes write at once."""
+"""Files that appear whole or not at all, also if their writer is killed, or several processes write at once.
+
+A mounted bucket may have no renames and no links. There a file is copied to its name, which others see when it is
+closed.
+"""
 
 import contextlib
+import errno
 import os
+import shutil
+import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
+
+from elaswave.base.clock import Deadline
+
+UNSUPPORTED = frozenset({errno.ENOSYS, errno.ENOTSUP, errno.EPERM, errno.EINVAL, errno.EXDEV})
+"""How file systems refuse an operation that they lack."""
+CLAIM_TIMEOUT_S = 10.0  # after which a writer that has claimed a name is taken for dead
+POLL_S = 0.02
 
 
 def write_file(
@@ -26,19 +41,63 @@ def write_file(
         if is_durable:
             flush_to_disk(hidden)
         if overwrites:
-            os.replace(hidden, path)
-        else:
-            with contextlib.suppress(FileExistsError):
-                os.link(hidden, path)
+            move_file(hidden, path)
+        elif not is_supported(lambda: _link_unless_there(hidden, path)):
+            _move_unless_there(hidden, path)
     finally:
         with contextlib.suppress(OSError):
             hidden.unlink()
+
+
+def is_supported(operation: Callable[[], object]) -> bool:
+    """Do something to a file; false if its file system lacks that. Other errors are raised."""
+    try:
+        operation()
+    except OSError as error:
+        if error.errno not in UNSUPPORTED:
+            raise
+        return False
+    return True
+
+
+def move_file(source: Path, target: Path) -> None:
+    """Rename a file in place of another, or else copy it."""
+    if not is_supported(lambda: os.replace(source, target)):
+        mode = source.stat().st_mode & 0o777  # a secret must not be readable for a moment
+        with source.open("rb") as reading, open(target, "wb", opener=partial(os.open, mode=mode)) as writing:
+            shutil.copyfileobj(reading, writing)
+        with contextlib.suppress(OSError):
+            source.unlink()
+
+
+def _link_unless_there(source: Path, target: Path) -> None:
+    with contextlib.suppress(FileExistsError):
+        os.link(source, target)
+
+
+def _move_unless_there(source: Path, target: Path) -> None:
+    """Without links, a folder that only one writer can make decides who is first."""
+    claim = target.with_name(f".{target.name}.claim")
+    deadline = Deadline(CLAIM_TIMEOUT_S)
+    while not deadline.passed():
+        if target.exists():
+            return
+        with contextlib.suppress(FileExistsError):
+            claim.mkdir()
+            break
+        time.sleep(POLL_S)
+    try:
+        if not target.exists():
+            move_file(source, target)
+    finally:
+        with contextlib.suppress(OSError):
+            claim.rmdir()
 
 
 def flush_to_disk(path: Path) -> None:
     """Wait until the content of a file, or the names in a folder, are on the disk."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
-        os.fsync(descriptor)
+        is_supported(lambda: os.fsync(descriptor))
     finally:
         os.close(descriptor)

@@ -34,6 +34,7 @@ from elaswave.errors import ConfigError
 from elaswave.launch.launch_settings import seeds_of
 from elaswave.run import run_folder
 from elaswave.run.run_folder import PARENT_VARIABLE, RUNS
+from elaswave.state.checkpoint.storage import Abilities
 
 OPEN_FILES_MIN = 256  # with fewer, a job of some dozen workers can't connect all of them
 OPEN_FILES_GOOD = 1024
@@ -77,7 +78,7 @@ _warning_if = partial(_finding_if, Level.WARNING)
 
 
 def judge(machine: Machine) -> tuple[Finding, ...]:
-    return (*_software(machine), *_kernel(machine), *_network(machine), *_resources(machine))
+    return (*_software(machine), *_kernel(machine), *_network(machine), *_resources(machine), *_storage(machine))
 
 
 def patch_findings() -> Iterator[Finding]:
@@ -231,6 +232,31 @@ def _resources(machine: Machine) -> Iterator[Finding]:
     problem = machine.lock_problem and f"flock fails in {machine.folder}/: {machine.lock_problem}"
     remedy = f"mount it with locks; until then, a worker that dies with a lock delays the others by {LEASE_S:g} s"
     yield _warning_if("file locks", problem, remedy, "flock")
+
+
+def _storage(machine: Machine) -> Iterator[Finding]:
+    """Whether other nodes see these folders can only be tried by a job, which does so before its first step."""
+    if machine.abilities is not None and machine.free_bytes is not None:
+        yield _judge_storage("storage of runs", machine.folder, machine.abilities)
+    if machine.checkpoint_abilities is not None:
+        yield _judge_storage("checkpoint.folder", machine.checkpoint_folder, machine.checkpoint_abilities)
+
+
+def _judge_storage(what: str, folder: str, abilities: Abilities) -> Finding:
+    if abilities.problem:
+        return Finding(what, Level.FAILURE, f"{folder} can't be written: {abilities.problem}", "name another folder")
+    operations = {
+        "rename folders": abilities.renames,
+        "link": abilities.links,
+        "overwrite": abilities.overwrites,
+        "delete": abilities.deletes,
+    }
+    lacking = " or ".join(operation for operation, is_possible in operations.items() if not is_possible)
+    found = f"{folder} can't {lacking}" if lacking else f"{folder} can {', '.join(operations)}"
+    if not (abilities.overwrites and abilities.deletes):
+        remedy = "allow overwriting and deleting there: no lease can be renewed without, and old checkpoints stay"
+        return Finding(what, Level.WARNING, found, remedy)
+    return Finding(what, Level.OK, found if abilities.renames else f"{found}, so checkpoints are written in place")
 
 
 def _limits(machine: Machine) -> Iterator[Finding]:

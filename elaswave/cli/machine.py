@@ -19,10 +19,14 @@ from typing import Any
 from elaswave.base import linux, releases
 from elaswave.base.kernels.library import LOOPS, SCHEDULING, SEAL, load
 from elaswave.base.limits import cpu_quota, kernel_text, memory_limit, process_limit, soft_limit
+from elaswave.config import Config
 from elaswave.control.protocol.messages import Address
 from elaswave.control.protocol.secret import secret_problem
 from elaswave.control.service import tcp
+from elaswave.launch.launch_settings import with_launcher_settings
 from elaswave.links.link import PROBE_BYTES
+from elaswave.state.checkpoint.folders import parse_path
+from elaswave.state.checkpoint.storage import Abilities, nearest_existing, try_folder
 
 NOBODY_LISTENS = "its host is up; no node listens at that port"  # which is right before the job has started
 CONNECT_TIMEOUT_S = 2.0
@@ -104,9 +108,13 @@ class Machine:
     folder: str  # parent of run folders
     free_bytes: int | None  # on its disk; None when it isn't writable
     lock_problem: str = ""  # why files there can't be locked
+    abilities: Abilities | None = None  # of its storage
+    checkpoint_folder: str = ""  # if the environment names one
+    checkpoint_abilities: Abilities | None = None
 
 
 def inspect_machine(folder: Path, port: int | None, seeds: Sequence[Address] = ()) -> Machine:
+    checkpoint_folder = with_launcher_settings(Config(), os.environ).checkpoint.folder
     return Machine(
         **_torch_facts(),
         endpoint_problems=tuple((f"{host}:{port}", _problem_of_seed((host, port))) for host, port in seeds),
@@ -115,6 +123,9 @@ def inspect_machine(folder: Path, port: int | None, seeds: Sequence[Address] = (
         folder=str(folder),
         free_bytes=_free_bytes(folder),
         lock_problem=_error_of(lambda: _lock_file_in(folder)),
+        abilities=try_folder(folder),
+        checkpoint_folder=checkpoint_folder,
+        checkpoint_abilities=try_folder(parse_path(checkpoint_folder)) if checkpoint_folder else None,
     )
 
 
@@ -150,17 +161,13 @@ def _torch_facts() -> dict[str, Any]:
     }
 
 
-def _nearest_existing(folder: Path) -> Path:
-    return next(path for path in (folder, *folder.parents) if path.exists())
-
-
 def _lock_file_in(folder: Path) -> None:
-    with tempfile.NamedTemporaryFile(prefix=".elaswave-", dir=_nearest_existing(folder)) as file:
+    with tempfile.NamedTemporaryFile(prefix=".elaswave-", dir=nearest_existing(folder)) as file:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
 def _free_bytes(folder: Path) -> int | None:
-    existing = _nearest_existing(folder)
+    existing = nearest_existing(folder)
     with suppress(OSError):
         if existing.is_dir() and os.access(existing, os.W_OK | os.X_OK):
             return shutil.disk_usage(existing).free

@@ -1,13 +1,40 @@
-"""Writes one series of checkpoints, one at a time. A failed write costs that checkpoint, never the training."""
+"""Writes one series of checkpoints, and agrees with the other members on the fate of each.
 
+A failed write costs that checkpoint, never the training. If a worker's failure has cost one, the next step is saved.
+"""
+
+import os
 import threading
+import time
 from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any, NamedTuple
 
-from elaswave.core.interrupted_saves import InterruptedSaves, SaveReport
+from elaswave.base.clock import SYSTEM, Deadline
+from elaswave.core.carrier import gather_json
+from elaswave.core.checkpoint_fates import Fates, PartReport, PartState, SaveReport, decide
 from elaswave.errors import ElasWaveError, Fenced, PeerLost
-from elaswave.run.event_fields import Checkpoint, Error
+from elaswave.launch.command import tell_user
+from elaswave.links.group import Group
+from elaswave.run.event_fields import UNSAVED, Checkpoint, Error
 from elaswave.run.events import Recorder
-from elaswave.state.checkpoint.folders import Outcome
+from elaswave.state.checkpoint import storage
+from elaswave.state.checkpoint.folders import Outcome, UnseenPart
+
+STILL_WRITING = "the one before is still being written"
+OPEN_MAX = 4  # checkpoints that may wait for their parts to reach the worker that publishes them
+PROBLEM_MAX = 500  # characters
+SETTLING_POLL_S = 1.0
+
+OnComplete = Callable[[Outcome, float], object]
+"""Runs on the worker that has published a checkpoint; it also gets the seconds since that began to write its part."""
+
+
+class Save(NamedTuple):
+    step: int
+    on_complete: OnComplete
+    started_s: float
 
 
 class CheckpointWriter:
@@ -16,87 +43,235 @@ class CheckpointWriter:
     Attributes:
         started_step: of the last checkpoint that this worker has started in the background.
         saved_step: of the newest one that is known to be complete.
-        interrupted: tells when a failure has cost one.
+        due_step: is saved in place of a lost checkpoint; the same on all members.
     """
 
-    def __init__(self, recorder: Recorder) -> None:
+    def __init__(self, recorder: Recorder, *, is_silent: bool = False) -> None:
+        """`is_silent`: the caller raises failures, so they aren't printed."""
         self._recorder = recorder
+        self._is_silent = is_silent
         self.started_step = -1
         self.saved_step = 0
-        self.interrupted = InterruptedSaves(recorder)
+        self.due_step: int | None = None
+        self._writer = _Job()
+        self._publisher = _Job()  # apart, so that a mount's slow uploads hold up no later checkpoint
+        self._parts: dict[int, tuple[Save, Outcome]] = {}  # by step: written or failed, and not yet agreed on
+        self._pending_step = 0
+        self._interrupted_step = 0
+        self._interruption = ""  # what the user is told when the next step is saved
+        self._failure = 0, ""  # the step of the newest checkpoint that has failed, and what the user was told
+
+    # -- this worker's part ----------------------------------------------------------------------------------------
+
+    def write_now(self, step: int, write: Callable[[], Outcome], on_complete: OnComplete = lambda *_: None) -> None:
+        save = Save(step, on_complete, SYSTEM.monotonic())
+        self._note(save, self._outcome_of(save, write))
+
+    def write_in_background(
+        self, step: int, write: Callable[[], Outcome], on_complete: OnComplete = lambda *_: None
+    ) -> None:
+        """What `write` reads must not change meanwhile."""
+        if self._writer.is_running:
+            raise ValueError(STILL_WRITING)
+        self.poll()
+        save = Save(step, on_complete, SYSTEM.monotonic())
+        self.started_step = step
+        self._parts.pop(step, None)
+        self._writer.start(save, partial(self._outcome_of, save, write))
+
+    def note_problem(self, step: int, problem: str = STILL_WRITING) -> None:
+        """This worker has no part of this step's checkpoint."""
+        self.write_now(step, partial(Outcome, step=step, problem=problem))
+
+    @property
+    def is_writing(self) -> bool:
+        """Whether this worker can't begin another checkpoint."""
+        num_open = sum(outcome.part is not None for _, outcome in self._parts.values())
+        return self._writer.is_running or num_open >= OPEN_MAX
+
+    def wait(self, timeout_s: float) -> None:
+        deadline = Deadline(timeout_s)
+        self._writer.wait(deadline.left_s())
+        self._publisher.wait(deadline.left_s())
+
+    def poll(self) -> None:
+        """Take note of what has ended in the background."""
+        for job in (self._writer, self._publisher):
+            if (ended := job.take()) is not None:
+                self._note(*ended)
+
+    def _note(self, save: Save, outcome: Outcome) -> None:
+        self._parts.pop(save.step, None)
+        if outcome.path is not None:
+            self._recorder.emit(Checkpoint, step=outcome.step, path=str(outcome.path), bytes=outcome.num_bytes)
+            self.saved_step = max(self.saved_step, outcome.step)
+            if outcome.problem is not None:
+                message = f"older checkpoints than {outcome.path} were not deleted: {outcome.problem}"
+                self._recorder.emit(Error, message=message, is_warning=True)
+        elif outcome.part is not None or outcome.problem is not None:
+            self._parts[save.step] = save, outcome
+
+    def _outcome_of(self, save: Save, write: Callable[[], Outcome]) -> Outcome:
+        outcome = Outcome(step=save.step)
+        try:
+            outcome = write()
+            if outcome.path is not None:
+                save.on_complete(outcome, SYSTEM.monotonic() - save.started_s)
+        except (PeerLost, Fenced):
+            raise
+        except Exception as error:  # torch's writers may raise anything
+            return replace(outcome, problem=describe_failure(error))
+        return outcome
+
+    # -- what the members agree on ---------------------------------------------------------------------------------
+
+    def note_saving(self, step: int) -> None:
+        """The members are about to save this step; also those that write nothing call this."""
+        self._pending_step = step
+        self._interrupted_step = 0
+        if self._interruption:
+            self._recorder.emit(Error, message=self._interruption, is_warning=True)
+            self._interruption = ""
+
+    def note_failure(self) -> None:
+        """A member has failed."""
+        self._interrupted_step = self._pending_step
+
+    def save_report(self, *, is_copying: bool = False) -> SaveReport:
+        """What the members tell each other in every step; `is_copying`: the state is on its way to the writer."""
+        self.poll()
+        parts = {step: self._report_of(outcome) for step, (_, outcome) in self._parts.items()}
+        for job, state in ((self._publisher, PartState.COMPLETING), (self._writer, PartState.WRITING)):
+            if job.save is not None:
+                parts[job.save.step] = PartReport(job.save.step, state, self._worker)
+        is_writing = is_copying or self._writer.save is not None
+        return SaveReport(int(is_writing), self._interrupted_step, self.saved_step, [*parts.values()])
+
+    def _report_of(self, outcome: Outcome) -> PartReport:
+        if outcome.part is None:
+            return PartReport(outcome.step, PartState.FAILED, self._worker, str(outcome.problem)[:PROBLEM_MAX])
+        return PartReport(outcome.step, PartState.WRITTEN, self._worker, "", *outcome.part[:3])
+
+    @property
+    def _worker(self) -> str:
+        return f"rank {self._recorder.identity.get('rank', 0)} on {os.uname().nodename}"
+
+    def learn(self, step: int, reports: Sequence[Sequence[Any]], *, informs_user: bool) -> None:
+        """With the `save_report` of all members, before `step` is committed."""
+        fates = self._follow(decide(reports), informs_user=informs_user)
+        lost = fates.lost_step
+        self.due_step = step if lost else None
+        message = f"a failure has interrupted the checkpoint of step {lost}; step {step} is saved in its place"
+        self._interruption = message if 0 < lost < step and informs_user else ""
+
+    def settle(self, group: Group, timeout_s: float) -> bool:
+        """Wait until each checkpoint is complete or has failed; false if one takes longer. Collective."""
+        deadline = Deadline(timeout_s)
+        informs_user = group.rank == 0
+        while True:
+            self.wait(SETTLING_POLL_S)
+            reports, are_late = zip(*gather_json(group, [self.save_report(), deadline.passed()]), strict=True)
+            fates = self._follow(decide(reports), informs_user=informs_user)
+            if fates.lost_step > self._failure[0]:  # no further step may come
+                self._failure = fates.lost_step, _not_written(fates.lost_step, "a worker has failed meanwhile")
+            if fates.are_settled:
+                return True
+            if any(are_late):
+                parts = [PartReport(*part) for report in reports for part in SaveReport(*report).parts]
+                for part in [part for part in parts if part.state in (PartState.WRITING, PartState.COMPLETING)][:1]:
+                    why = f"{part.worker}: it is still being written after {timeout_s:g} s"
+                    self._fail(part.step, why, informs_user=informs_user)
+                return False
+
+    def _follow(self, fates: Fates, *, informs_user: bool) -> Fates:
+        self.saved_step = max(self.saved_step, fates.saved_step)
+        for step, why in fates.failed.items():
+            self._fail(step, why, informs_user=informs_user)
+        self._parts = {step: part for step, part in self._parts.items() if step in fates.open_steps}
+        for step, (save, outcome) in self._parts.items():
+            parts = fates.ready.get(step)
+            if parts and parts[0] == self._report_of(outcome) and self._publisher.save is None:
+                complete = partial(self._complete, outcome, parts)
+                self._publisher.start(save, partial(self._outcome_of, save, complete))
+        if fates.are_settled and not fates.lost_step:
+            self._pending_step = 0
+        return fates
+
+    def _complete(self, written: Outcome, parts: Sequence[PartReport]) -> Outcome:
+        """All parts are written. A mount may take a while to show them here."""
+        assert written.part is not None
+        deadline = Deadline(storage.VISIBLE_S)
+        while self.saved_step < written.step:  # a later checkpoint deletes these parts
+            try:
+                return written.part.complete()
+            except UnseenPart as unseen:
+                if deadline.passed():
+                    why = (
+                        f"after {deadline.timeout_s:g} s it doesn't see the part that {parts[unseen.index].worker} "
+                        f"has written to {unseen.folder}; all nodes must share that folder"
+                    )
+                    return Outcome(step=written.step, problem=why)
+            time.sleep(storage.POLL_S)
+        return Outcome(step=written.step)
+
+    # -- what users are told ---------------------------------------------------------------------------------------
+
+    @property
+    def last_failure(self) -> str:
+        """What has become of the newest checkpoint; empty if it is complete, or its fate is open."""
+        step, message = self._failure
+        return message if step > self.saved_step else ""
+
+    def tell_own_problems(self) -> None:
+        """For a worker that ends with an error, and can't agree with the others any more."""
+        for step, why in decide([self.save_report()]).failed.items():
+            self._fail(step, why, informs_user=True)
+            del self._parts[step]
+
+    def _fail(self, step: int, why: str, *, informs_user: bool) -> None:
+        failure = step, _not_written(step, why)
+        if informs_user and failure != self._failure and not self._is_silent:
+            self._recorder.emit(Error, message=failure[1], reason=UNSAVED)
+            tell_user(f"error: {failure[1]}")
+        if step >= self._failure[0]:
+            self._failure = failure
+
+
+class _Job:
+    """A thread for one save at a time. `save` stays set until its outcome is taken."""
+
+    def __init__(self) -> None:
+        self.save: Save | None = None
         self._thread: threading.Thread | None = None
         self._outcome: Outcome | None = None
 
-    def write_now(self, step: int, write: Callable[[], Outcome]) -> None:
-        self._finish(_outcome_of(step, write))
-
-    def write_in_background(self, step: int, write: Callable[[], Outcome]) -> None:
-        """What `write` reads must not change meanwhile."""
-        if self.is_writing:
-            raise ValueError("the previous checkpoint is still being written")
-        self.poll()
-
+    def start(self, save: Save, work: Callable[[], Outcome]) -> None:
         def run() -> None:
-            self._outcome = _outcome_of(step, write)
+            self._outcome = work()
 
-        self.started_step = step
+        self.save = save
         self._thread = threading.Thread(target=run, name="checkpoint", daemon=True)
         self._thread.start()
 
     @property
-    def is_writing(self) -> bool:
+    def is_running(self) -> bool:
         return self._thread is not None and self._thread.is_alive()
-
-    def poll(self) -> None:
-        """Report the outcome of the asynchronous write, if it has ended."""
-        if (outcome := self.take_outcome()) is not None:
-            self._finish(outcome)
 
     def wait(self, timeout_s: float) -> None:
         if self._thread is not None:
             self._thread.join(timeout_s)
 
-    def take_outcome(self) -> Outcome | None:
-        """The outcome of the asynchronous write, returned once; None while it runs."""
-        if self.is_writing:
+    def take(self) -> tuple[Save, Outcome] | None:
+        """Returned once; None while it runs."""
+        if self.save is None or self.is_running:
             return None
-        outcome = self._outcome
-        self._outcome = None
-        return outcome
-
-    def _finish(self, outcome: Outcome) -> None:
-        self.report(outcome)
-        if outcome.path is not None:
-            self.saved_step = max(self.saved_step, outcome.step)
-
-    def save_report(self, *, is_copying: bool = False) -> SaveReport:
-        """What the members tell each other in every step; `is_copying`: the state is on its way to the writer."""
-        is_writing = is_copying or self.is_writing  # first: a writer that ends in between has its outcome counted
-        self.poll()
-        return self.interrupted.report(is_writing=is_writing, saved_step=self.saved_step)
-
-    def learn(self, step: int, reports: Sequence[Sequence[int]], *, informs_user: bool) -> None:
-        """With the `save_report` of all members, before `step` is committed."""
-        self.saved_step = max(SaveReport(*report).saved_step for report in reports)
-        self.interrupted.learn(step, reports, informs_user=informs_user)
-
-    def report(self, outcome: Outcome) -> None:
-        if outcome.problem is not None:
-            self._recorder.emit(Error, message=f"checkpoint of step {outcome.step} was not written: {outcome.problem}")
-        elif outcome.path is not None:
-            self._recorder.emit(Checkpoint, step=outcome.step, path=str(outcome.path), bytes=outcome.num_bytes)
-
-    def report_left_out(self, step: int) -> None:
-        self._recorder.emit(Error, message=f"checkpoint of step {step} skipped: the one before is still being written")
+        ended = self.save, self._outcome or Outcome(step=self.save.step)
+        self.save = self._outcome = None
+        return ended
 
 
-def _outcome_of(step: int, write: Callable[[], Outcome]) -> Outcome:
-    try:
-        return write()
-    except (PeerLost, Fenced):
-        raise
-    except Exception as error:  # torch's writers may raise anything
-        return Outcome(step=step, problem=describe_failure(error))
+def _not_written(step: int, why: str) -> str:
+    return f"checkpoint of step {step} was not written: {why}"
 
 
 def describe_failure(error: Exception) -> str:

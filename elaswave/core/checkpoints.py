@@ -12,10 +12,9 @@ from typing import TYPE_CHECKING, NamedTuple
 from elaswave.base.clock import SYSTEM
 from elaswave.base.log import log
 from elaswave.config import Config
-from elaswave.core.carrier import gather_json, gather_rows
-from elaswave.core.checkpoint_writer import CheckpointWriter
+from elaswave.core.carrier import gather_json
+from elaswave.core.checkpoint_writer import STILL_WRITING, CheckpointWriter
 from elaswave.core.identity import versions
-from elaswave.core.interrupted_saves import SaveReport
 from elaswave.errors import ConfigError, WorkersDiffer
 from elaswave.launch.command import Command, short_path
 from elaswave.launch.stop_deadline import StopEstimate
@@ -36,7 +35,7 @@ MACHINE_OPTIONS = ("capturable", "differentiable", "foreach", "fused")
 NOT_SHARED = "workers find different checkpoints; put checkpoint.folder on storage that all hosts share"
 
 Content = Callable[[Path], Outcome]
-"""Writes this worker's files of the checkpoint at this path; the last worker to finish publishes it under that name."""
+"""Writes this worker's files of the checkpoint at this path; it has that name only when it is complete."""
 
 
 class Format(NamedTuple):
@@ -78,23 +77,32 @@ class Checkpoints(CheckpointWriter):
         return self._config.every_steps > 0
 
     def is_due(self, step: int) -> bool:
-        return self.are_on and (step % self._config.every_steps == 0 or step == self.interrupted.due_step)
+        return self.are_on and (step % self._config.every_steps == 0 or step == self.due_step)
 
     def note_commit(self, step: int) -> None:
         if self.is_due(step):
-            self.interrupted.note_saving(step)
+            self.note_saving(step)
 
     def note_failure(self) -> None:
-        self.interrupted.note_failure()
-        self.of_script.interrupted.note_failure()
+        super().note_failure()
+        self.of_script.note_failure()
 
-    def is_unsaved(self, step: int, group: Group) -> bool:
-        """Whether to write the last step. Collective; each has waited for its writer."""
-        largest = SaveReport(*map(max, zip(*gather_rows(group, self.save_report()), strict=True)))
-        self.saved_step = largest.saved_step
-        if largest.is_writing and step > self.saved_step:
-            self.report_left_out(step)
-        return step > self.saved_step and not largest.is_writing
+    def settle_all(self, group: Group, timeout_s: float) -> bool:
+        """`settle` for both series."""
+        return all([self.settle(group, timeout_s), self.of_script.settle(group, timeout_s)])
+
+    def is_unsaved(self, step: int, group: Group, timeout_s: float) -> bool:
+        """Whether to write the last step; all earlier checkpoints are settled first. Collective."""
+        if self.settle_all(group, timeout_s):
+            return self.are_on and step > self.saved_step
+        if self.are_on and step > self.saved_step:
+            self._fail(step, STILL_WRITING, informs_user=group.rank == 0)
+        return False
+
+    @property
+    def why_unsaved(self) -> str:
+        """The failure of the last checkpoint of either series; empty if both are complete."""
+        return self.last_failure or self.of_script.last_failure
 
     def set_training(self, number: int) -> None:
         """Select the checkpoints of the script's training with this index; each training has its own."""
@@ -128,19 +136,16 @@ class Checkpoints(CheckpointWriter):
 
     def write(self, step: int, content: Content, spent_s: float = 0.0) -> None:
         """Write the checkpoint of a step synchronously; `spent_s`: how long the engine has worked on it before."""
-        self.write_now(step, partial(self._write_and_prune, step, content, spent_s))
+        self.write_now(step, partial(content, self.path_of(step)), partial(self._prune, spent_s))
 
     def start_writing(self, step: int, content: Content) -> None:
         """Write the checkpoint of a step asynchronously; what `content` reads must not change meanwhile."""
-        self.write_in_background(step, partial(self._write_and_prune, step, content))
+        self.write_in_background(step, partial(content, self.path_of(step)), partial(self._prune, 0.0))
 
-    def _write_and_prune(self, step: int, content: Content, spent_s: float = 0.0) -> Outcome:
-        started_s = SYSTEM.monotonic() - spent_s
-        outcome = content(self.path_of(step))
-        if outcome.path is not None:
-            self.stop_estimate.note_checkpoint(SYSTEM.monotonic() - started_s)
-            self.format.prune(outcome.path, self._config.keep)
-        return outcome
+    def _prune(self, spent_s: float, complete: Outcome, writing_s: float) -> None:
+        assert complete.path is not None
+        self.stop_estimate.note_checkpoint(spent_s + writing_s)
+        self.format.prune(complete.path, self._config.keep)
 
     # -- older ones, to go back to ---------------------------------------------------------------------------------
 
@@ -180,7 +185,7 @@ class Checkpoints(CheckpointWriter):
                 "Nothing was saved, as checkpoint.every_steps is 0; with any other number the last step is saved, too."
             )
         newest = self.newest() or self.origin
-        if newest is None or newest.name != self.path_of(step).name:
+        if newest is None or not newest.name.startswith(self.path_of(step).name):
             return f"That step could not be saved. {self.advice()}"
         return f"To resume: {self.resume_command(newest)}"
 

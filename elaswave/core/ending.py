@@ -1,9 +1,10 @@
 """Graceful exits for every engine: single members leave, or all end the job together."""
 
 import dis
+import os
 import sys
 from collections.abc import Collection, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from types import FrameType
 
 from elaswave.base.clock import Deadline
@@ -14,7 +15,7 @@ from elaswave.config import ENDLESS
 from elaswave.core.joining import SoloClient
 from elaswave.core.member import Member
 from elaswave.core.recovery import recover
-from elaswave.errors import Damaged, Dismissed, Fenced, PeerLost, is_failure
+from elaswave.errors import Damaged, Dismissed, Fenced, LaunchError, PeerLost, is_failure
 from elaswave.launch import exit_report
 from elaswave.launch.bootstrap import EXIT_FENCED
 from elaswave.launch.command import Command
@@ -32,6 +33,8 @@ LOOP_EXIT = Patch(
 )
 
 _DROPS_ITERATOR = frozenset({"POP_TOP", "POP_ITER"})
+
+failed_saves: dict[int, str] = {}  # by pid, as children of this process inherit it
 
 
 # -- some members leave ----------------------------------------------------------------------------------------
@@ -53,7 +56,9 @@ def let_leave(member: Member, leaving: Collection[str], *, replaced: bool = Fals
         _stop_job(member, group)
     elif not replaced:
         leaving = _next_to_leave(member, group, leaving)
-    engine.wait_saved(timeout_s / 2)
+    if not member.has_stopped:  # a worker that has left can't tell of its parts
+        engine.wait_saved(timeout_s / 4)
+        member.checkpoints.settle_all(group, timeout_s / 4)
     group.barrier()
     if replaced:
         for worker_id in leaving:
@@ -100,7 +105,10 @@ def _stop_job(member: Member, group: Group) -> None:
         member.checkpoints.drop_older()
         last_step = member.config.training.steps
         of_all = f" of {last_step}" if last_step < ENDLESS and member.engine.loop_number == 1 else ""
-        text = f"stopped after step {member.step}{of_all}. {member.engine.stop_message()}"
+        advice = member.engine.stop_message()
+        if member.checkpoints.of_script.last_failure:
+            advice = f"That step could not be saved. {member.checkpoints.advice()}"
+        text = f"stopped after step {member.step}{of_all}. {advice}"
         member.recorder.emit(Stopped, step=member.step, message=text)
         if not Command.of_this_job().is_elaswave:  # which prints it as its last line
             log.warning(text)
@@ -153,6 +161,20 @@ def note_finished(member: Member, *, is_early: bool) -> None:
     member.has_finished = True
     this_worker.has_finished = True
     member.recorder.emit(Left, step=member.step, reason=BY_SCRIPT if is_early else "finished")
+    if why := member.checkpoints.why_unsaved:
+        failed_saves[os.getpid()] = why
+
+
+def exit_if_unsaved() -> None:
+    """The script has ended. Only now does a failed last save fail the job: the script may save the model itself."""
+    if (why := failed_saves.get(os.getpid())) is None or getattr(sys, "last_value", None) is not None:
+        return
+    error = LaunchError(f"the training has finished, but its last {why}")
+    exit_report.exit_with(error)
+    log.error(f"error: {error}")
+    with suppress(OSError, ValueError):
+        sys.stdout.flush()
+    os._exit(1)  # nothing else changes the status at exit
 
 
 def leave_loop(member: Member) -> None:

@@ -21,6 +21,7 @@ from elaswave.core.carrier import Carrier
 from elaswave.core.checkpoints import Checkpoints
 from elaswave.core.engine import Engine
 from elaswave.core.finish_line import FinishLine
+from elaswave.core.folder_trial import FolderTrial
 from elaswave.core.identity import cpu_limits, digest_of, readable_settings
 from elaswave.core.liveness import Liveness
 from elaswave.core.ownership import Ownership
@@ -108,6 +109,7 @@ class Member:
         self.ownership = Ownership(client, self.checkpoints.run)
         if self.checkpoints.are_on and config.checkpoint.folder and self.checkpoints.folder is not None:
             self.ownership.add_folder(self.checkpoints.folder)
+        self.folder_trial = FolderTrial(self)
         self.stay = stay
         self.stays_in_job = False
         self.starts_as_main = _is_first_process(client) if stay is None else stay.is_main
@@ -164,6 +166,7 @@ class Member:
 
     def close(self) -> None:
         self.engine.close()
+        self.folder_trial.close()
         self.ownership.close(has_finished=self.has_finished)
         self.carrier.close()
         if not self.stays_in_job:

@@ -3,6 +3,7 @@
 Each lease has a thread, so that storage that stalls holds up neither a step nor a heartbeat.
 """
 
+import logging
 import os
 import threading
 import zlib
@@ -12,7 +13,6 @@ from typing import TYPE_CHECKING
 
 from elaswave.base.log import log
 from elaswave.base.topology import machines
-from elaswave.errors import ElasWaveError
 from elaswave.launch import seal
 from elaswave.state.checkpoint import folders, lease
 from elaswave.state.checkpoint.lease import RECORDS_FOLDER, Lease, NotOwner
@@ -21,6 +21,11 @@ if TYPE_CHECKING:
     from elaswave.core.joining import Client
 
 STORAGE_TIMEOUT_S = 10.0  # for which stalled storage may delay the start, or the end
+RENEWALS_MISSED_MAX = 3  # in a row; one may meet that of the other member
+UNPROTECTED = (
+    "warning: the lease of {folder} can't be renewed ({error}). A second job that starts there would take the folder, "
+    "and end this one; allow overwriting files there, or start no second job"
+)
 
 
 def records_of_framework(folder: Path) -> Path:
@@ -53,16 +58,18 @@ class Ownership:
         """Call this before the first step."""
         self._folders[folder / RECORDS_FOLDER] = folder
 
-    def add_framework_folder(self, name: str | os.PathLike[str], file_pattern: str = "") -> None:
-        """The same for a folder that a framework writes to; jobs with different patterns of names may share it."""
-        with suppress(ElasWaveError, OSError):  # if it can't be used, the framework says so
-            folder = folders.parse_path(name).absolute()
-            records = records_of_framework(folder)
-            if file_pattern:
-                records = records.with_name(f"{records.name}-{zlib.crc32(os.fsencode(file_pattern)):08x}")
-            if self._has_rank and records not in self._folders:  # a further Trainer in one job
-                self._start(records, folder)
-            self._folders[records] = folder
+    def add_framework_folder(self, folder: Path, file_pattern: str = "") -> Path:
+        """The same for a folder that a framework writes to; returns the place of its records.
+
+        Jobs with different patterns of names may share the folder.
+        """
+        records = records_of_framework(folder)
+        if file_pattern:
+            records = records.with_name(f"{records.name}-{zlib.crc32(os.fsencode(file_pattern)):08x}")
+        if self._has_rank and records not in self._folders:  # a further Trainer in one job
+            self._start(records, folder)
+        self._folders[records] = folder
+        return records
 
     def acquire(self, *, waits: bool) -> None:
         """This worker has a rank. Raises NotOwner if another job uses a folder; without `waits`, a later step does."""
@@ -122,10 +129,16 @@ class Ownership:
                     else:
                         held.confirm()
                 tried.set()
+                failures = 0
                 while not self._stopping.wait(held.timing.renewal_s) and held in lease.held:
-                    if self._renews:
-                        with suppress(OSError):
+                    try:
+                        if self._renews:
                             held.renew()
+                        failures = 0
+                    except OSError as error:
+                        failures += 1
+                        if failures == RENEWALS_MISSED_MAX:
+                            self._tell_user(UNPROTECTED.format(folder=held.folder, error=error), logging.WARNING)
             except NotOwner as error:
                 if tried.is_set() and not self._stopping.is_set():  # the next commit may be far away
                     self._client.report_error(str(error), lasting=True)
@@ -145,6 +158,6 @@ class Ownership:
         members = self._client.newest_view.members
         return sorted({os.getpid(), *(member.pid for member in members)}) if len(machines(members)) == 1 else []
 
-    def _tell_user(self, message: str) -> None:
+    def _tell_user(self, message: str, level: int = logging.INFO) -> None:
         if self._client.worker_id in self._client.newest_view.worker_ids()[:1]:
-            log.info(message)
+            log.log(level, message)

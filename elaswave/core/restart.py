@@ -16,13 +16,12 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from elaswave.base.clock import Deadline
 from elaswave.base.files import write_file
-from elaswave.base.log import worker_log
 from elaswave.base.topology import View
 from elaswave.core.checkpoints import Checkpoints
 from elaswave.errors import DeadlineExceeded, Unrecoverable
 from elaswave.launch import arrival, seal
 from elaswave.launch.bootstrap import EXIT_GOES_BACK
-from elaswave.launch.launch_settings import FOLLOWED_VARIABLE
+from elaswave.launch.command import tell_user
 from elaswave.run.event_fields import Left, WentBack
 from elaswave.run.event_files import JsonlSink
 from elaswave.run.events import GOES_BACK, Recorder
@@ -45,12 +44,6 @@ class Request:
 
     def has_all_workers(self, view: View) -> bool:
         return len({*view.worker_ids()} - {*self.old_workers}) >= self.num_workers
-
-
-def tell_user(message: str) -> None:
-    """Print the message of an event, unless the launcher prints the run's events."""
-    if os.environ.get(FOLLOWED_VARIABLE) != "1":
-        worker_log.warning(message)
 
 
 class Restart:

@@ -38,7 +38,7 @@ from elaswave.integrations.releases import check_releases
 from elaswave.integrations.runtime import Runtime
 from elaswave.integrations.sharding.variables import asks_for_sharding, take_variables
 from elaswave.job import Job
-from elaswave.state.checkpoint import updates
+from elaswave.state.checkpoint import remote, updates
 
 if TYPE_CHECKING:
     from elaswave.integrations.accelerate_sharded import ShardedModels
@@ -354,8 +354,10 @@ def _link_entries(source: Path, target: Path) -> None:
         (target / entry.name).unlink(missing_ok=True)
     try:
         shutil.copytree(source, target, copy_function=os.link, dirs_exist_ok=True)
-    except shutil.Error:  # a file system without hard links
-        shutil.copytree(source, target, dirs_exist_ok=True)
+    except shutil.Error:  # a file system without hard links, and perhaps without modes and times
+        for file in filter(Path.is_file, source.rglob("*")):
+            if not (copy := target / file.relative_to(source)).exists():
+                remote.copy(file, copy)
 
 
 def _take_sharded_models(arguments: dict[str, Any]) -> "ShardedModels | None":

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from accelerate.utils import ProjectConfiguration
 
-from elaswave.integrations import launched
+from elaswave.run.run_folder import current_run_folder
 from elaswave.state.checkpoint import updates
 
 NUMBERED = re.compile(r"checkpoint_(\d+)")
@@ -25,7 +25,7 @@ def final_folder(project: ProjectConfiguration, output_dir: str | None) -> Path:
             raise ValueError("save_state needs an output_dir, or a project with automatic_checkpoint_naming")
         return Path(output_dir)
     final = numbered_parent(project) / f"checkpoint_{project.iteration}"
-    if final.exists() and final not in _surplus(project):
+    if final.exists() and final not in _surplus(project) and not updates.is_unfinished(final):
         raise ValueError(f"{final} already exists; set the project's iteration to the number of the next checkpoint")
     return final
 
@@ -38,15 +38,11 @@ def writing(project: ProjectConfiguration, final: Path) -> Iterator[Path]:
     project.automatic_checkpoint_naming = False
     try:
         if final.exists():
-            with updates.updating(final) as folder:
-                yield folder
-        elif is_numbered:  # accelerate takes every entry of that parent for a checkpoint
-            final.parent.mkdir(parents=True, exist_ok=True)
-            with launched.atomic_folder(final, _place_beside(final.parent)) as folder:
-                yield folder
+            writing_folder = updates.updating(final)
         else:
-            with launched.atomic_folder(final) as folder:
-                yield folder
+            writing_folder = updates.creating(final, _staging_parents(final, is_numbered=is_numbered))
+        with writing_folder as folder:
+            yield folder
     finally:
         project.automatic_checkpoint_naming = is_numbered
     for older in surplus:
@@ -54,8 +50,10 @@ def writing(project: ProjectConfiguration, final: Path) -> Iterator[Path]:
             shutil.rmtree(older, ignore_errors=True)
 
 
-def _place_beside(folder: Path) -> Path:
-    return folder.parent if folder.parent.stat().st_dev == folder.stat().st_dev else folder
+def _staging_parents(final: Path, *, is_numbered: bool) -> list[Path]:
+    """If possible not among the checkpoints: a starting script, or accelerate, takes each entry there for one."""
+    parents = [current_run_folder(), final.parent.parent if is_numbered else None, final.parent]
+    return [parent for parent in parents if parent is not None]
 
 
 def _surplus(project: ProjectConfiguration) -> list[Path]:

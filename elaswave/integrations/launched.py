@@ -10,7 +10,6 @@ import json
 import os
 import socket
 import sys
-import tempfile
 import time
 from collections import Counter
 from collections.abc import Iterator
@@ -214,24 +213,6 @@ role = Role(starts_as_main)
 world = World(role)
 
 
-@contextmanager
-def atomic_folder(final: Path, spare_parent: Path | None = None) -> Iterator[Path]:
-    """Yield a temporary folder to write in, and rename it to `final` when it is complete.
-
-    It is made outside of the checkpoint folder, where a starting script looks for its latest checkpoint: in the run
-    folder. If that is on another file system, it is made in `spare_parent`, or else beside `final`.
-    """
-    final.parent.mkdir(parents=True, exist_ok=True)
-    parent = current_run_folder()
-    if parent is None or not parent.is_dir() or parent.stat().st_dev != final.parent.stat().st_dev:
-        parent = spare_parent or final.parent
-    with tempfile.TemporaryDirectory(prefix=f".{final.name}-", dir=parent, ignore_cleanup_errors=True) as temporary:
-        folder = Path(temporary, final.name)
-        folder.mkdir()  # with the permissions that the script wants, unlike the folder around it
-        yield folder
-        folder.replace(final)
-
-
 def hold_job(job: Job | None, seed: int | None) -> Job:
     """The given job; or a new one, which all workers end together when their scripts end, or by `release_job`."""
     global _held_job
@@ -337,7 +318,7 @@ def stored_value(name: str, value: Any, *, may_store: bool) -> Any:
     if (run := current_run_folder()) is None or not is_worker():
         return value
     path = run / PREPARED_FOLDER / f"{name}.json"
-    with suppress(OSError):
+    with suppress(OSError, ValueError):  # a mounted bucket may show a file before it is whole
         if may_store and not path.exists():
             path.parent.mkdir(exist_ok=True)
             write_file(path, json.dumps(value), overwrites=False)

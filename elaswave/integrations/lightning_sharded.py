@@ -39,7 +39,7 @@ from elaswave.job import Job
 from elaswave.script.loop.step import Step
 from elaswave.script.variables.objects import is_of_script
 from elaswave.script.variables.undo import Undo
-from elaswave.state.checkpoint import folders, updates
+from elaswave.state.checkpoint import folders, storage, updates
 
 WEIGHTS = "state_dict"  # keys in a Trainer's checkpoint
 OPTIMIZERS = "optimizer_states"
@@ -297,7 +297,8 @@ def _save_folder(job: Job, folder: Path, model: torch.nn.Module, owners: Owners,
     """The files of Lightning's sharded checkpoint; they get their place when all are complete."""
     folder = folder.resolve()
     name = f"{updates.UNFINISHED_PREFIX}{zlib.crc32(os.fsencode(folder.name)):08x}"
-    unfinished = folder / name if folder.is_mount() else folder.with_name(name)
+    is_beside = not folder.is_mount() and storage.renames(folder.parent)
+    unfinished = folder.with_name(name) if is_beside else folder / name
 
     def publish() -> None:
         if (unfinished / folders.METADATA).exists():  # otherwise a main worker that has failed since has moved it
@@ -306,5 +307,6 @@ def _save_folder(job: Job, folder: Path, model: torch.nn.Module, owners: Owners,
             updates.publish(unfinished, folder)
 
     Runtime(job).confirm_owner()
+    updates.finish(folder)  # an earlier save may have left files in the unfinished folder
     save_by_shard(unfinished, model, owners)
     job.on_main(publish)

@@ -2,14 +2,16 @@
 
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Self, cast
 
 from torch import nn
 
 from elaswave.config import Config, Elasticity, ScriptState
+from elaswave.core.folder_trial import Place
 from elaswave.core.liveness import UNKNOWN_SHARE
 from elaswave.engines.selection import loop_for_kept_models
-from elaswave.errors import PeerLost
+from elaswave.errors import ElasWaveError, PeerLost
 from elaswave.job import Job, join, loop_of
 from elaswave.launch.unedited import marks
 from elaswave.run.events import Recorder, StepPart
@@ -24,6 +26,7 @@ from elaswave.script.loop.step import Step
 from elaswave.script.loop.trackers import Trackers
 from elaswave.script.replay.replay import ReplayKind
 from elaswave.script.replay.shortcuts import give_zero_gradients
+from elaswave.state.checkpoint import folders
 
 if TYPE_CHECKING:
     from elaswave.engines.sharded.engine import ShardedEngine
@@ -180,9 +183,15 @@ class Runtime:
         kept.modules.extend(dict.fromkeys(models))
         return planned_steps(run_folder, kept.start_digest().total)
 
-    def own_folder(self, folder: str | os.PathLike[str], file_pattern: str = "") -> None:
-        """Keep other jobs from writing checkpoints there."""
-        self._member.ownership.add_framework_folder(folder, file_pattern)
+    def own_folder(self, folder: str | os.PathLike[str], file_pattern: str = "", *, has_shards: bool = False) -> None:
+        """Try it before the first step, and keep other jobs from writing checkpoints there.
+
+        `has_shards`: of several workers, so that no checkpoint is complete unless they share the folder.
+        """
+        with suppress(ElasWaveError, OSError):  # if it can't be used, the framework says so
+            path = folders.parse_path(folder).absolute()
+            records = self._member.ownership.add_framework_folder(path, file_pattern)
+            self._member.folder_trial.add(Place(path, "the folder of checkpoints", has_shards, marks=records))
 
     def confirm_owner(self) -> None:
         """Call this before a checkpoint is published or deleted: it raises if another job has taken a folder."""
@@ -280,7 +289,7 @@ class ShardedRuntime(Runtime):
 
     def replace_lost_save(self, step: Step, save: Callable[[], None]) -> None:
         """Call `save` if a failure has interrupted such a write. A new worker doesn't replay this."""
-        if self._member.checkpoints.of_script.interrupted.due_step == step.number and not self.is_catching_up:
+        if self._member.checkpoints.of_script.due_step == step.number and not self.is_catching_up:
             with self._loop.replay.unrecorded():
                 save()
 

@@ -262,7 +262,8 @@ class Elastic(_AnyTrainer):
         is_resumed_here = resume is not None and Path(resume).resolve() == self.__checkpoint_folder.resolve()
         runtime.saved_step = self.state.global_step if is_resumed_here else 0
         if self.args.save_strategy != "no":
-            runtime.own_folder(self.args.output_dir)
+            has_shards = self.__sharded_files is not None and not self.args.save_only_model
+            runtime.own_folder(self.args.output_dir, has_shards=has_shards)
             if self.__sharded_files is None:
                 job.on_stop(self.__save_at_stop)
             else:

@@ -596,6 +596,9 @@ class Checkpoint(Event):
     bytes: int
 
 
+UNSAVED = "unsaved"
+
+
 @event(Kind.ERROR)
 class Error(Event):
     """An error has occurred, or corrupted state was found."""
@@ -606,6 +609,7 @@ class Error(Event):
     is_warning: bool | None = None
     """Nothing has failed."""
     reason: str | None = None
+    """`unsaved` for a checkpoint that was not written."""
     damaged: str | None = None
     """`own shard`, `copy of shard` or `weights`; the next three fields give the exact place."""
     shard: int | None = None

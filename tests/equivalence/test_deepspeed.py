@@ -94,9 +94,9 @@ def test_a_torn_checkpoint_of_deepspeed_is_stepped_over(
     warm: Starter, folder: Path, expected: dict[int, float]
 ) -> None:
     """What `engine.save_checkpoint` writes is read by another number of workers; that others fail ends nothing."""
-    folder.mkdir(parents=True)
-    (nowhere := folder / "file").touch()
-    options = ("--checkpoint.every_steps", str(STEPS), "--checkpoint.folder", str(nowhere))
+    (folder / "own").mkdir(parents=True)
+    (folder / "own" / f"step-{STEPS - 1:08d}").touch()  # so that this checkpoint can't get its name
+    options = ("--checkpoint.every_steps", str(STEPS - 1), "--checkpoint.folder", str(folder / "own"))
     first = run(warm, folder / "first", "saved-1", *options)
     assert [note.text for note in first.notes if "was not written" in note.text]
     saved = folder / "first" / "saved"

@@ -48,9 +48,14 @@ def write(parent: Path, index: int, step: int, keep: int = 1, shard: ShardSlot |
     checkpoints = checkpoints_in(parent, keep)
     checkpoints.start_writing(step, partial(tensors.write, part, (shard or slot(index, step)).tensors))
     checkpoints.wait(30)
-    outcome = checkpoints.take_outcome()
-    assert outcome.problem is None
-    return outcome.path
+    checkpoints.tell_own_problems()
+    assert not checkpoints.last_failure
+    return checkpoints.path_of(step) if checkpoints.saved_step == step else None
+
+
+def write_metadata(folder: Path, num_parts: int) -> None:
+    rows = [row for number in range(num_parts) for row in tensors.read_part(folder, number)]
+    tensors.write_metadata(folder, tensors.metadata_of(rows))
 
 
 def check_whole(parent: Path) -> list[int]:

@@ -1,30 +1,48 @@
 """Trains 8 steps with the engine that its first argument names; the others are settings.
 
 KILLED_IN_SAVE: a step whose second part is never written, as its writer dies. HELD_BY: a file; step 3 lasts while it is
-there. EXPIRY_S: of leases.
+there. EXPIRY_S: of leases. FULL_AT: steps for which the disk of the last part is full. FILE_SYSTEM: whose limits
+the folder `saved` has. SEEN_S: for which a node looks for the files of another. UNLISTED: no listing shows other parts.
+DISK: the folder in which this node works.
 """
 
+import errno
 import os
 import signal
 import sys
 import time
+from pathlib import Path
 
 import torch
+from file_systems import FILE_SYSTEMS
 from torch.utils.data import DataLoader, TensorDataset
 
 import elaswave as ew
-from elaswave.state.checkpoint import lease, tensors
+from elaswave.core import folder_trial
+from elaswave.state.checkpoint import folders, lease, tensors
 
 
 def die_in_save(step: int) -> None:
     write_part = tensors.write_part
 
-    def write_or_die(folder, part, shard):
+    def write_or_die(folder, part, *more):
         if part == 1 and folder.name.startswith(f".step-{step:08d}"):
             os.kill(os.getpid(), signal.SIGKILL)
-        return write_part(folder, part, shard)
+        return write_part(folder, part, *more)
 
     tensors.write_part = write_or_die
+
+
+def fill_disk(steps: list[str]) -> None:
+    write_new_file = folders.write_new_file
+    last_file = "kept.pt" if sys.argv[1] == "loop" else "__1_0.distcp"
+
+    def write_or_fail(path, content):
+        if path.name == last_file and any(f"step-{int(step):08d}" in str(path) for step in steps):
+            raise OSError(errno.ENOSPC, "No space left on device")
+        write_new_file(path, content)
+
+    folders.write_new_file = write_or_fail
 
 
 def begin_step(job, number: int) -> None:
@@ -62,5 +80,14 @@ def train(engine: str, job) -> None:
 if __name__ == "__main__":
     die_in_save(int(os.environ.get("KILLED_IN_SAVE", -1)))
     lease.ON_DISK = lease.Timing(renewal_s=0.1, expiry_s=float(os.environ.get("EXPIRY_S", 60)))
-    with ew.join(ew.load_config(None, sys.argv[2:])) as job:
+    os.makedirs(disk := os.environ.get("DISK", "."), exist_ok=True)
+    os.chdir(disk)
+    fill_disk(os.environ.get("FULL_AT", "").split())
+    folder_trial.SEEN_S = float(os.environ.get("SEEN_S", folder_trial.SEEN_S))
+    if "UNLISTED" in os.environ:
+        tensors._has_all_parts = lambda *_: False
+    config = ew.load_config(None, sys.argv[2:])
+    limits = FILE_SYSTEMS[os.environ.get("FILE_SYSTEM", "disk")]
+    with limits.mounted(Path(config.checkpoint.folder)), ew.join(config) as job:
         train(sys.argv[1], job)
+    sys.stdout.write("the script has gone on after its training\n")

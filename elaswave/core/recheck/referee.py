@@ -31,8 +31,8 @@ from elaswave.core.recheck.verdict import (
     with_teammates,
     wrong_shares,
 )
-from elaswave.core.restart import tell_user
 from elaswave.errors import CorruptState, Differs, Faulty, PeerLost
+from elaswave.launch.command import tell_user
 from elaswave.links.group import Group
 from elaswave.links.reports import digest_sums, exchange
 from elaswave.run.event_fields import Wrong

@@ -25,7 +25,7 @@ from elaswave.engines.deepspeed.state import (
 )
 from elaswave.errors import ConfigError
 from elaswave.links.group import Group
-from elaswave.state.checkpoint import export, folders
+from elaswave.state.checkpoint import export, folders, storage
 from elaswave.state.checkpoint.folders import RESUME_SETTING, Outcome, is_whole_archive
 from elaswave.state.checkpoint.tensors import pieces
 from elaswave.state.zero.layout import Layout, Range, count, route
@@ -47,6 +47,7 @@ def check_folder(config: Config, run_folder: Path | None) -> None:
 
 def find_origin(member: Member, engine: Any) -> str | None:
     """The checkpoint that the job starts from, if any; all members call this together and get the same one."""
+    member.folder_trial.run(member.world(), writes=True)
     wanted = member.restart.checkpoint or member.config.checkpoint.resume
     config = member.config
     run_folder = member.run_folder
@@ -94,22 +95,23 @@ def save(member: Member, engine: Any, kept: KeptLayout) -> None:
     plan = route(kept.layout, by_parameter, [(worker,) for worker in group.members], group.members)
     target = Part(ranges=ranges, tensors=block.tensors)
     Remap(group, plan, {kept.rank: kept.part(kept.rank, step)}, target).start().finish()
-    unfinished = export.unfinished_path(member.checkpoints.path_of(step).parent, step)
-    unfinished = unfinished.with_name(gather_json(group, unfinished.name)[0])
-    problem = None
+    checkpoints = member.checkpoints
+    parent = checkpoints.path_of(step).parent
+    unfinished = parent / gather_json(group, group.rank == 0 and export.unfinished_path(parent, step).name)[0]
+    sizes = None
     try:
-        _write_parameters(unfinished, parameters, ranges, block, step)
+        sizes = _write_parameters(unfinished, parameters, ranges, block, step)
     except Exception as error:  # training continues, whatever torch's writer raises
-        problem = describe_failure(error)
-    problem = next(filter(None, gather_json(group, problem)), None)
-    if group.rank == 0 and problem is not None:
-        member.checkpoints.report(Outcome(step=step, problem=problem))
-    elif group.rank == 0:
-        scalars = kept.scalars[step]
-        spent_s = SYSTEM.monotonic() - started_s
-        member.checkpoints.write(
-            step, lambda _: _write_common_state(unfinished, parameters, engine, scalars, step), spent_s
-        )
+        checkpoints.note_problem(step, describe_failure(error))
+    written = gather_json(group, sizes)
+    if group.rank == 0 and None not in written:
+
+        def complete(_: Path) -> Outcome:
+            storage.await_files(unfinished, {name: size for of_member in written for name, size in of_member.items()})
+            return _write_common_state(unfinished, parameters, engine, kept.scalars[step], step)
+
+        checkpoints.write(step, complete, SYSTEM.monotonic() - started_s)
+    checkpoints.settle(group, member.config.elasticity.collective_timeout_s / 2)
 
 
 def _write_common_state(
@@ -131,15 +133,17 @@ def _write_common_state(
 
 def _write_parameters(
     folder: Path, parameters: Parameters, ranges: Sequence[Range], source: TensorBlock, step: int
-) -> None:
-    """Write the parameters that begin in one of the ranges; the source has all their elements."""
+) -> dict[str, int]:
+    """Write the parameters that begin in one of the ranges, of which the source has all elements; returns the files."""
     first = 0
+    sizes = {}
     for name, shape, start in parameters:
         if any(low <= start < high for low, high in ranges):
             stop = first + math.prod(shape)
             tensors = {kind: tensor[first:stop] for kind, tensor in source.tensors.items()}
-            export.write_parameter(folder, name, shape, tensors, step)
+            sizes |= export.write_parameter(folder, name, shape, tensors, step)
             first = stop
+    return sizes
 
 
 def resume(path: str, engine: Any, layout: Layout, group: Group) -> int:

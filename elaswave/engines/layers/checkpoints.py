@@ -58,7 +58,7 @@ class ShardSaver:
         if not self._checkpoints.is_due(step) or step == self._member.config.training.steps:
             return
         if is_anyone_busy:
-            self._checkpoints.report_left_out(step)
+            self._checkpoints.note_problem(step)
         else:
             self._save(step)
 
@@ -72,10 +72,11 @@ class ShardSaver:
             return
         if timeout_s is None:
             timeout_s = member.config.elasticity.collective_timeout_s / 2
-        self.wait_saved(timeout_s)
-        if self._checkpoints.is_unsaved(member.step, member.world()):
+        self.await_arrival()
+        if self._checkpoints.is_unsaved(member.step, member.world(), timeout_s):
             self._save(member.step)
-            self.wait_saved(timeout_s)
+            self.await_arrival()
+            self._checkpoints.settle(member.world(), timeout_s)
 
     def save_before_failing(self) -> None:
         """Write this worker's part of the last step before it ends with an error; if all workers do, it is complete."""
@@ -91,9 +92,9 @@ class ShardSaver:
         self._save(step)
         self.await_arrival()
         checkpoints.wait(timeout_s)
-        outcome = checkpoints.take_outcome()  # its event would come too late
-        if outcome is not None and outcome.path is not None:
-            log.info(f"step {step} is saved. To resume: {checkpoints.resume_command(outcome.path)}")
+        checkpoints.tell_own_problems()
+        if checkpoints.saved_step == step:
+            log.info(f"step {step} is saved. To resume: {checkpoints.resume_command(checkpoints.path_of(step))}")
 
     def poll_arrival(self) -> None:
         if self._arriving is not None and self._arriving.arrived.query():

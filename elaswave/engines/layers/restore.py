@@ -209,6 +209,7 @@ def _origin_of_new_job(engine: "LayersEngine", number: int, lost: LostState, sur
     total = None
     name = "the initial weights"
     layers = engine.stage.layers
+    engine.member.folder_trial.run(engine.member.world(), writes=True)
     if (folder := find_checkpoint(engine)) is not None:
         version, total = load_checkpoint(engine, shards, folder)
         name = f"checkpoint {folder}"

@@ -11,6 +11,7 @@ import torch
 
 from elaswave.base.log import log
 from elaswave.config import Numerics
+from elaswave.core.checkpoint_writer import CheckpointWriter, OnComplete
 from elaswave.core.checkpoints import Content
 from elaswave.core.shared_reads import read_once
 from elaswave.engines.sharded.frozen import replace_frozen_marks
@@ -117,17 +118,42 @@ class RowSaver(checkpoints.StateSaver):
         self._script_grid = script_grid
         self._of_script = member.checkpoints.of_script
 
-    def start_script_checkpoint(self, step: int, write_part: Callable[[], Outcome]) -> None:
+    @property
+    def _group(self) -> Group:
+        return self._member.engine.group_with_state(self._member.world())
+
+    @property
+    def has_part(self) -> bool:
+        return self._sharded_kept.is_first_replica
+
+    def start_script_checkpoint(self, step: int, write_part: Callable[[], Outcome], on_complete: OnComplete) -> None:
         """Write in the background where the script's framework wants it."""
         if self._of_script.is_writing:
-            self._of_script.report_left_out(step)
+            self._of_script.note_problem(step)
         else:
-            self._of_script.write_in_background(step, write_part)
+            self._of_script.write_in_background(step, write_part, on_complete)
+
+    def settle_script_checkpoints(self) -> None:
+        """Wait until each is complete or has failed; all members call this."""
+        self._of_script.settle(self._group, self.timeout_s)
 
     def wait(self) -> None:
         super().wait()
-        self._of_script.wait(self._member.config.elasticity.collective_timeout_s / 2)
+        self._of_script.wait(self.timeout_s)
         self._of_script.poll()
+
+    def write(self, path: Path) -> None:
+        """All members call this."""
+        writer = CheckpointWriter(self._member.recorder, is_silent=True)
+        writer.saved_step = -1  # the state before the first step counts, too
+        if self.has_part:
+            writer.write_now(self.step, partial(self._snapshot(self._digest()), path))
+        if self._member.has_finished:
+            writer.tell_own_problems()
+        else:
+            writer.settle(self._group, self.timeout_s)
+        if writer.last_failure:
+            raise OSError(writer.last_failure)
 
     def report(self) -> list[Any]:
         return [*super().report(), self._of_script.save_report()]
@@ -173,11 +199,11 @@ class RowSaver(checkpoints.StateSaver):
         return read_shard
 
     def start_saving(self, digest: str) -> None:
-        if self._sharded_kept.is_first_replica:
+        if self.has_part:
             super().start_saving(digest)
 
     def _write_state(self, path: Path) -> Outcome:
-        if not self._sharded_kept.is_first_replica:
+        if not self.has_part:
             return Outcome(step=self._member.step)
         return self._snapshot(self._digest())(path)
 

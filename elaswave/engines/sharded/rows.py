@@ -503,8 +503,9 @@ class CommittedRows:
 
     def save_before_end(self) -> None:
         """Write the committed snapshot, also if checkpoints are off; all members call this."""
-        self._loop.saver.save()
+        self._loop.saver.write_last_step()
         with suppress(PeerLost):
+            self._loop.saver.settle(self._loop.workers.group)
             self._loop.workers.group.barrier()  # the first one that ends takes the others along
 
     def _restart_from_snapshot(self, script_error: str) -> NoReturn:

@@ -9,7 +9,6 @@ import torch.distributed as dist
 from torch import nn
 from torch.optim import Optimizer
 
-from elaswave.base.clock import SYSTEM
 from elaswave.core.checkpoints import writers_of
 from elaswave.engines.sharded import torch_fsdp
 from elaswave.engines.sharded.checkpoints import RowSaver, checkpoint_part, read_rows
@@ -44,39 +43,42 @@ def save_shards(
 ) -> None:
     """Write a checkpoint of a kept model and its optimizers, without the frozen weights that are in their own files.
 
-    Collective; it does nothing in a replay, or in a step that will be repeated. The folder appears when the last shard
-    is complete, and that worker calls `on_complete`. If a worker fails while it writes in the background, the folder
-    never appears, and `Checkpoints.of_script` names the step to save in its place.
+    Collective; it does nothing in a replay, or in a step that will be repeated. The worker that completes the
+    checkpoint calls `on_complete`. If a worker fails while it writes in the background, the checkpoint is never
+    complete, and `Checkpoints.of_script` names the step to save in its place.
 
     Args:
         others: further kept models by name, such as a reference that follows the trained one.
     """
     saver = cast(RowSaver, engine.loop.saver)
+    checkpoints = engine.member.checkpoints
 
-    def finish(write_part: Callable[[], Outcome]) -> Outcome:
-        started_s = SYSTEM.monotonic()
-        outcome = write_part()
-        if outcome.path is not None:
-            engine.member.checkpoints.stop_estimate.note_checkpoint(SYSTEM.monotonic() - started_s)
-            on_complete()
-        return outcome
+    def finish(_: Outcome, writing_s: float) -> None:
+        checkpoints.stop_estimate.note_checkpoint(writing_s)
+        on_complete()
 
     def save() -> None:
         step = engine.member.step + engine.loop.is_in_step
-        interrupted = engine.member.checkpoints.of_script.interrupted
-        interrupted.note_saving(step)
-        interrupted.due_step = None
-        if engine.kept.is_first_replica:
+        checkpoints.of_script.note_saving(step)
+        checkpoints.of_script.due_step = None
+        if saver.has_part:
             engine.whole_weights.adopt_changes()
             with as_shards(), showing_masters(engine.kept.modules):
                 write_part = _copy_part(engine, folder, step, model, optimizers, others)
-            saver.start_script_checkpoint(step, partial(finish, write_part))
+            saver.start_script_checkpoint(step, write_part, finish)
         if not in_background:
-            saver.wait()
-            engine.check_all_do("has written its shard of a checkpoint")
+            settle_saves(engine)
 
     saver.wait()
     engine.whole_tensors.write_checkpoint(save)
+
+
+def settle_saves(engine: "ShardedEngine") -> None:
+    """Wait until what `save_shards` has begun is complete or has failed. Collective, as that is."""
+    saver = cast(RowSaver, engine.loop.saver)
+    saver.wait()
+    engine.check_all_do("waits for the shards of a checkpoint")
+    engine.communicate(saver.settle_script_checkpoints)
 
 
 def _copy_part(

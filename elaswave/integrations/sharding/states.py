@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from torch import nn
 from torch.distributed.checkpoint.state_dict import (
@@ -21,10 +22,12 @@ from torch.utils._pytree import tree_map_only
 
 from elaswave.engines.sharded.gathered import is_gathered
 from elaswave.engines.sharded.master_weights import master_of
+from elaswave.errors import ConfigError
 from elaswave.integrations.launched import role
 from elaswave.integrations.sharding.pretrained import spilling_conversions
 from elaswave.integrations.sharding.to_main import gather_to_main
 from elaswave.job import Job, loop_of
+from elaswave.state.checkpoint import storage
 from elaswave.state.mapped_tensors import spill
 
 Owners = Mapping[str, nn.Module | Optimizer]  # of states, by the key that these have in a checkpoint
@@ -104,8 +107,18 @@ def _shard_like(value: Any, parameter: Any) -> Any:
 
 
 def save_by_shard(folder: Path, model: nn.Module, owners: Owners) -> None:
-    """All workers write a distributed checkpoint of torch; `model` names the parameters of optimizers."""
-    dcp.save(_states_of(model, owners), checkpoint_id=folder)
+    """All workers write a distributed checkpoint of torch; `model` names the parameters of optimizers.
+
+    The main worker returns when it sees all files, as it moves them next.
+    """
+    metadata = dcp.save(_states_of(model, owners), checkpoint_id=folder)
+    if not metadata.storage_data or dist.get_rank() != 0:
+        return
+    ends = sorted((piece.offset + piece.length, piece.relative_path) for piece in metadata.storage_data.values())
+    try:
+        storage.await_files(folder, {name: end for end, name in ends})
+    except storage.UnseenFile as unseen:
+        raise ConfigError("a sharded checkpoint", str(folder), str(unseen)) from None
 
 
 def load_by_shard(folder: Path, model: nn.Module, owners: Owners) -> None:

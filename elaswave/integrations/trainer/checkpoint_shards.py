@@ -13,7 +13,7 @@ from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, get_last_checkpoin
 
 from elaswave.base.log import log
 from elaswave.errors import ConfigError
-from elaswave.state.checkpoint import folders
+from elaswave.state.checkpoint import folders, remote
 
 SHARDS_FOLDER = "pytorch_model_fsdp_elaswave"
 """By this prefix the plain Trainer refuses the checkpoint; otherwise it would resume without the optimizer's state."""
@@ -41,7 +41,9 @@ def writing_own_files(checkpoint: Path, *, has_shards: bool) -> Iterator[None]:
 
 def mark_unfinished(checkpoint: Path, run: str) -> None:
     """Before the Trainer writes its own files; the mark counts until all shards are complete."""
-    folders.unfinished_path(checkpoint, 0, "0").mkdir(parents=True, exist_ok=True)
+    mark = folders.unfinished_path(checkpoint, 0, "0") / "mark"  # a bucket keeps no empty folder
+    if not mark.exists():
+        remote.write_bytes(mark, b"")
     if folders.run_of(checkpoint / SHARDS_FOLDER) != run:  # these shards won't belong to the new files
         folders.remove(checkpoint / SHARDS_FOLDER)
 
@@ -72,7 +74,7 @@ def _lacks_state(checkpoint: Path) -> bool:
 
 
 def _lacks_shards(checkpoint: Path) -> bool:
-    return any(checkpoint.glob(UNFINISHED)) and shards_in(checkpoint) is None
+    return any(checkpoint.glob(UNFINISHED)) and not (checkpoint / SHARDS_FOLDER / folders.MANIFEST_FILE).exists()
 
 
 def _refuse_foreign_shards(checkpoint: Path) -> None:

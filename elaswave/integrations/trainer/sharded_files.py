@@ -114,7 +114,7 @@ class ShardedFiles:
             if not has_weights:
                 (folder / SAFE_WEIGHTS_NAME).unlink(missing_ok=True)  # it would load as a model with random weights
 
-        loop_of(self._job).saver.wait()
+        state_files.settle_saves(self.engine)  # completing an earlier one would delete or count this one
         self._write_on_main(write_checkpoint, has_weights=has_weights)
 
     def write_scheduler(self, folder: str) -> None:

@@ -11,6 +11,7 @@ from rich.table import Table
 from rich.text import Text
 
 from elaswave.base.formatting import counted, duration
+from elaswave.run.event_fields import UNSAVED
 from elaswave.run.event_files import Follower
 from elaswave.run.event_reading import RawEvent
 from elaswave.run.events import Kind
@@ -49,7 +50,8 @@ class PlainProgress:
             is_logging_worker = self._logging_worker.is_writer_of(event)
             line = self._run.observe(event)
             is_news = line is not None and line.tone is not Tone.DETAIL
-            if is_news and is_logging_worker and event.get("kind") not in PRINTED_BY_WORKERS:
+            is_printed = event.get("kind") in PRINTED_BY_WORKERS or event.get("reason") == UNSAVED
+            if is_news and is_logging_worker and not is_printed:
                 self._write(f"{line}\n")
         except (OSError, ValueError, TypeError):  # a closed stream or a malformed event: print nothing more
             self._is_broken = True

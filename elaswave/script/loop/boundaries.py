@@ -94,6 +94,7 @@ class Boundaries:
     def _start_training(self) -> None:
         """On the first worker; on all together if each has its own shard of the model."""
         if not self._loop.engine.computes_alone or (self._workers.is_first and not self._has_started_training):
+            checkpoints.try_folders(self._loop, None if self._loop.engine.computes_alone else self._workers.group)
             self._workers.loop_index = checkpoints.start_training(self._loop)
             self._has_started_training = True
 

@@ -23,6 +23,7 @@ from elaswave.core.checkpoints import (
 from elaswave.errors import ConfigError
 from elaswave.launch.exit_report import this_worker
 from elaswave.links.group import Group
+from elaswave.run.event_fields import Checkpoint
 from elaswave.script.data.seeds import SCRIPT_SEED_LIMIT
 from elaswave.script.kept import Kept
 from elaswave.script.loop.older_runs import check_step_size
@@ -49,26 +50,35 @@ def save_if_due(loop: "Loop") -> None:
         return
     loop.verification.note_checkpoint()
     if loop.saver.in_background:
-        loop.workers.run_together(lambda: _save(loop, lambda: loop.saver.start_saving(loop.weights_digest)))
+        loop.workers.run_together(lambda: _write_state(loop, lambda: loop.saver.start_saving(loop.weights_digest)))
     else:
-        loop.workers.run_together(lambda: _save(loop, loop.saver.save))
-        loop.member.checkpoints.saved_step = loop.member.step
+        loop.workers.run_together(lambda: _save_now(loop))
 
 
 def save_last(loop: "Loop") -> None:
     """No further step follows: save the state, if checkpoints are on and it is not saved."""
-    if loop.saver.is_unsaved(loop.workers.group):
-        _save(loop, loop.saver.save)
-        loop.member.checkpoints.saved_step = loop.member.step
+    if loop.member.checkpoints.is_unsaved(loop.member.step, loop.workers.group, loop.saver.timeout_s):
+        _save_now(loop)
     loop.member.ownership.check()
     if loop.workers.is_first:
         loop.member.checkpoints.drop_older()
 
 
-def _save(loop: "Loop", write: Callable[[], None]) -> None:
+def _save_now(loop: "Loop") -> None:
+    _write_state(loop, loop.saver.write_last_step)
+    loop.saver.settle(loop.workers.group)
+
+
+def _write_state(loop: "Loop", write: Callable[[], None]) -> None:
     with loop.engine.whole_state():
         if loop.engine.writes_checkpoints:
             write()
+
+
+def try_folders(loop: "Loop", group: Group | None) -> None:
+    """Before a training begins, on all members of the group."""
+    writes = loop.workers.has_state and loop.engine.writes_checkpoints and loop.saver.has_part
+    loop.member.folder_trial.run(group, writes=writes)
 
 
 def start_training(loop: "Loop") -> int:
@@ -139,23 +149,36 @@ class StateSaver:
         """Of the state that would be written now."""
         return self._member.step
 
-    def is_unsaved(self, group: Group) -> bool:
-        """Whether the last step is still to be saved; the same on all members, which all call it."""
-        if not self._checkpoints.are_on:
-            return False
-        self.wait()
-        return self._checkpoints.is_unsaved(self._member.step, group)
+    @property
+    def has_part(self) -> bool:
+        """False if other workers write all that this one has."""
+        return True
 
-    def save(self) -> None:
-        """Write the last step now, unless that was done; a full disk or an unstorable state ends no training."""
+    @property
+    def timeout_s(self) -> float:
+        """For one checkpoint; the others wait twice as long for this worker."""
+        return self._member.config.elasticity.collective_timeout_s / 2
+
+    def write_last_step(self) -> None:
+        """Unless that was done; a full disk or an unstorable state ends no training."""
         step = self._member.step
         self.wait()
         if self._checkpoints.saved_step != step:
             self._checkpoints.write(step, self._write_state)
 
+    def settle(self, group: Group) -> None:
+        """Wait until each of the job's checkpoints is complete or has failed; all members call this."""
+        self._checkpoints.settle(group, self.timeout_s)
+
+    def save(self) -> None:
+        """Write the last step before this worker ends with an error."""
+        self.write_last_step()
+        self._checkpoints.tell_own_problems()
+
     def write(self, path: Path) -> None:
         """Write the state where the script wants it; errors are raised."""
-        self._checkpoints.report(self._write_state(path))
+        outcome = self._write_state(path)
+        self._member.recorder.emit(Checkpoint, step=outcome.step, path=str(path), bytes=outcome.num_bytes)
 
     def _write_state(self, path: Path) -> Outcome:
         state = self._state()
@@ -180,7 +203,7 @@ class StateSaver:
         if checkpoints.started_step == step:
             return  # repeated after the loss of a member
         if checkpoints.is_writing:
-            checkpoints.report_left_out(step)
+            checkpoints.note_problem(step)
         else:
             checkpoints.start_writing(step, self._snapshot(digest))
 
@@ -233,7 +256,7 @@ class StateSaver:
         self._checkpoints.learn(self._member.step + 1, [report[0] for report in reports], informs_user=informs_user)
 
     def wait(self) -> None:
-        self._checkpoints.wait(self._member.config.elasticity.collective_timeout_s / 2)
+        self._checkpoints.wait(self.timeout_s)
         self._checkpoints.poll()
 
     # -- which training it is ----------------------------------------------------------------------------------

@@ -24,7 +24,7 @@ from elaswave.links.group import Group, GroupSpec
 from elaswave.links.reports import Reports, Summary, TopicsDiffer, exchange
 from elaswave.run.event_fields import RecoveryFields
 from elaswave.run.events import Phase
-from elaswave.script.loop.checkpoints import start_training
+from elaswave.script.loop.checkpoints import start_training, try_folders
 from elaswave.script.loop.hints import remedy_for
 
 if TYPE_CHECKING:
@@ -259,6 +259,7 @@ class ActiveWorkers:
         mains = [reports[worker_id]["main"] for worker_id in with_state]
         self.regroup(self.in_order(active, self.main_among(active, *mains)))
         if self.all_begin:
+            try_folders(loop, member.world())
             self.loop_index = max(gather_json(member.world(), start_training(loop) if self.has_state else 0))
         loop.admission.share_lines()
 

@@ -3,6 +3,7 @@
 import math
 import os
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -14,7 +15,7 @@ from torch.distributed.checkpoint.metadata import TensorStorageMetadata
 
 from elaswave.base import files
 from elaswave.errors import ConfigError
-from elaswave.state.checkpoint import folders
+from elaswave.state.checkpoint import folders, lease, storage
 from elaswave.state.checkpoint.folders import RESUME_SETTING, is_whole_archive, write_file
 from elaswave.state.checkpoint.tensors import Piece, pieces, read_into, read_table, reader_of
 from elaswave.state.zero.schema import MASTER
@@ -45,20 +46,35 @@ class CommonState:
 
 
 def unfinished_path(parent: Path, step: int) -> Path:
-    """Another one with each call, so that no file of an earlier attempt is in it."""
-    return parent / f".step-{step:08d}.{folders.unique_name()}.universal"
+    """Another one with each call, so that no file of an earlier attempt is in it.
+
+    Where folders can't be renamed, this is the checkpoint's place for good. Its last file makes it complete.
+    """
+    final = folders.path_of_step(parent, step)
+    unique = folders.unique_name()
+    with suppress(OSError):  # the writers meet it, too
+        if not storage.renames(parent):
+            return final.with_name(f"{final.name}.{unique}") if final.exists() else final
+    return parent / f".{final.name}.{unique}.universal"
 
 
 def write_parameter(
     folder: Path, name: str, shape: tuple[int, ...], tensors: Mapping[str, torch.Tensor], step: float
-) -> None:
-    """Write all state of one parameter, as flat tensors by kind; any worker may do this."""
+) -> dict[str, int]:
+    """Write all state of one parameter, as flat tensors by kind; any worker may do this. Returns the files' sizes."""
     parameter_folder = folder / "zero" / name
     parameter_folder.mkdir(parents=True, exist_ok=True)
+    sizes = {}
+
+    def save(value: Any, file_name: str) -> None:
+        with (parameter_folder / file_name).open("wb") as file:
+            torch.save(value, file)
+            sizes[f"zero/{name}/{file_name}"] = file.tell()
+
     for kind, tensor in tensors.items():
-        values = {"cat_dim": 0, "param": tensor.view(shape).clone()}
-        torch.save(values, parameter_folder / f"{WEIGHTS if kind == MASTER else kind}.pt")
-    torch.save(torch.tensor(float(step), dtype=torch.float32), parameter_folder / STEP_FILE)
+        save({"cat_dim": 0, "param": tensor.view(shape).clone()}, f"{WEIGHTS if kind == MASTER else kind}.pt")
+    save(torch.tensor(float(step), dtype=torch.float32), STEP_FILE)
+    return sizes
 
 
 def finish(unfinished: Path, common: CommonState) -> Path:
@@ -97,12 +113,14 @@ def finish(unfinished: Path, common: CommonState) -> Path:
         "ds_version": DEEPSPEED_VERSION,
         "universal_checkpoint_info": info,
     }
-    torch.save(model, unfinished / MODEL_FILE)
     with_elements = (name for name, shape in common.shapes.items() if math.prod(shape))
-    if missing := [name for name in with_elements if not (unfinished / "zero" / name / STEP_FILE).is_file()]:
-        raise FileNotFoundError(f"{missing[0]} is missing in {unfinished}; all hosts must share that folder")
-    final = folders.path_of_step(unfinished.parent, common.step)
-    folders.publish(unfinished, final)
+    storage.check_files(unfinished, {f"zero/{name}/{STEP_FILE}": 1 for name in with_elements})
+    lease.confirm(unfinished)
+    torch.save(model, unfinished / MODEL_FILE)
+    final = unfinished
+    if unfinished.name.startswith("."):
+        final = folders.path_of_step(unfinished.parent, common.step)
+        folders.publish(unfinished, final)
     write_file(final.parent / LATEST_FILE, final.name)
     files.flush_to_disk(final.parent)
     return final
@@ -117,7 +135,10 @@ def prune(written: Path, keep: int) -> None:
     parent = written.parent
     complete = [path for path in parent.glob("step-*") if (path / MODEL_FILE).is_file()]
     complete.sort(key=lambda path: (path == written, path.stat().st_mtime_ns, path.name))
-    for old in [*complete[:-keep], *parent.glob(".step-*.universal")]:
+    unfinished = [*parent.glob(".step-*.universal")]
+    if not storage.renames(parent):
+        unfinished += [path.parent for path in parent.glob("step-*/zero") if path.parent not in complete]
+    for old in [*complete[:-keep], *unfinished]:
         folders.remove(old)
 
 

@@ -3,12 +3,14 @@
 A name that begins with a dot is never a checkpoint: `.step-00000040.<attempt>` is being written, by workers of one job
 with one state, and `.gone-...` is being deleted. So whenever a process is killed, each `step-...` is complete. One that
 gives way to another of its name is `<name>.replaced-...` until that is complete, and counts as a checkpoint.
+Where folders can't be renamed, `uploads` writes in place, and only a folder with a manifest is complete.
 
 Several trainings may use one folder, one after another. So every checkpoint has the name of the run that wrote it, and
 the newest is the one with the largest step of the run that began last.
 """
 
 import contextlib
+import errno
 import json
 import os
 import re
@@ -19,7 +21,7 @@ from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
 from itertools import chain
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, NamedTuple
 from urllib.parse import urlsplit
 from urllib.request import url2pathname
 
@@ -29,7 +31,7 @@ from elaswave.base import files
 from elaswave.config import LOOP_MODEL_NAME, Config, Denormals, settings_in
 from elaswave.errors import ConfigError
 from elaswave.run.run_folder import RUN_NAME
-from elaswave.state.checkpoint import lease, remote
+from elaswave.state.checkpoint import lease, remote, storage
 from elaswave.state.checkpoint.remote import is_remote
 
 MANIFEST_FILE = "elaswave.json"
@@ -95,6 +97,24 @@ class Manifest:
         return json.dumps({"format": FORMAT, **asdict(self)}, indent=1)
 
 
+class UnseenPart(Exception):
+    """This worker doesn't see the files of a part, or not yet."""
+
+    def __init__(self, index: int, folder: Path) -> None:
+        super().__init__(index, folder)
+        self.index = index
+        self.folder = folder
+
+
+class WrittenPart(NamedTuple):
+    """One worker's files of a checkpoint that isn't complete yet."""
+
+    attempt: str
+    number: int
+    num_parts: int
+    complete: Callable[[], "Outcome"]  # for when all are written; raises UnseenPart
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Outcome:
     """What became of a checkpoint, or of this worker's part of one; it has a path if this worker has finished it."""
@@ -103,6 +123,7 @@ class Outcome:
     path: Path | None = None
     num_bytes: int = 0
     problem: str | None = None
+    part: WrittenPart | None = None
 
 
 INHERITING_VALUES = {
@@ -212,7 +233,12 @@ def parse_path(name: str | os.PathLike[str], key: str = "checkpoint.folder") -> 
 @contextmanager
 def temporary_folder() -> Iterator[Path]:
     with tempfile.TemporaryDirectory(prefix="elaswave-") as folder:
-        yield Path(folder)
+        try:
+            yield Path(folder)
+        except OSError as error:
+            if error.errno != errno.ENOSPC:
+                raise
+            raise OSError(error.errno, f"{Path(folder).parent} is full; set TMPDIR to a larger folder") from error
 
 
 SUBFOLDER = "checkpoints"  # subfolder of a run folder
@@ -263,15 +289,15 @@ def list_checkpoints(parent: Path, run: str | None = None) -> list[Path]:
 
 
 def _runs_by_checkpoint(parent: Path) -> tuple[dict[Path, str | None], list[Path]]:
-    """`run_of` each complete checkpoint, oldest first; and the remote ones that still lack their last file."""
-    incomplete = []
+    """`run_of` each complete checkpoint, oldest first; and those that lack their last file."""
     if is_remote(parent):
         manifests = remote.read_in_each(parent, _COMPLETE, MANIFEST_FILE)
         runs = {path: _run_in(manifest) for path, manifest in manifests.items() if manifest is not None}
-        incomplete = [path for path in manifests if path not in runs]
+        paths = [*manifests]
     else:
         paths = [path for path in parent.iterdir() if _COMPLETE.fullmatch(path.name)] if parent.is_dir() else []
         runs = {path: run_of(path) for path in paths if (path / MANIFEST_FILE).is_file()}
+    incomplete = [path for path in paths if path not in runs]
     return dict(sorted(runs.items(), key=lambda item: (_run_order(item[1]), step_of(item[0])))), incomplete
 
 
@@ -500,7 +526,7 @@ def prune(written: Path, keep: int, stays: Callable[[int, int], bool] = lambda s
     for old in steps[:-keep]:
         if runs[old] != run or not (step_of(old) > newest or stays(step_of(old), newest)):
             remove(old)
-    if is_remote(parent):
+    if not storage.renames(parent):
         for path in incomplete:
             if step_of(path) < newest:
                 remove(path)
@@ -522,27 +548,44 @@ def remove(folder: Path) -> None:
             remote.delete(folder / MANIFEST_FILE)
             with remote.accessing(folder):
                 place.fs.rm(place.path, recursive=True)
-        else:
-            hidden = folder.with_name(f".gone-{folder.name}-{unique_name()}")
-            os.rename(folder, hidden)
+            return
+        hidden = folder.with_name(f".gone-{folder.name}-{unique_name()}")
+        if storage.rename_folder(folder, hidden):
             shutil.rmtree(hidden, ignore_errors=True)
+        else:
+            (folder / MANIFEST_FILE).unlink(missing_ok=True)
+            shutil.rmtree(folder, ignore_errors=True)
 
 
 def write_file(path: Path, content: str | Callable[[IO[bytes]], object]) -> None:
     """Write text, or what a function writes, to a file that appears complete or not at all; it is on disk then."""
-    if is_remote(path):
-        with temporary_folder() as local:
-            write_file(local / path.name, content)
-            lease.confirm(path)
-            remote.upload(local / path.name, path)
-        return
 
-    def write(hidden: Path) -> None:
-        with hidden.open("wb") as file:
-            if isinstance(content, str):
-                file.write(content.encode())
-            else:
-                content(file)
+    def write(file: IO[bytes]) -> None:
+        if isinstance(content, str):
+            file.write(content.encode())
+        else:
+            content(file)
         lease.confirm(path)
 
-    files.write_file(path, write, is_durable=True)
+    if not is_remote(path):
+        files.write_file(path, lambda hidden: _write_to(hidden, write), is_durable=True)
+    elif isinstance(content, str):
+        lease.confirm(path)
+        remote.write_bytes(path, content.encode())
+    else:
+        remote.write(path, write)
+
+
+def write_new_file(path: Path, content: Callable[[IO[bytes]], object]) -> None:
+    """For a file that counts only once a later one is there. A mounted bucket would copy it to rename it."""
+    if is_remote(path):
+        remote.write(path, content)
+        return
+    path.parent.mkdir(parents=True, exist_ok=True)
+    _write_to(path, content)
+    files.flush_to_disk(path)
+
+
+def _write_to(path: Path, content: Callable[[IO[bytes]], object]) -> None:
+    with path.open("wb") as file:
+        content(file)

@@ -1,7 +1,6 @@
 """The file with all that a training loop keeps, for `torch.load`; of sharded tensors it has only marks."""
 
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -11,7 +10,7 @@ import torch
 
 from elaswave.errors import ConfigError
 from elaswave.state import states
-from elaswave.state.checkpoint import folders, remote, uploads
+from elaswave.state.checkpoint import folders, remote, storage, uploads
 from elaswave.state.checkpoint.folders import KEPT_FILE, MANIFEST_FILE, RESUME_SETTING, Manifest, Outcome
 
 if TYPE_CHECKING:
@@ -28,23 +27,22 @@ def write(state: Mapping[str, Any], manifest: Manifest, final: Path) -> Outcome:
     manifest = replace(manifest, attempt=folders.unique_name())
     if final.exists() and not ((final / MANIFEST_FILE).is_file() or _is_interrupted_upload(final)):
         raise FileExistsError(f"{final} exists, and is not a checkpoint")
-    if folders.is_remote(final):
-        data = uploads.data_folder(final, manifest.attempt)
-        save(data / KEPT_FILE, state)
-        uploads.publish(data, [KEPT_FILE], manifest.to_json())
-        with suppress(OSError):
-            remote.delete(data / KEPT_FILE)
-    else:
+    save_state = partial(torch.save, state)
+    if storage.renames(final.parent):
         unfinished = folders.unfinished_path(final.parent, manifest.step, manifest.attempt)
-        save(unfinished / KEPT_FILE, state)
+        folders.write_new_file(unfinished / KEPT_FILE, save_state)
         folders.write_file(unfinished / MANIFEST_FILE, manifest.to_json())
         folders.publish(unfinished, final)
+    else:
+        data = uploads.data_folder(final, manifest.attempt)
+        folders.write_new_file(data / KEPT_FILE, save_state)
+        uploads.publish(data, [KEPT_FILE], manifest.to_json(), bring_up=remote.move)
     return Outcome(step=manifest.step, path=final, num_bytes=(final / KEPT_FILE).stat().st_size)
 
 
 def _is_interrupted_upload(final: Path) -> bool:
     """In a store that has folders, a writer may be killed when it has only made this one."""
-    if not folders.is_remote(final):
+    if storage.renames(final.parent):
         return False
     names = remote.names_in(final)
     is_empty = not names and final.is_dir()

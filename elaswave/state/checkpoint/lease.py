@@ -17,10 +17,10 @@ from typing import NamedTuple
 
 from pydantic import BaseModel
 
-from elaswave.base import processes
+from elaswave.base import files, processes
 from elaswave.base.clock import Deadline
 from elaswave.errors import LaunchError
-from elaswave.state.checkpoint import remote
+from elaswave.state.checkpoint import remote, storage
 
 RECORDS_FOLDER = ".elaswave-owner"
 RECORD_NAME = re.compile(r"([1-9]\d{0,17})-([0-9a-z]+)")
@@ -38,6 +38,7 @@ class Timing(NamedTuple):
 
 ON_DISK = Timing(renewal_s=2.0, expiry_s=15.0)
 IN_STORE = Timing(renewal_s=10.0, expiry_s=40.0)  # where requests cost money
+ON_FUSE = Timing(renewal_s=10.0, expiry_s=80.0)  # which uploads a file once it rests, and shows old ones for a minute
 
 
 class NotOwner(LaunchError):
@@ -95,7 +96,7 @@ class Lease:
         on_wait: Callable[[str], object] = lambda message: None,
     ) -> None:
         self.folder = folder
-        self.timing = IN_STORE if remote.is_remote(records) else ON_DISK
+        self.timing = IN_STORE if remote.is_remote(records) else ON_FUSE if storage.is_fuse(records) else ON_DISK
         self.has_waited = False
         self.refusal = ""  # once this job is known not to be the owner
         self._records = records
@@ -199,8 +200,13 @@ class Lease:
             remote.write_bytes(path, content)
             return
         self._records.mkdir(parents=True, exist_ok=True)
-        with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o666), "wb") as file:
-            file.write(content)
+
+        def write(flags: int) -> None:
+            with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | flags, 0o666), "wb") as file:
+                file.write(content)
+
+        if not files.is_supported(lambda: write(0)):
+            write(os.O_TRUNC)  # a mounted bucket may only replace whole files
 
     def _remove(self, token: Token) -> None:
         with remote.accessing(self._records, "written"):

@@ -1,19 +1,21 @@
-"""Files in object stores, through fsspec. There is no rename, but a file appears complete or not at all.
+"""Files in object stores, through fsspec, and in mounted ones. There is no rename, but a file appears when it is whole.
 
 A store can be unreachable for a while. `is_file` and `is_dir` of a remote path then say no, which would make a job
 start over or delete good checkpoints, so listings go through this module, which raises.
 """
 
-import inspect
 import os
 import re
 import shutil
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import IO, Any, TypeVar
 
+from elaswave.base import files
 from elaswave.errors import ElasWaveError
+
+Result = TypeVar("Result")
 
 REQUESTS_AT_ONCE = 20  # fsspec would start over a thousand, which time out in the queue for a connection
 
@@ -37,42 +39,96 @@ def accessing(place: Path, verb: str = "read") -> Iterator[None]:
         raise StoreError(f"{place} cannot be {verb}: {type(error).__name__}: {error}") from error
 
 
-def upload(file: Path, target: Path) -> None:
-    """Copy a local file to a remote place, where it replaces an older one."""
-    remote: Any = target
+def write(target: Path, content: Callable[[IO[bytes]], object]) -> None:
+    """Send what a function writes to a store, where it replaces an older file unless the function raises."""
+    place: Any = target
+    is_object_store = place.fs.async_impl  # which shows a file when it is closed; the others can rename one
+    sent = place if is_object_store else place.with_name(f".{place.name}.{os.urandom(6).hex()}")
     with accessing(target, "written"):
-        remote.fs.makedirs(remote.parent.path, exist_ok=True)
-        asks = "overwrite" in inspect.signature(remote.fs.put_file).parameters  # Azure's refuses otherwise
-        remote.fs.put_file(str(file), remote.path, **({"overwrite": True} if asks else {}))
+        file = _in_folder(target, lambda: place.fs.open(sent.path, "wb"))
+    try:
+        content(file)
+        with accessing(target, "written"):
+            file.close()
+            if not is_object_store:
+                place.fs.mv(sent.path, place.path)
+    except BaseException:
+        with suppress(Exception):  # the first error is the one to tell
+            if is_object_store:
+                _discard(file)
+            else:
+                file.close()
+                delete(sent)
+        raise
 
 
-def write_bytes(target: Path, content: bytes) -> None:
-    remote: Any = target
+def _discard(file: Any) -> None:
+    try:
+        file.discard()
+    finally:
+        file.closed = True  # closing would send the rest, and so complete it
+
+
+def write_bytes(target: Any, content: bytes) -> None:
     with accessing(target, "written"):
-        remote.fs.makedirs(remote.parent.path, exist_ok=True)
-        remote.fs.pipe_file(remote.path, content)
+        if is_remote(target):
+            _in_folder(target, lambda: target.fs.pipe_file(target.path, content))
+        else:
+            _in_folder(target, lambda: target.write_bytes(content))
 
 
 def copy(source: Any, target: Any) -> None:
     """Within one store, and by the store itself if it can."""
+
+    def copy_file() -> None:
+        if is_remote(target):
+            with suppress(NotImplementedError):
+                target.fs.cp_file(source.path, target.path)
+                return
+        with source.open("rb") as reading, target.open("wb") as writing:
+            shutil.copyfileobj(reading, writing)
+
     with accessing(target, "written"):
-        target.fs.makedirs(target.parent.path, exist_ok=True)
-        try:
-            target.fs.cp_file(source.path, target.path)
-        except NotImplementedError:
-            with source.open("rb") as reading, target.open("wb") as writing:
-                shutil.copyfileobj(reading, writing)
+        _in_folder(target, copy_file)
+
+
+def move(source: Any, target: Any) -> None:
+    if is_remote(target):
+        copy(source, target)
+        with suppress(OSError):
+            delete(source)
+        return
+    files.move_file(source, target)
+    with suppress(OSError):
+        source.parent.rmdir()
+
+
+def _in_folder(target: Any, create: Callable[[], Result]) -> Result:
+    """Makes the folder only if it is missed: for S3 that means a bucket, which rights to a prefix don't allow."""
+    try:
+        return create()
+    except FileNotFoundError:
+        if is_remote(target):
+            target.fs.makedirs(target.parent.path, exist_ok=True)
+        else:
+            target.parent.mkdir(parents=True, exist_ok=True)
+        return create()
 
 
 def delete(file: Any) -> None:
     with suppress(FileNotFoundError), accessing(file, "deleted"):
-        file.fs.rm_file(file.path)
+        if is_remote(file):
+            file.fs.rm_file(file.path)
+        else:
+            file.unlink()
 
 
 def files_below(folder: Any) -> list[str]:
     """Their paths from this folder on."""
     with accessing(folder):
-        return [path.removeprefix(folder.path).lstrip("/") for path in folder.fs.find(folder.path)]
+        if is_remote(folder):
+            return [path.removeprefix(folder.path).lstrip("/") for path in folder.fs.find(folder.path)]
+        return [str(path.relative_to(folder)) for path in folder.rglob("*") if path.is_file()]
 
 
 def read_start(file: Any, num_bytes: int) -> bytes:

@@ -2,23 +2,22 @@
 
 Every parameter and its optimizer state are stored flat, as `model.<name>` and `optim.<name>.<kind>`, in as many pieces
 as there are shards; any other layout can read them. Buffers of listed modules are stored whole, as `buffer.<name>`;
-older checkpoints lack them. Workers exchange the results of writing as JSON files beside the tensors, not by
-collectives, so that the last writer can finish the checkpoint.
+older checkpoints lack them. Each part lists its pieces in a JSON file beside the tensors, so that any writer can
+finish the checkpoint, also when the others have ended.
 Format: https://docs.pytorch.org/docs/stable/distributed.checkpoint.html
 """
 
 import hashlib
-import io
 import json
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
-from typing import IO, NamedTuple, TypedDict
+from typing import IO, Any, NamedTuple, TypedDict
 
 import torch
-from torch.distributed.checkpoint.default_planner import DefaultSavePlanner
 from torch.distributed.checkpoint.filesystem import FileSystemReader, FileSystemWriter, _StorageInfo
 from torch.distributed.checkpoint.metadata import (
     ChunkStorageMetadata,
@@ -27,17 +26,14 @@ from torch.distributed.checkpoint.metadata import (
     TensorProperties,
     TensorStorageMetadata,
 )
-from torch.distributed.checkpoint.planner import SavePlan, TensorWriteData, WriteItem, WriteItemType
 from torch.distributed.checkpoint.storage import WriteResult
 
 from elaswave.base.ranges import Range
 from elaswave.errors import ConfigError
-from elaswave.state.checkpoint import folders, remote, uploads
-from elaswave.state.checkpoint.folders import METADATA, RESUME_SETTING, Manifest, write_file
+from elaswave.state.checkpoint import folders, remote, storage, uploads
+from elaswave.state.checkpoint.folders import METADATA, RESUME_SETTING, Manifest, Outcome, UnseenPart, WrittenPart
 from elaswave.state.checkpoint.partial_reads import open_for_pieces, read_elements
 from elaswave.state.zero.schema import MASTER
-
-PATH_COLUMN = 5  # index in a row of a part's JSON file: name of the file with the tensor
 
 Span = tuple[str, int, int]  # name of a parameter, and its (start, stop) in global flat order
 
@@ -93,63 +89,75 @@ def read_buffers(folder: Path, buffers: Mapping[str, torch.Tensor]) -> bool:
     return True
 
 
-def write_part(folder: Path, part: int, shard: Sequence[Piece]) -> int:
-    """Write the pieces of one worker, and their listing; returns the number of bytes.
+class StoredPiece(NamedTuple):
+    """A row of a part's JSON file. `path` leads from the checkpoint to the file, in which it has these bytes."""
 
-    OSError can also mean that others have finished the checkpoint without this part.
+    key: str
+    dtype: str
+    size: int
+    offset: int
+    length: int
+    path: str
+    start: int
+    num_bytes: int
+
+
+def write_part(folder: Path, part: int, shard: Sequence[Piece], prefix: str = "") -> int:
+    """Write the pieces of one worker, then their listing; returns the number of bytes.
+
+    `prefix` leads from the checkpoint to `folder`. OSError can also mean that others have finished the checkpoint
+    without this part.
     """
-    items = [
-        WriteItem(
-            index=piece.index,
-            type=WriteItemType.SHARD,
-            tensor_data=TensorWriteData(
-                chunk=ChunkStorageMetadata(torch.Size([piece.offset]), torch.Size([piece.tensor.numel()])),
-                properties=TensorProperties.create_from_tensor(piece.tensor),
-                size=torch.Size([piece.size]),
-            ),
-        )
-        for piece in shard
-    ]
-    writer = FileSystemWriter(folder)
-    plans = [*[SavePlan([])] * part, SavePlan(items)]  # a plan's position in the list determines its file name
-    plan = writer.prepare_global_plan(plans)[-1]
-    results = writer.write_data(plan, _SavePlanner(shard)).wait()
-    by_index = {piece.index: piece for piece in shard}
-    rows = [_row(by_index[result.index], result) for result in results]
-    write_file(folder / part_file(part), json.dumps(rows))
-    return sum(result.size_in_bytes for result in results)
+    name = f"__{part}_0.distcp"
+    rows = list[StoredPiece]()
 
+    def write_pieces(file: IO[bytes]) -> None:
+        for piece in shard:
+            start = file.tell()
+            torch.save(piece.tensor.detach().to("cpu", copy=True), file)  # of a view, it would write the whole storage
+            dtype = str(piece.tensor.dtype).removeprefix("torch.")
+            place = prefix + name, start, file.tell() - start
+            rows.append(StoredPiece(piece.key, dtype, piece.size, piece.offset, piece.tensor.numel(), *place))
 
-def _row(piece: Piece, result: WriteResult) -> list[object]:
-    """The entry of a piece in its part's JSON file, as `write_metadata` reads it."""
-    storage = result.storage_data
-    dtype = str(piece.tensor.dtype).removeprefix("torch.")
-    return [
-        *(piece.key, dtype, piece.size, piece.offset, piece.tensor.numel()),
-        *(storage.relative_path, storage.offset, storage.length),
-    ]
+    folders.write_new_file(folder / name, write_pieces)
+    folders.write_file(folder / part_file(part), json.dumps(rows))
+    return sum(row.num_bytes for row in rows)
 
 
 def part_file(part: int) -> str:
     return f"part-{part}.json"
 
 
-def write_metadata(folder: Path, num_parts: int) -> Metadata:
-    """Write the metadata of all parts, which must be complete; raises ValueError if they don't fit together."""
-    tensors: dict[str, TensorStorageMetadata] = {}
-    results: list[WriteResult] = []
-    for part in range(num_parts):
-        rows = json.loads((folder / part_file(part)).read_text())
-        for key, dtype, size, offset, length, path, start, num_bytes in rows:
-            properties = TensorProperties(dtype=getattr(torch, dtype))
-            entry = tensors.setdefault(key, TensorStorageMetadata(properties, torch.Size([size]), []))
-            if (entry.properties.dtype, entry.size[0]) != (properties.dtype, size):
-                raise ValueError(f"the parts differ in the type or size of {key}")
-            entry.chunks.append(ChunkStorageMetadata(torch.Size([offset]), torch.Size([length])))
-            results.append(WriteResult(MetadataIndex(key, [offset]), num_bytes, _StorageInfo(path, start, num_bytes)))
-    metadata = Metadata(dict(tensors))
+def read_part(folder: Path, part: int) -> list[StoredPiece]:
+    """The listing of a part; raises UnseenPart unless its pieces are there, too."""
+    try:
+        with remote.accessing(folder):
+            listing = (folder / part_file(part)).read_bytes()
+        rows = [StoredPiece(*row) for row in json.loads(listing)]
+        storage.check_files(folder, {Path(row.path).name: row.start + row.num_bytes for row in rows})
+    except (FileNotFoundError, ValueError):  # a mount may upload the small file first, or show it while it grows
+        raise UnseenPart(part, folder) from None
+    return rows
+
+
+def metadata_of(rows: Sequence[StoredPiece]) -> Metadata:
+    """Of the pieces of all parts; raises ValueError if they don't fit together."""
+    tensors: dict[str, Any] = {}
+    places = {}
+    for row in rows:
+        properties = TensorProperties(dtype=getattr(torch, row.dtype))
+        entry = tensors.setdefault(row.key, TensorStorageMetadata(properties, torch.Size([row.size]), []))
+        if (entry.properties.dtype, entry.size[0]) != (properties.dtype, row.size):
+            raise ValueError(f"the parts differ in the type or size of {row.key}")
+        entry.chunks.append(ChunkStorageMetadata(torch.Size([row.offset]), torch.Size([row.length])))
+        places[MetadataIndex(row.key, [row.offset])] = _StorageInfo(row.path, row.start, row.num_bytes)
+    return Metadata(tensors, storage_data=places)
+
+
+def write_metadata(folder: Path, metadata: Metadata) -> None:
+    """torch's writer renames the file, so `folder` must allow that."""
+    results = [WriteResult(index, place.length, place) for index, place in metadata.storage_data.items()]
     FileSystemWriter(folder).finish(metadata, [results])
-    return metadata
 
 
 def why_incomplete(metadata: Metadata, spans: Sequence[Span] = ()) -> str:
@@ -264,16 +272,8 @@ def _reads_for(piece: Piece, table: PieceTable) -> Iterator[tuple[str, _Read]]:
         raise ValueError(f"{piece.key} is incomplete: some of elements {piece.offset} to {stop} are missing")
 
 
-class _SavePlanner(DefaultSavePlanner):
-    def __init__(self, shard: Sequence[Piece]) -> None:
-        super().__init__()
-        self._tensors = {piece.index: piece.tensor for piece in shard}
-
-    def resolve_data(self, write_item: WriteItem) -> torch.Tensor | io.BytesIO:
-        return self._tensors[write_item.index].clone()  # torch.save would write the whole storage behind a view
-
-
-# Every worker writes its part, and none waits for another: the one that finds all parts finishes the checkpoint.
+# Every worker writes its part, and none waits for another. `core.checkpoint_fates` decides who finishes the checkpoint,
+# unless a writer sees all parts at once: workers that end with an error can tell each other nothing.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -294,73 +294,72 @@ class CheckpointPart:
     files: Mapping[str, Callable[[IO[bytes]], object]] = field(default_factory=dict)
 
 
-def write(part: CheckpointPart, tensors: Mapping[str, torch.Tensor], final: Path) -> folders.Outcome:
+def write(part: CheckpointPart, tensors: Mapping[str, torch.Tensor], final: Path) -> Outcome:
     """Write a part, whose flat `tensors` are given by kind; the outcome has a path if this has completed the whole."""
     shard = [*pieces(part.spans, part.ranges, tensors)]
     if part.index == 0:
         shard += buffer_pieces(part.buffers)
-    attempt = hashlib.sha256(repr((part.writers, part.manifest.step, final.name)).encode()).hexdigest()[:12]
+    step = part.manifest.step
+    attempt = hashlib.sha256(repr((part.writers, step, final.name)).encode()).hexdigest()[:12]
     part = replace(part, manifest=replace(part.manifest, attempt=attempt))
-    write_there = _write_remote if folders.is_remote(final) else _write_local
-    num_bytes, is_published = write_there(part, final, shard)
-    return folders.Outcome(step=part.manifest.step, num_bytes=num_bytes, path=final if is_published else None)
+    if storage.renames(final.parent):
+        folder, prefix, publish = folders.unfinished_path(final.parent, step, attempt), "", _publish_by_rename
+    else:
+        folder = uploads.data_folder(final, attempt)
+        prefix, publish = f"{folder.name}/", _publish_in_place
+    num_bytes = 0
+    if not (folder / part_file(part.index)).exists():  # a part that others may count is never written again
+        for name, content in part.files.items() if part.index == 0 else ():
+            folders.write_new_file(folder / name, content)
+        num_bytes = write_part(folder, part.index, shard, prefix)
+    finish = partial(publish, part, folder, final)
+    published = Outcome(step=step, num_bytes=num_bytes, path=final)
+    with suppress(UnseenPart):
+        if _has_all_parts(part, folder) and finish():
+            return published
 
+    def complete() -> Outcome:
+        finish()
+        return published
 
-def _write_files(part: CheckpointPart, folder: Path) -> None:
-    if part.index == 0:
-        for name, content in part.files.items():
-            write_file(folder / name, content)
+    written = WrittenPart(attempt, part.index, part.manifest.num_parts, complete)
+    return Outcome(step=step, num_bytes=num_bytes, part=written)
 
 
 def _has_all_parts(part: CheckpointPart, folder: Path) -> bool:
     return {*map(part_file, range(part.manifest.num_parts))} <= {*remote.names_in(folder)}
 
 
-def _check_whole(part: CheckpointPart, metadata: Metadata, folder: Path) -> None:
-    needed = {*part.files, *(Path(piece.relative_path).name for piece in metadata.storage_data.values())}
-    if missing := needed - {*remote.names_in(folder)}:
-        raise ValueError(f"{min(missing)} is missing")
+def _whole_metadata(part: CheckpointPart, folder: Path) -> Metadata:
+    """Raises UnseenPart, or ValueError if the parts don't make a checkpoint."""
+    metadata = metadata_of([row for number in range(part.manifest.num_parts) for row in read_part(folder, number)])
+    try:
+        storage.check_files(folder, dict.fromkeys(part.files, 1))
+    except FileNotFoundError:
+        raise UnseenPart(0, folder) from None
     if why := why_incomplete(metadata, part.spans):
         raise ValueError(why)
+    return metadata
 
 
-def _write_local(part: CheckpointPart, final: Path, shard: Sequence[Piece]) -> tuple[int, bool]:
-    manifest = part.manifest
-    unfinished = folders.unfinished_path(final.parent, manifest.step, manifest.attempt)
-    unfinished.mkdir(parents=True, exist_ok=True)
-    num_bytes = 0
-    if not (unfinished / part_file(part.index)).exists():  # a part that others may count is never written again
-        _write_files(part, unfinished)
-        num_bytes = write_part(unfinished, part.index, shard)
-    if not _has_all_parts(part, unfinished):
-        return num_bytes, False
-    try:  # of several workers that find all parts, one gets the folder
-        taken = unfinished.rename(folders.unfinished_path(final.parent, manifest.step, folders.unique_name()))
+def _publish_by_rename(part: CheckpointPart, unfinished: Path, final: Path) -> bool:
+    """Raises UnseenPart also if another worker has taken the folder."""
+    metadata = _whole_metadata(part, unfinished)
+    taken = folders.unfinished_path(final.parent, part.manifest.step, folders.unique_name())
+    try:  # of several workers that see all parts, one gets the folder
+        unfinished.rename(taken)
     except FileNotFoundError:
-        return num_bytes, False
-    _check_whole(part, write_metadata(taken, manifest.num_parts), taken)
-    write_file(taken / folders.MANIFEST_FILE, manifest.to_json())
+        raise UnseenPart(part.index, unfinished) from None
+    write_metadata(taken, metadata)
+    folders.write_file(taken / folders.MANIFEST_FILE, part.manifest.to_json())
     folders.publish(taken, final)
-    return num_bytes, True
+    return True
 
 
-def _write_remote(part: CheckpointPart, final: Path, shard: Sequence[Piece]) -> tuple[int, bool]:
-    """The same for places without a rename. The tensors stay in the attempt's folder, to which `.metadata` refers."""
-    data = uploads.data_folder(final, part.manifest.attempt)
-    _write_files(part, data)
+def _publish_in_place(part: CheckpointPart, data: Path, final: Path) -> bool:
+    """False if it is complete already. The tensors stay in the attempt's folder, to which `.metadata` refers."""
+    metadata = _whole_metadata(part, data)
     with folders.temporary_folder() as local:
-        num_bytes = write_part(local, part.index, shard)
-        listing = local / part_file(part.index)
-        rows = json.loads(listing.read_text())
-        for row in rows:
-            row[PATH_COLUMN] = f"{data.name}/{row[PATH_COLUMN]}"
-        listing.write_text(json.dumps(rows))
-        for file in (*(path for path in sorted(local.iterdir()) if path != listing), listing):
-            remote.upload(file, data / file.name)
-        if not _has_all_parts(part, data):
-            return num_bytes, False
-        for name in map(part_file, range(part.manifest.num_parts)):
-            (local / name).write_text((data / name).read_text())
-        _check_whole(part, write_metadata(local, part.manifest.num_parts), data)
-        remote.upload(local / METADATA, data / METADATA)
-    return num_bytes, uploads.publish(data, [*part.files, METADATA], part.manifest.to_json())
+        write_metadata(local, metadata)
+        content = (local / METADATA).read_bytes()
+    return uploads.publish(data, [*part.files], part.manifest.to_json(), {METADATA: content})

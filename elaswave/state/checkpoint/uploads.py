@@ -1,10 +1,10 @@
-"""Publishes a checkpoint where there is no rename, as in object stores.
+"""Publishes a checkpoint where there is no rename, as in object stores and some mounts of them.
 
 Writers upload only to a subfolder that belongs to their attempt, so they change no complete checkpoint. One that finds
 all parts there copies the files with fixed names up, and writes the manifest last.
 """
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -12,16 +12,24 @@ from elaswave.state.checkpoint import folders, lease, remote
 from elaswave.state.checkpoint.folders import MANIFEST_FILE
 
 DATA_PREFIX = "data-"
+NO_FILES: Mapping[str, bytes] = {}
 
 
 def data_folder(final: Path, attempt: str) -> Path:
     return final / f"{DATA_PREFIX}{attempt}"
 
 
-def publish(data: Path, names: Collection[str], manifest_text: str) -> bool:
+def publish(
+    data: Path,
+    names: Collection[str],
+    manifest_text: str,
+    contents: Mapping[str, bytes] = NO_FILES,
+    bring_up: Callable[[Path, Path], None] = remote.copy,
+) -> bool:
     """Complete the checkpoint that `data` is in, with these of its files; it replaces an older one of this name.
 
-    False if another worker of this attempt was faster.
+    `contents`: of further files, by name. Only a single writer may `bring_up` by moving: of several, each may get here.
+    False if another one was faster.
     """
     final = data.parent
     manifest = manifest_text.encode()
@@ -35,10 +43,12 @@ def publish(data: Path, names: Collection[str], manifest_text: str) -> bool:
         if not _set_aside(final, outdated, older) and _manifest_in(final) == manifest:
             return False
     for name in names:
-        remote.copy(data / name, final / name)
+        bring_up(data / name, final / name)
+    for name, content in contents.items():
+        remote.write_bytes(final / name, content)
     lease.confirm(final)
     remote.write_bytes(final / MANIFEST_FILE, manifest)
-    for name in {*outdated} - {*names, MANIFEST_FILE}:
+    for name in {*outdated} - {*names, *contents, MANIFEST_FILE}:
         with suppress(OSError):
             remote.delete(final / name)
     folders.remove_replaced(final)

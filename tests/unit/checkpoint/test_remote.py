@@ -80,22 +80,6 @@ def test_an_unreachable_store_is_neither_empty_nor_damaged(failing, tmp_path, mo
     assert len(folders.list_checkpoints(parent)) == 2
 
 
-def test_a_store_that_asks_before_it_replaces_a_file_is_told_to(tmp_path, monkeypatch):
-    target = folders.parse_path(f"memory://{tmp_path}/best.pt")
-    put_file = target.fs.put_file
-
-    def put_as_azure(lpath, rpath, delimiter="/", overwrite=False, **more):
-        if target.exists() and not overwrite:
-            raise FileExistsError("File already exists!")
-        put_file(lpath, rpath)
-
-    monkeypatch.setattr(target.fs, "put_file", put_as_azure)
-    for value in (1, 2):
-        kept_file.save(target, value)
-        with target.open("rb") as file:
-            assert torch.load(file) == value
-
-
 def test_a_url_of_a_file_is_a_path(tmp_path):
     assert folders.parse_path(f"file://{tmp_path}/a%20b") == tmp_path / "a b"
 
@@ -105,3 +89,23 @@ def test_what_cannot_be_reached_is_refused(name, told, monkeypatch):
     monkeypatch.setitem(__import__("sys").modules, "s3fs", None)
     with pytest.raises(ConfigError, match=f"{name}.*{told}"):
         folders.parse_path(name)
+
+
+def test_nothing_passes_through_temporary_files_and_no_bucket_is_made(tmp_path, monkeypatch):
+    parent = folders.parse_path(f"memory://{tmp_path}")
+
+    def refuse(*_, **__):
+        raise PermissionError("Access Denied")
+
+    monkeypatch.setattr(parent.fs, "makedirs", refuse)
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "missing"))
+    assert write(parent, 1, step=1) is None
+    kept_file.write({"step": 2}, part_of(0, 2).manifest, folders.path_of_step(parent, 2))
+    assert kept_file.read(folders.resolve(str(parent)))["step"] == 2
+
+
+def test_a_write_that_fails_midway_leaves_the_older_file(parent):
+    folders.write_file(parent / "best.pt", "older")
+    with pytest.raises(ZeroDivisionError):
+        folders.write_file(parent / "best.pt", lambda file: file.write(b"newer") / 0)
+    assert (parent / "best.pt").read_text() == "older"

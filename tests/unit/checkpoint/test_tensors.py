@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from support.checkpoint_parts import write_metadata
 
 from elaswave.base.processes import io_bytes
 from elaswave.state.checkpoint import folders, tensors
@@ -43,7 +44,7 @@ def write(folder: Path, shards: list[list[Range]]) -> None:
     folder.mkdir()
     for part, ranges in enumerate(shards):
         tensors.write_part(folder, part, list(tensors.pieces(SPANS, ranges, shard(ranges, whole()))))
-    tensors.write_metadata(folder, len(shards))
+    write_metadata(folder, len(shards))
 
 
 @pytest.mark.parametrize("seed", range(6))
@@ -91,7 +92,7 @@ def test_many_workers_together_read_little_more_than_one_has_written(tmp_path: P
     size, workers = 1 << 20, 8
     spans, values = [("a", 0, size), ("b", size, 2 * size)], torch.randn(2 * size)
     written = tensors.write_part(tmp_path, 0, [*tensors.pieces(spans, [(0, 2 * size)], {"master": values})])
-    tensors.write_metadata(tmp_path, 1)
+    write_metadata(tmp_path, 1)
     folder = folders.parse_path(f"{store}{tmp_path}")
     tensors.read_into(folder, [])
     loaded = torch.zeros_like(values)

@@ -55,10 +55,11 @@ def test_parts_that_do_not_cover_each_tensor_are_not_published(tmp_path: Path, c
 
 
 def test_one_that_an_earlier_release_has_published_with_a_hole_is_passed_over(tmp_path: Path, monkeypatch):
-    monkeypatch.setattr(tensors, "_check_whole", lambda *_: None)
+    monkeypatch.setattr(tensors, "why_incomplete", lambda *_: "")
     for step, ranges in ((1, RANGES[1]), (2, [(35, 60), (70, 100)])):
         write(tmp_path, 0, step, keep=2)
         newest = write(tmp_path, 1, step, keep=2, ranges=ranges)
+    monkeypatch.undo()
     assert "model.w is incomplete" in report_damage(newest)
     assert folders.resolve(str(tmp_path), damage=report_damage) == folders.path_of_step(tmp_path, 1)
 
@@ -68,11 +69,9 @@ def test_training_goes_on_when_the_disk_does_not(tmp_path: Path):
     checkpoints = checkpoints_in(tmp_path / "file")
     checkpoints.start_writing(1, partial(tensors.write, part_of(0, step=1), slot(0, 1).tensors))
     checkpoints.wait(30)
-    outcome = checkpoints.take_outcome()
-    assert outcome is not None
-    assert outcome.problem is not None
-    assert "NotADirectoryError" in outcome.problem
-    assert checkpoints.take_outcome() is None
+    checkpoints.tell_own_problems()
+    assert "NotADirectoryError" in checkpoints.last_failure
+    assert not checkpoints.save_report().parts
 
 
 def test_what_is_written_is_what_was_there_at_the_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):

@@ -12,11 +12,13 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
+from support.file_systems import FILE_SYSTEMS
 
 from elaswave.base.limits import CGROUP_ROOT
 from elaswave.cli.doctor import Level, judge
 from elaswave.cli.machine import NOBODY_LISTENS, Machine, inspect_machine
 from elaswave.cli.main import main
+from elaswave.state.checkpoint.storage import Abilities
 
 GOOD = Machine(
     python=(3, 11),
@@ -53,6 +55,9 @@ GOOD = Machine(
     temporary_problem="",
     folder="/runs",
     free_bytes=1 << 40,
+    abilities=Abilities(renames=True, links=True, overwrites=True, deletes=True),
+    checkpoint_folder="/bucket",
+    checkpoint_abilities=Abilities(overwrites=True, deletes=True),
 )
 
 
@@ -94,6 +99,9 @@ def test_a_good_machine_has_nothing_to_mend():
         ("node a:1", Level.WARNING, {"endpoint_problems": (("a:1", "its name has no address"), ("b:1", ""))}),
         ("secret", Level.FAILURE, {"secret_problem": "others may read it"}),
         ("port 29500", Level.FAILURE, {"port_problem": "Address already in use"}),
+        ("storage of runs", Level.WARNING, {"abilities": Abilities(deletes=True)}),
+        ("checkpoint.folder", Level.WARNING, {"checkpoint_abilities": Abilities(overwrites=True)}),
+        ("checkpoint.folder", Level.FAILURE, {"checkpoint_abilities": Abilities(problem="Read-only file system")}),
         ("open files", Level.WARNING, {"open_files": 512}),
         ("open files", Level.FAILURE, {"open_files": 64}),
         ("processes", Level.WARNING, {"process_limit": 500}),
@@ -201,3 +209,13 @@ def test_a_disk_without_locks_is_named(tmp_path, monkeypatch):
     monkeypatch.setattr("fcntl.flock", Mock(side_effect=OSError(errno.ENOLCK, "No locks available")))
     assert finding().found.endswith("runs/: No locks available")
     assert not any(tmp_path.iterdir())
+
+
+def test_the_folder_of_checkpoints_is_tried_and_not_made(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setenv("ELASWAVE_SETTINGS", f"--checkpoint.folder={tmp_path}/bucket/saved")
+    (tmp_path / "bucket").mkdir()
+    with FILE_SYSTEMS["gcsfuse"].mounted(tmp_path / "bucket"):
+        findings = {finding.what: finding.found for finding in judge(inspect_machine(tmp_path / "runs", None))}
+    assert findings["storage of runs"].endswith("can rename folders, link, overwrite, delete")
+    assert findings["checkpoint.folder"].endswith("can't rename folders or link, so checkpoints are written in place")
+    assert [path.name for path in tmp_path.rglob("*")] == ["bucket"]

@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 import torch
 from safetensors import safe_open
+from support.checkpoint_parts import write_metadata
 
 from elaswave.cli.main import main
 from elaswave.run.run_folder import write_config
@@ -22,7 +23,7 @@ def run_folder(tmp_path: Path) -> Path:
     for part, (start, stop) in enumerate([(0, 7), (7, 13)]):
         values = {"master": torch.arange(start, stop).float(), "exp_avg": torch.zeros(stop - start)}
         tensors.write_part(folder, part, list(tensors.pieces(SPANS, [(start, stop)], values)))
-    tensors.write_metadata(folder, 2)
+    write_metadata(folder, 2)
     whole = folders.Manifest(
         step=5, digest="ab", num_parts=2, scalars={}, shapes=SHAPES, config={}, corpus="", versions={}
     )

@@ -1,0 +1,228 @@
+"""Tries a job's folders before its first step: whether each node can write there, and sees the files of the others.
+
+A job that could never complete a checkpoint is refused. What only may cost one is a warning, and delays no step.
+"""
+
+import os
+import threading
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from itertools import chain
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from elaswave.base.clock import Deadline
+from elaswave.base.log import worker_log
+from elaswave.core.carrier import gather_json
+from elaswave.errors import ConfigError
+from elaswave.launch import seal
+from elaswave.links.group import Group
+from elaswave.state.checkpoint import folders, remote, storage
+from elaswave.state.checkpoint.storage import Abilities
+
+if TYPE_CHECKING:
+    from elaswave.core.member import Member
+
+ANSWER_S = 20.0  # storage that is slower isn't judged
+SEEN_S = 40.0  # for a small file to reach the next node
+
+
+class Place(NamedTuple):
+    """Attributes:
+    setting: that names the folder, for messages.
+    is_needed: the workers that have a part of the state can't save it without this folder.
+    marks: where a node leaves a file for the next one; None if the nodes needn't share the folder.
+    """
+
+    folder: Path
+    setting: str
+    is_needed: bool = False
+    marks: Path | None = None
+
+
+class Finding(NamedTuple):
+    """Of one node about one place.
+
+    Attributes:
+        is_needed: by this node.
+        mark: the file that it has left for the next node; empty for none.
+    """
+
+    node: str
+    host: str
+    folder: str
+    setting: str
+    is_needed: bool
+    mark: str
+    abilities: Abilities
+
+
+class Verdict(NamedTuple):
+    setting: str
+    folder: str
+    text: str
+    is_refusal: bool
+
+
+def judge(findings: Sequence[Finding]) -> Iterator[Verdict]:
+    """The gravest matter of each folder."""
+    for folder in dict.fromkeys(finding.folder for finding in findings):
+        of_folder = [finding for finding in findings if finding.folder == folder]
+        setting = of_folder[0].setting
+        needing = [finding for finding in of_folder if finding.is_needed]
+        if unable := next((finding for finding in (*needing, *of_folder) if finding.abilities.problem), None):
+            text = f"{unable.host} can't write there ({unable.abilities.problem})"
+            yield Verdict(setting, folder, f"{text}; name a folder that every node may write to", unable.is_needed)
+        elif len(hosts := {finding.abilities.renames: finding.host for finding in needing}) > 1:
+            text = f"{hosts[True]} can rename folders there, and {hosts[False]} can't; mount it alike on all nodes"
+            yield Verdict(setting, folder, text, True)
+        elif unable := next((finding for finding in of_folder if not finding.abilities.deletes), None):
+            yield Verdict(setting, folder, f"{unable.host} can't delete files there, so old ones will stay", False)
+
+
+def marks_to_see(node: str, findings: Sequence[Finding]) -> list[Finding]:
+    """Those of the node before this one: if each of a ring shares a folder with the one before it, all do."""
+    marked = [finding for finding in findings if finding.mark]
+    ring = [*dict.fromkeys(finding.node for finding in marked)]
+    if node not in ring or len(ring) == 1:
+        return []
+    return [finding for finding in marked if finding.node == ring[ring.index(node) - 1]]
+
+
+class FolderTrial:
+    """One worker's part, for one training."""
+
+    def __init__(self, member: "Member") -> None:
+        self._member = member
+        self._places: dict[Path, Place] = {}
+        self._marks: list[Path] = []
+        self._closing = threading.Event()
+        self._watcher: threading.Thread | None = None
+
+    def add(self, place: Place) -> None:
+        """Call this before the first step."""
+        self._places[place.folder] = place
+
+    def run(self, group: Group | None, *, writes: bool) -> None:
+        """Collective; raises ConfigError on all. `writes`: this worker has a part of the state to save."""
+        node = self._member.client.node_id
+        own_index = 0 if group is None else group.rank
+        nodes, do_write = zip(*_gather(group, [node, writes]), strict=True)
+        speaks_for_node = nodes.index(node) == own_index
+        has_writer = any(does_write for other, does_write in zip(nodes, do_write, strict=True) if other == node)
+        has_other_nodes = len({*nodes}) > 1
+        own_findings = self._try_places(has_writer=has_writer, leaves_marks=has_other_nodes) if speaks_for_node else []
+        rows = chain.from_iterable(_gather(group, own_findings))
+        findings = [Finding._make([*row[:-1], Abilities(*row[-1])]) for row in rows]
+        _follow([*judge(findings)], informs_user=own_index == 0)
+        if has_other_nodes:
+            self._check_sharing(group, node if speaks_for_node else "", findings)
+
+    @property
+    def _host(self) -> str:
+        return f"{os.uname().nodename} (rank {self._member.rank})"
+
+    def _all_places(self) -> list[Place]:
+        member = self._member
+        places = [*self._places.values()]
+        if member.checkpoints.are_on and (folder := member.checkpoints.folder) is not None:
+            places.append(Place(folder, "checkpoint.folder", is_needed=True, marks=folder))
+        if member.run_folder is not None:
+            places.append(Place(member.run_folder, "run.folder"))
+        return places
+
+    def _try_places(self, *, has_writer: bool, leaves_marks: bool) -> list[Finding]:
+        """Returns what is known by the deadline."""
+        places = self._all_places()
+        findings = list[Finding]()
+        whereabouts = self._member.client.node_id, self._host
+
+        def try_each() -> None:
+            with seal.outside_of_sandbox():  # a resumed run replays its steps in there
+                for place in places:
+                    abilities = storage.try_folder(place.folder)
+                    mark = self._leave_mark(place.marks) if leaves_marks else ""
+                    is_needed = place.is_needed and has_writer
+                    findings.append(Finding(*whereabouts, str(place.folder), place.setting, is_needed, mark, abilities))
+
+        thread = threading.Thread(target=try_each, name="folder trial", daemon=True)
+        thread.start()
+        thread.join(ANSWER_S)
+        return [*findings]
+
+    def _leave_mark(self, folder: Path | None) -> str:
+        if folder is not None and not folders.is_remote(folder):
+            with suppress(OSError):
+                remote.write_bytes(mark := folder / storage.trial_name(), b"1")
+                self._marks.append(mark)
+                return str(mark)
+        return ""
+
+    def _check_sharing(self, group: Group | None, node: str, findings: Sequence[Finding]) -> None:
+        """Only where several nodes write one checkpoint does the job wait for the answer."""
+        needed = marks_to_see(node, [finding for finding in findings if finding.is_needed])
+        wanted = marks_to_see(node, findings)
+        rows = _gather(group, [self._look_for(needed, SEEN_S), bool(self._look_for(wanted, 0.0))])
+        refusals = [Verdict(*row)._replace(is_refusal=True) for verdicts, _ in rows for row in verdicts]
+        _follow(refusals, informs_user=False)
+        if not any(is_unseen for _, is_unseen in rows):
+            self._remove_marks()
+        elif node and self._watcher is None:
+            self._watcher = threading.Thread(target=self._watch, args=(wanted,), name="folder trial", daemon=True)
+            self._watcher.start()
+
+    def _watch(self, wanted: Sequence[Finding]) -> None:
+        end_of_marks = Deadline(2 * SEEN_S)  # the next node may have begun to look later
+        verdicts = self._look_for(wanted, SEEN_S)
+        _follow(verdicts, informs_user=not self._closing.is_set())
+        self._closing.wait(end_of_marks.left_s())
+        self._remove_marks()
+
+    def _look_for(self, findings: Sequence[Finding], timeout_s: float) -> list[Verdict]:
+        deadline = Deadline(timeout_s)
+        while findings := [finding for finding in findings if not self._sees(finding)]:
+            if deadline.passed() or self._closing.wait(storage.POLL_S):
+                break
+        return [
+            Verdict(
+                finding.setting,
+                finding.folder,
+                f"{self._host} doesn't see the files that {finding.host} writes there; to save in parts and to "
+                f"resume, all nodes must share the folder, and see each other's files within {SEEN_S:g} s",
+                is_refusal=False,
+            )
+            for finding in findings
+        ]
+
+    def _sees(self, finding: Finding) -> bool:
+        """Nodes may have other paths for one folder. A framework's unsharded checkpoints need no common one."""
+        mark = Path(finding.mark)
+        places = self._all_places()
+        paths = [place.marks / mark.name for place in places if place.marks and place.setting == finding.setting]
+        if not finding.is_needed or any(str(place.folder) == finding.folder for place in places):
+            paths.append(mark)
+        return any(os.path.exists(path) for path in paths if not folders.is_remote(path))
+
+    def _remove_marks(self) -> None:
+        marks, self._marks = self._marks, []
+        for mark in marks:
+            with suppress(OSError), seal.outside_of_sandbox():
+                mark.unlink()
+
+    def close(self) -> None:
+        self._closing.set()
+        if self._watcher is not None:
+            self._watcher.join(ANSWER_S)
+        self._remove_marks()
+
+
+def _gather(group: Group | None, value: Any) -> list[Any]:
+    return [value] if group is None else gather_json(group, value)
+
+
+def _follow(verdicts: Sequence[Verdict], *, informs_user: bool) -> None:
+    for verdict in verdicts:
+        if verdict.is_refusal:
+            raise ConfigError(verdict.setting, verdict.folder, f"no checkpoint could be saved: {verdict.text}")
+    for verdict in verdicts if informs_user else ():
+        worker_log.warning(f"warning: {verdict.setting} = {verdict.folder!r}: {verdict.text}")

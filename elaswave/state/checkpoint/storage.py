@@ -1,0 +1,163 @@
+"""What the storage of a folder can do, found by trying. Mounted buckets lack much of what disks have."""
+
+import errno
+import os
+import re
+import shutil
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from functools import lru_cache
+from pathlib import Path
+from typing import NamedTuple
+
+from elaswave.base.clock import Deadline
+from elaswave.base.files import is_supported
+from elaswave.launch import seal
+from elaswave.state.checkpoint import remote
+
+TRIAL_PREFIX = ".elaswave-trial-"
+MOUNTS = Path("/proc/self/mounts")
+VISIBLE_S = 240.0  # for a file to reach another node: mounts upload after the file is closed, and cache listings
+POLL_S = 0.25
+
+
+class Abilities(NamedTuple):
+    """Of one node in one folder.
+
+    Attributes:
+        problem: why it can't write there; empty if it can.
+        renames: it can rename a folder with files in it.
+        overwrites: it can replace the content of a file.
+    """
+
+    problem: str = ""
+    renames: bool = False
+    links: bool = False
+    overwrites: bool = False
+    deletes: bool = False
+
+
+class UnseenFile(FileNotFoundError):
+    """Another worker has written it, but it is not there for this one, or not whole yet."""
+
+
+def trial_name() -> str:
+    return f"{TRIAL_PREFIX}{os.urandom(6).hex()}"
+
+
+def try_folder(folder: Path) -> Abilities:
+    """Leaves nothing behind that it can delete. A folder that is missing is not made."""
+    try:
+        return _try_store(folder) if remote.is_remote(folder) else _try_mount(nearest_existing(folder))
+    except OSError as error:
+        return Abilities(problem=error.strerror or str(error))
+
+
+def _try_store(folder: Path) -> Abilities:
+    file = folder / trial_name()
+    remote.write_bytes(file, b"1")
+    remote.names_in(folder)
+    return Abilities(overwrites=True, deletes=_succeeds(lambda: remote.delete(file)))
+
+
+def _try_mount(folder: Path) -> Abilities:
+    with _trial_folder(folder) as trial:
+        file = trial / "file"
+        file.write_bytes(b"1")
+        return Abilities(
+            renames=renames(folder),
+            links=_succeeds(lambda: os.link(file, trial / "link")),
+            overwrites=_succeeds(lambda: file.write_bytes(b"2")),
+            deletes=_succeeds(file.unlink),
+        )
+
+
+def _succeeds(operation: Callable[[], object]) -> bool:
+    with suppress(OSError):
+        operation()
+        return True
+    return False
+
+
+@contextmanager
+def _trial_folder(parent: Path) -> Iterator[Path]:
+    trial = parent / trial_name()
+    trial.mkdir()
+    try:
+        yield trial
+    finally:
+        shutil.rmtree(trial, ignore_errors=True)
+
+
+def nearest_existing(folder: Path) -> Path:
+    folder = folder.absolute()
+    return next(path for path in (folder, *folder.parents) if os.path.lexists(path))
+
+
+def renames(folder: Path) -> bool:
+    """Whether folders in this one can be renamed; raises OSError if nothing can be written there."""
+    if remote.is_remote(folder):
+        return False
+    return (_renames if seal.is_sealed() else _remembered_renames)(folder.absolute())  # the sandbox is another disk
+
+
+def _renames(folder: Path) -> bool:
+    with _trial_folder(nearest_existing(folder)) as trial:
+        (trial / "empty").mkdir()
+        if not rename_folder(trial / "empty", trial / "filled"):  # first, as a file might have to stay
+            return False
+        (trial / "filled/file").write_bytes(b"1")
+        return rename_folder(trial / "filled", trial / "renamed")
+
+
+_remembered_renames = lru_cache(maxsize=64)(_renames)
+
+
+def rename_folder(source: Path, target: Path) -> bool:
+    """False if the file system can't."""
+    try:
+        return is_supported(lambda: os.rename(source, target))
+    except OSError as error:
+        if error.errno != errno.EMFILE:  # gcsfuse's answer for a folder with files
+            raise
+        return False
+
+
+def are_on_one_mount(first: Path, second: Path) -> bool:
+    """Whether a rename can lead from one folder to another. Two mounts of one disk have the same device number."""
+    name = trial_name()
+    try:
+        os.rename(first / name, second / name)  # the kernel compares the mounts before it looks for the file
+    except OSError as error:
+        return error.errno != errno.EXDEV
+    return True
+
+
+def is_fuse(folder: Path) -> bool:
+    """Whether a program provides the file system, as for mounted buckets. Such programs cache for up to a minute."""
+    path = Path(os.path.realpath(folder))
+    with suppress(OSError):
+        rows = (line.split() for line in os.fsdecode(MOUNTS.read_bytes()).splitlines())
+        kinds = {Path(re.sub(r"\\(\d{3})", lambda code: chr(int(code[1], 8)), row[1])): row[2] for row in rows}
+        return next((kinds[mount] for mount in (path, *path.parents) if mount in kinds), "").startswith("fuse")
+    return False
+
+
+def check_files(folder: Path, sizes: Mapping[str, int]) -> None:
+    """Raises UnseenFile unless these files have at least these sizes."""
+    for name, size in sizes.items():
+        with suppress(FileNotFoundError), remote.accessing(folder):
+            if (folder / name).stat().st_size >= size:
+                continue
+        raise UnseenFile(f"{folder / name} is missing on {os.uname().nodename}; all nodes must share that folder")
+
+
+def await_files(folder: Path, sizes: Mapping[str, int]) -> None:
+    """Other workers have said that they have written them. Raises UnseenFile."""
+    deadline = Deadline(VISIBLE_S)
+    while not deadline.passed():
+        with suppress(UnseenFile):
+            return check_files(folder, sizes)
+        time.sleep(POLL_S)
+    return check_files(folder, sizes)
