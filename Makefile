@@ -57,7 +57,7 @@ mutants: .venv/.stamp-mutation  ## see whether tests notice wrong decisions; SEE
 matrix: .venv/.stamp-run  ## kill a worker with every engine and framework, on old and new releases; ONLY picks some
 	@PYTHONPATH=tests $(BIN)/python -m support.matrix --folder '$(MATRIX)' '$(ONLY)'
 
-clusters: .venv/.stamp-dev  ## run the recipes under a real Slurm, S3 server and kube-apiserver, as root; ONLY picks some
+clusters: .venv/.stamp-dev  ## run the recipes under a real Slurm, S3 server, kube-apiserver and FUSE mounts, as root; ONLY picks some
 	@PYTHONPATH=tests $(BIN)/python -m support.clusters --folder '$(CLUSTERS)' '$(ONLY)'
 
 automodel: .venv/.stamp-dev .venv/.stamp-automodel  ## test with NeMo Automodel, which needs a transformers of its own

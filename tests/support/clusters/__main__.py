@@ -1,4 +1,4 @@
-"""`make clusters`: the recipes and checkpoints under a real Slurm, S3 server and Kubernetes control plane.
+"""`make clusters`: the recipes and checkpoints under a real Slurm, S3 server, Kubernetes control plane and mounts.
 
 It runs in namespaces of its own, without a network. When it ends, in whatever way, the kernel ends all its processes
 and removes its networks and temporary files.
@@ -20,20 +20,29 @@ import uuid
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from support.clusters import kubernetes, s3, slurm_scenarios
+from support.clusters import kubernetes, mounts, s3, slurm_scenarios
 from support.clusters.harness import Scenario, output_of
 from support.clusters.slurm_cluster import NAMES
 
 from elaswave.faults import hosts
 
-SCENARIOS = [*slurm_scenarios.SCENARIOS, *s3.SCENARIOS, *kubernetes.SCENARIOS]
-DEBIAN = {"slurm": {"slurmctld": "slurmctld", "slurmd": "slurmd", "sbatch": "slurm-client", "munged": "munge"}}
+SCENARIOS = [*slurm_scenarios.SCENARIOS, *s3.SCENARIOS, *mounts.SCENARIOS, *kubernetes.SCENARIOS]
+DEBIAN = {
+    "slurm": {"slurmctld": "slurmctld", "slurmd": "slurmd", "sbatch": "slurm-client", "munged": "munge"},
+    "mounts": {"fusermount3": "fuse3"},
+}
 CONDA_FORGE = {
     "s3": {"weed": "seaweedfs"},
+    "mounts": {"rclone": "rclone", "gcsfuse": "gcsfuse"},
     "kubernetes": {"etcd": "etcd", "kube-apiserver": "kubernetes-server", "kubectl": "kubernetes-client"},
 }
 """By group of scenarios: the programs that it needs, and their packages."""
-VERSIONS = {"slurm": "slurmd -V", "s3": "weed version", "kubernetes": "kube-apiserver --version"}
+VERSIONS = {
+    "slurm": "slurmd -V",
+    "s3": "weed version",
+    "mounts": "rclone version",
+    "kubernetes": "kube-apiserver --version",
+}
 ISOLATED = "ELASWAVE_CLUSTERS_ISOLATED"
 PASSED = "passed"
 
@@ -59,7 +68,7 @@ def set_up(folder: Path, groups: set[str]) -> None:
     if problem := hosts.problem():
         sys.exit(f"error: {problem}")
     if packages := missing_packages(DEBIAN, groups):
-        sys.exit(f"error: Slurm is missing: apt-get install --no-install-recommends {' '.join(packages)}")
+        sys.exit(f"error: programs are missing: apt-get install --no-install-recommends {' '.join(packages)}")
     if packages := missing_packages(CONDA_FORGE, groups):
         verb = "install" if prefix.exists() else "create"
         command = ["micromamba", verb, "--yes", "--quiet", f"--prefix={prefix}", "--channel=conda-forge", *packages]

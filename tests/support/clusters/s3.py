@@ -48,7 +48,13 @@ class Store:
         key = {"accessKey": "test", "secretKey": os.urandom(12).hex()}
         self._data = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         identity = {"name": "test", "credentials": [key], "actions": ["Admin", "Read", "List", "Write"]}
-        (self._data / "s3.json").write_text(json.dumps({"identities": [identity]}))
+        self.key_of_prefix = {"AWS_ACCESS_KEY_ID": "team", "AWS_SECRET_ACCESS_KEY": os.urandom(12).hex()}
+        of_prefix = {
+            "name": "team",
+            "credentials": [dict(zip(key, self.key_of_prefix.values(), strict=True))],
+            "actions": [f"{action}:bucket/job/*" for action in ("Read", "List", "Write")],
+        }
+        (self._data / "s3.json").write_text(json.dumps({"identities": [identity, of_prefix]}))
         self.variables = {
             "AWS_ENDPOINT_URL": f"http://127.0.0.1:{self._ports['s3.port']}",
             "AWS_ACCESS_KEY_ID": key["accessKey"],
@@ -206,6 +212,18 @@ def second_job(store: Store) -> str:
     return "refused before its first step; the next start resumes, bitwise identical"
 
 
+def one_prefix(store: Store) -> str:
+    """The job's key has no rights to the bucket, or to anything beside its folder."""
+    assert store.loop("--checkpoint.folder=s3://bucket/other", workers=1, **store.key_of_prefix).wait(TIMEOUT_S) == 1
+    assert "no checkpoint could be saved" in text_of(store.folder / "job.log")
+    job = store.loop(**store.key_of_prefix)
+    store.wait_checkpoints(job, 3)
+    stop(job)
+    assert len(store.checkpoints()) == 2
+    store.finish(**store.key_of_prefix)
+    return "another prefix is refused before step 1; written, pruned and resumed, bitwise identical"
+
+
 def _on_own_server(scenario, folder: Path) -> str:
     with store_in(folder) as store:
         return scenario(store)
@@ -217,6 +235,7 @@ _VARIANTS = {
     many_checkpoints: "own-loop",
     sharded_resume: "config",
     second_job: "own-loop",
+    one_prefix: "own-loop",
 }
 SCENARIOS = [
     Scenario("s3", scenario.__name__.replace("_", "-"), variant, partial(_on_own_server, scenario))
