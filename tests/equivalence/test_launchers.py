@@ -27,10 +27,18 @@ mixed_precision: 'no'
 num_machines: 2
 num_processes: 2
 rdzv_backend: static
-same_network: true
+same_network: {same_network}
 use_cpu: false
 """
 """What `accelerate config` writes for two machines."""
+WRAPPING_TORCHRUN = """
+from torch.distributed.elastic.multiprocessing.subprocess_handler import subprocess_handler
+from torch.distributed.run import main
+
+subprocess_handler._maybe_wrap_command_args_with_numa_binding = lambda words, **_: ("env", "WRAPPED=yes", *words)
+main()
+"""
+"""Puts a program before each worker, as `--numa-binding` puts numactl on a host with GPUs."""
 
 
 def test_nodes_meet_at_the_master_and_have_the_ranks_that_they_name(
@@ -60,7 +68,8 @@ def test_a_standalone_job_replaces_a_worker(job: TrainJob, unharmed: dict[int, s
 
 
 @pytest.mark.slow
-def test_accelerate_launch_on_two_machines_survives_a_kill(job: TrainJob, hosts: Hosts):
+@pytest.mark.parametrize("same_network", ["true", "false"])
+def test_accelerate_launch_on_two_machines_survives_a_kill(job: TrainJob, hosts: Hosts, same_network: str):
     script = [str(ROOT / "tests/support/around_training_script.py"), "accelerate", "12"]
     code = {
         "DURING": "step == 5 and os.environ['RANK'] == KILLED and die_once(); step == 8 and wait_for_two()",
@@ -72,7 +81,9 @@ def test_accelerate_launch_on_two_machines_survives_a_kill(job: TrainJob, hosts:
         agents = []
         for rank in (0, 1):
             config = job.folder / f"machine{rank}.yaml"
-            config.write_text(QUESTIONNAIRE.format(rank=rank, host=address(0), port=job.port))
+            config.write_text(
+                QUESTIONNAIRE.format(rank=rank, host=address(0), port=job.port, same_network=same_network)
+            )
             flags = ["--config_file", str(config), "--rdzv_backend", "elaswave", "--max_restarts", "3"]
             agents.append(job.start(hosts.command(rank, [ACCELERATE, "launch", *flags, *script]), variables))
         for rank, agent in enumerate(agents):
@@ -108,3 +119,17 @@ def test_our_own_command_keeps_its_backend_whatever_torchrun_is_told_by_variable
     job.hurry()
     assert job.ended(job.start(words, {"PET_STANDALONE": "1"})) == 0, job.story()
     assert len(job.wait_size(2)) == 2
+
+
+@pytest.mark.slow
+def test_an_unedited_script_is_elastic_behind_the_program_that_binds_it_to_cores(job: TrainJob):
+    (job.folder / "wrapping.py").write_text(WRAPPING_TORCHRUN)
+    script = [str(ROOT / "tests/support/around_training_script.py"), "accelerate", "12"]
+    code = {
+        "FIRST": "assert os.environ['WRAPPED'] == 'yes'",
+        "DURING": "step == 5 and os.environ['RANK'] == '1' and die_once(); step == 8 and wait_for_two()",
+    }
+    agent = job.torchrun(2, launcher=str(job.folder / "wrapping.py"), command=script, environment=code)
+    assert job.ended(agent) == 0, job.story()
+    assert (job.folder / "died").exists()
+    assert "trains elastically as it is" in job.output(agent)

@@ -41,6 +41,7 @@ class Program:
 
     def __init__(self, command: Sequence[str]) -> None:
         require_memfd()
+        self.command_length = len(command)
         self.script = StartedScript(_words_of(command))
         has_fork_server = self.script.is_known and os.environ.get(USES_FORK_SERVER) != "0"
         self._fork_server = ForkServer(self.script) if has_fork_server else None
@@ -109,14 +110,16 @@ class WorkerProcess(SubprocessHandler):
         if self._copy_connection is not None:
             variables = {name: env[name] for name in (WORKER_ID, ERROR_FILE, *self.mailbox.variables) if name in env}
             return copies.adopt(self._copy_connection, args, variables, stdout, stderr)
-        words = _words_of(args)  # torch may have put another program in front, such as numactl
+        wrapper = args[: len(args) - self._program.command_length]  # numactl, for torchrun's --numa-binding
+        words = _words_of(args[len(wrapper) :])
         if not words or not self._program.script.is_known:
             return super()._popen(args, env)
         if UNPATCHED in env:
             env = without_own_settings(env)
-        elif (forked := self._program.fork(words, env, stdout, stderr)) is not None:
+        elif not wrapper and (forked := self._program.fork(words, env, stdout, stderr)) is not None:
             return forked
-        return super()._popen((*PYTHON, "-m", started_script.__name__, *words), env)  # begins like a forked one
+        command = (*wrapper, *PYTHON, "-m", started_script.__name__, *words)  # begins like a forked one
+        return super()._popen(command, env)
 
     @property
     def pid(self) -> int:
