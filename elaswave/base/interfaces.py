@@ -10,6 +10,7 @@ NCCL_VARIABLE = "NCCL_SOCKET_IFNAME"
 GLOO_VARIABLE = "GLOO_SOCKET_IFNAME"
 IFF_UP = 0x1
 IFF_RUNNING = 0x40
+IFF_LOWER_UP = 0x10000  # it has a carrier; the kernel sets IFF_RUNNING up to a second later
 _ADDRESS_BYTES = {socket.AF_INET: slice(4, 8), socket.AF_INET6: slice(8, 24)}  # within `sockaddr_in`, `sockaddr_in6`
 
 
@@ -47,7 +48,7 @@ def _reachable(pointer: int | None) -> Iterator[Interface]:
     while pointer:
         entry = _Entry.from_address(pointer)
         pointer = entry.next
-        is_running = entry.flags & IFF_UP and entry.flags & IFF_RUNNING
+        is_running = entry.flags & IFF_UP and entry.flags & (IFF_RUNNING | IFF_LOWER_UP)
         family = ctypes.c_ushort.from_address(entry.address).value if entry.address else None
         if not is_running or family not in _ADDRESS_BYTES:
             continue

@@ -1,6 +1,7 @@
 """Workers listen where other hosts reach them, also on hosts without a default route whose own name is loopback."""
 
 import subprocess
+import sys
 
 import pytest
 from support.torchrun_job import TrainJob
@@ -50,16 +51,10 @@ def test_the_named_interface_carries_the_links(job: TrainJob, debian: Hosts, unh
         ip(debian, host, f"address add {FAST.format(host + 1)}/24 dev fast0")
         ip(debian, host, "link set fast0 up")
     for host in (0, 1):
-        job._until(lambda host=host: is_up(debian, host), 30, "a carrier")
-    for host in (0, 1):
         start(job, debian, host, NCCL_SOCKET_IFNAME="^lo,eth")
     assert addresses_of_workers(job, debian) == [{FAST.format(1)}, {FAST.format(2)}]
     job.replace_one(2)
     job.finish(unharmed, [0, 0])
-
-
-def is_up(hosts: Hosts, host: int) -> bool:
-    return b"state UP" in subprocess.check_output(hosts.command(host, ["ip", "link", "show", "fast0"]))
 
 
 @pytest.mark.parametrize(
@@ -95,7 +90,6 @@ def test_an_address_that_the_other_host_cannot_reach_is_named(job: TrainJob, deb
         ip(debian, host, f"address add {FAST.format(host + 1)}/32 dev fast0")
         ip(debian, host, "link set end0 up")
         ip(debian, host, "link set fast0 up")
-        job._until(lambda host=host: is_up(debian, host), 30, "a carrier")
     agents = [start(job, debian, host, GLOO_SOCKET_IFNAME="fast0") for host in (0, 1)]
     job.wait_output(agents[1], f"others cannot reach it at {FAST.format('')}")
 
@@ -105,3 +99,15 @@ def test_a_host_without_an_address_says_so_at_once(job: TrainJob, debian: Hosts)
     agent = start(job, debian, 1)
     assert job.ended(agent) == 1
     assert "no interface of this host is up" in job.output(agent)
+
+
+def test_an_interface_counts_as_soon_as_it_has_a_carrier(hosts: Hosts):
+    code = (
+        "import os; from elaswave.base.interfaces import of_this_host\n"
+        "for end in ('fast0', 'end0'):\n"
+        "    os.system(f'ip link set {end} up')\n"
+        "    print(*(interface.name for interface in of_this_host()))"
+    )
+    ip(hosts, 0, "link add fast0 type veth peer name end0")
+    ip(hosts, 0, f"address add {FAST.format(1)}/24 dev fast0")
+    assert subprocess.check_output(hosts.command(0, [sys.executable, "-c", code])) == b"eth0\neth0 fast0\n"
