@@ -39,17 +39,19 @@ loader = torch.utils.data.DataLoader(torch.randn(12, 4))
 outage, killed = pathlib.Path("outage"), pathlib.Path("killed")
 with ew.join() as job:
     job.keep(model, optimizer)
+    if job.is_main:  # so that it needs a successor
+        print("begins")
     for step in job.steps(loader, batches_per_step=4, steps=2000):
         if step.number == {first_step} and not killed.exists():
             outage.touch()
-        if step.number == 4 and job.rank == 1 and not killed.exists():
+        if step.number == 4 and job.rank == {victim} and not killed.exists():
             killed.touch()
             os.kill(os.getpid(), 9)
         for x in step:
             model(x).square().sum().backward()
         optimizer.step()
         time.sleep(0.05)
-        if step.number == 30 and job.rank == 0:
+        if step.number == 30 and job.rank != {victim}:
             pathlib.Path("ready").touch()
         if step.number > 30 and job.size == 2:
             break

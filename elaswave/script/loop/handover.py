@@ -68,12 +68,15 @@ class Handover:
 
     @classmethod
     def of(cls, view: View, run_folder: Path | None) -> Self | None:
-        """None unless a successor is coming, and all nodes share the run folder."""
+        """None unless a successor is coming, all nodes share the run folder, and it can be read."""
         if view.successor is None or run_folder is None:
             return None
         first = of_first_training(run_folder)
-        trainings = first, *first.parent.glob(f"{glob.escape(first.name)}{LATER_TRAINING}*")
-        events = (path for training in trainings for path in (training / EVENTS_FOLDER).glob("*.jsonl"))
+        try:
+            trainings = first, *first.parent.glob(f"{glob.escape(first.name)}{LATER_TRAINING}*")
+            events = [path for training in trainings for path in (training / EVENTS_FOLDER).glob("*.jsonl")]
+        except OSError:
+            return None
         visible_ids = {path.stem.rpartition("-")[2] for path in events}  # each worker writes a file there
         visible_nodes = {member.node_id for member in view.members if member.worker_id in visible_ids}
         is_shared = view.successor.replaces in visible_ids and visible_nodes == {peer.node_id for peer in view.members}

@@ -17,6 +17,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, NoReturn
 
+from elaswave.base import outages
 from elaswave.base.files import write_file
 from elaswave.base.log import worker_log
 from elaswave.base.user_code import is_user_code
@@ -56,8 +57,7 @@ _MARKS = {Mode.ALL: REPLAY_ALL_FILE, Mode.NONE: REPLAY_NONE_FILE}
 
 def requested_mode() -> Mode:
     """The one that failed replays of this job have asked for."""
-    folder = arrival.first_folder()
-    marked = [mode for mode, name in _MARKS.items() if folder is not None and (folder / name).exists()]
+    marked = filter(_is_marked, _MARKS)
     return max([Mode(int(os.environ.get(MODE_VARIABLE, "0"))), *marked])
 
 
@@ -77,7 +77,7 @@ def are_skips_doubtful() -> bool:
 
 def _is_marked(mode: Mode) -> bool:
     folder = arrival.first_folder()
-    return folder is not None and (folder / _MARKS[mode]).exists()
+    return folder is not None and outages.wait_out(lambda: outages.exists(folder / _MARKS[mode]))
 
 
 def _mark(mode: Mode) -> bool:
