@@ -29,8 +29,9 @@ class ProcessWatch:
     @classmethod
     def open(cls, pid: int, ticks: int = 0) -> Self | None:
         """None when there is no such process, or `ticks` is not its start time."""
-        watch = cls(pid, ticks or processes.started_ticks(pid))
-        if processes.exists(pid, watch._ticks):
+        ticks = ticks or processes.started_ticks(pid)
+        watch = cls(pid, ticks)
+        if processes.exists(pid, ticks):
             return watch
         watch.close()
         return None
