@@ -12,7 +12,7 @@ from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import Any
 
-from elaswave.base import outages
+from elaswave.base import patient_reads
 from elaswave.base.bundled import path_or_bundled
 from elaswave.base.formatting import counted
 from elaswave.cli import preflight
@@ -110,7 +110,7 @@ def _run_script(parser: Parser, arguments: argparse.Namespace) -> int:
 
 
 def _say_how_it_ended(script: str, folder: Path, workers: int) -> None:
-    names = os.listdir(folder / EVENTS_FOLDER) if outages.exists(folder / EVENTS_FOLDER) else []
+    names = os.listdir(folder / EVENTS_FOLDER) if patient_reads.exists(folder / EVENTS_FOLDER) else []
     if any(name.startswith("rank-") for name in names) and not (workers > 1 and marks.have_run_alone(folder)):
         say_finished(folder)
     elif outcome := marks.describe_end(folder):

@@ -288,7 +288,7 @@ class Member:
     def mark_begun(self) -> None:
         if not self.has_committed_step:
             self.has_committed_step = True
-            background.write((self.run_folder, mark_begun), partial(mark_begun, self.run_folder))
+            background.write((self.run_folder, mark_begun), partial(mark_begun, self.run_folder), retries=True)
 
     def log_values(self, values: Mapping[str, float]) -> None:
         self.recorder.emit(Metrics, step=self.step, **values)

@@ -11,9 +11,11 @@ import os
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 
+from elaswave.base import outages, patient_reads
 from elaswave.base.clock import Deadline
 from elaswave.base.files import write_file
 from elaswave.base.topology import View
@@ -56,7 +58,7 @@ class Restart:
     def __init__(self, member: "Member") -> None:
         self._member = member
         self._folder = None if member.client.fileno() is None else arrival.first_folder()
-        request = self._read_request()
+        request = patient_reads.wait_out(self._read_request)
         self.request = None if request is None or member.client.worker_id in request.old_workers else request
 
     @property
@@ -88,7 +90,7 @@ class Restart:
 
     def follow_others(self) -> None:
         """End, if others have asked for a restart while this worker was interrupted, or had no state yet."""
-        if self._read_request() not in (None, self.request):
+        if outages.attempt(self._read_request, None) not in (None, self.request):  # no recovery waits for storage
             self.end_process()
 
     def end_process(self) -> NoReturn:
@@ -188,8 +190,8 @@ class Restart:
 
     def await_others(self) -> None:
         """This worker has a rank. All begin together, as in a new job: a model may be too large for the first few."""
-        if self.request is None or self._read_request() is None:  # the restart has ended while this worker was a spare
-            self.request = None
+        if self.request is None or patient_reads.wait_out(self._read_request) is None:
+            self.request = None  # the restart has ended while this worker was a spare
             return
         member = self._member
         member.has_committed_step = False
@@ -204,4 +206,4 @@ class Restart:
     def note_commit(self) -> None:
         if self.request is not None and self._folder is not None:
             self.request = None
-            (self._folder / GOING_BACK_FILE).unlink(missing_ok=True)
+            patient_reads.wait_out(partial((self._folder / GOING_BACK_FILE).unlink, missing_ok=True))

@@ -13,10 +13,12 @@ import re
 import shutil
 import time
 from collections.abc import Callable, Mapping
+from functools import partial
 from itertools import count, takewhile
 from pathlib import Path
 from typing import Any
 
+from elaswave.base import patient_reads
 from elaswave.base.clock import SYSTEM
 from elaswave.base.files import write_file
 from elaswave.base.formatting import bounded_integer
@@ -138,8 +140,8 @@ def _not_before_earlier_runs(wall_s: float, folder: Path) -> float:
 def ensure(folder: Path, node_index: int) -> Path:
     """Create the run folder of a job that torchrun started, unless another node has."""
     try:
-        folder.mkdir(parents=True, exist_ok=True)
-        is_new = not any(folder.iterdir())
+        patient_reads.wait_out(partial(folder.mkdir, parents=True, exist_ok=True))  # a node may join its job again
+        is_new = not patient_reads.wait_out(partial(os.listdir, folder))
     except OSError as error:
         remedy = f"set {PARENT_VARIABLE} to a writable folder"
         raise LaunchError(f"cannot create the run folder {folder}: {error.strerror}; {remedy}") from error
@@ -253,8 +255,11 @@ def write_config(folder: str | Path, config: Mapping[str, Any]) -> None:
 
 
 def has_begun(folder: Path | None) -> bool:
-    """Whether some worker of the job has committed a step; false when there is no run folder."""
-    return folder is not None and (folder / BEGAN_FILE).exists()
+    """Whether some worker of the job has committed a step; false when there is no run folder.
+
+    Waits while the storage is down: after a wrong no, the caller would start over.
+    """
+    return folder is not None and patient_reads.wait_out(partial(patient_reads.exists, folder / BEGAN_FILE))
 
 
 def end_probation(folder: Path | None) -> None:
@@ -263,12 +268,6 @@ def end_probation(folder: Path | None) -> None:
             (of_first_training(folder) / PROBATION_FILE).unlink()
 
 
-def goes_back(folder: Path | None) -> bool:
-    """Whether workers have asked to be started again, all of them."""
-    return folder is not None and (folder / GOING_BACK_FILE).exists()
-
-
 def mark_begun(folder: Path | None) -> None:
     if folder is not None:
-        with contextlib.suppress(OSError):  # a full disk must not stop a step
-            (folder / BEGAN_FILE).touch()
+        (folder / BEGAN_FILE).touch()

@@ -87,3 +87,17 @@ def test_a_script_with_its_own_processes_restarts_and_stops(kind, job: ToyJob):
     shown = job.output(launcher)
     assert shown.count("Traceback") == 1, shown
     assert "ended with an error:" in shown, "the agent has got the worker's report"
+
+
+@pytest.mark.parametrize(
+    ("first_step", "victim", "spares"),
+    [(1, 1, 0), pytest.param(3, 1, 1, marks=pytest.mark.slow), pytest.param(3, 0, 0, marks=pytest.mark.slow)],
+)
+def test_survivors_live_on_and_a_replacement_waits_for_the_storage(first_step, victim, spares, job: ToyJob):
+    launcher = start(job, LOOP.format(first_step=first_step, victim=victim), "--workers=2", f"--spares={spares}")
+    wait_until(job, lambda: (job.folder / "ready").exists() or "wait for a new main worker" in job.output(launcher))
+    (job.folder / "outage").unlink()
+    assert job.ended(launcher, 150) == 0, job.story()
+    shown = job.output(launcher)
+    assert (shown.count("ends with 2 workers"), shown.count("died"), "Traceback" in shown) == (2, 1, False), shown
+    assert (job.folder / "runs" / "latest" / "began").exists()

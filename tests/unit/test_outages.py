@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from elaswave.base import outages
+from elaswave.base import outages, patient_reads
 from elaswave.base.background_writes import BackgroundWrites
 
 DOWN = OSError(errno.EIO, "down")
@@ -34,21 +34,21 @@ def test_storage_that_stalls_is_waited_for_once(monkeypatch):
 
 
 def test_an_outage_is_waited_out_but_not_for_ever(monkeypatch):
-    monkeypatch.setattr(outages, "RETRY_S", 0)
-    assert outages.wait_out(Mock(side_effect=[DOWN, OSError(errno.ESTALE, "stale"), "read"])) == "read"
+    monkeypatch.setattr(patient_reads, "RETRY_S", 0)
+    assert patient_reads.wait_out(Mock(side_effect=[DOWN, OSError(errno.ESTALE, "stale"), "read"])) == "read"
     with pytest.raises(PermissionError):
-        outages.wait_out(Mock(side_effect=[OSError(errno.EACCES, "denied"), "read"]))
-    monkeypatch.setattr(outages, "OUTAGE_MAX_S", 0)
+        patient_reads.wait_out(Mock(side_effect=[OSError(errno.EACCES, "denied"), "read"]))
+    monkeypatch.setattr(patient_reads, "OUTAGE_MAX_S", 0)
     with pytest.raises(OSError, match="down"):
-        outages.wait_out(Mock(side_effect=DOWN))
+        patient_reads.wait_out(Mock(side_effect=DOWN))
 
 
 def test_an_error_is_not_taken_for_a_missing_file(tmp_path, monkeypatch):
-    assert (outages.exists(tmp_path), outages.exists(tmp_path / "missing")) == (True, False)
+    assert (patient_reads.exists(tmp_path), patient_reads.exists(tmp_path / "missing")) == (True, False)
     with monkeypatch.context() as patch:
         patch.setattr("os.stat", Mock(side_effect=DOWN))
         with pytest.raises(OSError, match="down"):
-            outages.exists(tmp_path)
+            patient_reads.exists(tmp_path)
 
 
 def test_a_failed_write_is_repeated_until_it_succeeds_or_is_outdated():

@@ -15,7 +15,7 @@ from urllib.parse import quote
 import torch
 from torch.nn import functional
 
-from elaswave.base import device
+from elaswave.base import device, patient_reads
 from elaswave.base.files import write_file
 from elaswave.base.topology import View
 from elaswave.core.recheck.machine import fingerprint_of_host
@@ -119,8 +119,12 @@ def bar_device(member: "Member") -> None:
         write_file(path, json.dumps({"other_nodes": sorted(other_nodes)}))
 
 
+def _has_bars(run_folder: Path) -> bool:
+    return patient_reads.wait_out(lambda: patient_reads.exists(of_first_training(run_folder) / BARRED))
+
+
 def _bar_against(member: "Member") -> Path | None:
-    if member.run_folder is None or not (of_first_training(member.run_folder) / BARRED).is_dir():
+    if member.run_folder is None or not _has_bars(member.run_folder):
         return None
     path = _path_of_bar(member, member.run_folder)
     with suppress(OSError, ValueError, LookupError, TypeError):  # a file without this list holds for all agents

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from torch.distributed.elastic.multiprocessing.api import RunProcsResult, SubprocessContext
 
-from elaswave.base import outages
+from elaswave.base import outages, patient_reads
 from elaswave.base.clock import SYSTEM, Deadline
 from elaswave.base.formatting import size
 from elaswave.base.host_memory import MemoryGauge
@@ -328,7 +328,7 @@ def _has_asked_to_go_back(rank: Rank) -> bool:
     folder = current_run_folder()
     if folder is None or rank.process.marks.keeps_processes:
         return False
-    return outages.attempt(lambda: outages.exists(folder / GOING_BACK_FILE), True)
+    return outages.attempt(lambda: patient_reads.exists(folder / GOING_BACK_FILE), True)
 
 
 def _describe(rank: Rank) -> str:

@@ -8,7 +8,7 @@ import os
 from functools import partial
 from pathlib import Path
 
-from elaswave.base import outages
+from elaswave.base import outages, patient_reads
 from elaswave.base.background_writes import background
 from elaswave.base.processes import describe_exit
 from elaswave.config.given import given_to_launcher
@@ -63,7 +63,7 @@ class Probation:
         self._ask_workers()
         if self._is_over or self._folder is None:
             return False
-        return not self._has_file or outages.attempt(partial(outages.exists, self._folder / PROBATION_FILE), True)
+        return not self._has_file or outages.attempt(partial(patient_reads.exists, self._folder / PROBATION_FILE), True)
 
     def note_exit(self, process: WorkerProcess, exit_code: int, report: ExitReport | None) -> None:
         """Later failures may only follow from the first one."""

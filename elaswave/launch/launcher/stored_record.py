@@ -9,7 +9,7 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
-from elaswave.base import outages
+from elaswave.base import outages, patient_reads
 from elaswave.base.background_writes import background
 from elaswave.base.files import write_file
 from elaswave.control.protocol.codec import from_json, to_json
@@ -37,7 +37,7 @@ def _read(path: Path) -> ResumeRecord | None:
     except (ValueError, ProtocolError):
         return None
     except OSError as error:
-        if error.errno in outages.OUTAGE_ERRORS:
+        if error.errno in patient_reads.OUTAGE_ERRORS:
             raise
         return None
 
@@ -53,7 +53,9 @@ def first_record(words: Sequence[str]) -> ResumeRecord:
     if folder is None or "SLURM_JOB_ID" not in os.environ or os.environ.get("SLURM_RESTART_COUNT", "0") == "0":
         return ResumeRecord()
     try:
-        return outages.wait_out(lambda: _newest_before(folder, _file_name(words)))  # or the script would start over
+        return patient_reads.wait_out(
+            lambda: _newest_before(folder, _file_name(words))
+        )  # or the script would start over
     except PermissionError:
         return ResumeRecord()
 

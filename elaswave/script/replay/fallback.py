@@ -17,7 +17,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, NoReturn
 
-from elaswave.base import outages
+from elaswave.base import patient_reads
 from elaswave.base.files import write_file
 from elaswave.base.log import worker_log
 from elaswave.base.user_code import is_user_code
@@ -77,7 +77,7 @@ def are_skips_doubtful() -> bool:
 
 def _is_marked(mode: Mode) -> bool:
     folder = arrival.first_folder()
-    return folder is not None and outages.wait_out(lambda: outages.exists(folder / _MARKS[mode]))
+    return folder is not None and patient_reads.wait_out(lambda: patient_reads.exists(folder / _MARKS[mode]))
 
 
 def _mark(mode: Mode) -> bool:
