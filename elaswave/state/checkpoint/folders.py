@@ -544,10 +544,8 @@ def remove(folder: Path) -> None:
     with contextlib.suppress(OSError):
         lease.confirm(folder)
         if is_remote(folder):
-            place: Any = folder
             remote.delete(folder / MANIFEST_FILE)
-            with remote.accessing(folder):
-                place.fs.rm(place.path, recursive=True)
+            remote.delete_folder(folder)
             return
         hidden = folder.with_name(f".gone-{folder.name}-{unique_name()}")
         if storage.rename_folder(folder, hidden):

@@ -123,6 +123,13 @@ def delete(file: Any) -> None:
             file.unlink()
 
 
+def delete_folder(folder: Any) -> None:
+    with suppress(OSError), accessing(folder):
+        folder.fs.rm(folder.path, recursive=True)
+    for name in files_below(folder):  # one request for many files goes to the bucket, which may be forbidden
+        delete(folder / name)
+
+
 def files_below(folder: Any) -> list[str]:
     """Their paths from this folder on."""
     with accessing(folder):

@@ -23,6 +23,7 @@ def slow_save(*arguments, save=torch.save, **options):
 
 
 def die_in_uploads():
+    from fsspec.asyn import sync_wrapper
     from s3fs import S3FileSystem
 
     call = S3FileSystem._call_s3
@@ -35,6 +36,7 @@ def die_in_uploads():
         return await call(store, method, *arguments, **options)
 
     S3FileSystem._call_s3 = call_or_die
+    S3FileSystem.call_s3 = sync_wrapper(call_or_die)
 
 
 class Model(torch.nn.Module):

@@ -158,7 +158,7 @@ def server_away(store: Store) -> str:
     saved = store.checkpoints()
     store.stop()
     assert store.loop(workers=1).wait(TIMEOUT_S) == 1, "it must not start over"
-    assert f"{FOLDER} cannot be read" in text_of(store.folder / "job.log")
+    assert f"'{FOLDER}': no checkpoint could be saved" in text_of(store.folder / "job.log")
     store.start()
     assert store.checkpoints() == saved
     store.finish()
