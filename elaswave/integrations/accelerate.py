@@ -10,7 +10,7 @@ import shutil
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import wraps
+from functools import partial, wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -113,6 +113,9 @@ class Accelerator(accelerate.Accelerator):
         )
         self.__training.was_step_skipped = lambda: self.optimizer_step_was_skipped
         self.__training.around_loop = _as_active_loader
+        self.__training.sets_epoch = partial(
+            data_parallel.accelerate_sets_epoch, is_seedable=config.use_seedable_sampler
+        )
         self.__asks_to_accumulate = False
         self.__tracker_arguments: tuple[Any, Any] | None = None
         role.follow_job(self.__job, self.__take_over)

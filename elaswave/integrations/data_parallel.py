@@ -9,7 +9,7 @@ from collections.abc import Sized
 from typing import Any
 
 from accelerate.data_loader import BatchSamplerShard
-from torch.utils.data import BatchSampler, IterableDataset
+from torch.utils.data import BatchSampler, IterableDataset, RandomSampler
 
 from elaswave.errors import ConfigError
 
@@ -61,8 +61,13 @@ def _limit(loader: Any, rounds: int, workers: int) -> int | None:
     return rounds * workers
 
 
-def accelerate_sets_epoch(loader: Any, workers: int) -> bool:
-    """Whether it calls the data set's `set_epoch`. It doesn't if a sampler within a wrapped batch sampler has one."""
+def accelerate_sets_epoch(loader: Any, workers: int, *, is_seedable: bool = False) -> bool:
+    """Whether it calls the data set's `set_epoch`. It doesn't if a sampler within a wrapped batch sampler has one.
+
+    `is_seedable`: it replaces a random sampler by one of its own, which has.
+    """
+    if is_seedable and workers > 1 and isinstance(loader.sampler, RandomSampler):
+        return False
     batch_sampler = loader.batch_sampler
     wrapped = batch_sampler if workers > 1 else getattr(batch_sampler, "batch_sampler", None)
     return not hasattr(getattr(wrapped, "sampler", None), "set_epoch")

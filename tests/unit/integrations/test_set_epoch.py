@@ -67,15 +67,18 @@ class Model(nn.Linear):
 
 
 @pytest.mark.parametrize("workers", [1, 2])
-@pytest.mark.parametrize("kind", ["plain", "sampler with epochs", "batch sampler", "stream"])
-def test_the_rule_is_that_of_accelerate(kind, workers):
+@pytest.mark.parametrize("kind", ["plain", "shuffled", "sampler with epochs", "batch sampler", "stream"])
+@pytest.mark.parametrize("is_seedable", [False, True])
+def test_the_rule_is_that_of_accelerate(kind, workers, is_seedable):
     accelerate.PartialState(cpu=True)
     data = EpochStream() if kind == "stream" else Epochs()
     options = {"sampler with epochs": {"sampler": WithEpoch(data)}, "batch sampler": {"batch_sampler": [[0], [1]]}}
-    loader = DataLoader(data, **options.get(kind, {}))
+    loader = DataLoader(data, shuffle=kind == "shuffled", **options.get(kind, {}))
     sizes = {"num_processes": workers, "process_index": 0, "even_batches": False}
-    stock_loaders.prepare_data_loader(loader, put_on_device=True, **sizes).set_epoch(3)
-    assert data_parallel.accelerate_sets_epoch(loader, workers) == (data.calls == [3])
+    stock_loaders.prepare_data_loader(loader, put_on_device=True, use_seedable_sampler=is_seedable, **sizes).set_epoch(
+        3
+    )
+    assert data_parallel.accelerate_sets_epoch(loader, workers, is_seedable=is_seedable) == (data.calls == [3])
 
 
 class Script:
