@@ -14,9 +14,13 @@ PYTHON_INTERNALS = Patch(
         "runpy:_run_module_as_main",
         "threading:_shutdown",
         "atexit:_run_exitfuncs",
+        "itertools:_tee_dataobject",
         "argparse:ArgumentParser.{_actions, _option_string_actions, _get_option_tuples}",
     ),
-    reason="Forked workers start and end as Python's own processes do, and the command line suggests options.",
+    reason=(
+        "Forked workers start and end as Python's own processes do, the command line suggests options, and a loop is "
+        "followed through its iterators."
+    ),
     tested="python",
     switch="None.",
 )

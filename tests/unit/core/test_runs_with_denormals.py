@@ -181,7 +181,7 @@ def test_where_a_processor_can_not_a_run_keeps_them_and_others_are_refused(monke
     choose_denormals(member, Denormals.FLUSH)
     assert member.config.training.denormals is Denormals.KEEP
     assert "can't flush denormals to zero" in told[0]
-    a, b = (SimpleNamespace(versions=one, config_digest="same") for one in (able, unable))
+    a, b = (SimpleNamespace(versions=one, config_digest="same", address={}) for one in (able, unable))
     told = [mismatch(a, b, "b") or "", mismatch(b, a, "a") or ""]
     assert "the processor of worker b can't flush denormals to zero, those in the job can" in told[0]
     assert "the processor of worker a can flush denormals to zero, those in the job can't" in told[1]
