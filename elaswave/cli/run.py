@@ -98,9 +98,7 @@ def _run_script(parser: Parser, arguments: argparse.Namespace) -> int:
     say(f"run folder {short_path(folder)}; starting {counted(workers, 'worker')}")
     if replay is not None:
         return run_on_trace(config, job, folder, replay)[0]
-    status = run_to_end(
-        config, job, folder, faults, brief=True, has_steps=lambda: not marks.any_keeps_processes(folder)
-    )
+    status = run_to_end(config, job, folder, faults, brief=True, has_steps=lambda: _has_steps(folder))
     if not status:
         try:
             _say_how_it_ended(arguments.script, folder, workers)
@@ -109,9 +107,18 @@ def _run_script(parser: Parser, arguments: argparse.Namespace) -> int:
     return status
 
 
-def _say_how_it_ended(script: str, folder: Path, workers: int) -> None:
+def _has_events_of_ranks(folder: Path) -> bool:
     names = os.listdir(folder / EVENTS_FOLDER) if patient_reads.exists(folder / EVENTS_FOLDER) else []
-    if any(name.startswith("rank-") for name in names) and not (workers > 1 and marks.have_run_alone(folder)):
+    return any(name.startswith("rank-") for name in names)
+
+
+def _has_steps(folder: Path) -> bool:
+    """Whether a worker has joined a job. The lack of a mark alone says nothing: agents record those a moment later."""
+    return _has_events_of_ranks(folder) and not marks.any_keeps_processes(folder)
+
+
+def _say_how_it_ended(script: str, folder: Path, workers: int) -> None:
+    if _has_events_of_ranks(folder) and not (workers > 1 and marks.have_run_alone(folder)):
         say_finished(folder)
     elif outcome := marks.describe_end(folder):
         say(outcome)
