@@ -1,9 +1,9 @@
 """For who can't decide without an answer from storage that may be down for a while; `outages` is for who can."""
 
 import errno
-import os
 import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import TypeVar
 
 from elaswave.base.clock import Deadline
@@ -30,10 +30,10 @@ def wait_out(access: Callable[[], T]) -> T:
         time.sleep(RETRY_S)
 
 
-def exists(path: os.PathLike[str]) -> bool:
+def exists(path: Path) -> bool:
     """Raises if the storage can't tell. `Path.exists` would take some errors for a no, and from Python 3.14 on all."""
     try:
-        os.stat(path)
+        path.stat()
     except (FileNotFoundError, NotADirectoryError):
         return False
     return True

@@ -11,8 +11,6 @@ from elaswave.config import from_mapping
 from elaswave.core.checkpoints import Checkpoints
 from elaswave.engines.loop.holders import Holders
 from elaswave.run.events import Recorder
-from elaswave.script.kept import Kept
-from elaswave.script.loop.checkpoints import StateSaver
 
 SHAPES = ((3, 5), (7,), (4, 4), (1,), (20, 30), (30, 40), (2, 9))
 
@@ -130,11 +128,9 @@ def test_all_members_agree_on_whether_the_last_step_is_still_to_be_saved():
         group, found = me.enter(), []
         config = from_mapping({"checkpoint": {"every_steps": 2, "folder": "unused"}})
         checkpoints = Checkpoints(config, None, Recorder())
-        job = SimpleNamespace(step=4, training_index=0, checkpoints=checkpoints, config=config)
-        mine = StateSaver(job, Kept(), dict)  # type: ignore[arg-type]
         for saved in (2, 4):
             checkpoints.saved_step = saved if me.rank == 0 else 2
-            found.append(mine.is_unsaved(group))
+            found.append(checkpoints.is_unsaved(4, group, 30))
         return found
 
     with start(2, body) as ranks:

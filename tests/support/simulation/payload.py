@@ -23,6 +23,7 @@ from elaswave.engines.layers.sharded_state import GENERATION_BITS
 from elaswave.errors import PeerLost, Unrecoverable
 from elaswave.links.reports import exchange
 from elaswave.run.events import Recorder
+from elaswave.run.run_folder import BEGAN_FILE
 from elaswave.state.zero.ring import RestorePlan, choose
 
 if TYPE_CHECKING:
@@ -42,11 +43,12 @@ class Marker:
 
     name = "simulated"
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: World, file: str = "") -> None:
         self._world = world
+        self._file = file
 
     def __truediv__(self, name: str) -> Marker:
-        return self
+        return Marker(self._world, name)
 
     @property
     def parent(self) -> Marker:
@@ -60,6 +62,10 @@ class Marker:
 
     def exists(self) -> bool:
         return self._world.began
+
+    def stat(self) -> None:
+        if self._file != BEGAN_FILE or not self._world.began:
+            raise FileNotFoundError
 
 
 @cache
