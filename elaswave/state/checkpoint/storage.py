@@ -18,6 +18,8 @@ from elaswave.state.checkpoint import remote
 
 TRIAL_PREFIX = ".elaswave-trial-"
 MOUNTS = Path("/proc/self/mounts")
+IMITATE_RENAMES = ("fuse.rclone", "fuse.s3fs")
+"""They copy a folder file by file, which no trial shows. rclone's cache may also lose what is written there next."""
 VISIBLE_S = 240.0  # for a file to reach another node: mounts upload after the file is closed, and cache listings
 POLL_S = 0.25
 
@@ -116,6 +118,8 @@ _remembered_renames = lru_cache(maxsize=64)(_renames)
 
 def rename_folder(source: Path, target: Path) -> bool:
     """False if the file system can't."""
+    if mount_kind(source) in IMITATE_RENAMES:
+        return False
     try:
         return is_supported(lambda: os.rename(source, target))
     except OSError as error:
@@ -136,12 +140,17 @@ def are_on_one_mount(first: Path, second: Path) -> bool:
 
 def is_fuse(folder: Path) -> bool:
     """Whether a program provides the file system, as for mounted buckets. Such programs cache for up to a minute."""
+    return mount_kind(folder).startswith("fuse")
+
+
+def mount_kind(folder: Path) -> str:
+    """As the kernel names it; empty if it doesn't tell."""
     path = Path(os.path.realpath(folder))
     with suppress(OSError):
         rows = (line.split() for line in os.fsdecode(MOUNTS.read_bytes()).splitlines())
         kinds = {Path(re.sub(r"\\(\d{3})", lambda code: chr(int(code[1], 8)), row[1])): row[2] for row in rows}
-        return next((kinds[mount] for mount in (path, *path.parents) if mount in kinds), "").startswith("fuse")
-    return False
+        return next((kinds[mount] for mount in (path, *path.parents) if mount in kinds), "")
+    return ""
 
 
 def check_files(folder: Path, sizes: Mapping[str, int]) -> None:

@@ -223,6 +223,17 @@ def test_a_lease_outlasts_the_caches_of_a_mounted_bucket(tmp_path: Path, monkeyp
         assert Lease(tmp_path / name, tmp_path / name / RECORDS_FOLDER, job="a", run="a").timing == timing
 
 
+def test_no_folder_is_renamed_where_that_means_copying(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    (mounts := tmp_path / "mounts").write_text(f"bucket {tmp_path}/bucket fuse.rclone rw")
+    monkeypatch.setattr(storage, "MOUNTS", mounts)
+    (bucket := tmp_path / "bucket").mkdir()
+    for step in (1, 2, 3):
+        save("sharded", bucket, step)
+    assert check_whole(bucket) == [2, 3]
+    assert len([*bucket.glob("step-*/data-*")]) == 2
+    assert storage.renames(tmp_path)
+
+
 ABLE = Abilities(renames=True, links=True, overwrites=True, deletes=True)
 
 
