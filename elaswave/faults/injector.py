@@ -11,7 +11,7 @@ from torch.utils.hooks import RemovableHandle
 from elaswave.base.clock import Deadline
 from elaswave.base.topology import failure_domains
 from elaswave.core.member import Member, Probe
-from elaswave.errors import ConfigError
+from elaswave.errors import ConfigError, LaunchError
 from elaswave.faults.fault import Fault, Worker
 from elaswave.faults.nemesis import choose_victims
 from elaswave.faults.orders import Orders, agree_on_victims, claim, is_claimed, is_released, ranks_hit
@@ -101,9 +101,10 @@ class Injector:
         try:
             if job.training_index == 0:
                 check_engine(path, faults, job.config.model.name)
-        except ConfigError:
-            end_probation(self._run_folder)  # a run without elaswave is no remedy for this
-            raise
+        except ConfigError as error:
+            # A run without elaswave is no remedy for this, and an unedited script would fall back after a ConfigError.
+            end_probation(self._run_folder)
+            raise LaunchError(str(error)) from None
 
     def _watch_backward(self, step: int, job: Member) -> None:
         """Where the script calls `backward` itself, that point is its batch's first gradient of a parameter.
