@@ -49,11 +49,12 @@ with ew.join() as job:
             os.kill(os.getpid(), 9)
         for x in step:
             model(x).square().sum().backward()
+            step.log(of_victim=job.rank == {victim})
         optimizer.step()
         time.sleep(0.05)
         if step.number == 30 and job.rank != {victim}:
             pathlib.Path("ready").touch()
-        if step.number > 30 and job.size == 2:
+        if step.number > 30 and step.total("of_victim"):  # a member may still lack the state
             break
 print("ends with", job.size, "workers")
 """
