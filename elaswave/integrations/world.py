@@ -15,7 +15,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import contextmanager
 from enum import Enum, auto
 from types import FrameType
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch.distributed import ReduceOp
@@ -51,6 +51,13 @@ FILLED = "{call} lacks {ranks}, and repeats the values of other ranks in place"
 INCOMPLETE = "lacks {ranks}, and the script may have divided its work by rank; run that part again with all workers"
 
 
+class ImitatedRank(NamedTuple):
+    """`gather` is given the name of a collective and this rank's value, and returns the values of all ranks."""
+
+    rank: int
+    gather: Callable[[str, Any], list[Any]]
+
+
 class Place(Enum):
     ALONE = auto()
     BATCH = auto()
@@ -75,6 +82,7 @@ class World:
         self._knows_rank = False  # the script has asked for it since the last batch or collective
         self._told = set[str]()
         self._gathered: list[Any] | None = None
+        self._imitated: ImitatedRank | None = None
 
     # -- where the script is -----------------------------------------------------------------------------------
 
@@ -87,6 +95,17 @@ class World:
             yield
         finally:
             self._thread.is_alone = before
+
+    @contextmanager
+    def as_rank(self, imitated: ImitatedRank) -> Iterator[None]:
+        """This worker computes a rank's batch of a framework's evaluation, also within `alone`."""
+        before = self._imitated, getattr(self._thread, "is_alone", False)
+        self._imitated = imitated
+        self._thread.is_alone = False
+        try:
+            yield
+        finally:
+            self._imitated, self._thread.is_alone = before
 
     @contextmanager
     def evaluating(self) -> Iterator[None]:
@@ -142,6 +161,8 @@ class World:
     def place(self) -> Place:
         if getattr(self._thread, "is_alone", False) or self.is_in_child or self._job_size == 1:
             return Place.ALONE
+        if self._imitated is not None:
+            return Place.BATCH
         loop = self._loop
         if self._evaluations or (loop is not None and loop.is_computing and loop.open_batch is None):
             return Place.ALONE  # the latter loads a batch, which must be the same on every worker
@@ -179,6 +200,8 @@ class World:
         place = self.place
         if place is Place.OUTSIDE:
             return self._own_rank(is_main=self._role.is_main())
+        if place is Place.BATCH and self._imitated is not None:
+            return self._imitated.rank
         loop = self._loop
         return 0 if place is Place.ALONE or loop is None else (loop.open_batch or 0) % self.size
 
@@ -290,6 +313,8 @@ class World:
         if place is Place.ALONE:
             self._has_gathered |= not getattr(self._thread, "is_alone", False)
             return [value]
+        if self._imitated is not None:
+            return self._imitated.gather(name, value)
         caller = calling_frame()
         call = name if caller is None else f"{name} at {os.path.basename(caller.f_code.co_filename)}:{caller.f_lineno}"
         if place is Place.BATCH:
