@@ -561,6 +561,16 @@ class Spare(Event):
     """The local rank that it takes over; null while it is only ready."""
 
 
+@event(Kind.WAITING)
+class Waiting(Event):
+    """The survivors begin to wait for replacements, or have waited."""
+
+    step: int
+    message: str
+    waited_s: float | None = None
+    """Only at the end of a wait."""
+
+
 @event(Kind.REPLAYED)
 class Replayed(Event):
     """A new worker or a resumed run has caught up."""

@@ -71,6 +71,7 @@ class Kind(StrEnum):
     REST = "rest"
     DEATH = "death"
     SPARE = "spare"
+    WAITING = "waiting"
     REPLAYED = "replayed"
     VARIABLES = "variables"
     METRICS = "metrics"

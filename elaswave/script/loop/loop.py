@@ -54,6 +54,7 @@ from elaswave.script.loop.sized_steps import Steps
 from elaswave.script.loop.step import Step
 from elaswave.script.loop.succession import as_successor, leader
 from elaswave.script.loop.trackers import Trackers
+from elaswave.script.loop.waiting import ReplacementWait
 from elaswave.script.loop.workers import ActiveWorkers, KnownWorkers
 from elaswave.script.replay.fallback import Fallback
 from elaswave.script.replay.inspection import Inspector
@@ -134,6 +135,7 @@ class Loop:
         self.probe = Probe()
         self.replayed = ReplayedSteps(self)
         self.inspector = Inspector(self)
+        self.waiting = ReplacementWait(self)
         self.verification = Verification(self)
         self.fallback = Fallback(self)
         self.unused_gradients = UnusedGradients(self)
