@@ -19,7 +19,8 @@ DATA = 1  # the revision that took the frameworks' rules for epochs and steps
 WORLD = 2  # the one that shows scripts all ranks
 ZERO = 3  # the one that follows DeepSpeed's rules for ZeRO
 SET_EPOCH = 4  # the one that calls a data set's `set_epoch` as the frameworks do
-NEWEST = SET_EPOCH
+EVALUATIONS = 5  # the one that gives each rank its own batches in a framework's evaluation
+NEWEST = EVALUATIONS
 UNKNOWN_SIZE = (
     "the checkpoint is of a release that showed scripts a world size of 1, and its batch size {doubt}. The run goes "
     "on with {size}. If the script divides a batch size by the world size, samples may be repeated or lost: stop, "
@@ -31,6 +32,10 @@ ZERO_CHANGES = (
 )
 CALLS_SET_EPOCH = "the data set's set_epoch is called, beginning with the next whole epoch"
 LEAVES_SET_EPOCH = "the stream's set_epoch is left to the script, beginning with the next whole epoch"
+EVALUATES_BY_RANKS = (
+    "an evaluation has the batches and the world size of all ranks, so its numbers may not be comparable with the best "
+    "one so far"
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -44,6 +49,7 @@ class Corrections:
         changes: for the user, what this loop does differently since the revision `DATA`.
         world_changes: the same since `WORLD`.
         workers: the world size that the script sees since then.
+        evaluates: the framework evaluates during this loop.
         reordered: given a seed, a loader whose sampler replaces that of the script's; only its order is used.
     """
 
@@ -52,6 +58,7 @@ class Corrections:
     changes: Sequence[str] = ()
     world_changes: Sequence[str] = ()
     workers: int = 1
+    evaluates: bool = False
     reordered: Callable[[int], DataLoader] | None = None
 
     def notice_for(self, saved: Mapping[str, Any], *, has_zero: bool) -> str:
@@ -62,6 +69,8 @@ class Corrections:
             changes.append(ZERO_CHANGES)
         if revision < SET_EPOCH:
             changes += self._changes_of_set_epoch()
+        if revision < EVALUATIONS and self.evaluates and self.workers > 1:
+            changes.append(EVALUATES_BY_RANKS)
         if not changes:
             return ""
         return f"the checkpoint is of an earlier release; from here on, as under torchrun, {'; '.join(changes)}"

@@ -347,6 +347,14 @@ def test_only_an_older_run_with_zero_is_told_of_its_rules(revision):
     assert not corrections.Corrections().notice_for(saved, has_zero=False)
 
 
+@pytest.mark.parametrize("revision", [corrections.SET_EPOCH, corrections.EVALUATIONS])
+@pytest.mark.parametrize(("workers", "evaluates"), [(2, True), (2, False), (1, True)])
+def test_only_an_older_run_that_evaluates_on_several_ranks_is_told_of_other_numbers(revision, workers, evaluates):
+    saved = corrections.marks(0) | {corrections.REVISION_KEY: revision}
+    notice = corrections.Corrections(workers=workers, evaluates=evaluates).notice_for(saved, has_zero=False)
+    assert ("best one so far" in notice) == (revision < corrections.EVALUATIONS and evaluates and workers > 1)
+
+
 def test_a_validation_within_a_step_is_refused(tmp_path):
     with pytest.raises(ConfigError, match="use a multiple of accumulate_grad_batches, 2"):
         fit(tmp_path, accumulate_grad_batches=2, val_check_interval=3)
