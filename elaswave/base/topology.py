@@ -63,7 +63,7 @@ class View:
     paused: bool = False  # there are too few members to run; wait for the next view
     finished: bool = False  # a member has completed the last step; lost workers are not replaced any more
     term: int = 0  # how often the primary has changed
-    coming: tuple[int, ...] = ()  # ranks without a worker that their node is about to replace, ascending
+    coming: tuple[int, ...] = ()  # free ranks that a node was going to fill when this view was made, ascending
     relinks: int = 0  # how often live members had to reopen connections; all enter such a view at once
     main: str = ""  # id of the worker that has run the script's setup as the main one; empty: any member can be it
     successor: Successor | None = None  # is on its way, as `main` is no member any more

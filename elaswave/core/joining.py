@@ -42,6 +42,7 @@ class SoloClient:
         self.rank = 0
         self.is_leaving = False
         self.ready_spares = 0
+        self.coming_ranks: tuple[int, ...] = ()
         self.was_signalled = False
         self.status = 0
         self.memory_inode = 0

@@ -60,11 +60,23 @@ class NodeClientCore:
     stop_error: ElasWaveError | None = None  # why this worker must stop; None while it may go on
     on_view: Callable[[View], None] | None = None  # called with every new view
     memory_inode: int = 0  # of the page of its life mutex, which identifies its process's memory; 0 for none
+    _coming: msg.Coming | None = None  # the newest correction
+
+    @property
+    def coming_ranks(self) -> tuple[int, ...]:
+        """The ranks that the newest view lacks, and that a node is still going to fill; changes without a new view."""
+        if self.view is None:
+            return ()
+        if self._coming is not None and self._coming.epoch == self.view.epoch:
+            return self._coming.ranks
+        return self.view.coming
 
     def handle(self, message: msg.Message) -> None:
         match message:
             case msg.NewView():
                 self._on_new_view(msg.apply_delta(self.view, message))
+            case msg.Coming():
+                self._coming = message
             case msg.WorkerWelcome():
                 self.node_id = message.node_id
                 self.host_id = message.host_id

@@ -293,6 +293,8 @@ class NodeCore:
             case msg.NewView():
                 if self._known_epoch() < message.view.epoch:
                     self._to_primary(now, msg.Resend())
+            case msg.Coming():
+                self.workers.coming_changed(message)
             case msg.StopJob():
                 self.is_told_to_stop = True
             case msg.Suspect(worker_id=worker_id):

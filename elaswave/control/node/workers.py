@@ -92,6 +92,8 @@ class NodeWorkers:
     _activated: dict[int, str] = field(default_factory=dict)
     _dead: dict[str, Worker] = field(default_factory=dict)
     _barred_ranks: set[int] = field(default_factory=set)  # local ranks that get no spare
+    _retired_ranks: frozenset[int] = frozenset()  # local ranks that get no further process
+    _last_members: dict[int, str] = field(default_factory=dict)  # by local rank
     _reported_num_starting: int = 0
     _node_as_member: msg.WorkerRecord | None = None  # see `announce`
     _view: View | None = None
@@ -128,6 +130,7 @@ class NodeWorkers:
             evidence=dict(self._evidence),
             expected_workers=0 if self.leaving else self.expected_workers,
             coming=self._reported_num_starting,
+            retired=tuple([self._last_members.get(local_rank, "") for local_rank in sorted(self._retired_ranks)]),
             main=self._main,
             no_successor_for=self._no_successor_for,
         )
@@ -369,6 +372,11 @@ class NodeWorkers:
         if worker_id not in self._workers:
             self._starting[worker_id] = _StartingProcess(pid, since=now, running_at=now)
 
+    def set_retired(self, local_ranks: frozenset[int]) -> None:
+        """Until the launcher says so, every local rank without a worker counts as getting another."""
+        self.report_is_due |= local_ranks != self._retired_ranks
+        self._retired_ranks = local_ranks
+
     def failed(self, failed: msg.Failed) -> None:
         """Report how a process ended; adds the step and view that the launcher doesn't know."""
         if failed.epoch < 0 and (worker := self._dead.get(failed.worker_id)) is not None:
@@ -436,6 +444,7 @@ class NodeWorkers:
                 if worker.rank < 0 and (ready := self._num_ready_spares):
                     self.actions.append(ToWorker(worker.worker_id, msg.Spares(ready=ready)))
                 worker.rank = rank
+                self._last_members[worker.local_rank] = worker.worker_id
                 self.actions.append(ToWorker(worker.worker_id, msg.news_for(worker.sent_epoch, full, delta)))
                 worker.sent_epoch = view.epoch
             elif worker.rank >= 0:
@@ -453,6 +462,10 @@ class NodeWorkers:
             for worker in list(self._workers.values()):
                 if worker.rank < 0:
                     self._dismiss(now, worker)
+
+    def coming_changed(self, coming: msg.Coming) -> None:
+        members = [worker for worker in self._workers.values() if worker.sent_epoch == coming.epoch]
+        self.actions += [ToWorker(member.worker_id, coming) for member in members if not member.has_ended]
 
     def _mark_interrupted(self, view: View) -> None:
         """A failure interrupts only the views that had that member."""

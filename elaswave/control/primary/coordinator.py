@@ -353,6 +353,9 @@ class Coordinator:
                 self._check_witness_is_shared()
             actions += self._registry.distribute_roster(self._roster(), newest)
             actions += self._registry.catch_up(newest)
+            if (vacancies := self.replicated.roster.vacancies) and not newest.finished:
+                ranks = membership.coming_ranks(state, newest.members, vacancies)
+                actions += self._registry.distribute_coming(msg.Coming(epoch=newest.epoch, ranks=ranks))
             actions += self._admission.turn_away(newest, self._registry.workers(of_connected=True))
 
     def _current_state(self, now: float, actions: list[Action]) -> MembershipState:

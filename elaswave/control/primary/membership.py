@@ -5,6 +5,7 @@ the clock as an argument and returns its reason.
 """
 
 import itertools
+from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import IntEnum, StrEnum
@@ -318,7 +319,7 @@ def _successor_of(old: View, state: MembershipState, changes: Changes) -> View:
         successor=successor,
         finished=finished,
         term=state.term,
-        coming=() if finished else coming_ranks(state, still_free),
+        coming=() if finished else coming_ranks(state, members, still_free),
         relinks=old.relinks + bool(changes.unreachable),
     )
 
@@ -372,19 +373,35 @@ def assign_ranks(
     return ranks | {worker.worker_id: next(remaining) for _, worker in joiners if worker.worker_id not in ranks}
 
 
-def coming_ranks(state: MembershipState, vacancies: Sequence[Vacancy]) -> tuple[int, ...]:
-    """Free ranks that will be filled: the node of the last worker runs fewer workers than it should."""
+def coming_ranks(
+    state: MembershipState, members: Sequence[ViewMember], vacancies: Sequence[Vacancy]
+) -> tuple[int, ...]:
+    """Free ranks that will be filled, as a node has a place without a member that its launcher has not retired.
+
+    As in `assign_ranks`, a node fills the ranks that it has lost, and then the lowest of the others.
+    """
     if not vacancies:
         return ()
-    missing = {
-        node.entry.node_id: node.report.expected_workers - len(node.report.workers) for node in _live_nodes(state)
+    reports = {
+        node_id: node.report
+        for node_id, node in state.nodes.items()
+        if node.standing in (Standing.LIVE, Standing.PENDING)
     }
+    unreplaced = {worker_id for report in reports.values() for worker_id in report.retired}
+    open_places = Counter(
+        {node_id: report.expected_workers - len(report.retired) for node_id, report in reports.items()}
+    )
+    open_places.subtract(member.node_id for member in members if member.worker_id not in unreplaced)
     coming = []
-    for vacancy in vacancies:
-        if missing.get(vacancy.node_id, 0) > 0:
-            missing[vacancy.node_id] -= 1
+    left_to_others = []
+    for vacancy in sorted(vacancies, key=lambda vacancy: vacancy.worker_id in unreplaced):
+        if open_places[vacancy.node_id] > 0:
+            open_places[vacancy.node_id] -= 1
             coming.append(vacancy.rank)
-    return tuple(coming)
+        else:
+            left_to_others.append(vacancy.rank)
+    num_further = sum(max(0, places) for places in open_places.values())
+    return tuple(sorted(coming + sorted(left_to_others)[:num_further]))
 
 
 def reason_for(old: View, state: MembershipState, changes: Changes, joined: Sequence[ViewMember]) -> str:

@@ -20,6 +20,7 @@ class KnownNode:
     gone: bool = False
     sent_epoch: int = msg.NO_EPOCH
     seen_epoch: int = msg.NO_EPOCH
+    sent_coming: msg.Coming | None = None  # by itself or in a view; None: it may have it from another primary
     is_told_to_stop: bool = False
 
     @property
@@ -182,7 +183,15 @@ class NodeRegistry:
             self._full_view = msg.NewView(view=view)
         news = msg.news_for(node.sent_epoch, self._full_view, delta)
         node.sent_epoch = view.epoch
+        node.sent_coming = msg.Coming(epoch=view.epoch, ranks=view.coming)
         return [Send(node.entry.node_id, news)]
+
+    def distribute_coming(self, coming: msg.Coming) -> list[Send]:
+        """Call this after `catch_up`."""
+        uninformed = [node for _, node in self.connected() if node.sent_coming != coming]
+        for node in uninformed:
+            node.sent_coming = coming
+        return [Send(node.entry.node_id, coming) for node in uninformed]
 
     def distribute_roster(self, roster: msg.Roster, view: View, evicted_nodes: Collection[str] = ()) -> list[Send]:
         if roster == self._sent_roster:

@@ -2,9 +2,9 @@
 
 worker --> node      WorkerHello, Standby, IsMain, Join, Pulse, Holders, Suspect, Await, Depart, Failed,
                      NoSuccessor, Bye
-node   --> worker    WorkerWelcome, Activate, Spares, Succession, NewView, LeaveSoon, Turned
+node   --> worker    WorkerWelcome, Activate, Spares, Succession, NewView, Coming, LeaveSoon, Turned
 node   --> primary   NodeHello, Report, Pulse, Suspect, Await, Failed, Resend, StopJob, Bye
-primary --> node     NodeWelcome, Redirect, Resend, Roster, NewView, Turned, Pulse, StopJob
+primary --> node     NodeWelcome, Redirect, Resend, Roster, NewView, Coming, Turned, Pulse, StopJob
 primary --> seed     Claim
 """
 
@@ -18,7 +18,7 @@ from elaswave.base.topology import View, ViewMember
 from elaswave.control.protocol.codec import from_json, to_json
 from elaswave.errors import Dismissed, ElasWaveError, Fenced, LaunchError, ProtocolError, RefusedError
 
-VERSION = 12  # both ends of a connection must have the same version
+VERSION = 13  # both ends of a connection must have the same version
 NO_EPOCH = -1  # stands for the epoch of a view where there is none, or none is known
 
 _ID = re.compile(r"[0-9a-f]{12}")
@@ -98,6 +98,14 @@ class NewView(Message):
     new: tuple[ViewMember, ...] = ()
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Coming(Message):
+    """Corrects `View.coming` of the view `epoch`; a new view for that would cost every worker a recovery."""
+
+    epoch: int
+    ranks: tuple[int, ...]
+
+
 class Turn(StrEnum):
     REFUSED = "refused"  # it isn't compatible with this job: restarting it would not help
     DISMISSED = "dismissed"  # the job is finished and needs no more workers
@@ -167,6 +175,8 @@ class Report(Message):
     evidence: Mapping[str, str] = field(default_factory=dict)
     expected_workers: int = 0  # how many workers the node is configured to run; 0 once it is leaving
     coming: int = 0  # how many processes live that are not ready yet, and may load data or a model for long
+    # for each local rank that gets no further process, the last member that had it; empty if there was none
+    retired: tuple[str, ...] = ()
     main: str = ""  # the last local worker that has sent `IsMain`, also if it has ended
     no_successor_for: str = ""  # a main worker whose successor this node will not start
     lacks_witness: bool = False  # the node can't create witness files where the job has formed

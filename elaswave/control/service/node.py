@@ -365,6 +365,10 @@ class NodeService:
         """The launcher starts no successor of the main worker."""
         self._post_to_thread(lambda core, now: core.workers.give_up_successor())
 
+    def set_retired(self, local_ranks: frozenset[int]) -> None:
+        """The launcher starts no further process for these local ranks, so nobody shall wait for one."""
+        self._post_to_thread(lambda core, now: core.workers.set_retired(local_ranks))
+
     def stop_job(self) -> None:
         """Tell all nodes to leave."""
         self._post_to_thread(lambda core, now: core.stop_job(now))

@@ -165,6 +165,7 @@ class LocalRanks:
     def reactivate(self, rank: Rank) -> None:
         self._context._running_local_ranks.add(rank.local_rank)
         self._context._failures.pop(rank.local_rank, None)
+        self.report_retired()
 
     # -- ending ------------------------------------------------------------------------------------------------
 
@@ -175,6 +176,11 @@ class LocalRanks:
     def retire(self, rank: Rank) -> None:
         """The rank gets no further process."""
         self._context._running_local_ranks.discard(rank.local_rank)
+        self.report_retired()
+
+    def report_retired(self) -> None:
+        local_ranks = frozenset(rank.local_rank for rank in self._ranks)
+        self.service.set_retired(local_ranks - self._context._running_local_ranks)
 
     def give_up(self, rank: Rank, why: str) -> str:
         """Retire a rank whose process has failed; returns the message that torchrun has for it."""

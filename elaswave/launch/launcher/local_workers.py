@@ -280,6 +280,7 @@ class LocalWorkers:
     def restart_all(self, service: "NodeService") -> None:
         """This node was fenced, and has joined the job anew with this service."""
         self.ranks.service = service
+        self.ranks.report_retired()
         self.spares.forget_view()
         if self.rounds.has_peers:
             self.rounds.rejoin_peers()
