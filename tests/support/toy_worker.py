@@ -1,7 +1,8 @@
 """A worker that joins, reports what it sees, and leaves when told: all of a job but the training, and no torch.
 
 Environment: TOY_EVENTS (a FIFO for JSON lines), TOY_STOP (the job is done once this file exists), TOY_STAYS (members
-end only once this file exists, too), TOY_FAIL (exit 1 at once), TOY_DIGEST (of the config).
+end only once this file exists, too), TOY_FAIL (exit 1 at once), TOY_DIGEST (of the config),
+TOY_COMING (tell which ranks are coming, after every message).
 """
 
 from elaswave.launch import bootstrap
@@ -43,17 +44,28 @@ def tell_view(rank: int, view: View) -> None:
     tell("view", rank=rank, epoch=view.epoch, ranks=view.ranks(), paused=view.paused, reason=view.reason)
 
 
+def tell_coming(agent: NodeClient) -> None:
+    if os.environ.get("TOY_COMING"):
+        tell("coming", epoch=agent.newest_view.epoch, ranks=agent.newest_view.ranks(), coming=agent.coming_ranks)
+
+
 def work(agent: NodeClient, view: View) -> None:
     seal.end()
     rank = agent.rank
     say(sys.stdout, f"toy of rank {rank} with pid {os.getpid()} is in")  # first: who is told of it may end this process
     tell("joined", rank=rank, spare="ELASWAVE_SPARE" in os.environ, run_folder=os.environ.get("ELASWAVE_RUN_FOLDER"))
     tell_view(rank, view)
-    agent.on_view = lambda new: tell_view(rank, new)
+
+    def on_view(new: View) -> None:
+        tell_view(rank, new)
+        tell_coming(agent)
+
+    agent.on_view = on_view
     stop = Path(os.environ["TOY_STOP"])
     while True:
         if select.select([agent.fileno()], [], [], LOOK_S)[0]:
             agent.on_readable()
+            tell_coming(agent)
         if agent.is_leaving:
             agent.depart()
             tell("departed", rank=rank)
