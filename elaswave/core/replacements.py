@@ -128,18 +128,19 @@ def choose_replacement(timings: MedianTimings, before: View | None, view: View) 
     return decide(outlook)
 
 
-def wait_for_replacements(member: "Member", view: View, limit_s: float) -> View | None:
-    """Wait for the view with the replacements; None after the timeout. Collective."""
+def wait_for_replacements(member: "Member", view: View, limit_s: float, *, if_coming: bool = False) -> View | None:
+    """Wait for the view with the replacements; None after the timeout, or `if_coming` and none is. Collective."""
     limit_us = round(1e6 * limit_s)
     began_s = member.recorder.clock.monotonic()
     while True:
         waited_us = round(1e6 * (member.recorder.clock.monotonic() - began_s))
-        rows = gather_rows(member.world(), [member.newest_epoch(), waited_us])
+        is_in_vain = if_coming and not member.client.coming_ranks
+        rows = gather_rows(member.world(), [member.newest_epoch(), waited_us, is_in_vain])
         member.agreed_epoch = min(row[0] for row in rows)
         target = at_boundary(view, member.newer_views, member.agreed_epoch)
         if target is not None and not target.paused:
             return target
-        if max(row[1] for row in rows) > limit_us:
+        if max(row[1] for row in rows) > limit_us or all(row[2] for row in rows):
             return None
         with suppress(DeadlineExceeded):
             member.client.wait_view(member.newest_epoch(), Deadline(POLL_S, member.recorder.clock))
@@ -154,7 +155,7 @@ def wait_for_standby(member: "Member", view: View) -> View | None:
         return None
     own_row = [member.liveness.losses_after(member.step), round(1e6 * member.engine.patience_for_standby_s())]
     losses, limits_us = zip(*gather_rows(member.world(), own_row), strict=True)
-    return wait_for_replacements(member, view, min(limits_us) / 1e6) if max(losses) <= 1 else None
+    return wait_for_replacements(member, view, min(limits_us) / 1e6, if_coming=True) if max(losses) <= 1 else None
 
 
 def make_room_if_chosen(client: "Client", *, is_last: bool, at_once: bool) -> None:

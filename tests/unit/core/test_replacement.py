@@ -115,7 +115,7 @@ def job_of(epochs: list[int], monkeypatch: pytest.MonkeyPatch) -> Any:
             raise DeadlineExceeded("not yet")
 
     job.client = SimpleNamespace(wait_view=look)
-    monkeypatch.setattr(replacements, "gather_rows", lambda group, row: [row, [next(told), 0]])
+    monkeypatch.setattr(replacements, "gather_rows", lambda group, row: [row, [next(told), 0, False]])
     return job
 
 
@@ -128,6 +128,19 @@ def test_the_view_is_entered_once_all_have_it(monkeypatch: pytest.MonkeyPatch):
 def test_nobody_waits_for_ever(monkeypatch: pytest.MonkeyPatch):
     job = job_of([3] * 99, monkeypatch)
     assert wait_for_replacements(job, LOST, limit_s=2.0) is None
+
+
+@pytest.mark.parametrize(
+    ("coming", "is_in_vain_for_other", "if_coming", "expected"),
+    [((), True, True, None), ((2,), True, True, BACK), ((), False, True, BACK), ((), False, False, BACK)],
+)
+def test_a_wait_for_a_coming_rank_ends_once_all_know_that_it_is_not(
+    coming, is_in_vain_for_other, if_coming, expected, monkeypatch: pytest.MonkeyPatch
+):
+    job = job_of([], monkeypatch)
+    job.client.coming_ranks = coming
+    monkeypatch.setattr(replacements, "gather_rows", lambda group, row: [row, [row[0], 0, is_in_vain_for_other]])
+    assert wait_for_replacements(job, LOST, limit_s=10.0, if_coming=if_coming) == expected
 
 
 def test_waiting_is_weighed_against_steps_that_are_longer_by_the_share_of_the_missing():
@@ -163,11 +176,11 @@ def test_the_wait_ends_when_the_member_that_has_waited_longest_is_past_the_limit
 
     def gather_rows(group, row):
         rows.append(row)
-        return [row, [3, waits_of_other.pop(0)]]
+        return [row, [3, waits_of_other.pop(0), False]]
 
     monkeypatch.setattr(replacements, "gather_rows", gather_rows)
     assert wait_for_replacements(job, LOST, limit_s=2.0) is None
-    assert [waited_us for _, waited_us in rows] == [0, 100_000, 200_000]
+    assert [waited_us for _, waited_us, _ in rows] == [0, 100_000, 200_000]
 
 
 def test_timings_of_another_length_are_refused():
