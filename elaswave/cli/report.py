@@ -112,7 +112,8 @@ def facts(report: RunReport) -> list[tuple[str, str]]:
         for healing in report.healings
     )
     hangs = [("hang", f"rank {death.rank}: {death.evidence}") for death in report.history.deaths if death.silent_s]
-    rows += [*hangs[-REMARKS_MAX:], *_warnings(report)]
+    waits = [(note.kind, note.text) for note in report.history.notes if note.kind == "wait"]
+    rows += [*hangs[-REMARKS_MAX:], *waits[-2 * REMARKS_MAX :], *_warnings(report)]
     if rechecks := rechecks_text(report.history):
         rows.append(("rechecked", rechecks))
     if report.devices:

@@ -154,7 +154,7 @@ class Player:
             return False
         members = run.members
         # back at its beginning, a sharded job takes no step until all its workers are there again
-        may_wait = run.paused or (run.step == 0 and run.event_counts[Kind.WENT_BACK] > 0)
+        may_wait = run.is_waiting or (run.step == 0 and run.event_counts[Kind.WENT_BACK] > 0)
         have_stepped = may_wait or all((member.committed_t or 0.0) > self._began_t for member in members)
         return (len(members) == self._num_workers and have_stepped) or passed_s > elasticity.start_timeout_s
 

@@ -563,12 +563,13 @@ class Spare(Event):
 
 @event(Kind.WAITING)
 class Waiting(Event):
-    """The survivors begin to wait for replacements, or have waited."""
+    """The survivors begin to wait for replacements, or have waited. One records the beginning, and each the end."""
 
     step: int
+    """The last committed one."""
     message: str
     waited_s: float | None = None
-    """Only at the end of a wait."""
+    """Null at the beginning of a wait."""
 
 
 @event(Kind.REPLAYED)

@@ -30,7 +30,7 @@ STATE_STYLES = {
     RunStatus.FAILED: "red",
     RunStatus.LOST: "red",
 }
-PRINTED_BY_WORKERS = (Kind.WRONG, Kind.WENT_BACK, Kind.REVIEWED)  # also where no progress is shown
+PRINTED_BY_WORKERS = (Kind.WRONG, Kind.WENT_BACK, Kind.REVIEWED, Kind.WAITING)  # also where no progress is shown
 GAP = 2  # between two columns
 
 
@@ -83,7 +83,7 @@ class Console:
         for event in events:
             self._show_event(event)
         run = self.run
-        state = run.step, run.loss, run.ranks, run.epoch, run.paused, len(run.mttrs_s)
+        state = run.step, run.loss, run.ranks, run.epoch, run.is_waiting, len(run.mttrs_s)
         if self._live is not None and state != self._shown_state:
             self._live.start()  # hides the cursor: only from the first look on, as `finish` follows in any case
             self._shown_state = state
@@ -129,7 +129,7 @@ class Console:
         if run.epoch == 0:
             return Group(Text(run.describe(RunStatus.STARTING), style="dim"))
         state = Text(counted(len(run.ranks), "worker"), style="dim")
-        if run.paused:
+        if run.is_waiting:
             state.append("  paused: waiting for workers", style="yellow")
         if run.recoveries:
             last = run.recoveries[-1]

@@ -108,7 +108,7 @@ def build_history(events: Iterable[RawEvent], config: Mapping[str, Any] | None =
             run_event = run_event or event
         elif kind in (Kind.JOINED, Kind.LEFT) and event.get("worker_id"):
             joins_and_leaves.setdefault((kind, str(event["worker_id"])), event)
-        elif kind == Kind.SERVER and line is None:
+        elif kind in (Kind.SERVER, Kind.WAITING) and line is None:
             continue  # another worker has reported the same
         if reader := _READERS.get(kind):
             try:
@@ -275,6 +275,9 @@ def _note(event: RawEvent) -> Note:
         case Kind.SERVER:
             fields = read(event_fields.Server, event)
             return Note(t=t, kind="server", rank=None, text=f"step {fields.step}: {fields.message}")
+        case Kind.WAITING:
+            fields = read(event_fields.Waiting, event)
+            return Note(t=t, kind="wait", rank=None, text=f"after step {fields.step}: {fields.message}")
         case Kind.SCALES:
             fields = read(event_fields.Scales, event)
             return Note(t=t, kind="scales", rank=None, text=f"step {fields.step}: {fields.message}")
@@ -294,7 +297,8 @@ _READERS: dict[str, Callable[[RawEvent], object]] = {
     Kind.WRONG: partial(read, Wrong),
     Kind.WENT_BACK: partial(read, WentBack),
     **dict.fromkeys(
-        (Kind.ERROR, Kind.SLOW, Kind.REST, Kind.SCALES, Kind.SERVER, Kind.REVIEWED, Kind.CHECKPOINT), _note
+        (Kind.ERROR, Kind.SLOW, Kind.REST, Kind.SCALES, Kind.SERVER, Kind.WAITING, Kind.REVIEWED, Kind.CHECKPOINT),
+        _note,
     ),
 }
 

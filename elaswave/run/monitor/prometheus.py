@@ -55,7 +55,7 @@ def _gauges(run: LiveRun) -> list[tuple[str, str, float | None]]:
     return [
         ("members", "Workers in the newest view.", len(run.ranks)),
         ("view_epoch", "Number of the newest view.", run.epoch),
-        ("paused", "1 while the job waits for workers.", float(run.paused)),
+        ("paused", "1 while the job waits for workers.", float(run.is_waiting)),
         ("spares", "Spares that are ready.", len(run.spare_pids)),
         ("loss", "Loss of the newest step.", run.loss),
         ("tokens_per_second", "Tokens per second over the last steps.", run.tokens_per_s),

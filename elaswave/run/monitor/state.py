@@ -10,6 +10,7 @@ from statistics import median
 
 from elaswave.base.formatting import counted, time_left
 from elaswave.config import ENDLESS
+from elaswave.run.event_fields import Waiting
 from elaswave.run.event_reading import RawEvent, as_mapping, is_time, read
 from elaswave.run.events import BY_SCRIPT, GOES_BACK, PHASES, Kind
 from elaswave.run.monitor.pace import USUAL_STEPS, Pace, Point, downsample
@@ -109,6 +110,8 @@ class RunState:
     doubtful_from: int | None = None  # the first step that may be wrong
     trace: dict[str, float] = field(default_factory=dict)  # results on a trace of spot capacity, see `Ended`
     script: ScriptRun | None = None  # if it is of an unedited script that keeps its processes
+    _wait_step: int | None = None  # after which the survivors have begun a wait that has not ended
+    _wait_began_t: float = 0.0
     _missed_faults: tuple[str, ...] = ()
     _unfound_faults: dict[int, int] = field(default_factory=dict)  # by rank, the step from which it was made faulty
     _replaced_until_epoch: int = 0  # steps that were committed in views up to this one are being repeated
@@ -182,7 +185,12 @@ class RunState:
             return RunStatus.FAILED if self.error else RunStatus.LOST
         if self._num_members is None:
             return RunStatus.STARTING
-        return RunStatus.WAITING if self.paused else RunStatus.RUNNING
+        return RunStatus.WAITING if self.is_waiting else RunStatus.RUNNING
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the job has too few workers to run, or its survivors wait for replacements."""
+        return self.paused or (self._wait_step is not None and self.step <= self._wait_step)
 
     def describe(self, state: RunStatus) -> str:
         knows_end = self.total_steps and (self.loop == 1 or state is RunStatus.FINISHED)
@@ -266,7 +274,7 @@ class RunState:
             return "free" if self.script is None else "restarting"
         if slot.phase:
             return f"recovering: {slot.phase}"
-        if self.paused:
+        if self.is_waiting:
             return "waiting for others"
         if slot.committed_t is None:
             return "joining" if self.script is None else "starting"
@@ -433,6 +441,18 @@ class RunState:
         self.spare_pids.discard(int(event["pid"]))
         return f"spare activated (pid {event['pid']})", Tone.DETAIL
 
+    def _on_waiting(self, event: RawEvent) -> tuple[str, Tone] | None:
+        """Every survivor records the end of a wait; only the first gets a line."""
+        waiting = read(Waiting, event)
+        if waiting.waited_s is None:
+            self._wait_step = max(self.step, waiting.step)
+            self._wait_began_t = waiting.t
+            return waiting.message, Tone.BAD
+        if self._wait_step is None or waiting.t < self._wait_began_t:
+            return None
+        self._wait_step = None
+        return waiting.message, Tone.CALM
+
     def _on_fault(self, event: RawEvent) -> tuple[str, Tone]:
         more = as_mapping(event.get("more"))
         rank = event.get("target_rank")
@@ -484,6 +504,7 @@ class RunState:
 
     def _on_went_back(self, event: RawEvent) -> tuple[str, Tone]:
         self.step = int(event["to"])
+        self._wait_step = None
         self.checkpoint_step = self.step
         self._replaced_until_epoch = int(event["epoch"])
         self._is_reviewing |= self.doubtful_from is None and not event.get("has_lost_state")
@@ -522,6 +543,7 @@ class RunState:
     def _forget_steps(self) -> None:
         self.step = self.total_steps = self.checkpoint_step = 0
         self.loss = None
+        self._wait_step = None
         self.pace = Pace()
 
     def _on_script_started(self, event: RawEvent) -> tuple[str, Tone] | None:

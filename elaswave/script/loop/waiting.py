@@ -4,10 +4,13 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from elaswave.base.formatting import duration
 from elaswave.core.carrier import gather_json
+from elaswave.launch.command import tell_user
 from elaswave.run.event_fields import Waiting
 
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
+
+NOT_WAITING = -1.0  # in place of the seconds that a worker has waited
 
 
 class Review(NamedTuple):
@@ -28,6 +31,7 @@ class ReplacementWait:
     def __init__(self, loop: "Loop") -> None:
         self._loop = loop
         self._since_s: float | None = None
+        self._informs_user = False  # it has waited longest; the first worker may be a replacement that came meanwhile
 
     @property
     def limit_s(self) -> float:
@@ -36,31 +40,42 @@ class ReplacementWait:
 
     def review(self, reason: str, *, is_coming: bool = True) -> Review:
         """Collective; raises PeerLost. `reason`: for what the survivors need further workers."""
+        return self._review(reason, is_coming=is_coming, is_leaving=self._loop.member.client.is_leaving)
+
+    def review_between_steps(self, reason: str) -> Review:
+        """For a wait that only its limit ends: a new node may join, and the step boundary lets workers leave."""
+        return self._review(reason, is_coming=True, is_leaving=False)
+
+    def _review(self, reason: str, *, is_coming: bool, is_leaving: bool) -> Review:
         member = self._loop.member
-        workers = self._loop.workers
+        group = self._loop.workers.group
         now_s = member.recorder.clock.monotonic()
-        is_late = self._since_s is not None and now_s - self._since_s > self.limit_s
-        own_row = [member.newest_epoch(), is_coming, is_late, member.client.is_leaving]
-        epochs, coming, late, leaving = zip(*gather_json(workers.group, own_row), strict=True)
+        waited_s = NOT_WAITING if self._since_s is None else now_s - self._since_s
+        own_row = [member.newest_epoch(), is_coming, waited_s, is_leaving]
+        epochs, coming, waits_s, leaving = zip(*gather_json(group, own_row), strict=True)
+        self._informs_user = group.rank == waits_s.index(max(waits_s))
         why_over = ""
         if any(leaving):
             why_over = "workers were told to stop before a replacement came"
         elif not any(coming):
             why_over = "no replacement is coming"
-        elif all(late):
+        elif min(waits_s) > self.limit_s:
             why_over = f"no replacement has come within {duration(self.limit_s)}"
         elif self._since_s is None:
             self._since_s = now_s
-            self._emit(f"{reason}, so the job waits up to {duration(self.limit_s)} for replacements")
+            if self._informs_user:
+                self._emit(f"{reason}, so the job waits up to {duration(self.limit_s)} for replacements")
         return Review(min(epochs), why_over, is_stopped=all(leaving))
 
     def end(self) -> None:
+        """Every survivor records it, as the one that has recorded the beginning may have failed."""
         if self._since_s is not None:
             waited_s = self._loop.member.recorder.clock.monotonic() - self._since_s
             self._since_s = None
-            self._emit(f"has waited {duration(waited_s)} for replacements", waited_s)
+            self._emit(f"the job has waited {duration(waited_s)} for replacements", waited_s)
 
     def _emit(self, message: str, waited_s: float | None = None) -> None:
         member = self._loop.member
-        if self._loop.workers.is_first or waited_s is not None:  # the first one may be a replacement by then
-            member.recorder.emit(Waiting, step=member.step, message=message, waited_s=waited_s)
+        member.recorder.emit(Waiting, step=member.step, message=message, waited_s=waited_s)
+        if self._informs_user:
+            tell_user(message)
