@@ -48,6 +48,8 @@ def test_it_nearly_fits_where_fsdp2_fits_and_waits_for_a_replacement_there(job: 
     output = run(job, 4, setting, FULL_AT="3", DIE="batch 3", **pretended.environment())
     assert told("bits", output) == told("bits", alone(setting))
     assert output.count("the larger shards of 3 workers would not fit in device memory, so the job waits") == 1
+    assert output.count("the job has waited") == 1
+    assert sum(note.kind == "wait" for note in job.history().notes) == 2
     assert {*Counter(commit.step for commit in job.history().commits if commit.step > 2).values()} == {4}
     (plain_peak,) = map(int, told("peak", alone(PLAIN="1", **pretended.environment())))
     assert max(map(int, told("peak", output))) <= most * plain_peak

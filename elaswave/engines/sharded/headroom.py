@@ -9,8 +9,7 @@ from enum import IntEnum
 from typing import TYPE_CHECKING, NoReturn
 
 from elaswave.base.device import CPU, memory, peak_memory, usable_memory
-from elaswave.base.formatting import counted, duration
-from elaswave.base.log import worker_log
+from elaswave.base.formatting import counted
 from elaswave.core.carrier import gather_json
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.shards import ShardVersion, largest_shard
@@ -65,7 +64,6 @@ class Headroom:
         self.fit = Fit.STEP
         self._peak_bytes = 0
         self._proven_grid: Grid | None = None  # with the fewest shards in which this worker has completed a step
-        self._waits_since_s: float | None = None
 
     def note_peak(self) -> None:
         """Scripts reset the device's own statistics when they log them."""
@@ -81,9 +79,10 @@ class Headroom:
         if self._member.device == CPU:
             return
         reports = gather_json(self._loop.workers.group, [self._own_fit(snapshot), self._proven_grid is not None])
+        has_lacked_room = self.fit is not Fit.STEP
         self.fit = Fit(min([fit for fit, is_measured in reports if is_measured] or [fit for fit, _ in reports]))
-        if self.fit is Fit.STEP:
-            self._waits_since_s = None
+        if has_lacked_room and self.fit is Fit.STEP:
+            self._loop.waiting.end()
 
     def _own_fit(self, snapshot: ShardVersion) -> Fit:
         engine = self._engine
@@ -113,21 +112,13 @@ class Headroom:
         """Between two steps. Saves the state and raises LaunchError when no replacement has come. Collective."""
         if self.fit is Fit.STEP:
             return False
-        member = self._member
-        workers = self._loop.workers
-        settings = member.config.elasticity
-        limit_s = settings.wait_for_workers_s + settings.start_timeout_s
-        now_s = member.recorder.clock.monotonic()
-        why = f"the larger shards of {counted(len(workers.ids), 'worker')} would not fit in device memory"
-        if self._waits_since_s is None:
-            self._waits_since_s = now_s
-            if workers.is_first:
-                worker_log.warning(f"{why}, so the job waits up to {duration(limit_s)} for replacements")
-        if all(gather_json(workers.group, now_s - self._waits_since_s > limit_s)):
-            self._give_up(f"{why}, and no replacement has come within {duration(limit_s)}")
+        reason = f"the larger shards of {counted(len(self._loop.workers.ids), 'worker')} would not fit in device memory"
+        if why_over := self._loop.waiting.review_between_steps(reason).why_over:
+            self._give_up(f"{reason}, and {why_over}")
         return True
 
     def _give_up(self, why: str) -> NoReturn:
+        self._loop.waiting.end()
         self._engine.save()
         if self._engine.save_together is None:
             self._engine.rows.save_before_end()
