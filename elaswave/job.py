@@ -347,6 +347,7 @@ class Job(Handle, PipelineCalls, FormerNames):
         """
         if self.member.has_finished or not self._has_begun:
             return self._outside_training.on_main(work)
+        self.member.engine.note_answer(self._is_main())  # what `work` changes passes to the next main worker
         return loop_of(self).files.on_main(work)
 
     def on_stop(self, save: Callable[[], str]) -> None:

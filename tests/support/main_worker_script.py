@@ -1,7 +1,8 @@
 """A script in each front end whose main worker opens a log before the loop, and is killed at chosen places.
 
 Arguments: the front end, the folder for its files, and places such as `batch:3`; with `lazy` it opens nothing early.
-Each line of the log has a digest of all that the script has at that moment, also of an average that no job keeps.
+Each line of the log has a digest of all that the script has at that moment, also of an average that no job keeps,
+and of a list that only the main worker fills.
 """
 
 import hashlib
@@ -32,6 +33,7 @@ optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
 schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
 average = torch.zeros(1, 4)
 log = None
+history = []  # of the main worker alone
 
 
 def die_at(place):
@@ -57,7 +59,10 @@ def set_up():
 def write(name, *more):
     die_at(f"before-{name}")
     buffers = [state["momentum_buffer"] for state in optimizer.state.values()]
-    tensors = [*model.parameters(), *buffers, average, *more]
+    if KIND in ("own", "trainer", "lightning") and name.startswith("step-") and len(history) < 3:
+        history.append({"average": average.clone()})
+    rows = history if name.startswith(("step-", "gradient-")) else []
+    tensors = [*model.parameters(), *buffers, average, *more, *(row["average"] for row in rows)]
     digest = hashlib.sha256(b"".join(tensor.detach().numpy().tobytes() for tensor in tensors)).hexdigest()[:12]
     with (OUT / "log").open("a") if IS_LAZY else nullcontext(log) as file:
         file.write(f"{name} {digest} {optimizer.param_groups[0]['lr']}\n")

@@ -1,123 +1,352 @@
-"""Numbers and texts that a script changes on the main worker alone, as in `if job.is_main: best = min(best, loss)`.
+"""What a script changes on the main worker alone, as in `if job.is_main: history.append(loss)`.
 
-The main worker tells the others between two steps, so that its successor has them.
+Between two steps, the main worker tells the others what it has changed since the script asked who it is, and all that
+it has changed in callbacks. Of that, each keeps what it hasn't changed itself, and sets it when it takes over.
 """
 
-import sys
-import types
-from argparse import Namespace
-from collections.abc import Collection, Iterator, Mapping
-from operator import is_not
+import base64
+import weakref
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
-from elaswave.script.variables import objects
-from elaswave.script.variables.objects import LONG_CONTAINER, Reached, is_of_script
+import torch
 
-VALUES_MAX = 256
-TEXT_MAX = 1_000
-REPORTED_TYPES = (type(None), bool, int, float, str)
+from elaswave.base import device as devices
+from elaswave.base.log import worker_log
+from elaswave.errors import ProtocolError
+from elaswave.script.variables import objects
+from elaswave.script.variables.capture.nodes import Node, Scan
+from elaswave.script.variables.capture.outbox import Outbox, copy_on_devices, limit_changes
+from elaswave.script.variables.capture.records import LEFT_OUT_MAX, Capture, Change, DeviceCopy, Staged
+from elaswave.script.variables.capture.restore import Restoration
+from elaswave.script.variables.capture.watch import Watch, variables_among
+from elaswave.script.variables.changes import format_paths
+from elaswave.script.variables.objects import LONG_CONTAINER, Reached, Roots, is_of_script
+from elaswave.script.variables.values import PARTS_MAX
+
+REBOUND_BYTES_MAX = 16 << 10  # a larger tensor that each step binds anew is probably a batch
+REMEDY = "change them on all workers, see docs/main_worker.md"
 
 
 class MainValues:
-    def __init__(self) -> None:
-        self._of_main: dict[str, Any] = {}  # by path, what the main worker has changed, and this one hasn't
-        self._own_before: dict[str, Any] = {}  # what this worker had at these paths then
+    """Args:
+    roots: modules and running functions, also those of libraries.
+    kept_ids: of the objects whose contents all workers have.
+    tells: whether this is the worker that names what is too large.
+    """
+
+    def __init__(self, roots: Callable[[], Roots], kept_ids: Callable[[], Collection[int]], *, tells: bool) -> None:
+        self._script_roots = roots
+        self._kept_ids = kept_ids
+        self._tells = tells
+        self._watch = Watch(is_selective=True)
+        self._held = weakref.WeakValueDictionary[str, Any]()  # the script's objects that only libraries hold
+        self._callbacks: tuple[str, ...] = ()  # their addresses; they may know the main worker without asking
+        self._outbox = Outbox()  # its committed values are the main worker's, on all workers
         self._is_main = False
-        self._holders: list[Reached] | None = None  # as they were when the script first asked, since the last step
-        self._changed: dict[str, Any] = {}
+        self._is_asked = False  # since the last report
+        self._changed = set[str]()  # paths that this worker has changed since the script asked
+        self._changed_early = set[str]()  # those that it has changed before
+        self._last_changed = set[str]()  # the same two, as of the last report
+        self._last_changed_early = set[str]()
+        self._of_main = set[str]()  # paths that the main worker has changed, and this one hasn't
+        self._outdated = set[str]()  # those of them whose last change is still on the main worker's device
+        self._unremarkable = set[str]()  # too large, but named already, or changed by this worker, too
+        self._on_device = OnDevice()
+        self._report: dict[str, Any] = {}
+        self._reported: Capture | None = None
+        self._is_report_taken = False
+        self._must_send_all = False
 
     def note_question(self, *, is_main: bool) -> None:
         """The script asks whether this is the main worker."""
+        if not self._is_asked:
+            self.begin_step()
+            self._scan()
+            self._is_asked = True
+        elif is_main and not self._is_main:
+            self._scan()
         if is_main and not self._is_main:
-            self._is_main = True
             self._take_over()
-        if self._holders is None:
-            self._holders = [*_holders()]
+
+    def begin_step(self) -> None:
+        """All workers have got the last report; until then, a failure may have hidden it from some."""
+        if self._reported is not None and self._is_report_taken:
+            self._outbox.confirm(self._reported)
+            self._must_send_all = False
+        self._is_report_taken = False
+        self._reported = None
+        self._report = {}
+
+    def _roots(self) -> Roots:
+        return variables_among(self._script_roots()) | {**self._held}
+
+    def _begin(self) -> None:
+        self._watch.kept = self._kept_ids()
+        self._on_device.add(copy_on_devices(self._watch.scan(self._roots())))
+        numbers = Counter[str]()
+        callbacks = list[Any]()
+        for reached in objects.walk(self._script_roots(), PARTS_MAX, self._watch.kept, self._is_entered):
+            if self._is_held_by_library(reached.thing):
+                numbers[name := type(reached.thing).__name__] += 1
+                self._held[f"{name}#{numbers[name]}"] = reached.thing
+            elif (
+                type(reached.entries) is list
+                and self._is_entered(reached)
+                and not self._watch.known_node(reached.thing)
+            ):
+                callbacks += filter(_may_be_callback, reached.entries)
+        self._on_device.add(copy_on_devices(self._watch.scan(self._roots(), old_roots=self._held)))
+        self._callbacks = tuple(f"{node.address}," for node in map(self._watch.known_node, callbacks) if node)
+
+    def _is_entered(self, reached: Reached) -> bool:
+        return len(reached.entries or ()) <= LONG_CONTAINER and not self._is_held_by_library(reached.thing)
+
+    def _is_held_by_library(self, thing: Any) -> bool:
+        """Such as a callback."""
+        kind = type(thing)
+        return is_of_script(str(kind.__module__)) and bool(kind.__weakrefoffset__) and not self._watch.known_node(thing)
+
+    def _scan(self, *, is_limited: bool = True) -> None:
+        if not self._watch.has_baseline:
+            self._begin()
+            return
+        scan = self._watch.scan(self._roots(), is_limited=is_limited)
+        scan.changes = {path: change for path, change in scan.changes.items() if not (change and change.is_probe)}
+        self._disown(scan)
+        if not self._is_asked:
+            self._omit(scan, self._changed_by_all(scan))
+        (self._changed if self._is_asked else self._changed_early).update(scan.changes)
+        if self._is_main:
+            self._leave_out_batches(scan)
+            limit_changes(scan)
+            self._on_device.hold_back(scan)
+            self._outbox.take(scan)
+        else:
+            self._omit(scan, [*scan.changes])
+            self._on_device.add(copy_on_devices(scan))
+
+    def _disown(self, scan: Scan) -> None:
+        """What this worker has changed is its own. A new container has none of the main worker's entries."""
+        changed = self._of_main.intersection(scan.changes)
+        self._of_main -= changed
+        if self._is_main:
+            return
+        if len(self._unremarkable) < LEFT_OUT_MAX:
+            self._unremarkable.update(scan.too_large)
+        records = self._outbox.committed.records
+        containers = [path for path in changed if path in records and records[path].entries]
+        if replaced := tuple(f"{path}[" for path in containers if not _has_kept_keys(scan.nodes.get(path))):
+            self._of_main = {path for path in self._of_main if not path.startswith(replaced)}
+
+    def _changed_by_all(self, scan: Scan) -> list[str]:
+        """The paths of a scan before the question, but for what the others need to know nevertheless.
+
+        That is the end of a value, one that is too large, one that no other path shares any more, and a callback's.
+        """
+        records = self._outbox.committed.records
+        shared = tuple(f"{address}," for path, address in scan.released.items() if path in records)
+
+        def is_needed(path: str, change: Change | None) -> bool:
+            if change is None:
+                return path in records or scan.too_large.get(path, False)
+            return f"{change.address},".startswith(shared + self._callbacks)
+
+        return [path for path, change in scan.changes.items() if not is_needed(path, change)]
+
+    def _omit(self, scan: Scan, paths: Iterable[str]) -> None:
+        for path in paths:
+            del scan.changes[path]
+            scan.too_large.pop(path, None)
+            if (node := scan.nodes.get(path)) is not None:
+                node.forget()
+
+    def _leave_out_batches(self, scan: Scan) -> None:
+        for path in self._last_changed & scan.changes.keys():
+            change = scan.changes[path]
+            if change is not None and change.size > REBOUND_BYTES_MAX and _is_passing(scan.nodes.get(path), scan):
+                scan.nodes[path].forget()
+                scan.nodes[path].leave_out(scan)
 
     def _take_over(self) -> None:
-        of_main = self.state()
-        for holder in _holders() if of_main else ():
-            for path, value in of_main.items():
-                if (name := _name_in(holder, path)) is not None:
-                    objects.set_part(holder.thing, name, value)
-        self._own_before = _values_at(of_main)
+        values = self._outbox.committed
+        if self._of_main:
+            self._scan(is_limited=False)
+        self._is_main = True
+        self._must_send_all = bool(values.paths)  # some workers may lack the last report
+        for node in self._watch.owners.values():
+            node.forget()
+        if not self._of_main:
+            return
+        restoration = Restoration(self._roots(), self._watch, _device(), copies_passing_objects=True)
+        failed = {*restoration.run(values, [path for path in values.paths if path in self._of_main])}
+        scan = self._watch.scan(self._roots(), is_limited=False)
+        self._omit(scan, [path for path in scan.changes if path not in self._of_main or path in failed])
+        self._on_device.add(copy_on_devices(scan))
+        if lost := [*failed, *self._of_main.intersection(values.left_out)]:
+            worker_log.warning(f"the new main worker lacks the last one's {format_paths(sorted(lost))}; {REMEDY}")
+        if outdated := self._of_main & self._outdated:
+            paths = format_paths(sorted(outdated))
+            worker_log.warning(f"the new main worker has {paths} as of one step earlier, being on a device; {REMEDY}")
 
     def report(self) -> dict[str, Any]:
-        """Between two steps: what this worker has changed since the script asked."""
-        holders = self._holders or []
-        self._holders = None
-        for before in holders:
-            now = _snapshot_of(before.path, before.thing)
-            if _differ(before.attributes, now.attributes) or _differ(before.entries or {}, now.entries or {}):
-                old = {path: value for path, _, value in before.parts()}
-                self._changed |= {path: value for path, _, value in now.parts() if old.get(path, old) is not value}
-        reported = [(path, _as_json(value)) for path, value in self._changed.items()] if self._is_main else []
-        return dict([(path, value) for path, value in reported if value is not NotImplemented][:VALUES_MAX])
+        """Between two steps, as JSON: what the main worker has changed since the script asked; empty on others."""
+        if self._reported is not None or not (self._is_asked or self._callbacks or self._on_device.is_busy):
+            return self._report
+        for changes in self._on_device.finish():
+            self._outbox.add(changes, {})
+        if self._is_asked or self._callbacks:
+            self._scan()
+        self._on_device.start()
+        self._is_asked = False
+        self._last_changed = self._changed
+        self._last_changed_early = self._changed_early
+        self._changed = set()
+        self._changed_early = set()
+        self._reported = capture = self._outbox.capture()
+        if self._is_main and (capture.changes or self._last_changed or self._last_changed_early or self._must_send_all):
+            messages = [self._outbox.committed.encode()] if self._must_send_all else []
+            self._report = {
+                "messages": [base64.b64encode(message).decode() for message in (*messages, capture.encode())],
+                "changed": [*self._last_changed],
+                "early": [*self._last_changed_early],
+                "outdated": [*self._on_device.paths],
+            }
+        return self._report
 
     def learn(self, report: Mapping[str, Any]) -> None:
-        """Take the main worker's report, also in that worker."""
-        changed = self._changed
-        self._changed = {}
-        news = {path: value for path, value in report.items() if self._is_main or path not in changed}
-        if news:
-            self._of_main = dict([*(self._of_main | news).items()][-VALUES_MAX:])
-            self._own_before = {
-                path: self._own_before[path] for path in self._of_main if path in self._own_before
-            } | _values_at(news)
+        """Take the main worker's report, also in that worker; it may be the same as the last one."""
+        if not report:
+            return
+        self._is_report_taken = report == self._report
+        if self._is_main and not self._is_report_taken:  # it has only stood in for a successor
+            self._is_main = False
+            self._outbox.pending.clear()
+            self._outbox.left_out.clear()
+        values = self._outbox.committed
+        try:
+            for message in report["messages"]:
+                values.apply(base64.b64decode(message))
+            changed = {*report["changed"]}
+            early = {*report["early"]}
+            self._outdated = {*report["outdated"]}
+        except (KeyError, TypeError, ValueError) as error:
+            raise ProtocolError(f"the main worker sent variables that can't be read: {error!r}") from None
+        left_out = {*values.left_out}
+        self._of_main -= changed | early
+        changed = (
+            changed | early if self._is_main else (changed | (early - self._last_changed_early)) - self._last_changed
+        )
+        self._of_main |= {path for path in changed if path in values.records or path in left_out} | (
+            changed & self._outdated
+        )
+        if self._tells and not self._is_main and (unnamed := (self._of_main & left_out) - self._unremarkable):
+            self._unremarkable |= unnamed
+            paths = format_paths(sorted(unnamed))
+            worker_log.warning(f"only the main worker changes {paths}: too large to pass to the next one; {REMEDY}")
 
     def state(self) -> dict[str, Any]:
-        """The main worker's values, without those that all workers have set anew since."""
-        now = _values_at(self._of_main)
-        return {path: value for path, value in self._of_main.items() if now.get(path) == self._own_before.get(path)}
+        """The main worker's values, and which of them this worker hasn't set anew since."""
+        values = self._outbox.committed
+        if not values.paths:
+            return {}
+        if not self._is_main and self._of_main:
+            self._scan()
+        return {"values": torch.frombuffer(bytearray(values.encode()), dtype=torch.uint8), "paths": [*self._of_main]}
 
     def load(self, state: Mapping[str, Any]) -> None:
-        self._of_main = dict(state)
-        self._own_before = _values_at(state)
-        self._holders = None
-        self._changed = {}
+        """In a new worker, after its replay."""
+        if self._is_main:  # a successor, which has got them before it joined
+            self._must_send_all = True
+            return
+        self._is_asked = False
+        if state or self._watch.has_baseline:
+            self._scan()
+        if state:
+            self._outbox.committed.apply(state["values"].numpy().tobytes())
+        self._of_main = {*state.get("paths", ())}
+        self._changed = set()
+        self._changed_early = set()
 
 
-def _values_at(paths: Collection[str]) -> dict[str, str]:
-    """What this worker has there, as text, so that nan equals nan."""
-    parts = (part for holder in (_holders() if paths else ()) for part in holder.parts())
-    return {path: repr(_as_json(value)) for path, _, value in parts if path in paths}
+def _may_be_callback(thing: Any) -> bool:
+    """Of an entry of a library's list."""
+    return is_of_script(str(type(thing).__module__)) and not isinstance(thing, torch.nn.Module)
 
 
-def _holders() -> Iterator[Reached]:
-    """The script's variables, and the small dicts and objects of its own that these hold."""
-    frames = [(name, frame) for name, frame in objects.running_frames() if is_of_script(frame.f_globals["__name__"])]
-    for name, root in [("", sys.modules["__main__"]), *frames]:
-        yield (variables := _snapshot_of(name, root))
-        for variable, thing in variables.attributes.items():
-            kind = type(thing)
-            is_small_dict = kind is dict and len(thing) <= LONG_CONTAINER
-            if is_small_dict or kind in (Namespace, types.SimpleNamespace) or is_of_script(kind.__module__):
-                yield _snapshot_of(f"{name}.{variable}" if name else variable, thing)
+def _has_kept_keys(node: Node | None) -> bool:
+    """Whether a container is still the same dict."""
+    return node is not None and node.is_lasting and issubclass(node.kind, dict)
 
 
-def _snapshot_of(path: str, thing: Any) -> Reached:
-    return Reached(path, thing, dict(thing) if type(thing) is dict else None, objects.attributes_of(thing))
+def _is_passing(node: Node | None, scan: Scan) -> bool:
+    return node is not None and not (node.is_lasting or node.parent.collects(scan))
 
 
-def _differ(before: Any, now: Any) -> bool:
-    return len(before) != len(now) or any(map(is_not, before.values(), now.values()))
+def _device() -> torch.device:
+    """The one that this worker computes on."""
+    if (accelerator := torch.accelerator.current_accelerator(check_available=True)) is None:
+        return devices.CPU
+    return torch.device(accelerator.type, torch.accelerator.current_device_index())
 
 
-def _as_json(value: Any) -> Any:
-    """NotImplemented for what isn't told. A number of numpy or a loss on the host counts as the float that it is."""
-    if type(value) in REPORTED_TYPES:
-        return value if type(value) is not str or len(value) <= TEXT_MAX else NotImplemented
-    is_number = getattr(type(value), "__module__", "") in ("numpy", "torch") and getattr(value, "ndim", None) == 0
-    if is_number and getattr(value, "is_cpu", True) and type(number := value.item()) in REPORTED_TYPES:
-        return number
-    return NotImplemented
+class OnDevice:
+    """Changes with tensors on a device. They are reported after the next step, so that the host waits for nothing."""
 
+    def __init__(self) -> None:
+        self._copies = list[DeviceCopy]()
+        self._changes = list[Mapping[str, Change | None]]()
+        self._reads = list[devices.PendingRead]()
+        self._events = list[torch.Event]()
+        self._changes_in_reads = list[Mapping[str, Change | None]]()
 
-def _name_in(holder: Reached, path: str) -> str | objects.Key | None:
-    """How a holder has the part with this path, or would have it; None if it is another one's."""
-    for own_path, name, _ in holder.parts():
-        if own_path == path:
-            return name
-    beginning = f"{holder.path}." if holder.path else ""
-    name = path.removeprefix(beginning)
-    return name if path.startswith(beginning) and name.isidentifier() and holder.entries is None else None
+    @property
+    def is_busy(self) -> bool:
+        return bool(self._changes_in_reads)
+
+    @property
+    def paths(self) -> set[str]:
+        return {path for changes in self._changes_in_reads for path in changes}
+
+    def add(self, copies: Iterable[DeviceCopy]) -> None:
+        self._copies += copies
+
+    def hold_back(self, scan: Scan) -> None:
+        """Take such changes out of a scan, with those of the containers and objects that hold them."""
+        if not scan.on_device and not self._changes:
+            return
+        held = dict[str, Change | None]()
+        for path, change in scan.changes.items():
+            is_staged = change is not None and isinstance(change.data, Staged)
+            if is_staged or any(path in changes for changes in self._changes):
+                held[path] = change
+                node = scan.nodes.get(path)
+                while node is not None and (node := node.parent) is not None:
+                    if node.path in scan.changes:
+                        held[node.path] = scan.changes[node.path]
+        for path in held:
+            del scan.changes[path]
+        self._changes += [held] if held else []
+        self.add(copy_on_devices(scan))
+
+    def start(self) -> None:
+        blocks = [(copy.block, copy) for copy in self._copies if copy.block is not None and copy.is_awaited]
+        self._reads = [(devices.begin_to_fetch(block), copy.receive) for block, copy in blocks]
+        self._events = [devices.record_event(device) for device in {block.device for block, _ in blocks}]
+        self._changes_in_reads = self._changes
+        self._copies = []
+        self._changes = []
+
+    def finish(self) -> list[Mapping[str, Change | None]]:
+        """A step after `start`, when the device has long done the copies."""
+        for event in self._events:
+            if not event.query():
+                event.synchronize()
+        for block, receive in self._reads:
+            receive(block)
+        changes = self._changes_in_reads
+        self._reads = []
+        self._events = []
+        self._changes_in_reads = []
+        return changes

@@ -39,7 +39,7 @@ class Script:
         self._recorder = recorder
         self.loader: Any = None
         self.callbacks = dict[str, Any]()
-        self.main_values = MainValues()
+        self.main_values = MainValues(self._roots, self._kept_ids, tells=recorder.identity.get("rank") == 1)
         self.visible_every = 0
         self.shown_rows = set[int]()
         self.moved_iterators = dict[int, str]()
@@ -115,6 +115,7 @@ class Script:
         return was_shown if self.visible_every else number in self._repeated_batches
 
     def begin_pass(self) -> None:
+        self.main_values.begin_step()
         self.shown_rows.clear()
         self._repeated_batches.clear()
 

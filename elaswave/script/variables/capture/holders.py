@@ -1,0 +1,484 @@
+"""The node for what has parts: a container, an object, a module or a running function."""
+
+import json
+from array import array
+from collections import OrderedDict, defaultdict, deque
+from collections.abc import Iterable, Mapping, Sequence
+from functools import cache, lru_cache
+from itertools import compress, islice, repeat
+from operator import is_not, ne
+from types import FrameType, FunctionType, ModuleType
+from typing import Any
+
+from torch import nn
+
+from elaswave.script.variables import objects
+from elaswave.script.variables.capture.nodes import BASELINE, MISSING, Node, Scan, name_of_class
+from elaswave.script.variables.capture.quiet import QuietBranch
+from elaswave.script.variables.capture.records import PART, VALUE_BYTES_MAX, Change, text_of, texts_of
+from elaswave.script.variables.objects import CONTAINERS, LONG_CONTAINER, SIMPLE_TYPES
+from elaswave.state.states import is_immutable
+
+COMPARED_MAX = 1_024  # entries that each scan compares; of a longer container, its end and a moving window
+REWRITTEN_COMPARED_MAX = 8_192  # the same for one that is known to change in the middle
+END = 8
+WINDOW = 64
+VISITED_MAX = 8  # objects in a long or growing container that each scan visits; of more, the last ones and one in turn
+LAST_VISITED = 2
+OBJECTS_MAX = 1_024  # a container with more at the baseline is a data set, whose samples aren't watched
+WORK_MAX = 4_096  # a variable that changes by more entries is read once in `COSTLY_SCANS` at most
+COSTLY_SCANS = 64
+ENTRIES_MAX = 1 << 18  # that one scan reports of a container
+QUIET_SCANS = 4  # without a change, before a branch is compared as a whole; each change that ends this doubles it
+QUIET_SCANS_MAX = 4_096
+MODULE_TABLES = frozenset(vars(nn.Module())) - {"_modules", "_parameters", "_buffers"}
+"""Hooks, and the mode, which follows from the line of the script."""
+NO_PARTS: Any = ()
+
+
+class Holder(Node):
+    """Parts are compared by their ids. The values that can't change are kept alive, so that no other gets their id.
+
+    Attributes:
+        base: the built-in type of a container.
+        is_inner_watched: false for a library's module whose layers hold nothing but kept tensors.
+        mask: which of `all_names` are watched, as `names`.
+        reported: by step, the paths of the simple values that have records of their own.
+        values: the entries, with `MISSING` for objects; the same for `keys`.
+        is_recorded: its record has all entries.
+        is_rewritten: entries before its end have changed, or their objects.
+        costly: by step, the last scan in which that part has cost much; None stands for the entries.
+    """
+
+    __slots__ = (
+        *("all_names", "base", "branch", "children", "costly", "hides_changes", "identities", "is_inner_watched"),
+        *("is_recorded", "is_rewritten", "key_identities", "keys", "kinds", "mask", "names", "patience", "quiet_from"),
+        *("reported", "simple_values", "value_identities", "value_kinds", "values", "has_grown"),
+    )
+
+    def begin(self, thing: Any, scan: Scan, *, is_inner_watched: bool = True) -> None:
+        self.base: Any = base_of(self.kind)
+        self.is_inner_watched = is_inner_watched
+        self.children = dict[Any, Node]()
+        self.costly = dict[Any, int]()
+        self.hides_changes = False
+        self.branch: QuietBranch | None = None
+        self.patience = QUIET_SCANS
+        self.quiet_from = self.born + (0 if self.born == BASELINE else QUIET_SCANS)
+        self.all_names: list[str] = NO_PARTS
+        self.mask: list[bool] = NO_PARTS
+        self.names: list[str] = NO_PARTS
+        self.identities: list[int] = NO_PARTS
+        self.kinds: list[type] = NO_PARTS
+        self.reported = dict[Any, str]()
+        self.simple_values = dict[str, Any]()
+        self._clear_entries()
+        if self.base is None and self.born != BASELINE:
+            self._report_object(scan)
+        if self.kind not in CONTAINERS:
+            self._compare_attributes(thing, scan, is_first=True)
+        if self.base is not None:
+            self._compare_entries(thing, scan, is_first=True)
+
+    def _clear_entries(self) -> None:
+        self.values = list[Any]()
+        self.value_identities = array("Q")
+        self.value_kinds: list[type] = []  # of a short container
+        self.keys = list[Any]()
+        self.key_identities = array("Q")
+        self.is_recorded = False
+        self.is_rewritten = False
+        self.has_grown = False
+
+    @property
+    def is_long(self) -> bool:
+        return len(self.values) > LONG_CONTAINER
+
+    @property
+    def is_flat(self) -> bool:
+        """Whether a `QuietBranch` can read its parts."""
+        if self.base is None:
+            return _has_only_dict(self.kind)
+        return self.kind in (dict, list, tuple) and not (self.is_long or self.is_given_up)
+
+    def collects(self, scan: Scan) -> bool:
+        """Whether its entries are meant to last."""
+        is_growing_list = self.base is list and self.is_lasting and self.has_outlasted_step(scan)
+        return is_growing_list or (self.base is not None and self.born == BASELINE)
+
+    def check(self, thing: Any, scan: Scan) -> None:
+        if self.branch is not None:
+            if scan.is_limited and self.branch.is_unchanged(thing, scan):
+                return
+            self.branch = None
+        elif self.is_given_up:
+            return
+        is_candidate = scan.number >= self.quiet_from and not scan.is_in_quiet_branch and self.is_flat
+        activity = scan.activity
+        scan.is_in_quiet_branch |= is_candidate
+        if self.kind not in CONTAINERS:
+            self._compare_attributes(thing, scan, is_first=False)
+        if self.base is not None:
+            self._compare_entries(thing, scan, is_first=False)
+        if is_candidate:
+            scan.is_in_quiet_branch = False
+        if scan.activity != activity:
+            if scan.number >= self.quiet_from:
+                self.patience = min(2 * self.patience, QUIET_SCANS_MAX)
+            self.quiet_from = scan.number + self.patience
+        elif is_candidate:
+            self.branch = QuietBranch(self)
+
+    def wake(self) -> None:
+        """It has other children, though its object is the same."""
+        holder = self
+        while holder is not None:
+            holder.branch = None
+            holder = holder.parent
+
+    def forget(self) -> None:
+        self.is_recorded = False
+
+    def give_up(self, scan: Scan) -> None:
+        self._drop_parts(scan)
+        self._clear_entries()
+        self.wake()
+        super().give_up(scan)
+
+    def drop(self, scan: Scan) -> None:
+        self._drop_parts(scan)
+        self.branch = None
+        super().drop(scan)
+
+    def _drop_parts(self, scan: Scan) -> None:
+        for step in [*self.reported, *self.children]:
+            self.drop_part(step, scan)
+
+    def drop_part(self, step: Any, scan: Scan) -> None:
+        if (child := self.children.pop(step, None)) is not None:
+            child.drop(scan)
+        elif (path := self.reported.pop(step, None)) is not None:
+            scan.set(path, None)
+
+    def _visit(self, step: Any, child: Node, thing: Any, scan: Scan) -> None:
+        if child.watches(thing):
+            child.check(thing, scan)
+        else:  # a new object with the id of an old one
+            self.drop_part(step, scan)
+            scan.add_part(self, step, thing, is_first=False)
+
+    # -- attributes ----------------------------------------------------------------------------------------------
+
+    def _report_object(self, scan: Scan) -> None:
+        if self.parent is not None:
+            self.report(scan, Change(self.address, self.is_lasting, _head_of_object(self.kind)))
+
+    def _compare_attributes(self, thing: Any, scan: Scan, *, is_first: bool) -> None:
+        attributes = _attributes_of(thing)
+        if self.parent is None:
+            scan.root_variables[self] = attributes
+        names = self.names
+        if (all_names := [*attributes]) != self.all_names:
+            self.all_names = all_names
+            self.mask = [*map(self._is_watched, all_names)]
+            names = [*compress(all_names, self.mask)]
+        values = [*compress(attributes.values(), self.mask)]
+        identities = [*map(id, values)]
+        kinds = [*map(type, values)]
+        if identities != self.identities or kinds != self.kinds or names != self.names:
+            for position in self._changed_attributes(names, identities, kinds, scan):
+                self._set_attribute(names[position], values[position], scan, is_first=is_first)
+                if not (is_first or self.is_lasting):
+                    self.is_lasting = True
+                    if self.base is None:
+                        self._report_object(scan)
+            self.names = names
+            self.identities = identities
+            self.kinds = kinds
+        for step, child in [*self.children.items()]:
+            if type(step) is str:
+                self._visit(step, child, attributes[step], scan)
+
+    def _is_watched(self, name: Any) -> bool:
+        if issubclass(self.kind, nn.Module):
+            return name not in MODULE_TABLES and (self.is_inner_watched or name != "_modules")
+        return type(name) is str and not (name.startswith("__") and issubclass(self.kind, ModuleType))
+
+    def _changed_attributes(self, names: list[str], identities: list[int], kinds: list[type], scan: Scan) -> list[int]:
+        """Their positions; those that are gone are dropped."""
+        positions = range(len(names))
+        if names == self.names:
+            changed = compress(positions, map(ne, identities, self.identities))
+            return (
+                [*changed] if kinds == self.kinds else [*{*changed, *compress(positions, map(ne, kinds, self.kinds))}]
+            )
+        before = dict(zip(self.names, zip(self.identities, self.kinds, strict=True), strict=True))
+        changed = [index for index in positions if before.pop(names[index], None) != (identities[index], kinds[index])]
+        for name in before:
+            self._drop_attribute(name, scan)
+        return changed
+
+    def _drop_attribute(self, name: str, scan: Scan) -> None:
+        if self.simple_values.pop(name, MISSING) is not MISSING:
+            self.reported[name] = self.locate(name)[0]  # it may have been restored to the value that it had
+        self.drop_part(name, scan)
+
+    def _set_attribute(self, name: str, value: Any, scan: Scan, *, is_first: bool) -> None:
+        if not is_immutable(value):
+            self._drop_attribute(name, scan)
+            scan.add_part(self, name, value, is_first=is_first)
+            return
+        self.simple_values[name] = value
+        if is_first and self.born == BASELINE:
+            return
+        if name in self.children:
+            self.drop_part(name, scan)
+        self._report_value(name, value, scan)
+
+    def _report_value(self, step: Any, value: Any, scan: Scan) -> None:
+        path, address = self.locate(step)
+        self.reported[step] = path
+        if type(value) in (str, bytes, tuple) and len(value) > (WORK_MAX if type(value) is tuple else VALUE_BYTES_MAX):
+            scan.set(path, None)
+            scan.too_large[path] = False
+        else:
+            scan.set(path, Change(address, False, f'["value",{text_of(value)}]'))
+
+    # -- entries -------------------------------------------------------------------------------------------------
+
+    def _compare_entries(self, thing: Any, scan: Scan, *, is_first: bool) -> None:
+        known = len(self.values)
+        start = self._first_compared(thing, scan) if known > LONG_CONTAINER and scan.is_limited else 0
+        keys, values = _entries_from(self.base, thing, start)
+        changed = self._differing(start, keys, values) if known else [*range(len(values))]
+        if start and changed and changed[0] == start:  # others may have moved, too
+            start = 0
+            keys, values = _entries_from(self.base, thing, start)
+            changed = self._differing(start, keys, values)
+        if changed or start + len(values) != known or is_first:
+            self._change_entries(thing, start, changed, keys, values, scan, is_first=is_first)
+        if self.children:
+            self._visit_entries(thing, values, scan)
+
+    def _change_entries(
+        self,
+        thing: Any,
+        start: int,
+        changed: list[int],
+        keys: list[Any],
+        values: list[Any],
+        scan: Scan,
+        *,
+        is_first: bool,
+    ) -> None:
+        if not is_first:
+            known = len(self.values)
+            length = start + len(values)
+            self.is_lasting = True
+            self.has_grown |= length > known
+            if self._is_rewritten_too_often(changed, known, length, scan):
+                self.give_up(scan)
+                return
+        self._set_entries(start, changed, keys, values, scan, is_first=is_first)
+        if is_first and self.born == BASELINE:
+            return
+        self._report_entries(thing, changed, scan)
+        for position in changed if scan.splits_dicts and self.base is dict and not self.is_long else ():
+            if self.keys[position] is not MISSING and self.values[position] is not MISSING:
+                self._report_value(position, self.values[position], scan)
+
+    def _first_compared(self, thing: Any, scan: Scan) -> int:
+        known = min(len(self.values), self.base.__len__(thing))
+        is_data_set = self.born == BASELINE and not self.is_recorded and len(self.children) > LONG_CONTAINER
+        if known <= (REWRITTEN_COMPARED_MAX if self.is_rewritten else LONG_CONTAINER if is_data_set else COMPARED_MAX):
+            return known - END if known > LONG_CONTAINER and self._begins_as_before(thing) else 0
+        start = scan.number * WINDOW % known
+        window = slice(start, min(start + WINDOW, known))
+        if self.base is dict:
+            keys = self.keys[window]
+            entries = map(dict.get, repeat(thing), keys) if object not in map(type, keys) else None
+        else:
+            entries = self.base.__getitem__(thing, window) if self.base is not deque else None
+        is_same = entries is None or [*map(id, entries)] == self.value_identities[window].tolist()
+        return known - END if is_same else 0
+
+    def _begins_as_before(self, thing: Any) -> bool:
+        """The quickest comparison, for a list of simple values."""
+        return self.kind is list and not any(map(is_not, thing, self.values))
+
+    def _differing(self, start: int, keys: list[Any], values: list[Any]) -> list[int]:
+        """Positions with another key or value, and new ones."""
+        positions = range(start, start + len(values))
+        changed = list[int]()
+        for entries, known in (values, self.value_identities), (keys, self.key_identities):
+            if entries and (now := [*map(id, entries)])[: len(known) - start] != (before := known[start:].tolist()):
+                changed += compress(positions, map(ne, now, before))
+        if self.value_kinds and [*map(type, values)] != self.value_kinds:
+            changed += compress(positions, map(ne, map(type, values), self.value_kinds))
+        if changed:
+            changed = sorted({*changed})
+        changed += positions[len(self.values) - start :]
+        return changed
+
+    def _is_rewritten_too_often(self, changed: list[int], known: int, length: int, scan: Scan) -> bool:
+        """Whether it would cost each step too much to follow."""
+        if not changed or changed[0] >= known - END or length <= LONG_CONTAINER or not scan.is_limited:
+            return False
+        self.is_rewritten = True
+        if len(changed) <= WORK_MAX and length <= REWRITTEN_COMPARED_MAX and len(self.children) <= OBJECTS_MAX:
+            return False
+        was_costly = self.was_costly(None, scan)
+        self.costly[None] = scan.number
+        return was_costly
+
+    def was_costly(self, step: Any, scan: Scan) -> bool:
+        return step in self.costly and scan.number - self.costly[step] < COSTLY_SCANS
+
+    def _set_entries(
+        self, start: int, changed: list[int], keys: list[Any], values: list[Any], scan: Scan, *, is_first: bool
+    ) -> None:
+        length = start + len(values)
+        for position in [*changed, *range(length, len(self.values))] if self.children or self.reported else ():
+            self.drop_part(position, scan)
+        self.value_kinds = [] if length > LONG_CONTAINER else [*map(type, values)]
+        unchanged = (changed[0] if changed else length) - start
+        start += unchanged
+        keys = keys[unchanged:]
+        values = values[unchanged:]
+        slots = _without_objects(values)
+        self.values[start:] = slots
+        self.value_identities[start:] = array("Q", map(id, values))
+        if self.base is dict:
+            self.keys[start:] = _without_objects(keys)
+            self.key_identities[start:] = array("Q", map(id, keys))
+        scan.work.amount += len(changed)
+        is_data_set = is_first and length > OBJECTS_MAX and self.born == BASELINE
+        if slots is values or is_data_set:
+            return
+        for position in changed:
+            if self.values[position] is MISSING:
+                scan.add_part(self, position, values[position - start], is_first=is_first)
+
+    def _report_entries(self, thing: Any, changed: list[int], scan: Scan) -> None:
+        positions = changed if self.is_recorded else range(len(self.values))
+        if len(positions) > ENTRIES_MAX and scan.is_limited:
+            self.refuse(scan)
+            return
+        texts = _texts_at(self.values, positions)
+        if self.base is dict:
+            texts = map("\n".join, zip(_texts_at(self.keys, positions), texts, strict=True))
+        self.is_recorded = True
+        entries = dict(zip(positions, texts, strict=True))
+        self.report(scan, Change(self.address, self.is_lasting, _head_of_container(thing), len(self.values), entries))
+
+    def _visit_entries(self, thing: Any, values: list[Any], scan: Scan) -> None:
+        """`values` are the last ones, or all."""
+        length = len(self.values)
+        is_history = self.has_grown and self.base is list and not scan.is_in_quiet_branch
+        is_busy = self.is_rewritten and len(self.children) <= OBJECTS_MAX
+        if (self.is_long or is_history) and len(self.children) > VISITED_MAX and scan.is_limited and not is_busy:
+            if self.has_grown:
+                self._visit_at(range(length - LAST_VISITED, length), thing, values, scan)
+            activity = scan.activity
+            self._visit_at([scan.number % length], thing, values, scan)
+            if scan.activity == activity:
+                return
+            self.is_rewritten = True
+            if len(self.children) > OBJECTS_MAX and self.was_costly(None, scan):
+                self.is_lasting = True
+                self.give_up(scan)
+                return
+            self.costly[None] = scan.number
+        self._visit_at([step for step in self.children if type(step) is int], thing, values, scan)
+
+    def _visit_at(self, positions: Iterable[int], thing: Any, values: list[Any], scan: Scan) -> None:
+        start = len(self.values) - len(values)
+        for position in positions:
+            if (child := self.children.get(position)) is not None:
+                entry = values[position - start] if position >= start else self.part_of(thing, position)
+                if id(entry) == self.value_identities[position]:  # else the window finds it
+                    self._visit(position, child, entry, scan)
+
+    # -- parts ---------------------------------------------------------------------------------------------------
+
+    def part_of(self, thing: Any, step: Any) -> Any:
+        """What its object has there now, or `MISSING`."""
+        if type(step) is str:
+            return _attributes_of(thing).get(step, MISSING)
+        if self.base is not dict:
+            return self.base.__getitem__(thing, step) if step < self.base.__len__(thing) else MISSING
+        if (key := self.keys[step]) is not MISSING:
+            return dict.get(thing, key, MISSING)
+        return next(islice(dict.values(thing), step, None), MISSING)
+
+    def locate(self, step: Any) -> tuple[str, str]:
+        """Path and address of a part."""
+        if type(step) is str:
+            separator = "" if self.path[-1:] in ("", ":") else "."
+            return f"{self.path}{separator}{step}", f"{self.address},{text_of(step)}"
+        if self.base is not dict:
+            return f"{self.path}[{step}]", f"{self.address},{step}"
+        if (key := self.keys[step]) is not MISSING:
+            return f"{self.path}[{key!r}]", f"{self.address},[{text_of(key)}]"
+        return f"{self.path}[#{step}]", f"{self.address},{step}"
+
+
+def _without_objects(values: list[Any]) -> list[Any]:
+    if SIMPLE_TYPES.issuperset(map(type, values)):
+        return values
+    return [value if is_immutable(value) else MISSING for value in values]
+
+
+def _texts_at(values: list[Any], positions: Sequence[int]) -> Iterable[str]:
+    chosen = [*map(values.__getitem__, positions)]
+    if object not in map(type, chosen):
+        return texts_of(chosen)
+    return [PART if value is MISSING else text_of(value) for value in chosen]
+
+
+def _entries_from(base: Any, container: Any, start: int) -> tuple[list[Any], list[Any]]:
+    """Keys and values, each read by one call in C: a thread of the script may change the container at any time."""
+    count = max(0, base.__len__(container) - start)
+    if base is not dict:
+        if base is tuple:
+            return [], [*tuple.__getitem__(container, slice(start, None))]
+        return [], [*islice(base.__reversed__(container), count)][::-1] if start else [*base.__iter__(container)]
+    if type(container) is dict and not start:
+        entries = container.copy()
+        return [*entries], [*entries.values()]
+    view = (OrderedDict if isinstance(container, OrderedDict) else dict).items(container)
+    items = [*islice(reversed(view), count)][::-1] if start else [*view]
+    return [key for key, _ in items], [value for _, value in items]
+
+
+def _attributes_of(thing: Any) -> Mapping[str, Any]:
+    return vars(thing).copy() if type(thing) is ModuleType else objects.attributes_of(thing)
+
+
+@lru_cache(maxsize=256)
+def _head_of_object(kind: type) -> str:
+    return json.dumps(["object", *name_of_class(kind)])
+
+
+def _head_of_container(container: Any) -> str:
+    if isinstance(container, defaultdict):
+        return _head_with_option(type(container), name_of_class(container.default_factory))
+    return _head_with_option(type(container), container.maxlen if isinstance(container, deque) else None)
+
+
+@lru_cache(maxsize=256)
+def _head_with_option(kind: type, option: Any) -> str:
+    return json.dumps(["container", *name_of_class(kind), option])
+
+
+@cache
+def base_of(kind: type) -> type | None:
+    return next((base for base in CONTAINERS if issubclass(kind, base)), None)
+
+
+@cache
+def _has_only_dict(kind: type) -> bool:
+    """Whether `vars` gives all attributes of an object, and runs no code of it."""
+    has_slots = any(vars(base).get("__slots__") for base in kind.__mro__)
+    is_special = issubclass(kind, type | FrameType | ModuleType) or isinstance(kind.__getattribute__, FunctionType)
+    return bool(kind.__dictoffset__) and not (has_slots or is_special or objects.is_elaswave_class(kind))

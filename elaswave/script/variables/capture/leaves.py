@@ -1,0 +1,262 @@
+"""Nodes for the objects that are one value: tensors, arrays, generators and sets."""
+
+import array
+import json
+import random
+import weakref
+from functools import lru_cache
+from typing import Any
+
+import numpy as np
+import torch
+from torch import nn
+
+from elaswave.script.variables.capture.nodes import BASELINE, Node, Scan, name_of_class
+from elaswave.script.variables.capture.records import VALUE_BYTES_MAX, Change, Staged, texts_of
+from elaswave.script.variables.undo import is_plain
+from elaswave.state import rng, states
+from elaswave.state.mapped_tensors import bytes_of
+from elaswave.state.states import is_immutable
+
+READ_EVERY = 8  # scans between two reads of a large array's sample, or of one of many arrays in a container
+FAR_BYTES_MAX = 1 << 10  # of a larger sample of a data set, only some elements are noted
+SAMPLED_PER_AXIS = {1: 64, 2: 8, 3: 4}  # by the number of axes
+BYTES_PER_WORK = 256
+MEMBERS_MAX = 8_192  # of a set that changes: new members are found only by looking at all
+MEMBERS_PER_SCAN = 1_024
+
+
+class Array(Node):
+    """A tensor's version tells of most changes. Those through `.data`, and those of numpy, show only in its bytes.
+
+    Attributes:
+        content: the bytes that it is known to have; of a large one, those of some elements.
+        probe: the oldest read from a device whose result it hasn't seen.
+        hides_changes: it has changed without a new version, so each scan reads it.
+    """
+
+    __slots__ = ("content", "head", "hides_changes", "is_reported", "is_sampled", "probe", "reference", "version")
+
+    def watches(self, thing: Any) -> bool:
+        return self.reference() is thing
+
+    def begin(self, thing: Any, scan: Scan) -> None:
+        self.reference = weakref.ref(thing)
+        self.version = version_of(thing)
+        self.hides_changes = False
+        self.is_reported = False
+        self.is_sampled = thing.nbytes > (FAR_BYTES_MAX if self.is_far else VALUE_BYTES_MAX)
+        self.probe: Staged | None = None
+        self.content: bytes | Staged | None = None
+        self.head = ""
+        if self.born == BASELINE:
+            self._compare(thing, scan)
+        else:
+            self._report(thing, scan)
+
+    def check(self, thing: Any, scan: Scan) -> None:
+        if self.is_given_up:
+            return
+        if (version := version_of(thing)) != self.version:
+            self.version = version
+            is_known = type(self.content) is bytes and not self.is_sampled and _is_on_host(thing)
+            if (
+                not is_known or self._compare(thing, scan) or _head_of_array(thing) != self.head
+            ):  # all views of a tensor have one version
+                self.is_lasting = True
+                self._report(thing, scan)
+        elif self.hides_changes and not _is_on_host(thing):
+            self._report(thing, scan)
+        elif self._is_due(scan) and self._compare(thing, scan):
+            self.is_lasting = self.hides_changes = self.parent.hides_changes = True
+            self._report(thing, scan)
+
+    def refuse(self, scan: Scan) -> None:
+        if isinstance(self.content, Staged):
+            self.content.is_wanted = False
+        super().refuse(scan)
+
+    def give_up(self, scan: Scan) -> None:
+        self.content = None
+        super().give_up(scan)
+
+    def _is_due(self, scan: Scan) -> bool:
+        if self.is_sampled and not self.has_outlasted_step(scan):
+            return False
+        if self.parent.hides_changes or self.is_far or scan.is_in_turn or not scan.is_limited:
+            return True
+        is_rarely_read = self.is_sampled or (self.parent.base is not None and len(self.parent.children) > READ_EVERY)
+        return not is_rarely_read or (scan.number + hash(self.step)) % READ_EVERY == 0
+
+    def _compare(self, thing: Any, scan: Scan) -> bool:
+        """Whether it has other bytes. Those on a device are known only later, so they go with the capture."""
+        if type(self.content) is bytes and not self.is_sampled and _has_data_on_host(thing):
+            return _data_of(thing) != self.content
+        if not is_readable(thing):
+            return False
+        if self.probe is not None and self.probe.is_different:
+            return True
+        head = _head_of_array(thing)
+        if self.content is not None and head != self.head:
+            return True
+        part = _sample_of(thing) if self.is_sampled else thing
+        if self.content is None:
+            self.head = head
+            self.content = _read(part, scan)
+            return False
+        if isinstance(self.content, bytes):
+            return _data_of(part) != self.content
+        probe = Staged(part.nbytes, self.content, is_optional=not self.is_reported)
+        if self.probe is None or self.probe.data is not None:
+            self.probe = probe
+        scan.on_device.append((part, probe))
+        if not self.is_sampled and not self.refusals:
+            scan.changes[self.path] = Change(self.address, True, head, data=probe)
+            scan.nodes[self.path] = self
+        return False
+
+    def _report(self, thing: Any, scan: Scan) -> None:
+        self.probe = None
+        self.content = None
+        self.is_reported = True
+        self.is_sampled = thing.nbytes > VALUE_BYTES_MAX
+        if not self.is_sampled and is_readable(thing):
+            scan.work.amount += thing.nbytes // BYTES_PER_WORK
+            self.head = _head_of_array(thing)
+            self.content = _read(thing, scan)
+            self.report(scan, Change(self.address, self.is_lasting, self.head, data=self.content))
+        elif self.is_sampled and self.is_lasting and self.has_outlasted_step(scan):
+            self.give_up(scan)
+        else:
+            self.leave_out(scan)
+
+
+def is_readable(array: Any) -> bool:
+    return is_plain(array.detach() if isinstance(array, torch.Tensor) and array.grad_fn is not None else array)
+
+
+def version_of(array: Any) -> int | None:
+    return array._version if isinstance(array, torch.Tensor) and not array.is_inference() else None
+
+
+def _is_on_host(array: Any) -> bool:
+    return type(array) is np.ndarray or array.is_cpu
+
+
+def _has_data_on_host(array: Any) -> bool:
+    """Of one that was readable: libraries free the memory of gathered weights."""
+    return type(array) is np.ndarray or (array.is_cpu and array.untyped_storage().nbytes() > 0)
+
+
+def _read(array: Any, scan: Scan) -> bytes | Staged:
+    if _is_on_host(array):
+        return _data_of(array)
+    scan.on_device.append((array, staged := Staged(array.nbytes)))
+    return staged
+
+
+def _sample_of(array: Any) -> Any:
+    count = SAMPLED_PER_AXIS.get(array.ndim, 2)
+    array = array.detach() if isinstance(array, torch.Tensor) else array
+    return array[tuple(slice(None, None, 1 + size // count) for size in array.shape)]
+
+
+def _head_of_array(array: Any) -> str:
+    if type(array) is np.ndarray:
+        return _head_of_numpy(array.dtype, array.shape, array.flags.fnc)
+    is_trained = array.requires_grad and array.is_leaf
+    return _head_of_tensor(array.dtype, array.shape, not array.is_cpu, type(array) is nn.Parameter, is_trained)
+
+
+@lru_cache(maxsize=256)
+def _head_of_numpy(dtype: np.dtype, *form: Any) -> str:
+    return json.dumps(["array", np.lib.format.dtype_to_descr(dtype), *form])
+
+
+@lru_cache(maxsize=256)
+def _head_of_tensor(dtype: torch.dtype, *form: Any) -> str:
+    return json.dumps(["tensor", str(dtype).removeprefix("torch."), *form])
+
+
+def _data_of(array: Any) -> bytes:
+    if type(array) is np.ndarray:
+        return array.tobytes()
+    try:
+        return array.numpy(force=True).tobytes()
+    except TypeError:  # numpy lacks the type
+        return bytes_of(array.detach()).numpy().tobytes()
+
+
+class Generator(Node):
+    __slots__ = ("state",)
+
+    def begin(self, thing: Any, scan: Scan) -> None:
+        self.state = _comparable_state(thing) if self.born == BASELINE else None
+        self.check(thing, scan)
+
+    def check(self, thing: Any, scan: Scan) -> None:
+        if (state := _comparable_state(thing)) == self.state:
+            return
+        self.state = state
+        if isinstance(thing, random.Random):  # in general form, its 625 numbers would take longer than all else
+            version, numbers, gaussian = state
+            details, data = [version, gaussian], array.array("I", numbers).tobytes()
+        elif isinstance(thing, torch.Generator):
+            details, data = thing.device.type != "cpu", state
+        else:
+            details, data = states.as_text(rng.state_of(thing), VALUE_BYTES_MAX), b""
+        head = json.dumps(["generator", *name_of_class(self.kind), details])
+        self.report(scan, Change(self.address, True, head, data=data))
+
+
+def _comparable_state(generator: Any) -> Any:
+    if isinstance(generator, torch.Generator):
+        return generator.get_state().numpy().tobytes()
+    return generator.getstate() if isinstance(generator, random.Random) else rng.state_text(generator)
+
+
+class Members(Node):
+    """A set. Its record has the members in the order in which they were found, which means nothing."""
+
+    __slots__ = ("is_recorded", "members")
+
+    def begin(self, thing: Any, scan: Scan) -> None:
+        self.is_recorded = False
+        self.members = set[Any]()
+        if self.born != BASELINE:
+            self._report(thing, scan)
+        elif all(map(is_immutable, members := set(thing))):
+            self.members = members
+        else:
+            self.is_given_up = True  # in silence: objects have no name in another process
+
+    def check(self, thing: Any, scan: Scan) -> None:
+        if self.is_given_up:
+            return
+        is_due = scan.number % (1 + len(self.members) // MEMBERS_PER_SCAN) == 0 or not scan.is_limited
+        if len(thing) != len(self.members) or (is_due and not self.members.issuperset(thing)):
+            self.is_lasting = True
+            self._report(thing, scan)
+
+    def forget(self) -> None:
+        self.is_recorded = False
+
+    def _report(self, thing: Any, scan: Scan) -> None:
+        if len(thing) > MEMBERS_MAX:
+            self.members = set()
+            self.is_lasting |= self.has_outlasted_step(scan)
+            (self.give_up if self.is_lasting else self.leave_out)(scan)
+            return
+        members = set(thing)
+        known = self.members if self.is_recorded and self.members <= members else set()
+        added = [*members - known]
+        if not all(map(is_immutable, added)):
+            self.is_given_up = True
+            scan.set(self.path, None)
+            return
+        scan.work.amount += len(added)
+        self.members = members
+        self.is_recorded = True
+        head = json.dumps(["set", *name_of_class(self.kind), None])
+        entries = dict(enumerate(texts_of(added), len(known)))
+        self.report(scan, Change(self.address, self.is_lasting, head, len(members), entries))

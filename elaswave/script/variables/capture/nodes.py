@@ -1,0 +1,184 @@
+"""The nodes of the tree that mirrors the script's variables, and one scan of it. No node keeps its object alive."""
+
+from collections import deque
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+import torch
+
+from elaswave.script.variables.capture.records import Change, Staged
+
+BASELINE = 0  # the number of the first scan
+LASTING_SCANS = 8  # an object that is older has outlasted a step
+MISSING: Any = object()
+
+
+class Work:
+    """What a new object has cost with all its parts, in entries of a list."""
+
+    __slots__ = ("amount",)
+
+    def __init__(self) -> None:
+        self.amount = 0
+
+
+class NewPart(NamedTuple):
+    """An object that has no node yet; `work`: of the new object that holds it."""
+
+    holder: Any
+    step: str | int
+    thing: Any
+    is_baseline: bool
+    work: Work | None = None
+
+
+class Scan:
+    """One look at the variables.
+
+    Attributes:
+        changes: None for a path that has no value any more.
+        too_large: changed values that are left out, and whether each is lasting.
+        is_limited: whether it saves time. Otherwise it compares everything, and leaves out only what is too large.
+        splits_dicts: whether a simple value in a short dict is also reported by its own path.
+        activity: counts all that it finds.
+    """
+
+    def __init__(self, number: int, owners: dict[int, "Node"], *, is_limited: bool, splits_dicts: bool) -> None:
+        self.number = number
+        self.owners = owners
+        self.is_limited = is_limited
+        self.splits_dicts = splits_dicts
+        self.changes = dict[str, Change | None]()
+        self.nodes = dict[str, Node]()  # of the changes
+        self.too_large = dict[str, bool]()
+        self.on_device = list[tuple[torch.Tensor, Staged]]()
+        self.activity = 0
+        self.is_in_quiet_branch = False
+        self.is_in_turn = False  # arrays that are read only now and then are due
+        self.work = Work()
+        self.root_variables = dict[Node, Mapping[str, Any]]()
+        self.new_parts = deque[NewPart]()
+        self.orphans = list[Alias]()  # their objects have lost their first path
+        self.released = dict[str, str]()  # by path, the addresses of orphans that have nodes of their own now
+        self.dropped_lasting = dict[str, int]()  # by path, the ids of their objects
+
+    def add_part(self, holder: "Node", step: str | int, thing: Any, *, is_first: bool) -> None:
+        self.activity += 1
+        is_baseline = is_first and holder.born == BASELINE
+        self.new_parts.append(NewPart(holder, step, thing, is_baseline, self.work if is_first else None))
+
+    def set(self, path: str, change: Change | None) -> None:
+        self.activity += 1
+        self.changes[path] = change
+        if self.too_large:
+            self.too_large.pop(path, None)
+
+
+class Place(NamedTuple):
+    """Where a node is; a step is the name of an attribute, or the position of an entry."""
+
+    parent: Any
+    step: str | int
+    path: str
+    address: str
+
+
+class Node:
+    """Watches the object at one path.
+
+    Attributes:
+        is_lasting: the object was there at the baseline, or has changed in place.
+        is_far: it lies in a long container, as a sample of a data set does.
+        is_given_up: it is too large, and is not looked at any more.
+    """
+
+    __slots__ = (
+        *("address", "aliases", "born", "depth", "identity", "is_far", "is_given_up", "is_lasting", "kind", "parent"),
+        *("path", "refusals", "step"),
+    )
+
+    def __init__(self, place: Place, thing: Any, born: int) -> None:
+        self.parent, self.step, self.path, self.address = place
+        self.depth: int = self.parent.depth + 1 if self.parent else 0
+        self.is_far: bool = self.parent is not None and (self.parent.is_far or self.parent.is_long)
+        self.identity = id(thing)
+        self.kind = type(thing)
+        self.born = born
+        self.is_lasting = born == BASELINE
+        self.is_given_up = False
+        self.refusals = 0
+        self.aliases: dict[Alias, None] | None = None
+
+    def watches(self, thing: Any) -> bool:
+        return id(thing) == self.identity and type(thing) is self.kind
+
+    def begin(self, thing: Any, scan: Scan) -> None:
+        """Note what the object holds; that is a change unless it belongs to the baseline."""
+
+    def check(self, thing: Any, scan: Scan) -> None:
+        """Report what has changed since the last call."""
+
+    def forget(self) -> None:
+        """What it has reported was not taken, so its next report has to be whole."""
+
+    def report(self, scan: Scan, change: Change) -> None:
+        scan.set(self.path, change)
+        scan.nodes[self.path] = self
+
+    def has_outlasted_step(self, scan: Scan) -> bool:
+        return self.born == BASELINE or scan.number - self.born >= LASTING_SCANS
+
+    def leave_out(self, scan: Scan) -> None:
+        """The object has changed, but is too large. Nobody misses one that each step binds anew."""
+        scan.set(self.path, None)
+        is_collected = self.parent is not None and self.parent.collects(scan)
+        scan.too_large[self.path] = is_collected or (self.is_lasting and self.has_outlasted_step(scan))
+
+    def refuse(self, scan: Scan) -> None:
+        """There was no room for its report. One that keeps changing would cost each scan the same in vain."""
+        self.forget()
+        self.refusals += 1
+        if self.refusals > 1 and self.has_outlasted_step(scan):
+            self.give_up(scan)
+        else:
+            self.leave_out(scan)
+
+    def give_up(self, scan: Scan) -> None:
+        self.is_given_up = True
+        self.leave_out(scan)
+        if self.parent is not None:
+            self.parent.wake()
+
+    def drop(self, scan: Scan) -> None:
+        """The path doesn't lead to the object any more."""
+        scan.set(self.path, None)
+        if self.is_lasting:
+            scan.dropped_lasting[self.path] = self.identity
+        if scan.owners.get(self.identity) is self:
+            del scan.owners[self.identity]
+        if self.aliases:
+            scan.orphans += self.aliases
+        self.aliases = None
+        self.parent = None
+
+
+class Alias(Node):
+    """A further path to an object."""
+
+    __slots__ = ("target",)
+
+    def follow(self, target: Node, scan: Scan) -> None:
+        self.target = target
+        target.aliases = target.aliases or {}
+        target.aliases[self] = None
+        if self.born != BASELINE or target.born != BASELINE:
+            self.report(scan, Change(self.address, False, f'["alias",[{target.address}]]'))
+
+    def drop(self, scan: Scan) -> None:
+        if self.target.aliases:
+            del self.target.aliases[self]
+        super().drop(scan)
+
+
+def name_of_class(kind: Any) -> tuple[str, str]:
+    return str(getattr(kind, "__module__", "")), str(getattr(kind, "__qualname__", ""))

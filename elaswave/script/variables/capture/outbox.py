@@ -1,0 +1,154 @@
+"""The changes that the other workers don't have yet, within the limits of size."""
+
+from collections import Counter, defaultdict
+from collections.abc import Mapping
+from itertools import islice
+
+import torch
+
+from elaswave.script.variables.capture.nodes import Node, Scan
+from elaswave.script.variables.capture.records import (
+    CAPTURE_BYTES_MAX,
+    LEFT_OUT_MAX,
+    NO_RECORD,
+    TOTAL_BYTES_MAX,
+    Capture,
+    Change,
+    DeviceCopy,
+    RankValues,
+    Staged,
+)
+
+
+class Outbox:
+    """Attributes:
+    committed: what the others have.
+    pending: what differs from that; None for a path that has no value any more.
+    left_out: paths of changed values that are too large, and whether each is lasting.
+    """
+
+    def __init__(self) -> None:
+        self.committed = RankValues()
+        self.pending = dict[str, Change | None]()
+        self.left_out = dict[str, bool]()
+        self._copies = list[DeviceCopy]()
+        self._growth_max = 0  # by which the pending changes can enlarge the committed values
+        self._commits = 0
+        self._confirmed = dict[str, Change | None]()  # what was pending before the last commit
+
+    def take(self, scan: Scan) -> None:
+        """Add the changes of a scan; beyond the limits, the largest are left out."""
+        self._growth_max += limit_changes(scan)
+        self.add(scan.changes, scan.too_large)
+        if self.committed.size + self._growth_max > TOTAL_BYTES_MAX and self._is_full():
+            self._make_room(scan)
+        if self._copies or scan.on_device:
+            self._copies = [copy for copy in self._copies if copy.is_awaited] + copy_on_devices(scan)
+
+    def add(self, changes: Mapping[str, Change | None], too_large: Mapping[str, bool]) -> None:
+        for path, change in changes.items():
+            if change is not None or path in self.pending or path in self.committed.records:
+                self.pending[path] = _merged(self.pending.get(path), change)
+        if self.left_out or too_large:
+            for path in self.left_out.keys() & changes.keys():
+                del self.left_out[path]
+            self.left_out.update(islice(too_large.items(), LEFT_OUT_MAX - len(self.left_out)))
+
+    def _make_room(self, scan: Scan) -> None:
+        """Give up the largest values, until a quarter of the room is free; a long container counts with its parts."""
+        records = self.committed.records
+        sizes = {path: record.size for path, record in records.items()}
+        for path, change in self.pending.items():
+            record = records.get(path, NO_RECORD)
+            sizes[path] = 0 if change is None else record.size + record.growth_by(change)
+        excess = sum(sizes.values()) - TOTAL_BYTES_MAX * 3 // 4
+        totals = Counter[Node]()
+        for node in scan.owners.values():
+            totals[_outermost_long(node)] += sizes.get(node.path, 0)
+        scan.changes.clear()
+        scan.too_large.clear()
+        for node, size in totals.most_common():
+            if excess <= 0 or not size:
+                break
+            excess -= size
+            node.give_up(scan)
+        self.add(scan.changes, scan.too_large)
+
+    def _is_full(self) -> bool:
+        records = self.committed.records
+        self._growth_max = 0
+        for path, change in self.pending.items():
+            record = records.get(path, NO_RECORD)
+            self._growth_max += -record.size if change is None else record.growth_by(change)
+        return self.committed.size + self._growth_max > TOTAL_BYTES_MAX
+
+    def capture(self) -> Capture:
+        return Capture(dict(self.pending), [*self.left_out], self._copies, self._commits)
+
+    def confirm(self, capture: Capture) -> None:
+        """The committed values have a capture's changes now."""
+        if capture.commits < self._commits:  # it may undo what the last commit has set, and what is true again
+            merged = {path: _merged(self._confirmed.get(path), change) for path, change in self.pending.items()}
+            self.pending = self._confirmed | merged
+        self._commits += 1
+        self._confirmed = dict(self.pending)
+        for path, sent in capture.changes.items():
+            if path not in self.pending:
+                continue
+            change = self.pending[path]
+            if change is sent:
+                del self.pending[path]
+            elif change is not None and sent is not None and sent.entries:
+                entries = {index: text for index, text in change.entries.items() if sent.entries.get(index) != text}
+                self.pending[path] = change._replace(entries=entries)
+        self._growth_max = sum(change.size for change in self.pending.values() if change is not None)
+
+
+def _merged(earlier: Change | None, later: Change | None) -> Change | None:
+    if earlier is None or later is None or not earlier.entries or len(later.entries) == later.length:
+        return later
+    entries = {position: text for position, text in earlier.entries.items() if position < later.length}
+    return later._replace(entries={**entries, **later.entries})
+
+
+def limit_changes(scan: Scan) -> int:
+    """Leave out the largest changes, beyond what one capture takes; returns the size of the others."""
+    bytes_max = CAPTURE_BYTES_MAX if scan.is_limited else TOTAL_BYTES_MAX
+    sizes = {path: change.size for path, change in scan.changes.items() if change is not None}
+    total = sum(sizes.values())
+    for path in sorted(sizes, key=sizes.__getitem__, reverse=True) if total > bytes_max else ():
+        total -= sizes[path]
+        if (change := scan.changes[path]) is not None:
+            _refuse(path, change, scan)
+        if total <= bytes_max:
+            break
+    return total
+
+
+def _refuse(path: str, change: Change, scan: Scan) -> None:
+    if change.is_probe:
+        del scan.changes[path]  # the next scan reports the tensor if it has changed
+    elif (node := scan.nodes.get(path)) is not None:
+        node.refuse(scan)
+    else:
+        scan.set(path, None)
+        scan.too_large[path] = False
+
+
+def _outermost_long(node: Node) -> Node:
+    while node.is_far:
+        node = node.parent
+    return node
+
+
+def copy_on_devices(scan: Scan) -> list[DeviceCopy]:
+    """Copy the tensors whose bytes a scan wants, with one operation for each device and type."""
+    groups = defaultdict[object, list[tuple[torch.Tensor, Staged]]](list)
+    for tensor, staged in scan.on_device:
+        if staged.is_wanted:
+            groups[tensor.device, tensor.dtype].append((tensor.detach().reshape(-1), staged))
+    scan.on_device.clear()
+    return [
+        DeviceCopy(torch.cat([tensor for tensor, _ in group]), [staged for _, staged in group])
+        for group in groups.values()
+    ]

@@ -1,0 +1,376 @@
+"""The values of one rank as records by path, and the messages that carry them to another process."""
+
+import hashlib
+import json
+import weakref
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from enum import Enum
+from functools import partial
+from json.encoder import encode_basestring_ascii
+from typing import Any, NamedTuple
+
+import torch
+
+from elaswave.base.device import PendingRead
+from elaswave.errors import ConfigError, ProtocolError
+from elaswave.state import states
+from elaswave.state.mapped_tensors import bytes_of
+
+VALUE_BYTES_MAX = 256 << 10  # of one tensor, array or text
+CAPTURE_BYTES_MAX = 1 << 20  # of what is new in one capture
+TOTAL_BYTES_MAX = 32 << 20  # of all values of a rank
+MESSAGE_BYTES_MAX = 4 * TOTAL_BYTES_MAX  # with quotes and indices
+RECORD_BYTES = 64  # what a record counts beside its texts and data
+LEFT_OUT_MAX = 1_000
+PATH_BYTES_MAX = 1_000  # by which a path is longer than its address at most
+PAGE = 256  # entries with one digest
+UNKNOWN = '["unknown"]'  # the text of a value that can't be restored
+PART = ""  # in place of an entry's text: it is an object, with a record of its own if it has changed
+
+_ENCODER = json.JSONEncoder(separators=(",", ":"), check_circular=False)
+
+
+def text_of(value: Any) -> str:
+    """Of a value that can't change; the text has no line break."""
+    kind = type(value)
+    if kind is float and value - value == 0:
+        return repr(value)
+    if kind is str:
+        return encode_basestring_ascii(value)
+    if kind is int:  # Python refuses to write very many decimal digits
+        return repr(value) if value.bit_length() < 4096 else json.dumps(["int", hex(value)])
+    if isinstance(value, Enum) and value.name not in type(value).__members__:  # a combination of flags
+        return UNKNOWN
+    try:
+        return json.dumps(value if value is None or kind in states.SIMPLE else states.pack(value, []))
+    except (ConfigError, ValueError):  # such as a slice of tensors
+        return UNKNOWN
+
+
+def texts_of(values: Sequence[Any]) -> list[str]:
+    if len(values) > 8 and {*map(type, values)} == {float}:
+        return json.dumps(values)[1:-1].split(", ")
+    return [*map(text_of, values)]
+
+
+def value_of(text: str) -> Any:
+    value = json.loads(text)
+    if type(value) is not list:
+        return value
+    if value[0] == "unknown":
+        raise ValueError("a value that has no text")
+    return int(value[1], 16) if value[0] == "int" else states.unpack(value, [])
+
+
+class Staged:
+    """The bytes of a tensor on a device, which a read brings to the host.
+
+    Attributes:
+        earlier: what it is expected to be, if the tensor is read only in case it has changed.
+        is_optional: `earlier` is its value at the baseline, which needs no record.
+    """
+
+    __slots__ = ("__weakref__", "data", "earlier", "is_optional", "is_wanted", "size")
+
+    def __init__(self, size: int, earlier: "Staged | None" = None, *, is_optional: bool = False) -> None:
+        self.size = size
+        self.data: bytes | None = None
+        self.earlier = earlier
+        self.is_optional = is_optional
+        self.is_wanted = True
+
+    @property
+    def is_different(self) -> bool:
+        """Whether it is known not to be as expected."""
+        expected = self.earlier and self.earlier.data
+        return self.data is not None and expected is not None and self.data != expected
+
+
+class DeviceCopy:
+    """Copies of tensors in one block of a device's memory."""
+
+    def __init__(self, block: torch.Tensor, parts: Sequence[Staged]) -> None:
+        self.block: torch.Tensor | None = block
+        self._parts = [(weakref.ref(part), part.size) for part in parts]
+
+    @property
+    def is_awaited(self) -> bool:
+        return self.block is not None and any(reference() is not None for reference, _ in self._parts)
+
+    def receive(self, block: torch.Tensor) -> None:
+        data = bytes_of(block).numpy().tobytes()
+        start = 0
+        for reference, size in self._parts:
+            if (part := reference()) is not None:
+                part.data = data[start : start + size]
+            start += size
+        self.block = None
+
+
+class Change(NamedTuple):
+    """What a path leads to now.
+
+    Attributes:
+        address: as JSON, the root and the steps from there: names of attributes, and lists with the text of a key.
+        is_lasting: the object was there at the baseline, or has changed in place. So it is restored in place.
+        head: as JSON, the kind of value and all of it that is neither an entry nor the bytes of an array.
+        length: of a container.
+        entries: texts of those that have changed, by position. That of a dict has a line for the key.
+    """
+
+    address: str
+    is_lasting: bool
+    head: str
+    length: int = 0
+    entries: Mapping[int, str] = {}
+    data: bytes | Staged = b""
+
+    @property
+    def size(self) -> int:
+        data_bytes = self.data.size if isinstance(self.data, Staged) else len(self.data)
+        entries_bytes = sum(map(len, self.entries.values())) + len(self.entries) if self.entries else 0
+        return 2 * len(self.address) + len(self.head) + data_bytes + entries_bytes + RECORD_BYTES
+
+    @property
+    def is_probe(self) -> bool:
+        """Whether it has a tensor on a device that is not known to have changed."""
+        return isinstance(self.data, Staged) and self.data.earlier is not None
+
+
+def _message(changes: Mapping[str, Change | None], left_out: Collection[str], *, is_whole: bool) -> bytes:
+    rows = list[Any]()
+    blocks = list[bytes]()
+    for path, change in changes.items():
+        if change is None:
+            continue
+        address, is_lasting, head, length, entries, data = change
+        data = data.data if isinstance(data, Staged) else data
+        assert data is not None, "the reads of a capture are finished before it is encoded"
+        positions = None if len(entries) == length else [*entries]
+        texts = [*entries.values()] if positions else [*map(entries.__getitem__, range(len(entries)))]
+        rows.append((path, address, is_lasting, head, length, positions, texts, len(data)))
+        blocks.append(data)
+    dropped = [path for path, change in changes.items() if change is None]
+    return _framed([is_whole, dropped, [*left_out], rows], blocks)
+
+
+def _framed(skeleton: Any, blocks: Iterable[bytes]) -> bytes:
+    text = _ENCODER.encode(skeleton).encode()
+    return b"".join([len(text).to_bytes(4), text, *blocks])
+
+
+class Capture:
+    """What has changed since the last commit; later changes by the script don't alter it."""
+
+    def __init__(
+        self,
+        changes: Mapping[str, Change | None],
+        left_out: Collection[str],
+        copies: Sequence[DeviceCopy],
+        commits: int,
+    ) -> None:
+        self.commits = commits  # how many there were before it
+        self.changes = changes  # None: the path has no value any more
+        self.left_out = left_out
+        self._copies = copies
+
+    @property
+    def paths(self) -> Collection[str]:
+        """Until the reads are finished, also those of tensors on a device that may have changed."""
+        return [path for path, change in self.changes.items() if change is not None and not _is_unchanged(change)]
+
+    @property
+    def needs_device(self) -> bool:
+        return any(copy.block is not None for copy in self._copies)
+
+    def pending_reads(self) -> list[PendingRead]:
+        return [(copy.block, copy.receive) for copy in self._copies if copy.block is not None]
+
+    def encode(self) -> bytes:
+        """After the reads are finished."""
+        changes = {path: None if _is_unchanged(change) else change for path, change in self.changes.items()}
+        return _message(changes, self.left_out, is_whole=False)
+
+
+def _is_unchanged(change: Change | None) -> bool:
+    staged = change and change.data
+    return isinstance(staged, Staged) and staged.is_optional and staged.data is not None and not staged.is_different
+
+
+_hash = partial(hashlib.blake2b, digest_size=8)
+
+
+@dataclass(slots=True)
+class Record:
+    """The sum of all changes of a path. The digests of its entries are computed when needed, and only once."""
+
+    address: str = ""
+    is_lasting: bool = False
+    head: str = ""
+    data: bytes = b""
+    entries: list[str] = field(default_factory=list)
+    entries_bytes: int = 0
+    _page_digests: dict[int, int] = field(default_factory=dict)
+    _pages_digest: int = 0  # their sum
+    _changed_pages: set[int] = field(default_factory=set)
+
+    @property
+    def size(self) -> int:
+        return 2 * len(self.address) + len(self.head) + len(self.data) + self.entries_bytes + RECORD_BYTES
+
+    @property
+    def is_alias(self) -> bool:
+        return self.head.startswith('["alias"')
+
+    def has_value_of(self, other: "Record") -> bool:
+        if self.head != other.head or self.data != other.data or len(self.entries) != len(other.entries):
+            return False
+        return not self.entries or self.digest_of_entries() == other.digest_of_entries()
+
+    def digest_of_entries(self) -> int:
+        if self.head.startswith('["set"'):
+            return _digest_of(0, sorted(self.entries))
+        while self._changed_pages:
+            page = self._changed_pages.pop()
+            entries = self.entries[page * PAGE : (page + 1) * PAGE]
+            digest = _digest_of(page, entries) if entries else 0
+            self._pages_digest += digest - self._page_digests.get(page, 0)
+            self._page_digests[page] = digest
+        return self._pages_digest
+
+    def growth_by(self, change: Change) -> int:
+        """In bytes."""
+        known = self.entries
+        replaced = known[change.length :] + [known[position] for position in change.entries if position < len(known)]
+        return change.size - (self.size - self.entries_bytes) - sum(map(len, replaced)) - len(replaced)
+
+    def apply(self, change: Change, growth: int) -> None:
+        """New positions come in rising order."""
+        assert isinstance(change.data, bytes)
+        size = self.size + growth
+        self.address, self.is_lasting, self.head, length, entries, self.data = *change[:5], change.data
+        if length < len(self.entries):
+            self._changed_pages.update(range(length // PAGE, len(self.entries) // PAGE + 1))
+            del self.entries[length:]
+        if len(entries) == length:
+            self.entries = [*entries.values()]
+            self._changed_pages.update(range((length + PAGE - 1) // PAGE))
+        else:
+            for position, text in entries.items():
+                self.entries[position : position + 1] = [text]
+                self._changed_pages.add(position // PAGE)
+        self.entries_bytes += size - self.size
+
+    def as_change(self) -> Change:
+        entries = dict(enumerate(self.entries))
+        return Change(self.address, self.is_lasting, self.head, len(entries), entries, self.data)
+
+
+def _digest_of(page: int, entries: list[str]) -> int:
+    return int.from_bytes(_hash("\r".join([str(page), *entries]).encode()).digest())
+
+
+NO_RECORD = Record()
+
+
+class RankValues:
+    """One rank's values at one moment, on the host, by path."""
+
+    def __init__(self) -> None:
+        self.records = dict[str, Record]()
+        self._left_out: Collection[str] = ()
+        self.size = 0
+
+    @property
+    def paths(self) -> Collection[str]:
+        return self.records.keys()
+
+    @property
+    def left_out(self) -> Collection[str]:
+        """Paths of what has changed, but is too large."""
+        return self._left_out
+
+    def apply(self, data: bytes) -> set[str]:
+        """Take what `Capture.encode` or `RankValues.encode` has returned; a refused message changes nothing.
+
+        Returns the paths that the message sets or removes.
+        """
+        try:
+            is_whole, dropped, left_out, changes = _parse(data)
+        except (ValueError, TypeError, RecursionError) as error:
+            raise ProtocolError(f"a member sent variables that can't be read: {error}") from None
+        records = {} if is_whole else self.records
+        size = 0 if is_whole else self.size - sum(records[path].size for path in dropped if path in records)
+        growths = list[int]()
+        for path, change in changes.items():
+            record = records.get(path, NO_RECORD)
+            if not all(map(change.entries.__contains__, range(len(record.entries), change.length))):
+                raise ProtocolError(f"a member sent the variable {path[:200]!r} without all of its new entries")
+            growths.append(change.size if record is NO_RECORD else record.growth_by(change))
+        size += sum(growths)
+        if size > 2 * TOTAL_BYTES_MAX:
+            raise ProtocolError(f"a member sent variables of {size} bytes in all")
+        for path in dropped:
+            records.pop(path, None)
+        for (path, change), growth in zip(changes.items(), growths, strict=True):
+            if (record := records.get(path)) is None:
+                record = records[path] = Record()
+                growth -= record.size
+            record.apply(change, growth)
+        self.records = records
+        self.size = size
+        self._left_out = left_out
+        return dropped | changes.keys()
+
+    def encode(self) -> bytes:
+        """Everything; applying it replaces all that a `RankValues` held."""
+        records = self.records
+        rows = [
+            (path, record.address, record.is_lasting, record.head, len(record.entries), None, record.entries, size)
+            for path, record in records.items()
+            for size in [len(record.data)]
+        ]
+        return _framed([True, [], [*self._left_out], rows], (record.data for record in records.values()))
+
+    def differing(self, other: "RankValues", paths: Iterable[str] | None = None) -> set[str]:
+        """The paths with another value there, or that only one of the two has."""
+        paths = self.records.keys() | other.records.keys() if paths is None else paths
+        own, others = self.records, other.records
+        return {path for path in paths if not own.get(path, NO_RECORD).has_value_of(others.get(path, NO_RECORD))}
+
+
+def _parse(data: bytes) -> tuple[bool, set[str], list[str], dict[str, Change]]:
+    """Whether a message is whole, and its dropped paths, those that are left out, and its changes."""
+    start = 4 + int.from_bytes(data[:4])
+    _require(start <= len(data) <= MESSAGE_BYTES_MAX, "a wrong size")
+    is_whole, dropped, left_out, rows = json.loads(data[4:start])
+    _require(type(is_whole) is bool and _are(str, dropped) and _are(str, left_out), "wrong paths")
+    _require(len(left_out) <= LEFT_OUT_MAX, "too many paths")
+    changes = dict[str, Change]()
+    for path, address, is_lasting, head, length, positions, texts, data_bytes in rows:
+        _require(type(path) is type(address) is type(head) is str and type(is_lasting) is bool, "a wrong record")
+        _require(type(length) is type(data_bytes) is int and length >= 0 and data_bytes >= 0, "wrong sizes")
+        _require(len(path) <= 8 * len(address) + PATH_BYTES_MAX, "a long path")
+        entries = _parse_entries(length, positions, texts) if texts or length else {}
+        changes[path] = Change(address, is_lasting, head, length, entries, data[start : start + data_bytes])
+        start += data_bytes
+    _require(start == len(data) and changes.keys().isdisjoint(dropped), "wrong sizes")
+    return is_whole, {*dropped}, left_out, changes
+
+
+def _parse_entries(length: int, positions: Any, texts: Any) -> dict[int, str]:
+    _require(_are(str, texts) and "".join(texts).isascii() and len(texts) <= length, "wrong entries")
+    if positions is None:
+        return dict(enumerate(texts))
+    _require(_are(int, positions) and min(positions, default=0) >= 0 and max(positions, default=0) < length, "no entry")
+    return dict(sorted(zip(positions, texts, strict=True)))
+
+
+def _are(kind: type, values: Any) -> bool:
+    return type(values) is list and {*map(type, values)} <= {kind}
+
+
+def _require(condition: bool, problem: str) -> None:
+    if not condition:
+        raise ValueError(problem)

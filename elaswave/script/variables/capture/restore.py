@@ -1,0 +1,364 @@
+"""Set the variables of this process to the values that a rank has had."""
+
+import array
+import json
+import random
+import sys
+from collections import OrderedDict, defaultdict, deque
+from collections.abc import Collection
+from contextlib import suppress
+from functools import lru_cache
+from typing import Any
+
+import numpy as np
+import torch
+from torch import nn
+
+from elaswave.script.variables import objects
+from elaswave.script.variables.capture.holders import base_of
+from elaswave.script.variables.capture.leaves import Array
+from elaswave.script.variables.capture.nodes import BASELINE, MISSING, name_of_class
+from elaswave.script.variables.capture.records import PART, RankValues, Record, value_of
+from elaswave.script.variables.capture.watch import Watch, node_type_of
+from elaswave.script.variables.objects import Roots
+from elaswave.state import rng, states
+
+IS_HEAP_TYPE = 1 << 9  # among the flags of a class
+Address = tuple[Any, ...]  # a root, then names, positions, and tuples with the text of a key
+
+
+class NotRestorableError(Exception):
+    pass
+
+
+class Restoration:
+    """Args:
+    watch: of this process, right after a scan without limits.
+    copies_passing_objects: a chosen path may refer to a passing object whose own path is not chosen. It then gets a
+        copy of that, and not what this process has at the other path.
+    """
+
+    def __init__(
+        self, roots: Roots, watch: Watch, device: torch.device, *, copies_passing_objects: bool = False
+    ) -> None:
+        self._roots = roots
+        self._watch = watch
+        self._device = device
+        self._copies_passing_objects = copies_passing_objects
+        self._records = dict[Address, tuple[str, Record]]()
+        self._unchosen = dict[Address, tuple[str, Record]]()
+        self._steps = defaultdict[Address, dict[Any, None]](dict)  # those that lead to records
+        self._results = dict[Address, Any]()
+        self._copies = dict[Address, Any]()
+        self._claimed = set[int]()  # ids of the objects that a path has taken for its own
+        self._done = set[str]()
+
+    def run(self, values: RankValues, paths: Collection[str]) -> list[str]:
+        """Returns the paths that couldn't be set."""
+        chosen = {*paths}
+        for path, record in values.records.items():
+            if path in chosen or self._copies_passing_objects:
+                with suppress(ValueError, TypeError, IndexError):
+                    address = _address(json.loads(f"[{record.address}]"))
+                    if path in chosen:
+                        self.add(address, path, record)
+                    else:
+                        self._unchosen[address] = path, record
+        for name in self._roots:
+            self._resolve((name,))
+        return [path for path in paths if path not in self._done]
+
+    def add(self, address: Address, path: str, record: Record) -> None:
+        self._records[address] = path, record
+        for length in range(1, len(address)):
+            self._steps[address[:length]][address[length]] = None
+
+    def _target(self, address: Address) -> Any:
+        """What an alias refers to."""
+        if address not in self._unchosen or self._unchosen[address][1].is_lasting:
+            return self._resolve(address)
+        if address not in self._copies:
+            copying = Restoration(self._roots, self._watch, self._device)
+            for other, (path, record) in self._unchosen.items():
+                if other[: len(address)] == address:
+                    copying.add(other, path, record)
+            self._copies[address] = copying.restore(address, MISSING)
+        return self._copies[address]
+
+    def _resolve(self, address: Address) -> Any:
+        """What an address leads to when it is restored; MISSING if there is nothing."""
+        if address not in self._results:
+            if len(address) == 1:
+                return self.restore(address, self._roots.get(address[0], MISSING))
+            holder = self._resolve(address[:-1])
+            if address not in self._results:
+                return self.restore(address, _part(holder, address[-1]))
+        return self._results[address]
+
+    def restore(self, address: Address, present: Any) -> Any:
+        if address in self._results:
+            return self._results[address]
+        self._results[address] = present
+        path, record = self._records.get(address, (None, None))
+        thing = present
+        try:
+            if record is not None:
+                thing = self._results[address] = self._build(address, record, present)
+                self._done.add(str(path))
+        except Exception:  # the script's classes may raise anything
+            self._results[address] = present
+            return present
+        is_kept = len(address) > 1 and id(thing) in self._watch.kept
+        if thing is not MISSING and not is_kept and address in self._steps:
+            self._restore_parts(address, thing, has_entries=record is None)
+        return thing
+
+    def _restore_parts(self, address: Address, holder: Any, *, has_entries: bool) -> None:
+        for step in self._steps[address]:
+            if type(step) is not str and not has_entries:
+                path, record = self._records.get((*address, step), ("", None))
+                if record is not None and record.head.startswith('["value"'):  # the container has it, too
+                    self._done.add(path)
+                continue
+            present = _part(holder, step)
+            part = self.restore((*address, step), present)
+            if part is present:
+                continue
+            try:
+                _set_part(holder, step, part)
+            except Exception:
+                self._done.discard(self._records[*address, step][0])
+
+    def _build(self, address: Address, record: Record, present: Any) -> Any:
+        kind, *details = json.loads(record.head)
+        if kind == "value":
+            return value_of(json.dumps(details[0]))
+        if kind == "alias":
+            if (target := self._target(_address(details[0]))) is MISSING:
+                raise NotRestorableError
+            return target
+        is_reusable = record.is_lasting and self._is_free(present, record)
+        is_same_class = [*name_of_class(type(present))] == details[:2]
+        match kind:
+            case "array":
+                thing = _array(details, record.data, present if is_reusable else None)
+            case "tensor":
+                thing = _tensor(details, record.data, present if is_reusable else None, self._device)
+            case "generator":
+                thing = _generator(
+                    details, record.data, present if is_reusable and is_same_class else None, self._device
+                )
+            case "set":
+                thing = _set(details, record.entries, present, is_reused=is_reusable and is_same_class)
+            case "object":
+                thing = self._object(details, record, present)
+            case _:
+                thing = self._container(address, details, record, present, is_reused=is_reusable and is_same_class)
+        self._claimed.add(id(thing))
+        return thing
+
+    def _is_free(self, present: Any, record: Record) -> bool:
+        """Whether writing into an object changes nothing that belongs to another path, or to a data set."""
+        if id(present) in self._claimed or self._watch.is_kept(present):
+            return False
+        node = self._watch.known_node(present)
+        if node is not None and node.born == BASELINE:
+            return node.address == record.address
+        return not _is_view(present)
+
+    def _object(self, details: list[Any], record: Record, present: Any) -> Any:
+        if isinstance(present, type) and record.is_lasting:
+            return present
+        if [*name_of_class(type(present))] != details:
+            return _new_object(_class(*details))
+        attributes = objects.attributes_of(present)
+        is_data = all(states.is_immutable(part) or node_type_of(part) for part in attributes.values())
+        if self._is_free(present, record) and (record.is_lasting or not is_data or isinstance(present, nn.Module)):
+            return present
+        thing = _new_object(type(present))  # the present one may be a sample of a data set
+        for name, part in attributes.items() if not isinstance(present, nn.Module) else ():
+            objects.set_attribute(thing, name, part)
+        return thing
+
+    def _container(self, address: Address, details: list[Any], record: Record, present: Any, *, is_reused: bool) -> Any:
+        kind = _class(details[0], details[1], present)
+        base: Any = base_of(kind)
+        is_mutable = base is not tuple
+        container = present
+        if is_mutable:
+            container = present if is_reused else _new_container(kind, details[2], present)
+            self._results[address] = container
+            self._claimed.add(id(container))
+        else:
+            self._results[address] = MISSING  # a tuple exists only after its entries, so none of them can refer to it
+        old_entries = objects.entries_of(present)
+        old_keys = [*old_entries] if isinstance(old_entries, dict) else []
+        entries: Any = {} if base is dict else []
+        for position, line in enumerate(record.entries):
+            key_text, _, text = line.rpartition("\n")
+            key = position
+            if base is dict:
+                key = old_keys[position] if key_text == PART else value_of(key_text)
+            if text != PART:
+                value = value_of(text)
+            else:
+                step = (json.dumps(json.loads(key_text)),) if key_text else position
+                value = self.restore((*address, step), _entry(old_entries, key))
+            if value is MISSING:
+                raise NotRestorableError
+            if base is dict:
+                entries[key] = value
+            else:
+                entries.append(value)
+        if not is_mutable:
+            return base.__new__(kind, entries)
+        objects.set_entries(container, entries)
+        return container
+
+
+def _is_view(thing: Any) -> bool:
+    if type(thing) is np.ndarray:
+        return thing.base is not None
+    return node_type_of(thing) is Array and thing.untyped_storage().nbytes() != thing.nbytes
+
+
+def _array(details: list[Any], data: bytes, present: Any) -> np.ndarray:
+    descr, shape, is_by_columns = details
+    dtype = np.dtype(descr if isinstance(descr, str) else [*map(tuple, descr)])
+    restored = np.frombuffer(data, dtype).reshape(shape).copy("F" if is_by_columns else "C")
+    if type(present) is not np.ndarray or (present.shape, present.dtype) != (restored.shape, restored.dtype):
+        return restored
+    present[...] = restored
+    return present
+
+
+def _tensor(details: list[Any], data: bytes, present: Any, device: torch.device) -> torch.Tensor:
+    name, shape, was_on_device, is_parameter, is_trained = details
+    dtype = getattr(torch, name)
+    with torch.inference_mode(mode=False):
+        flat = torch.frombuffer(bytearray(data), dtype=dtype).clone() if data else torch.empty(0, dtype=dtype)
+        tensor = flat.reshape(shape).to(device if was_on_device else "cpu", copy=True)
+    if not isinstance(present, torch.Tensor) or present.grad_fn is not None or present.device != tensor.device:
+        return nn.Parameter(tensor, is_trained) if is_parameter else tensor.requires_grad_(is_trained)
+    with torch.inference_mode(present.is_inference()):
+        if (present.shape, present.dtype) == (tensor.shape, tensor.dtype):
+            present.data.copy_(tensor)  # its version stays, as a graph may have saved it
+        else:
+            present.data = tensor
+    return present
+
+
+def _generator(details: list[Any], data: bytes, present: Any, device: torch.device) -> Any:
+    module, name, option = details
+    kind = _class(module, name, present)
+    if issubclass(kind, random.Random):
+        state = option[0], tuple(array.array("I", data)), option[1]
+        generator = present or random.Random.__new__(kind)
+    elif kind is torch.Generator:
+        state = torch.frombuffer(bytearray(data), dtype=torch.uint8)
+        generator = present or torch.Generator(device if option else "cpu")
+    elif kind in (np.random.Generator, np.random.RandomState):
+        state = states.from_text(option)
+        bits = _class("numpy.random", state["bit_generator"])
+        if not issubclass(bits, np.random.BitGenerator):
+            raise NotRestorableError
+        generator = present or kind(bits())
+    else:
+        raise NotRestorableError
+    rng.set_state(generator, state)
+    return generator
+
+
+def _set(details: list[Any], entries: list[str], present: Any, *, is_reused: bool) -> Any:
+    kind = _class(details[0], details[1], present)
+    members = [*map(value_of, entries)]
+    if issubclass(kind, frozenset):
+        return frozenset.__new__(kind, members)
+    container = present if is_reused else set.__new__(kind)
+    objects.set_entries(container, members)
+    return container
+
+
+def _address(steps: list[Any]) -> Address:
+    return tuple((json.dumps(step[0]),) if type(step) is list else step for step in steps)
+
+
+def _key(holder: Any, step: Any) -> Any:
+    if type(step) is tuple:
+        return value_of(step[0])
+    return [*holder][step] if isinstance(holder, dict) else step
+
+
+def _entry(entries: Any, key: Any) -> Any:
+    if isinstance(entries, dict):
+        return dict.get(entries, key, MISSING)
+    return entries[key] if entries is not None and type(key) is int and key < len(entries) else MISSING
+
+
+def _part(holder: Any, step: Any) -> Any:
+    if holder is MISSING:
+        return MISSING
+    if type(step) is str:
+        return objects.attributes_of(holder).get(step, MISSING)
+    if base_of(type(holder)) not in (dict, list, tuple, deque) or (type(step) is int and step >= len(holder)):
+        return MISSING
+    return _entry(holder, _key(holder, step))
+
+
+def _set_part(holder: Any, step: Any, value: Any) -> None:
+    if type(step) is str:
+        objects.set_attribute(holder, step, value)
+    else:
+        base: Any = OrderedDict if isinstance(holder, OrderedDict) else base_of(type(holder))
+        base.__setitem__(holder, _key(holder, step), value)
+
+
+def _class(module: str, name: str, present: Any = None) -> Any:
+    """A class that this process knows: nothing is imported."""
+    if name_of_class(type(present)) == (module, name):
+        return type(present)
+    if not isinstance(kind := _named(module, name), type):
+        raise NotRestorableError
+    return kind
+
+
+def _named(module: str, name: str) -> Any:
+    """A class, or a function of the script; a class may be defined in a function."""
+    thing: Any = sys.modules.get(module)
+    for part in name.split("."):
+        thing = vars(thing).get(part) if hasattr(thing, "__dict__") else None
+    if "<locals>" in name and objects.is_of_script(module):
+        thing = _local_class(module, name)
+    if not (isinstance(thing, type) or (callable(thing) and objects.is_of_script(module))):
+        raise NotRestorableError
+    return thing
+
+
+@lru_cache(maxsize=16)
+def _local_class(module: str, name: str) -> type:
+    kinds: list[type] = [object]
+    while kinds:
+        if name_of_class(kind := kinds.pop()) == (module, name):
+            return kind
+        kinds += type.__subclasses__(kind)
+    raise NotRestorableError
+
+
+def _new_object(kind: Any) -> Any:
+    base = next(base for base in kind.__mro__ if "__new__" in vars(base) and not base.__flags__ & IS_HEAP_TYPE)
+    thing = base.__new__(kind)
+    if node_type_of(thing) is None:
+        raise NotRestorableError
+    if isinstance(thing, nn.Module):
+        nn.Module.__init__(thing)
+    return thing
+
+
+def _new_container(kind: Any, option: Any, present: Any) -> Any:
+    container = _new_object(kind)
+    if isinstance(container, deque):
+        deque.__init__(container, (), option)
+    elif isinstance(container, defaultdict) and option != ["", ""]:
+        factory = present.default_factory if isinstance(present, defaultdict) else None
+        container.default_factory = factory if [*name_of_class(factory)] == option else _named(*option)
+    return container

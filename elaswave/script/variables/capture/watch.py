@@ -1,0 +1,255 @@
+"""The tree that mirrors the script's variables: which objects are in it, and by which path."""
+
+import json
+import random
+import weakref
+from argparse import Namespace
+from collections import UserDict, UserList, deque
+from collections.abc import Collection, Mapping
+from enum import Enum
+from functools import cache
+from types import FrameType, ModuleType, SimpleNamespace
+from typing import Any
+
+import numpy as np
+import torch
+from torch import nn
+from torch.optim.lr_scheduler import LRScheduler
+
+from elaswave.script.variables import objects
+from elaswave.script.variables.capture.holders import ENTRIES_MAX, WORK_MAX, Holder, base_of
+from elaswave.script.variables.capture.leaves import Array, Generator, Members, is_readable
+from elaswave.script.variables.capture.nodes import BASELINE, MISSING, Alias, NewPart, Node, Place, Scan, Work
+from elaswave.script.variables.capture.records import Record
+from elaswave.script.variables.objects import CONTAINERS, Roots, is_of_script
+from elaswave.state import rng
+
+DEPTH_MAX = 64
+WORK_PER_NODE = 16
+BASELINE_NODES_MAX = 50_000  # the nearest ones
+NAMESPACES = (SimpleNamespace, Namespace, UserDict, UserList, nn.Module, LRScheduler)
+
+
+def variables_among(roots: Roots) -> dict[str, Any]:
+    """The script's modules and running functions."""
+    return {name: root for name, root in roots.items() if isinstance(root, ModuleType) or _is_frame_of_script(root)}
+
+
+def _is_frame_of_script(root: Any) -> bool:
+    return type(root) is FrameType and is_of_script(root.f_globals.get("__name__", ""))
+
+
+class Watch:
+    """Its first scan is the baseline, which has no changes.
+
+    Args:
+        is_selective: for one who takes only some changes. Each value in a short dict then has a record of its own, too,
+            and no path refers to a passing object that an earlier scan has reported.
+
+    Attributes:
+        kept: ids of the objects whose contents new workers get with the state.
+    """
+
+    def __init__(self, *, is_selective: bool = False) -> None:
+        self.kept: Collection[int] = ()
+        self._is_selective = is_selective
+        self._scans = 0
+        self._roots = dict[str, Holder]()
+        self._root_things: Roots = {}  # during a scan
+        self.owners = dict[int, Node]()  # by id, the node of an object's first path
+        self._kept_memory = weakref.WeakValueDictionary[int, torch.Tensor]()
+        self._library_modules = weakref.WeakValueDictionary[int, nn.Module]()  # those without values to watch
+
+    @property
+    def has_baseline(self) -> bool:
+        return self._scans > BASELINE
+
+    def scan(self, roots: Roots, *, is_limited: bool = True, old_roots: Collection[str] = ()) -> Scan:
+        """Without `is_limited`, it compares everything. `old_roots`: names of new ones that belong to the baseline."""
+        scan = Scan(self._scans, self.owners, is_limited=is_limited, splits_dicts=self._is_selective)
+        self._scans += 1
+        self._root_things = roots
+        for name in [name for name, node in self._roots.items() if not node.watches(roots.get(name, MISSING))]:
+            self._roots.pop(name).drop(scan)
+        for name, node in self._roots.items():
+            node.check(roots[name], scan)
+        for name, root in roots.items():
+            if name not in self._roots and self.owner_of(root, scan) is None:
+                is_old = name in old_roots or isinstance(root, ModuleType)  # an import does the same everywhere
+                born = BASELINE if is_old else scan.number
+                node = Holder(Place(None, name, name, json.dumps(name)), root, born)
+                node.is_lasting = True
+                self._roots[name] = self.owners[id(root)] = node
+                node.begin(root, scan)
+        self._adopt_new_parts(scan)
+        self._root_things = {}
+        scan.root_variables.clear()
+        return scan
+
+    def owner_of(self, thing: Any, scan: Scan) -> Node | None:
+        """The node of the first path to an object."""
+        owner = self.owners.get(id(thing))
+        return owner if owner is not None and self._thing_of(owner, scan) is thing else None
+
+    def known_node(self, thing: Any) -> Node | None:
+        """The same right after a scan."""
+        owner = self.owners.get(id(thing))
+        return owner if owner is not None and owner.watches(thing) else None
+
+    def take_charge_of(self, records: Mapping[str, Record]) -> set[str]:
+        """Of another process's records, returns the paths that fit this tree; they then end with its nodes."""
+        paths = set[str]()
+        nodes: list[Node] = [*self._roots.values()]
+        while nodes:
+            node = nodes.pop()
+            if node.path in records and records[node.path].is_alias == isinstance(node, Alias):
+                paths.add(node.path)
+            if isinstance(node, Holder):
+                nodes += node.children.values()
+                for name in node.simple_values:
+                    if (path := node.locate(name)[0]) in records:
+                        paths.add(node.reported.setdefault(name, path))
+        return paths
+
+    def _thing_of(self, node: Node, scan: Scan) -> Any:
+        if node.parent is None:
+            thing = self._root_things.get(node.path, MISSING) if self._roots.get(node.path) is node else MISSING
+        elif (variables := scan.root_variables.get(node.parent)) is not None and type(node.step) is str:
+            thing = variables.get(node.step, MISSING)
+        elif (holder := self._thing_of(node.parent, scan)) is not MISSING:
+            thing = node.parent.part_of(holder, node.step)
+        else:
+            return MISSING
+        return thing if node.watches(thing) else MISSING
+
+    def _adopt_new_parts(self, scan: Scan) -> None:
+        """After all known paths, so that an object keeps its own. Tensors come last, as some are views of kept ones."""
+        arrays = deque[NewPart]()
+        costs = list[tuple[NewPart, Work]]()
+        while scan.orphans or scan.new_parts or arrays:
+            if scan.orphans:
+                self._release(scan.orphans.pop(), scan)
+                continue
+            is_array_due = not scan.new_parts
+            part = (arrays if is_array_due else scan.new_parts).popleft()
+            if not is_array_due and isinstance(part.thing, torch.Tensor) and id(part.thing) not in self.kept:
+                arrays.append(part)
+                continue
+            scan.work = part.work or Work()
+            if part.work is None:
+                costs.append((part, scan.work))
+            self._adopt(part, scan)
+        for part, work in costs:
+            if work.amount > WORK_MAX and scan.is_limited:
+                part.holder.costly[part.step] = scan.number
+
+    def _release(self, alias: Alias, scan: Scan) -> None:
+        """Give a node to an object that has lost its first path."""
+        holder = alias.parent
+        if holder is None:
+            return
+        thing = self._thing_of(alias, scan)
+        holder.drop_part(alias.step, scan)
+        holder.wake()
+        scan.released[alias.path] = alias.address
+        if thing is not MISSING:
+            if alias.target.is_lasting:
+                scan.dropped_lasting[alias.path] = id(thing)
+            scan.add_part(holder, alias.step, thing, is_first=False)
+
+    def _adopt(self, part: NewPart, scan: Scan) -> None:
+        holder, step, thing, is_baseline, _ = part
+        if holder.is_given_up or holder.depth >= DEPTH_MAX or self.is_kept(thing):
+            return
+        if is_baseline and len(self.owners) > BASELINE_NODES_MAX:
+            return
+        born = BASELINE if is_baseline else scan.number
+        owner = self.owner_of(thing, scan)
+        if owner is not None and (not self._is_selective or owner.is_lasting or owner.born == scan.number):
+            alias = holder.children[step] = Alias(Place(holder, step, *holder.locate(step)), thing, born)
+            alias.follow(owner, scan)
+            return
+        node_type = node_type_of(thing)
+        is_inner_watched = not (isinstance(thing, nn.Module) and self._is_plain_library_module(thing))
+        if node_type is None or (not is_inner_watched and holder.step == "_modules"):
+            return
+        place = Place(holder, step, *holder.locate(step))
+        scan.work.amount += WORK_PER_NODE
+        if node_type in (Holder, Members) and not is_baseline and scan.is_limited and _costs_too_much(part, scan):
+            skipped = holder.children[step] = Node(place, thing, born)
+            skipped.leave_out(scan)
+            return
+        node = holder.children[step] = self.owners[id(thing)] = node_type(place, thing, born)
+        node.is_lasting |= scan.dropped_lasting.get(node.path) == id(thing) and node_type is not Array
+        if isinstance(node, Holder):
+            node.begin(thing, scan, is_inner_watched=is_inner_watched)
+        else:
+            node.begin(thing, scan)
+
+    def is_kept(self, thing: Any) -> bool:
+        """Also of a view of a kept tensor that a scan has met."""
+        if type(thing) not in (torch.Tensor, nn.Parameter) or not (address := _address_of_memory(thing)):
+            return id(thing) in self.kept
+        if id(thing) in self.kept:
+            self._kept_memory[address] = thing
+            return True
+        kept = self._kept_memory.get(address)
+        return kept is not None and _address_of_memory(kept) == address
+
+    def _is_plain_library_module(self, module: nn.Module) -> bool:
+        """Whether it is a library's, with its layers, and they hold no tensors but kept ones."""
+        if id(module) in self._library_modules:
+            return True
+        attributes = vars(module)
+        tables = (attributes.get(name, {}) for name in ("_parameters", "_buffers"))
+        tensors = [tensor for table in tables for tensor in table.values() if tensor is not None]
+        layers = [layer for layer in attributes.get("_modules", {}).values() if layer is not None]
+        self._library_modules[id(module)] = module  # a layer may refer to its model
+        answers = [*map(self.is_kept, tensors), *map(self._is_plain_library_module, layers)]
+        # A metric has its sums or lists in attributes.
+        is_layer = bool(tensors) or type(module).__module__.startswith("torch.") or not _has_data(attributes)
+        if not (is_plain := all(answers) and is_layer and not is_of_script(type(module).__module__)):
+            del self._library_modules[id(module)]
+        return is_plain
+
+
+def _has_data(attributes: dict[str, Any]) -> bool:
+    return any(isinstance(value, torch.Tensor | list) for value in attributes.values())
+
+
+def _address_of_memory(tensor: torch.Tensor) -> int:
+    try:
+        return tensor.untyped_storage().data_ptr()
+    except RuntimeError:  # such as a sparse one
+        return 0
+
+
+def _costs_too_much(part: NewPart, scan: Scan) -> bool:
+    base: Any = base_of(type(part.thing))
+    length = base.__len__(part.thing) if base else 0
+    return scan.work.amount + length > ENTRIES_MAX or (length > 0 and part.holder.was_costly(part.step, scan))
+
+
+def node_type_of(thing: Any) -> type[Node] | None:
+    """None for what isn't watched."""
+    node_type = _node_type_for(type(thing))
+    if node_type is Array:
+        return Array if is_readable(thing) else None
+    if node_type is Generator and any(thing is generator for generator in rng.GLOBAL_GENERATORS):
+        return None
+    if issubclass(type(thing), type):
+        return Holder if is_of_script(str(thing.__module__)) and not issubclass(thing, Enum) else None
+    return node_type
+
+
+@cache
+def _node_type_for(kind: type) -> type[Node] | None:
+    if issubclass(kind, objects.ARRAYS):
+        return Array if kind in (torch.Tensor, nn.Parameter, np.ndarray) else None
+    if issubclass(kind, rng.GENERATOR_TYPES):
+        return None if issubclass(kind, random.SystemRandom) else Generator
+    if issubclass(kind, set | frozenset):
+        return Members
+    if issubclass(kind, torch.optim.Optimizer) or objects.is_elaswave_class(kind):
+        return None
+    return Holder if issubclass(kind, (*CONTAINERS, *NAMESPACES)) or is_of_script(kind.__module__) else None

@@ -1,0 +1,506 @@
+"""A rank's variables are captured, sent, and restored in a replacement, at a cost that nothing makes grow."""
+
+import gc
+import json
+import random
+import sys
+import weakref
+from collections import Counter, OrderedDict, defaultdict, deque, namedtuple
+from copy import deepcopy
+from dataclasses import dataclass
+from types import ModuleType, SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+from elaswave.base.device import CPU
+from elaswave.errors import ProtocolError
+from elaswave.script.variables import objects
+from elaswave.script.variables.capture import outbox
+from elaswave.script.variables.own_values import OwnValues, RankValues
+
+Pair = namedtuple("Pair", "first second")
+
+
+class Meter:
+    def __init__(self):
+        self.sum = 0.0
+        self.values = []
+
+
+@dataclass(slots=True)
+class Sample:
+    x: object
+
+
+class Block(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.linear = nn.Linear(2, 2)
+        self.calls = 0
+
+
+class Rank:
+    """A script's variables, and what a neighbour knows of them."""
+
+    def __init__(self, kept=(), also=None, **variables):
+        self.script = ModuleType("script")
+        vars(self.script).update(variables)
+        self.values = OwnValues(lambda: {"": self.script}, lambda: {*map(id, kept)})
+        self.values.begin(also or {})
+        self.held = RankValues()
+
+    def send(self, times=1):
+        for _ in range(times):
+            capture = self.values.capture()
+            data = capture.encode()
+            self.held.apply(data)
+            self.values.commit(capture, data)
+        return data
+
+    def replace(self, rank):
+        assert self.values.restore(rank.held, CPU) == []
+        return self.script
+
+
+def described(thing, numbers):
+    """Comparable, with the number of each object that more paths lead to."""
+    if isinstance(thing, set):
+        return sorted(map(repr, thing))
+    if objects.is_immutable(thing):
+        return repr(thing)
+    if id(thing) in numbers:
+        return "object", numbers[id(thing)]
+    numbers[id(thing)] = len(numbers)
+    if isinstance(thing, torch.Tensor | np.ndarray):
+        return str(thing.dtype), thing.shape, repr(thing.tolist())
+    if isinstance(thing, random.Random):
+        return thing.getstate()
+    entries = objects.entries_of(thing) or []
+    entries = entries.items() if isinstance(entries, dict) else enumerate(entries)
+    parts = [*entries, *sorted(objects.attributes_of(thing).items())]
+    return type(thing), getattr(thing, "maxlen", None), [(key, described(part, numbers)) for key, part in parts]
+
+
+def new_value(draw, depth=2):
+    def parts():
+        return [new_value(draw, depth - 1) for _ in range(draw.randrange(4))]
+
+    simple = [
+        draw.random,
+        lambda: draw.randrange(3),
+        lambda: draw.choice([None, True, "a\nb", "ü", float("nan"), -0.0, b"x", (1, "a"), 1 << 5000, torch.half]),
+        lambda: np.float32(draw.random()),
+        lambda: torch.full((draw.randrange(3),), draw.random(), dtype=draw.choice([torch.float, torch.bfloat16])),
+        lambda: np.full((2, 2), draw.random()),
+        lambda: {draw.randrange(9) for _ in range(3)},
+        lambda: random.Random(draw.random()),
+    ]
+    holders = [
+        parts,
+        lambda: (*parts(), []),
+        lambda: Pair(new_value(draw, 0), []),
+        lambda: dict(zip(["a", 1, (2, 3)], parts(), strict=False)),
+        lambda: OrderedDict(enumerate(parts())),
+        lambda: defaultdict(list, enumerate(parts())),
+        lambda: deque(parts(), 3),
+        lambda: [draw.random() for _ in range(100)],
+        lambda: SimpleNamespace(a=new_value(draw, depth - 1)),
+        lambda: Sample(new_value(draw, depth - 1)),
+        Meter,
+    ]
+    return draw.choice(simple + holders if depth else simple)()
+
+
+def mutate(script, draw):
+    things = [reached.thing for reached in objects.walk({"": script}, 10_000)]
+    thing = draw.choice([*things, script])
+    shareable = [other for other in things[1:] if not isinstance(other, tuple)]  # no tuple is to contain itself
+    value = draw.choice(shareable or [0]) if draw.random() < 0.2 else new_value(draw)
+    match thing:
+        case torch.Tensor():
+            (thing.data if draw.random() < 0.5 else thing).add_(1)
+        case np.ndarray():
+            thing += 1
+        case random.Random():
+            thing.random()
+        case set():
+            thing ^= {draw.randrange(9)}
+        case list() | deque() if thing and draw.random() < 0.5:
+            position = draw.randrange(len(thing))
+            thing.__delitem__(position) if draw.random() < 0.5 else thing.__setitem__(position, value)
+        case list() | deque() if len(thing) < 60:
+            thing.append(value)
+        case dict() if thing and draw.random() < 0.3:
+            del thing[draw.choice([*thing])]
+        case dict():
+            thing[draw.choice(["a", "b", 1, None])] = value
+        case Sample():
+            thing.x = value
+        case ModuleType() | SimpleNamespace() | Meter():
+            setattr(thing, draw.choice("abcdef"), value)
+
+
+def drawn_rank(seed):
+    draw = random.Random(seed)
+    return Rank(**{name: new_value(draw, 3) for name in "abcd"})
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_after_any_changes_a_replacement_has_the_same_values(seed):
+    rank = drawn_rank(seed)
+    draw = random.Random(seed)
+    for _ in range(3):
+        waiting = []
+        for _ in range(25):
+            for _ in range(draw.choice([0, 0, 1, 1, 4])):
+                mutate(rank.script, draw)
+            waiting.append(rank.values.capture())
+            while waiting and draw.random() < 0.5:  # captures are committed late, or never
+                capture = waiting.pop(0)
+                if draw.random() < 0.7:
+                    rank.held.apply(data := capture.encode())
+                    rank.values.commit(capture, data)
+        rank.send(times=16)  # of many arrays or objects in a container, some are read only now and then
+        assert not rank.held.differing(rank.values.committed)
+        replacement = drawn_rank(seed)
+        assert described(replacement.replace(rank), {}) == described(rank.script, {})
+        replacement.held.apply(rank.held.encode())
+        rank = replacement
+
+
+def test_what_never_changes_is_never_captured():
+    rank = Rank(data=[{"x": torch.ones(3)} for _ in range(500)], model=Block(), count=0, table=np.ones(5))
+    rank.send(times=20)
+    assert not rank.held.paths
+    rank.script.count += 1
+    assert [*rank.values.capture().paths] == ["count"]
+
+
+def test_a_capture_keeps_its_moment():
+    rank = Rank(history=[], total=torch.zeros(2))
+    rank.script.history.append(1.0)
+    rank.script.total += 1
+    capture = rank.values.capture()
+    rank.script.history.append(2.0)
+    rank.script.total += 1
+    rank.values.capture()
+    rank.held.apply(capture.encode())
+    script = Rank(history=[], total=torch.zeros(2)).replace(rank)
+    assert (script.history, script.total.tolist()) == ([1.0], [1, 1])
+
+
+def test_objects_stay_the_same_ones_where_they_last():
+    def variables():
+        return {"meter": Meter(), "total": torch.zeros(2), "counts": np.zeros(2), "seen": Counter(), "model": Block()}
+
+    rank = Rank(**variables())
+    rank.send(times=10)
+    rank.script.meter.values.append(1)
+    rank.script.total.data += 1
+    rank.script.counts[1] = 5
+    rank.script.seen["a"] += 1
+    rank.script.model.calls = 7
+    rank.script.loss = rank.script.model.linear.weight.sum()
+    rank.send()
+    before = variables()
+    values = before["meter"].values
+    script = Rank(**before).replace(rank)
+    assert all(getattr(script, name) is thing for name, thing in before.items())
+    assert (values, script.total.tolist(), script.counts.tolist(), script.seen) == ([1], [1, 1], [0, 5], {"a": 1})
+    assert (script.model.calls, script.loss.item(), script.loss.grad_fn) == (7, rank.script.loss.item(), None)
+
+
+def test_nothing_is_written_into_a_data_set():
+    def variables():
+        rows = [{"x": torch.full((2,), float(index))} for index in range(2000)]
+        return {"data": torch.arange(8.0), "rows": rows, "samples": [Sample(index) for index in range(2000)]}
+
+    def read(script, index):
+        script.x = script.data[index : index + 2]
+        script.row = script.rows[index]
+        script.sample = script.samples[index]
+
+    rank = Rank(**variables())
+    read(rank.script, 4)
+    rank.send()
+    replacement = Rank(**variables())
+    read(replacement.script, 0)
+    script = replacement.replace(rank)
+    assert (script.x.tolist(), script.row["x"].tolist(), script.sample.x) == ([4, 5], [4, 4], 4)
+    assert (script.data[:2].tolist(), script.rows[0]["x"].tolist(), script.samples[0].x) == ([0, 1], [0, 0], 0)
+
+
+def test_kept_tensors_and_their_views_are_left_alone():
+    def new_rank():
+        model = nn.Sequential(nn.Linear(2, 2))
+        return Rank(
+            kept=[*model.parameters()], weights=model.state_dict(), model=model, groups={"all": [model[0].bias]}
+        )
+
+    rank = new_rank()
+    with torch.no_grad():
+        rank.script.model[0].weight += 1
+    rank.script.groups["all"].append(3)
+    rank.send()
+    assert [*rank.held.paths] == ["groups['all']"]
+    script = new_rank().replace(rank)
+    assert script.groups["all"][0] is script.model[0].bias
+
+
+def test_further_objects_may_be_those_of_libraries():
+    def new_rank():
+        optimizer = torch.optim.SGD([weight := nn.Parameter(torch.ones(1))], lr=1.0)
+        scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1, gamma=0.5)
+        also = {"groups": [optimizer.param_groups], "schedulers": [scheduler]}
+        return Rank(kept=[weight, optimizer, scheduler], also=also), optimizer, scheduler
+
+    rank, optimizer, scheduler = new_rank()
+    optimizer.step()
+    scheduler.step()
+    rank.values.begin({"groups": [optimizer.param_groups], "schedulers": [scheduler]})
+    rank.send()
+    replacement, optimizer, scheduler = new_rank()
+    replacement.replace(rank)
+    assert (optimizer.param_groups[0]["lr"], scheduler.last_epoch, scheduler.get_last_lr()) == (0.5, 1, [0.5])
+
+
+def test_outputs_metrics_and_generators_of_libraries_are_restored():
+    from torchmetrics import CatMetric, MeanMetric
+    from transformers import BatchEncoding
+    from transformers.modeling_outputs import CausalLMOutput
+
+    def new_rank():
+        generators = [np.random.default_rng(0), np.random.RandomState(0), torch.Generator()]
+        return Rank(mean=MeanMetric(), values=CatMetric(), generators=generators)
+
+    def draw(generators):
+        return generators[0].random(), generators[1].rand(), torch.rand(1, generator=generators[2])
+
+    rank = new_rank()
+    for value in 1.0, 2.0:
+        rank.script.mean.update(value)
+        rank.script.values.update(value)
+        rank.script.outputs = CausalLMOutput(loss=torch.tensor(value), logits=torch.ones(2))
+        rank.script.batch = BatchEncoding({"ids": torch.tensor([value])})
+        draw(rank.script.generators)
+        rank.script.copies = deepcopy(rank.script.generators)
+        rank.send()
+    script = new_rank().replace(rank)
+    assert (script.mean.compute(), script.values.compute().tolist()) == (1.5, [1, 2])
+    assert (script.outputs.loss, script.outputs[0], script.batch["ids"]) == (2, 2, 2)
+    assert draw(script.generators) == draw(script.copies) == draw(rank.script.generators)
+
+
+def test_variables_of_running_functions_are_restored_also_unbound_ones():
+    def train(held):
+        total = 0
+        values = OwnValues(lambda: {"train()": dict(objects.running_frames())[train.__qualname__ + "()"]}, set)
+        values.begin()
+        if held is not None:
+            assert values.restore(held, CPU, ["train().total", "train().last"]) == []
+        else:
+            total += 5
+            last = [total]
+            held = RankValues()
+            held.apply(values.capture().encode())
+        return held, total, last
+
+    assert train(train(None)[0])[1:] == (5, [5])
+
+
+def test_a_replacement_sends_only_what_differs_from_the_restored_values():
+    rank = Rank(history=[], count=0, other=0)
+    rank.script.history += [1.0, 2.0]
+    rank.script.count = 2
+    rank.send()
+    replacement = Rank(history=[], count=0, other=0)
+    replacement.script.other = 1
+    replacement.replace(rank)
+    assert not replacement.values.committed.differing(rank.held)
+    assert [*replacement.values.capture().paths] == ["other"]
+
+
+def test_what_cannot_be_set_is_returned():
+    rank = Rank()
+    rank.script.steps = [print, 1]
+    rank.script.count = 1
+    rank.send()
+    assert Rank().values.restore(rank.held, CPU, ["steps", "count", "unknown"]) == ["steps", "unknown"]
+
+
+def test_ranks_differ_by_their_values_and_not_by_their_histories():
+    first, second = Rank(history=[], seen=set()), Rank(history=[], seen=set())
+    for value in range(600):
+        first.script.history.append(value)
+        first.script.seen.add(-value)
+        first.send()
+    second.script.history += range(600)
+    second.script.seen |= first.script.seen
+    second.script.count = 1
+    second.send()
+    assert first.held.differing(second.held) == {"count"}
+    second.script.history[300] = 0
+    second.send()
+    assert first.held.differing(second.held, ["history", "seen"]) == {"history"}
+
+
+# -- limits ----------------------------------------------------------------------------------------------------------
+
+
+def test_only_lasting_values_are_named_as_too_large():
+    rank = Rank(average=torch.zeros(1000, 100), table=np.zeros(100_000), frozen=torch.zeros(100_000), outputs=[])
+    for _ in range(20):
+        rank.script.average.data += 1
+        rank.script.table += 1
+        rank.script.logits = torch.zeros(100_000)
+        rank.send()
+        rank.script.logits /= 2
+        rank.send()
+    rank.script.outputs.append(rank.script.logits + 1)
+    rank.send()
+    assert sorted(rank.values.too_large) == ["average", "outputs[0]", "table"]
+    assert sorted(rank.held.left_out) == ["average", "logits", "outputs[0]", "table"]
+    del rank.script.logits
+    rank.send()
+    assert "logits" not in rank.held.left_out
+
+
+def test_the_smallest_changes_come_first():
+    rank = Rank(average=[torch.zeros(50_000) for _ in range(10)], count=0)
+    for _ in range(3):
+        torch._foreach_add_(rank.script.average, 1)
+        rank.script.count += 1
+        assert len(rank.send()) <= outbox.CAPTURE_BYTES_MAX
+    assert (len(rank.values.too_large), len(rank.held.paths)) == (5, 6)
+
+
+def test_beyond_the_limit_for_all_the_largest_value_goes(monkeypatch):
+    monkeypatch.setattr(outbox, "TOTAL_BYTES_MAX", 50_000)
+    rank = Rank(rows=[], losses=[])
+    for step in range(600):
+        rank.script.rows.append({"step": step})
+        rank.script.losses.append(step)
+        rank.send()
+        assert rank.held.size <= 50_000
+    assert ([*rank.values.too_large], [*rank.held.paths]) == (["rows"], ["losses"])
+
+
+def test_a_change_in_the_middle_of_a_long_list_is_found_in_turn():
+    rank = Rank(table=[0.0] * 5000, meters=[Meter() for _ in range(100)], huge=[0.0] * 50_000)
+    rank.script.table[2500] = 1.0
+    rank.script.meters[50].sum = 1.0
+    rank.send(times=110)
+    rank.script.table[10] = 2.0
+    rank.script.meters[10].sum = 2.0
+    rank.send()
+    script = Rank(table=[0.0] * 5000, meters=[Meter() for _ in range(100)]).replace(rank)
+    assert (sum(script.table), sum(meter.sum for meter in script.meters)) == (3, 3)
+    for step in range(3):
+        rank.script.huge[::100] = [step + 0.5] * 500
+        rank.send()
+    assert [*rank.values.too_large] == ["huge"]
+
+
+def test_no_object_is_kept_alive():
+    rank = Rank(model=Block(), state={"weights": [torch.zeros(100_000)]})
+    rank.script.batch = {"x": torch.zeros(100_000), "loss": torch.zeros(1)}
+    rank.send(times=30)
+    script = rank.script
+    references = [*map(weakref.ref, (script.model, script.state["weights"][0], *script.batch.values()))]
+    gc.disable()
+    try:
+        del script.model, script.state, script.batch
+        assert [reference() for reference in references] == [None] * 4
+    finally:
+        gc.enable()
+
+
+def message(*rows, data=b""):
+    text = json.dumps([False, [], [], rows]).encode()
+    return len(text).to_bytes(4) + text + data
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        b"",
+        b"\0\0\0\2{}",
+        b"\xff" * 9,
+        message(["a"]),
+        message(["a", '"","a"', False, "[]", 1 << 60, None, [], 0]),
+        message(["a", '"","a"', False, "[]", 1, [-1], ["1"], 0]),
+        message(["a", '"","a"', False, "[]", 1, None, [1], 0]),
+        message(["a", '"","a"', False, "[]", 0, None, [], 5], data=b"1234"),
+        message(["b", '"","b"', False, "[]", 0, None, [], 0], ["a", '"","a"', False, "[]", 3, [2], ["1"], 0]),
+    ],
+)
+def test_nonsense_is_refused_whole(data):
+    values = RankValues()
+    with pytest.raises(ProtocolError):
+        values.apply(data)
+    assert not values.paths
+
+
+# -- costs -----------------------------------------------------------------------------------------------------------
+
+
+def cost_of_steps(rank, train):
+    """Lines of Python and bytes of 64 steps."""
+    for _ in range(100):
+        train(rank.script)
+        rank.send()
+    lines = size = 0
+
+    def count(*_):
+        nonlocal lines
+        lines += 1
+        return count
+
+    before = sys.gettrace()
+    sys.settrace(count)
+    try:
+        for _ in range(64):
+            train(rank.script)
+            size += len(rank.send())
+    finally:
+        sys.settrace(before)
+    return lines, size
+
+
+def test_a_step_after_a_million_costs_as_much_as_an_early_one():
+    def train(script):
+        script.losses.append(0.5)
+        script.by_step[len(script.by_step)] = 0.5
+        script.rows.append({"loss": 0.5})
+
+    def cost_after(steps):
+        rank = Rank(losses=[], by_step={}, rows=[])
+        for _ in range(10):
+            rank.script.losses += [0.5] * (steps // 10)
+            rank.script.by_step |= {len(rank.script.by_step) + index: 0.5 for index in range(200 + steps // 1000)}
+            rank.script.rows += [{"loss": 0.5} for _ in range(110 + steps // 10_000)]
+            rank.send()
+        costs = cost_of_steps(rank, train)
+        assert (len(rank.held.records["losses"].entries), rank.held.left_out) == (steps + 164, [])
+        return costs
+
+    (early_lines, early_size), (late_lines, late_size) = cost_after(4000), cost_after(1_000_000)
+    assert late_lines < 1.1 * early_lines
+    assert late_size < 1.2 * early_size
+
+
+def test_neither_the_data_set_nor_the_depth_of_the_model_counts():
+    def train(script):
+        script.count += 1
+        script.model.training = not script.model.training
+
+    def lines_with(rows, layers):
+        model = nn.Sequential(*(Block() for _ in range(layers)))
+        data = [{"x": torch.ones(2)} for _ in range(rows)]
+        rank = Rank(kept=[*model.parameters()], model=model, data=data, teacher=deepcopy(model), count=0)
+        return cost_of_steps(rank, train)[0]
+
+    assert max(lines_with(100, 60), lines_with(1000, 4), lines_with(20_000, 4)) < 1.5 * lines_with(100, 4)
