@@ -18,7 +18,7 @@ from elaswave.errors import ProtocolError
 from elaswave.script.variables import objects
 from elaswave.script.variables.capture.nodes import Node, Scan
 from elaswave.script.variables.capture.outbox import Outbox, copy_on_devices, limit_changes
-from elaswave.script.variables.capture.records import LEFT_OUT_MAX, Capture, Change, DeviceCopy, Staged
+from elaswave.script.variables.capture.records import LEFT_OUT_MAX, Capture, Change, DeviceCopy, Staged, data_of
 from elaswave.script.variables.capture.restore import Restoration
 from elaswave.script.variables.capture.watch import Watch, variables_among
 from elaswave.script.variables.changes import format_paths
@@ -264,7 +264,7 @@ class MainValues:
         if state or self._watch.has_baseline:
             self._scan()
         if state:
-            self._outbox.committed.apply(state["values"].numpy().tobytes())
+            self._outbox.committed.apply(data_of(state["values"]))
         self._of_main = {*state.get("paths", ())}
         self._changed = set()
         self._changed_early = set()
@@ -272,7 +272,7 @@ class MainValues:
 
 def _may_be_callback(thing: Any) -> bool:
     """Of an entry of a library's list."""
-    return is_of_script(str(type(thing).__module__)) and not isinstance(thing, torch.nn.Module)
+    return is_of_script(str(type(thing).__module__)) and not issubclass(type(thing), torch.nn.Module)
 
 
 def _has_kept_keys(node: Node | None) -> bool:

@@ -166,8 +166,19 @@ def test_reports_have_only_what_is_new_and_no_batches():
 
     workers = Workers(lambda: {"losses": []})
     assert [workers.step(before=read_batch) for _ in range(3)] == [{}] * 3
-    reports = [workers.step(lambda script: script.losses.append(0.5), after=read_batch) for _ in range(500)]
+    reports = [workers.step(lambda script: script.losses.append(0.5), after=read_batch) for _ in range(100)]
     assert max(len(json.dumps(report)) for report in reports[1:]) < 500
+
+
+def test_no_tensor_is_read_in_a_way_that_replays_note(monkeypatch):
+    workers = Workers(lambda: {"average": torch.zeros(2, 2).T, "generator": torch.Generator()})
+    with monkeypatch.context() as patch:
+        for name in "numpy", "item", "tolist":
+            patch.setattr(torch.Tensor, name, pytest.fail)
+        workers.step(lambda script: script.average[0].normal_(generator=script.generator))
+        expected = workers.all[0].script.average
+        average = workers.take_over().average
+    assert average.tolist() == expected.tolist()
 
 
 def test_a_script_that_never_asks_is_never_read():

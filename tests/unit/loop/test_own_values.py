@@ -3,12 +3,14 @@
 import gc
 import json
 import random
+import re
 import sys
 import weakref
 from collections import Counter, OrderedDict, defaultdict, deque, namedtuple
 from copy import deepcopy
 from dataclasses import dataclass
 from types import ModuleType, SimpleNamespace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -274,10 +276,11 @@ def test_outputs_metrics_and_generators_of_libraries_are_restored():
 
     def new_rank():
         generators = [np.random.default_rng(0), np.random.RandomState(0), torch.Generator()]
+        generators += map(np.random.Generator, (np.random.Philox(0), np.random.SFC64(0), np.random.MT19937(0)))
         return Rank(mean=MeanMetric(), values=CatMetric(), generators=generators)
 
     def draw(generators):
-        return generators[0].random(), generators[1].rand(), torch.rand(1, generator=generators[2])
+        return [torch.rand(1, generator=g) if isinstance(g, torch.Generator) else g.random() for g in generators]
 
     rank = new_rank()
     for value in 1.0, 2.0:
@@ -345,6 +348,52 @@ def test_ranks_differ_by_their_values_and_not_by_their_histories():
     second.script.history[300] = 0
     second.send()
     assert first.held.differing(second.held, ["history", "seen"]) == {"history"}
+
+
+def odd_values():
+    class Lazy:
+        def __getattribute__(self, name):
+            raise RuntimeError(name)
+
+    class Strict(dict):
+        __iter__ = __len__ = __getitem__ = __eq__ = __bool__ = None
+
+    class Rows(list):
+        __iter__ = __len__ = __getitem__ = __eq__ = __bool__ = None
+
+    class Ids(set):
+        __iter__ = __len__ = __eq__ = __bool__ = None
+
+    with torch.inference_mode():
+        inferred = torch.ones(2)
+    freed = torch.ones(2)
+    freed.untyped_storage().resize_(0)
+    nested = []
+    for _ in range(2000):
+        nested = [nested]
+    cyclic = nn.Sequential(nn.ReLU())
+    cyclic[0].model = cyclic
+    named = SimpleNamespace()
+    vars(named)[1] = []
+    tensors = [inferred, freed, torch.eye(2).to_sparse(), torch.ones(2, device="meta"), torch.ones(2).cfloat().conj()]
+    tensors += [torch.ones(2).to(torch.float8_e4m3fn), torch.ones(1).expand(1 << 40), torch.ones(0, 3)]
+    arrays = [np.array([{}]), np.zeros(2, "M8[s]"), np.zeros(2, [("a", "f4", 2)]), np.array(["ü"]), np.array(1.0)]
+    simple = [re.I | re.M, slice(torch.ones(1)), np.str_("a"), np.zeros(1, [("a", "O")])[0], "\ud800", float("inf")]
+    containers = [Strict(a=[]), Rows([[]]), Ids({1}), {torch.ones(1): [], np.float32(1): []}, {Meter()}, nested]
+    others = [Lazy(), Lazy, nn.LazyLinear(2), cyclic, named, random.SystemRandom(), weakref.proxy(Meter()), Mock()]
+    return [*tensors, *arrays, *simple, *containers, *others]
+
+
+def test_no_value_makes_a_capture_or_a_restore_fail():
+    def variables(prefix):
+        return {f"{prefix}{number}": value for number, value in enumerate(odd_values())}
+
+    rank = Rank(**variables("old"), all=odd_values(), count=0)
+    vars(rank.script).update(variables("new"), listed=odd_values(), count=1)
+    rank.send(times=20)
+    replacement = Rank(**variables("old"), all=odd_values(), count=0)
+    assert "count" not in replacement.values.restore(rank.held, CPU)
+    assert (replacement.script.count, replacement.script.new4.tolist()) == (1, [1, 1])
 
 
 # -- limits ----------------------------------------------------------------------------------------------------------

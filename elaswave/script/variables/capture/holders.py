@@ -446,7 +446,7 @@ def _entries_from(base: Any, container: Any, start: int) -> tuple[list[Any], lis
     if type(container) is dict and not start:
         entries = container.copy()
         return [*entries], [*entries.values()]
-    view = (OrderedDict if isinstance(container, OrderedDict) else dict).items(container)
+    view = (OrderedDict if issubclass(type(container), OrderedDict) else dict).items(container)
     items = [*islice(reversed(view), count)][::-1] if start else [*view]
     return [key for key, _ in items], [value for _, value in items]
 
@@ -461,9 +461,9 @@ def _head_of_object(kind: type) -> str:
 
 
 def _head_of_container(container: Any) -> str:
-    if isinstance(container, defaultdict):
+    if issubclass(type(container), defaultdict):
         return _head_with_option(type(container), name_of_class(container.default_factory))
-    return _head_with_option(type(container), container.maxlen if isinstance(container, deque) else None)
+    return _head_with_option(type(container), container.maxlen if issubclass(type(container), deque) else None)
 
 
 @lru_cache(maxsize=256)

@@ -12,10 +12,9 @@ import torch
 from torch import nn
 
 from elaswave.script.variables.capture.nodes import BASELINE, Node, Scan, name_of_class
-from elaswave.script.variables.capture.records import VALUE_BYTES_MAX, Change, Staged, texts_of
+from elaswave.script.variables.capture.records import VALUE_BYTES_MAX, Change, Staged, data_of, texts_of
 from elaswave.script.variables.undo import is_plain
-from elaswave.state import rng, states
-from elaswave.state.mapped_tensors import bytes_of
+from elaswave.state import rng
 from elaswave.state.states import is_immutable
 
 READ_EVERY = 8  # scans between two reads of a large array's sample, or of one of many arrays in a container
@@ -132,7 +131,10 @@ class Array(Node):
 
 
 def is_readable(array: Any) -> bool:
-    return is_plain(array.detach() if isinstance(array, torch.Tensor) and array.grad_fn is not None else array)
+    try:
+        return is_plain(array.detach() if isinstance(array, torch.Tensor) and array.grad_fn is not None else array)
+    except RuntimeError:  # such as a tensor within `vmap`
+        return False
 
 
 def version_of(array: Any) -> int | None:
@@ -179,12 +181,7 @@ def _head_of_tensor(dtype: torch.dtype, *form: Any) -> str:
 
 
 def _data_of(array: Any) -> bytes:
-    if type(array) is np.ndarray:
-        return array.tobytes()
-    try:
-        return array.numpy(force=True).tobytes()
-    except TypeError:  # numpy lacks the type
-        return bytes_of(array.detach()).numpy().tobytes()
+    return array.tobytes() if type(array) is np.ndarray else data_of(array)
 
 
 class Generator(Node):
@@ -204,14 +201,14 @@ class Generator(Node):
         elif isinstance(thing, torch.Generator):
             details, data = thing.device.type != "cpu", state
         else:
-            details, data = states.as_text(rng.state_of(thing), VALUE_BYTES_MAX), b""
-        head = json.dumps(["generator", *name_of_class(self.kind), details])
+            details, data = rng.state_of(thing), b""
+        head = json.dumps(["generator", *name_of_class(self.kind), details], default=lambda part: part.tolist())
         self.report(scan, Change(self.address, True, head, data=data))
 
 
 def _comparable_state(generator: Any) -> Any:
     if isinstance(generator, torch.Generator):
-        return generator.get_state().numpy().tobytes()
+        return data_of(generator.get_state())
     return generator.getstate() if isinstance(generator, random.Random) else rng.state_text(generator)
 
 
@@ -234,7 +231,7 @@ class Members(Node):
         if self.is_given_up:
             return
         is_due = scan.number % (1 + len(self.members) // MEMBERS_PER_SCAN) == 0 or not scan.is_limited
-        if len(thing) != len(self.members) or (is_due and not self.members.issuperset(thing)):
+        if _length_of(thing) != len(self.members) or (is_due and not self.members.issuperset(thing)):
             self.is_lasting = True
             self._report(thing, scan)
 
@@ -242,7 +239,7 @@ class Members(Node):
         self.is_recorded = False
 
     def _report(self, thing: Any, scan: Scan) -> None:
-        if len(thing) > MEMBERS_MAX:
+        if _length_of(thing) > MEMBERS_MAX:
             self.members = set()
             self.is_lasting |= self.has_outlasted_step(scan)
             (self.give_up if self.is_lasting else self.leave_out)(scan)
@@ -260,3 +257,8 @@ class Members(Node):
         head = json.dumps(["set", *name_of_class(self.kind), None])
         entries = dict(enumerate(texts_of(added), len(known)))
         self.report(scan, Change(self.address, self.is_lasting, head, len(members), entries))
+
+
+def _length_of(members: Any) -> int:
+    """No code of a derived class runs."""
+    return set.__len__(members) if issubclass(type(members), set) else frozenset.__len__(members)

@@ -1,5 +1,6 @@
 """The values of one rank as records by path, and the messages that carry them to another process."""
 
+import ctypes
 import hashlib
 import json
 import weakref
@@ -15,7 +16,6 @@ import torch
 from elaswave.base.device import PendingRead
 from elaswave.errors import ConfigError, ProtocolError
 from elaswave.state import states
-from elaswave.state.mapped_tensors import bytes_of
 
 VALUE_BYTES_MAX = 256 << 10  # of one tensor, array or text
 CAPTURE_BYTES_MAX = 1 << 20  # of what is new in one capture
@@ -63,6 +63,13 @@ def value_of(text: str) -> Any:
     return int(value[1], 16) if value[0] == "int" else states.unpack(value, [])
 
 
+def data_of(tensor: torch.Tensor) -> bytes:
+    """Of one on the host. What `numpy` returns would be noted for replays, like the numbers that the script reads."""
+    if not (tensor.is_contiguous() and tensor.data_ptr()) or tensor.is_conj() or tensor.is_neg():
+        tensor = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu").copy_(tensor.detach())
+    return ctypes.string_at(tensor.data_ptr(), tensor.nbytes)
+
+
 class Staged:
     """The bytes of a tensor on a device, which a read brings to the host.
 
@@ -99,7 +106,7 @@ class DeviceCopy:
         return self.block is not None and any(reference() is not None for reference, _ in self._parts)
 
     def receive(self, block: torch.Tensor) -> None:
-        data = bytes_of(block).numpy().tobytes()
+        data = data_of(block)
         start = 0
         for reference, size in self._parts:
             if (part := reference()) is not None:

@@ -14,6 +14,7 @@ import numpy as np
 import torch
 from torch import nn
 
+from elaswave.errors import ElasWaveError
 from elaswave.script.variables import objects
 from elaswave.script.variables.capture.holders import base_of
 from elaswave.script.variables.capture.leaves import Array
@@ -52,6 +53,7 @@ class Restoration:
         self._copies = dict[Address, Any]()
         self._claimed = set[int]()  # ids of the objects that a path has taken for its own
         self._done = set[str]()
+        self._incomplete = set[str]()  # dicts that lack some keys
 
     def run(self, values: RankValues, paths: Collection[str]) -> list[str]:
         """Returns the paths that couldn't be set."""
@@ -66,7 +68,7 @@ class Restoration:
                         self._unchosen[address] = path, record
         for name in self._roots:
             self._resolve((name,))
-        return [path for path in paths if path not in self._done]
+        return [path for path in paths if path not in self._done or path in self._incomplete]
 
     def add(self, address: Address, path: str, record: Record) -> None:
         self._records[address] = path, record
@@ -205,8 +207,10 @@ class Restoration:
                 step = (json.dumps(json.loads(key_text)),) if key_text else position
                 value = self.restore((*address, step), _entry(old_entries, key))
             if value is MISSING:
-                raise NotRestorableError
-            if base is dict:
+                if base is not dict:
+                    raise NotRestorableError
+                self._incomplete.add(self._records[address][0])
+            elif base is dict:
                 entries[key] = value
             else:
                 entries.append(value)
@@ -258,7 +262,7 @@ def _generator(details: list[Any], data: bytes, present: Any, device: torch.devi
         state = torch.frombuffer(bytearray(data), dtype=torch.uint8)
         generator = present or torch.Generator(device if option else "cpu")
     elif kind in (np.random.Generator, np.random.RandomState):
-        state = states.from_text(option)
+        state = option
         bits = _class("numpy.random", state["bit_generator"])
         if not issubclass(bits, np.random.BitGenerator):
             raise NotRestorableError
@@ -286,13 +290,15 @@ def _address(steps: list[Any]) -> Address:
 def _key(holder: Any, step: Any) -> Any:
     if type(step) is tuple:
         return value_of(step[0])
-    return [*holder][step] if isinstance(holder, dict) else step
+    return [*dict.keys(holder)][step] if issubclass(type(holder), dict) else step
 
 
 def _entry(entries: Any, key: Any) -> Any:
-    if isinstance(entries, dict):
+    base: Any = base_of(type(entries))
+    if base is dict:
         return dict.get(entries, key, MISSING)
-    return entries[key] if entries is not None and type(key) is int and key < len(entries) else MISSING
+    is_there = base in (list, tuple, deque) and type(key) is int and key < base.__len__(entries)
+    return base.__getitem__(entries, key) if is_there else MISSING
 
 
 def _part(holder: Any, step: Any) -> Any:
@@ -300,9 +306,10 @@ def _part(holder: Any, step: Any) -> Any:
         return MISSING
     if type(step) is str:
         return objects.attributes_of(holder).get(step, MISSING)
-    if base_of(type(holder)) not in (dict, list, tuple, deque) or (type(step) is int and step >= len(holder)):
+    try:
+        return _entry(holder, _key(holder, step))
+    except (IndexError, ValueError, ElasWaveError):  # such as a key of an enumeration that this process lacks
         return MISSING
-    return _entry(holder, _key(holder, step))
 
 
 def _set_part(holder: Any, step: Any, value: Any) -> None:

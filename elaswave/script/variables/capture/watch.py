@@ -32,7 +32,9 @@ NAMESPACES = (SimpleNamespace, Namespace, UserDict, UserList, nn.Module, LRSched
 
 def variables_among(roots: Roots) -> dict[str, Any]:
     """The script's modules and running functions."""
-    return {name: root for name, root in roots.items() if isinstance(root, ModuleType) or _is_frame_of_script(root)}
+    return {
+        name: root for name, root in roots.items() if issubclass(type(root), ModuleType) or _is_frame_of_script(root)
+    }
 
 
 def _is_frame_of_script(root: Any) -> bool:
@@ -75,7 +77,7 @@ class Watch:
             node.check(roots[name], scan)
         for name, root in roots.items():
             if name not in self._roots and self.owner_of(root, scan) is None:
-                is_old = name in old_roots or isinstance(root, ModuleType)  # an import does the same everywhere
+                is_old = name in old_roots or issubclass(type(root), ModuleType)  # an import does the same everywhere
                 born = BASELINE if is_old else scan.number
                 node = Holder(Place(None, name, name, json.dumps(name)), root, born)
                 node.is_lasting = True
@@ -132,7 +134,7 @@ class Watch:
                 continue
             is_array_due = not scan.new_parts
             part = (arrays if is_array_due else scan.new_parts).popleft()
-            if not is_array_due and isinstance(part.thing, torch.Tensor) and id(part.thing) not in self.kept:
+            if not is_array_due and issubclass(type(part.thing), torch.Tensor) and id(part.thing) not in self.kept:
                 arrays.append(part)
                 continue
             scan.work = part.work or Work()
@@ -170,7 +172,7 @@ class Watch:
             alias.follow(owner, scan)
             return
         node_type = node_type_of(thing)
-        is_inner_watched = not (isinstance(thing, nn.Module) and self._is_plain_library_module(thing))
+        is_inner_watched = not (issubclass(type(thing), nn.Module) and self._is_plain_library_module(thing))
         if node_type is None or (not is_inner_watched and holder.step == "_modules"):
             return
         place = Place(holder, step, *holder.locate(step))
@@ -214,7 +216,7 @@ class Watch:
 
 
 def _has_data(attributes: dict[str, Any]) -> bool:
-    return any(isinstance(value, torch.Tensor | list) for value in attributes.values())
+    return any(issubclass(type(value), torch.Tensor | list) for value in attributes.values())
 
 
 def _address_of_memory(tensor: torch.Tensor) -> int:
