@@ -453,6 +453,16 @@ def test_a_change_in_the_middle_of_a_long_list_is_found_in_turn():
     assert [*rank.values.too_large] == ["huge"]
 
 
+def test_a_layer_of_a_deep_model_is_followed_from_its_first_change_on():
+    rank = Rank(model=nn.Sequential(*(Block() for _ in range(60))))
+    rank.script.model[30].calls = 1
+    rank.send(times=4)
+    assert [*map(objects.readable, rank.held.paths)] == ["model.30.calls"]
+    for calls in range(2, 6):
+        rank.script.model[30].calls = calls
+        assert f'"value\\",{calls}]'.encode() in rank.send()
+
+
 def test_no_object_is_kept_alive():
     rank = Rank(model=Block(), state={"weights": [torch.zeros(100_000)]})
     rank.script.batch = {"x": torch.zeros(100_000), "loss": torch.zeros(1)}

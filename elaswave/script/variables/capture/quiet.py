@@ -1,7 +1,7 @@
 """Compares a branch that has long been unchanged, such as a model, with a few calls in C for each of its levels."""
 
 from collections.abc import Sequence
-from itertools import chain, compress
+from itertools import accumulate, chain, compress
 from operator import attrgetter, call
 from typing import Any, NamedTuple
 
@@ -9,6 +9,7 @@ from elaswave.script.variables.capture.leaves import Array
 from elaswave.script.variables.capture.nodes import MISSING, Alias, Node, Scan
 
 ARRAYS_IN_TURN = 4  # arrays of a branch whose bytes one scan reads
+PARTS_PER_SCAN = 800  # of a branch with more, the deeper levels are compared only in every few scans
 _version = attrgetter("_version")
 
 
@@ -35,7 +36,7 @@ class Level(NamedTuple):
 class QuietBranch:
     """What the nodes below a holder know. It is void as soon as one of them gets other children."""
 
-    __slots__ = ("_arrays", "_levels", "_references", "_versioned", "_versions")
+    __slots__ = ("_arrays", "_levels", "_period", "_references", "_upper_levels", "_versioned", "_versions")
 
     def __init__(self, top: Any) -> None:
         self._levels = list[Level]()
@@ -43,6 +44,10 @@ class QuietBranch:
         holders = [top]
         while holders:
             holders = self._add_level(holders)
+        sizes = [*accumulate(len(level.mask) for level in self._levels)]
+        depths = [depth for depth, level in enumerate(self._levels) if level.others or sizes[depth] <= PARTS_PER_SCAN]
+        self._upper_levels = self._levels[: 1 + max(depths, default=0)]
+        self._period = 1 + sizes[-1] // PARTS_PER_SCAN
         self._references = [node.reference for node in self._arrays]
         self._versioned = [node.version is not None for node in self._arrays]
         self._versions = [node.version for node in self._arrays if node.version is not None]
@@ -91,7 +96,8 @@ class QuietBranch:
         """If not, its holders have to compare their parts one by one."""
         things = [top]
         others = list[tuple[Node, Any]]()
-        for num_objects, num_tables, lengths, mask, identities, picks, kinds, num_holders, nodes in self._levels:
+        levels = self._upper_levels if scan.number % self._period else self._levels
+        for num_objects, num_tables, lengths, mask, identities, picks, kinds, num_holders, nodes in levels:
             dicts = things[num_objects:num_tables]
             tables = [*map(vars, things[:num_objects]), *dicts]
             sequences = things[num_tables:]
