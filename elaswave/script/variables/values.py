@@ -256,6 +256,9 @@ def assign(value: Value, sent: Any, baseline: Baseline) -> None:
         rng.set_state(thing, sent)
     elif issubclass(kind, Optimizer):
         thing.load_state_dict(sent)
+    elif issubclass(kind, torch.Tensor) and thing.is_inference() and not torch.is_inference_mode_enabled():
+        with torch.inference_mode():  # outside of it, such a tensor can't be written, and other data makes it unusable
+            assign(value, sent.clone() if isinstance(sent, torch.Tensor) else sent, baseline)
     elif issubclass(kind, ARRAYS) and _fits(thing, sent) and baseline.has_array(thing):
         (thing.data if isinstance(thing, torch.Tensor) else thing)[...] = sent
     elif issubclass(kind, torch.Tensor) and isinstance(sent, torch.Tensor) and thing.dtype == sent.dtype:
