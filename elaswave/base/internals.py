@@ -197,6 +197,7 @@ TRAINER_INTERNALS = Patch(
         "_save_optimizer_and_scheduler, _load_from_checkpoint, _load_optimizer_and_scheduler, _load_best_model, "
         "_tr_loss, _total_loss_scalar, _globalstep_last_logged, _initial_num_input_tokens_seen, _train_batch_size}",
         "transformers.training_args:TrainingArguments._n_gpu",
+        "accelerate.state:GradientState.{_add_dataloader, _remove_dataloader}",
         "transformers.integrations.integration_utils:{WandbCallback._initialized, MLflowCallback._initialized}",
     ),
     since={"transformers.trainer:Trainer._initial_global_step": (5, 19)},
@@ -284,7 +285,9 @@ LIGHTNING_INTERNALS = Patch(
         "lightning.pytorch.loops.fit_loop:_FitLoop.{_combined_loader, _combined_loader_states_to_load, _data_fetcher}",
         "lightning.pytorch.loops.training_epoch_loop:_TrainingEpochLoop.{_results, _broadcast_sigterm_tensor}",
         "lightning.pytorch.loops.optimization.automatic:_AutomaticOptimization.{_optimizer_step, _optimizer_zero_grad}",
-        "lightning.pytorch.loops.evaluation_loop:_EvaluationLoop._results",
+        "lightning.pytorch.loops.evaluation_loop:_EvaluationLoop.{_results, _combined_loader, _max_batches}",
+        "lightning.pytorch.utilities.data:{_is_dataloader_shuffled, _update_dataloader}",
+        "lightning.fabric.utilities.data:_set_sampler_epoch",
         "lightning.pytorch.loggers.csv_logs:CSVLogger._save_dir",
         "lightning.fabric.loggers.csv_logs:CSVLogger.{_root_dir, _version, _experiment}",
         "lightning.fabric.loggers.tensorboard:TensorBoardLogger.{_root_dir, _version, _experiment}",

@@ -4,12 +4,13 @@ Each process takes one batch at a time. The batches that all take together are a
 gradients of some rounds.
 """
 
+import copy
 import math
 from collections.abc import Sized
 from typing import Any
 
 from accelerate.data_loader import BatchSamplerShard
-from torch.utils.data import BatchSampler, IterableDataset, RandomSampler
+from torch.utils.data import BatchSampler, DistributedSampler, IterableDataset, RandomSampler
 
 from elaswave.errors import ConfigError
 
@@ -71,6 +72,14 @@ def accelerate_sets_epoch(loader: Any, workers: int, *, is_seedable: bool = Fals
     batch_sampler = loader.batch_sampler
     wrapped = batch_sampler if workers > 1 else getattr(batch_sampler, "batch_sampler", None)
     return not hasattr(getattr(wrapped, "sampler", None), "set_epoch")
+
+
+def sampler_of_rank(own: DistributedSampler, rank: int, workers: int) -> DistributedSampler:
+    """That which the script makes on another rank."""
+    sampler = copy.copy(own)
+    DistributedSampler.__init__(sampler, own.dataset, workers, rank, own.shuffle, own.seed, own.drop_last)
+    sampler.epoch = own.epoch
+    return sampler
 
 
 def rounds_in(batches: int, workers: int) -> int:

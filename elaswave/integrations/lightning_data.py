@@ -207,6 +207,7 @@ class Epoch:
             changes=[change for change in applies if applies[change]],
             world_changes=[*data_parallel.world_changes(self._workers), *size_changes],
             workers=self._workers,
+            evaluates=bool(launched.unedited_script) and self._trainer.enable_validation,
             reordered=reordered,
         )
 

@@ -4,23 +4,37 @@ import csv
 import inspect
 import math
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from lightning.pytorch import LightningModule
 from lightning.pytorch.loggers import CSVLogger, MLFlowLogger, TensorBoardLogger
+from lightning_utilities.core.rank_zero import rank_zero_only
 
 from elaswave.integrations import launched
 from elaswave.integrations.launched import role, world
+from elaswave.integrations.trainer.attributes import replaced
 from elaswave.integrations.world import Place, reduction_of
 from elaswave.script.loop import trackers
 from elaswave.script.loop.step import Step
 
 LOG_OPTIONS = [*inspect.signature(LightningModule.log).parameters][3:]  # those after name and value
 EXTREMES: dict[str, Callable[..., float]] = {"max": max, "min": min}
+CSV_FILE = "metrics.csv"
+KEPT_ROWS_MAX = 1000
 LOGGER_PLACES = ("_save_dir", "_root_dir", "_version")  # attributes of Lightning's loggers
+
+
+def update_role() -> bool:
+    """Tell Lightning whether this is the main worker, and return that."""
+    is_main = role.is_main()
+    vars(rank_zero_only)["rank"] = 0 if is_main else 1
+    return is_main
 
 
 def run_ids_of(loggers: Sequence[Any]) -> dict[str, str]:
@@ -49,11 +63,99 @@ def take_over_logs(loggers: Sequence[Any], runs: Mapping[str, str]) -> None:
         if isinstance(logger, MLFlowLogger) and (logger._run_id is None or role.is_successor):
             logger._run_id = runs.get(trackers.MLFLOW, logger._run_id)
         if isinstance(logger, CSVLogger):
-            path = Path(logger.log_dir) / "metrics.csv"
-            rows = list(csv.DictReader(path.open(newline=""))) if path.is_file() else []
-            path.unlink(missing_ok=True)
+            rows = _csv_rows(logger)
+            Path(logger.log_dir, CSV_FILE).unlink(missing_ok=True)
             logger.experiment.metrics[:0] = rows
             logger.experiment.save()  # it has removed the file, and may never log again
+
+
+class Row(NamedTuple):
+    logger: Any
+    metrics: dict[str, Any]
+    step: int | None
+
+
+class DirectRows:
+    """Rows that callbacks and scripts give to a logger themselves.
+
+    They may come within a batch, where nobody can wait for the main worker. So that one writes them through at once,
+    and the others keep theirs until it has finished the batches of a further step.
+
+    `is_abandoned` returns whether the present step will be repeated, with its rows.
+    """
+
+    def __init__(self, trainer: Any, is_abandoned: Callable[[], bool]) -> None:
+        self._trainer = trainer
+        self._is_abandoned = is_abandoned
+        self._kept = deque[Row](maxlen=KEPT_ROWS_MAX)
+        self._earlier = deque[Row]()  # from before the last step's end of batches
+        self._is_awaited = False
+
+    @contextmanager
+    def installed(self) -> Iterator[None]:
+        with ExitStack() as stack:
+            for logger in self._trainer.loggers:
+                stack.enter_context(replaced(logger, log_metrics=partial(self._log, logger, logger.log_metrics)))
+            yield
+
+    @contextmanager
+    def awaited(self) -> Iterator[None]:
+        """For rows that the next main worker waits for, and logs itself if it must."""
+        self._is_awaited = True
+        try:
+            yield
+        finally:
+            self._is_awaited = False
+
+    def _log(self, logger: Any, plain_log: Callable[..., None], metrics: Any, step: Any = None, **more: Any) -> None:
+        is_main = update_role()
+        is_of_own_batch = self._trainer.lightning_module._current_fx_name == "training_step"
+        if not (is_main or self._is_awaited or is_of_own_batch or self._is_abandoned()):
+            self._kept.append(Row(logger, {name: _as_number(value) for name, value in metrics.items()}, step))
+        plain_log(metrics, step, **more)
+        if is_main:
+            _write_through(logger)
+
+    def end_batches(self) -> None:
+        """The main worker has kept rows, too, if it began the step with a batch that it only checks."""
+        while self._kept and role.is_main():
+            logger, metrics, step = self._kept.popleft()
+            logger.log_metrics(metrics, step)
+        self._earlier = self._kept
+        self._kept = deque[Row](maxlen=KEPT_ROWS_MAX)
+
+    def begin_step(self) -> None:
+        self._earlier.clear()
+
+    def log_kept(self) -> None:
+        """This worker has become the main one. Only a CSV file tells which rows the failed one has written."""
+        rows = [*self._earlier, *self._kept]
+        self._earlier.clear()
+        self._kept.clear()
+        written = {id(logger): _csv_rows(logger) for logger in self._trainer.loggers}
+        for logger, metrics, step in rows:
+            cells = {name: str(value) for name, value in metrics.items()} | (
+                {} if step is None else {"step": str(step)}
+            )
+            if not any(cells.items() <= row.items() for row in written.get(id(logger), ())):
+                logger.log_metrics(metrics, step)
+
+
+def _as_number(value: Any) -> Any:
+    return value.item() if isinstance(value, torch.Tensor) and value.numel() == 1 else value
+
+
+def _write_through(logger: Any) -> None:
+    logger.save()
+    if isinstance(logger, TensorBoardLogger):
+        logger.experiment.flush()
+
+
+def _csv_rows(logger: Any) -> list[dict[str, str]]:
+    if not (isinstance(logger, CSVLogger) and (path := Path(logger.log_dir, CSV_FILE)).is_file()):
+        return []
+    with path.open(newline="") as file:
+        return [*csv.DictReader(file)]
 
 
 def logged_names(trainer: Any) -> dict[str, Any]:

@@ -20,7 +20,6 @@ from lightning.fabric.utilities.data import has_len
 from lightning.pytorch import callbacks
 from lightning.pytorch.strategies import SingleDeviceStrategy
 from lightning.pytorch.trainer.states import TrainerFn, TrainerStatus
-from lightning_utilities.core.rank_zero import rank_zero_only
 from torch.utils.data import DataLoader
 
 from elaswave.base.patches import Patch
@@ -29,8 +28,17 @@ from elaswave.errors import ConfigError
 from elaswave.integrations import data_parallel, launched, step_size
 from elaswave.integrations.launched import role, world
 from elaswave.integrations.lightning_data import BatchOptions, Epoch, evaluating_for_all
-from elaswave.integrations.lightning_logging import StepLog, logged_names, run_ids_of, share_log_folders, take_over_logs
+from elaswave.integrations.lightning_logging import (
+    DirectRows,
+    StepLog,
+    logged_names,
+    run_ids_of,
+    share_log_folders,
+    take_over_logs,
+    update_role,
+)
 from elaswave.integrations.lightning_progress import Progress
+from elaswave.integrations.lightning_validation import GATHERS_ALONE, RoundLog, limiting_rounds, with_batches_of_ranks
 from elaswave.integrations.lightning_world import DividedPrediction, InWorld
 from elaswave.integrations.runtime import Runtime
 from elaswave.integrations.shared_outputs import PLAIN, SharedOutputs, callable_modules
@@ -45,8 +53,8 @@ LIGHTNING_LOOPS = Patch(
     name="lightning-loops",
     replaces=("lightning.fabric.utilities.rank_zero:rank_zero_only.rank",),
     reason=(
-        "The worker that logs changes after a failure. Copies of validation loaders get a subclass that shares out "
-        "their batches."
+        "The worker that logs changes after a failure, and loggers write each row at once. Copies of validation "
+        "loaders have the batches of all ranks, and a subclass that shares them out."
     ),
     tested="lightning",
     switch=(
@@ -120,10 +128,11 @@ class TrainerStrategy(InWorld, SingleDeviceStrategy):
         self.__is_first_pass = False
         self.__outputs: SharedOutputs | None = None
         self.__log: Any = None
+        self.__rows: Any = None  # `DirectRows`, once a Trainer runs
         self.__evaluation = ExitStack()
         self.__prediction: DividedPrediction | None = None
         role.pass_barrier()
-        self.__update_role()
+        update_role()
 
     @property
     def trainer(self) -> Any:
@@ -137,14 +146,15 @@ class TrainerStrategy(InWorld, SingleDeviceStrategy):
     def __is_fitting(self) -> bool:
         return self.lightning_module is not None and self.trainer.state.fn == TrainerFn.FITTING
 
-    def __update_role(self) -> None:
-        rank_zero_only.rank = 0 if role.is_main() else 1
+    def __is_step_abandoned(self) -> bool:
+        return self.__step is not None and self.runtime.step_is_abandoned
 
     def __take_over(self) -> None:
         """The main worker was lost, and this one is its successor."""
-        self.__update_role()
+        update_role()
         share_log_folders(self.trainer.loggers, is_main=False)
         take_over_logs(self.trainer.loggers, self.runtime.trackers.run_ids)
+        self.__rows.log_kept()
 
     @property
     def is_global_zero(self) -> bool:
@@ -162,6 +172,8 @@ class TrainerStrategy(InWorld, SingleDeviceStrategy):
         super().setup_environment()
         self.trainer._data_connector.prepare_data = self.__prepare_data
         self.trainer._logger_connector.log_metrics = self.__log_metrics
+        self.__rows = self.__rows or DirectRows(self.trainer, self.__is_step_abandoned)
+        self.__limits.enter_context(self.__rows.installed())
         if self.trainer.state.fn == TrainerFn.PREDICTING:
             self.__divide_prediction()
         if not self.__is_fitting:
@@ -197,9 +209,22 @@ class TrainerStrategy(InWorld, SingleDeviceStrategy):
             self.__prediction.check_complete()
             self.__prediction = None
 
+    @property
+    def __evaluates_by_ranks(self) -> bool:
+        """Programs that name this strategy expect each sample once, and logged values over all of them."""
+        return bool(launched.unedited_script) and self.workers > 1
+
+    def all_gather(self, tensor: torch.Tensor, *args: Any, **more: Any) -> torch.Tensor:
+        if self.__evaluates_by_ranks and self.lightning_module is not None and world.size == 1:
+            difference = ConfigError("self.all_gather", "in a validation or test", GATHERS_ALONE)
+            launched.fall_back_or_warn(difference, is_resumed=self.trainer.ckpt_path is not None)
+        return super().all_gather(tensor, *args, **more)
+
     def on_validation_start(self) -> None:
         """Every worker has all batches, up to the hooks at their end."""
         self.__evaluation.enter_context(world.alone())
+        if self.__evaluates_by_ranks:
+            self.__evaluation.enter_context(RoundLog(self.trainer).installed())
 
     def on_validation_end(self) -> None:
         self.__evaluation.close()
@@ -221,8 +246,9 @@ class TrainerStrategy(InWorld, SingleDeviceStrategy):
         connector = self.trainer._logger_connector
         if self.trainer.loggers:
             role.claim_main_task(do_all_wait=False)
-            self.__update_role()
-        type(connector).log_metrics(connector, *args, **more)
+            update_role()
+        with self.__rows.awaited():
+            type(connector).log_metrics(connector, *args, **more)
         role.pass_barrier()
 
     def setup(self, trainer: Any) -> None:
@@ -237,6 +263,7 @@ class TrainerStrategy(InWorld, SingleDeviceStrategy):
             if runs := saved.get("trackers"):
                 self.runtime.trackers.resume(runs, logs=role.is_main())
                 take_over_logs(trainer.loggers if role.is_main() else (), runs)
+        self.__limits.enter_context(limiting_rounds(trainer))
         self.__limits.enter_context(evaluating_for_all(trainer, self.workers))
         offer_module(self.lightning_module, replaces_model=False)  # as `trainer.model`
         super().setup(trainer)
@@ -303,11 +330,11 @@ class TrainerStrategy(InWorld, SingleDeviceStrategy):
         )
         self.runtime.trackers.find_run_ids = partial(run_ids_of, trainer.loggers)
         loaders[0].begin(steps, progress)
-        self.__update_role()
+        update_role()
 
     def __after_handover(self, progress: Progress) -> None:
         progress.resume()
-        self.__update_role()
+        update_role()
 
     def __resume(self, saved: dict[str, Any], loader: DataLoader) -> int | None:
         """Continue after the last batch of a checkpoint; see `Runtime.resume`."""
@@ -352,6 +379,8 @@ class TrainerStrategy(InWorld, SingleDeviceStrategy):
     def process_dataloader(self, dataloader: Any) -> Any:
         if self.__is_fitting and self.trainer.training:
             return StepLoader(self, dataloader)
+        if self.__evaluates_by_ranks and not self.trainer.predicting:
+            dataloader = with_batches_of_ranks(self.trainer, dataloader, self.workers)
         can_share = self.__is_fitting and isinstance(dataloader, DataLoader) and has_len(dataloader)
         return shared_loader(self, dataloader) if can_share else dataloader
 
@@ -361,7 +390,8 @@ class TrainerStrategy(InWorld, SingleDeviceStrategy):
         self.__is_first_pass = True
         self.options.begin_step(data_parallel.rounds_in(len(step.batches), self.workers))
         batch = self.__begin_pass(step)
-        self.__update_role()
+        update_role()
+        self.__rows.begin_step()
         return batch
 
     def __begin_pass(self, step: Step) -> Any:
@@ -416,7 +446,8 @@ class TrainerStrategy(InWorld, SingleDeviceStrategy):
                 break
             self.__further_batch = self.__prepare_batch(batch)
         self.__further_batch = NO_BATCH
-        self.__update_role()
+        update_role()
+        self.__rows.end_batches()
         self.__log.end_step(step, is_abandoned=self.runtime.step_is_abandoned)
         return torch.tensor(step.means.get("loss", math.nan), device=self.root_device)
 

@@ -36,7 +36,6 @@ from elaswave.integrations.trainer.checkpoint_shards import finished_checkpoint,
 from elaswave.integrations.trainer.data import EpochData, position_without_skip, prepare_whole
 from elaswave.integrations.trainer.evaluation import evaluate
 from elaswave.integrations.trainer.input_hooks import drop_repeated_hooks
-from elaswave.integrations.trainer.metrics import evaluating_by_rounds
 from elaswave.integrations.trainer.progress import Progress, other_modules
 from elaswave.integrations.trainer.request import check_agreement, take_sharding
 from elaswave.integrations.trainer.scales import Scales, saved_scales
@@ -103,6 +102,7 @@ class Elastic(_AnyTrainer):
 
     def create_accelerator_and_postprocess(self) -> None:
         super().create_accelerator_and_postprocess()
+        self.accelerator.dataloader_config.dispatch_batches = False  # the default is True for iterable data
         self.accelerator.prepare_data_loader = partial(prepare_whole, self.accelerator.prepare_data_loader)
 
     def _get_dataloader(self, *args: Any, **more: Any) -> Any:
@@ -440,17 +440,13 @@ class Elastic(_AnyTrainer):
     def evaluation_loop(self, dataloader: Any, *args: Any, **more: Any) -> Any:
         """See transformers. While the job trains, its workers share the batches; a new one only gets the result."""
         role.pass_barrier()
-        plain_loop = partial(world.alone()(super().evaluation_loop), dataloader, *args, **more)
+        plain_loop = super().evaluation_loop
         if self.__sharded_files is not None:
             leave_if_abandoned(self.__job)
         elif self.__sharding is not None:  # before the training, each worker has the whole model
             for model in (self.model, *other_modules(self).values()):
                 super()._move_model_to_device(model, self.args.device)
-        with evaluating_by_rounds(self, self.__workers):
-            if self.__job is None or not self.__runtime.is_between_batches:
-                return plain_loop()
-            servers = rollouts.servers_of(self)
-            return evaluate(self, self.__job, dataloader, plain_loop, servers, generates=rollouts.generates(self))
+        return evaluate(self, self.__job, dataloader, lambda loader: plain_loop(loader, *args, **more))
 
     # -- files -------------------------------------------------------------------------------------------------
 

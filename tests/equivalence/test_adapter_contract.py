@@ -21,7 +21,7 @@ ADAPTERS = {"trainer": 2, "trl": 2, "accelerate": 3, "lightning": 2, "fabric": 2
 
 
 def cases_of(seed: int, workers: int) -> list[dict]:
-    """Each option is on in half of them. No sample is left over that stock would repeat to fill a round."""
+    """Each option is on in half of them. No sample is left over that stock would repeat in a training."""
     draw = random.Random(seed)
     options = ("drop_last", "own_sampler", "overrides", "own_tokens", "ignore_data_skip", "validates_each_step")
     options += ("scales_rate", "own_loss")
@@ -42,7 +42,7 @@ def cases_of(seed: int, workers: int) -> list[dict]:
 
 
 def train(folder: Path, framework: str, workers: int, cases: dict[str, dict], how: str) -> dict[str, dict]:
-    """`how`: stock, wounded or alone. Returns the results in the folder, by the names of their cases."""
+    """`how`: stock, wounded, dying (by itself) or alone. Returns the results in the folder, by case."""
     command = [SCRIPT, framework, str(workers)]
     variables = {"TITAN_DATA": str(folder.parent), "HF_HOME": str(folder.parent / "cache"), "HF_HUB_OFFLINE": "1"}
     with closing(TrainJob(folder, variables)) as job:
@@ -57,6 +57,8 @@ def train(folder: Path, framework: str, workers: int, cases: dict[str, dict], ho
             (folder / "faults.toml").write_text(fault([0], "forward", 2 if framework == "torchtitan" else 4))
             variables["ELASWAVE_FAULTS"] = str(folder / "faults.toml")
             agent = job.torchrun(workers, command=command, launcher=LAUNCHER, environment=variables)
+        elif how == "dying":
+            agent = job.torchrun(workers, command=command, launcher=LAUNCHER, environment=variables)
         else:
             if framework != "torchtitan":  # its config has the global batch
                 variables["ELASWAVE_WORKERS"] = str(workers)
@@ -64,7 +66,7 @@ def train(folder: Path, framework: str, workers: int, cases: dict[str, dict], ho
         status = job.ended(agent, timeout_s=250)
         output = job.output(agent)
     assert status == (128 + signal.SIGTERM if how == "wounded" else 0), output
-    assert how != "wounded" or "died: SIGKILL" in output, output
+    assert how not in ("wounded", "dying") or "died: SIGKILL" in output, output
     assert not re.search("under torchrun|keeps its . processes", output), output
     return {path.stem: json.loads(path.read_text()) for path in folder.glob("*.result")}
 
@@ -92,3 +94,9 @@ def test_it_trains_what_stock_trains_through_a_kill_a_stop_and_a_resume(framewor
         assert ours[name]["weights"] == pytest.approx(stock[name]["weights"], abs=1e-5), case
     resumed = train(tmp_path / "ours", framework, workers, {"again": drawn[0] | {"resumes": True}}, "alone")
     assert resumed["again"]["weights"] == ours["0"]["weights"]
+
+
+def test_a_kill_between_two_collectives_of_an_evaluation_changes_no_bit(tmp_path: Path):
+    case = cases_of(seed=3, workers=3)[0] | {"own_loss": True}
+    wounded = train(tmp_path / "dying", "trainer", 3, {"0": case | {"dies": True}}, "dying")
+    assert wounded["0"] == train(tmp_path / "alone", "trainer", 3, {"0": case}, "alone")["0"]

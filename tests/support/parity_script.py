@@ -3,6 +3,7 @@
 Usage: parity_script.py trainer|trl|accelerate|lightning|fabric|torchtitan WORKERS
 """
 
+import csv
 import json
 import os
 import random
@@ -39,7 +40,7 @@ class Model(nn.Linear):
         errors = (super().forward(x) - x.roll(1, 1).sin()).square()
         if labels is None:
             return errors.mean()
-        return {"loss": errors[labels != IGNORED].sum() / more["num_items_in_batch"]}
+        return {"loss": errors[labels != IGNORED].sum() / more["num_items_in_batch"], "errors": errors}
 
 
 class Backwards(torch.utils.data.Sampler):
@@ -75,6 +76,17 @@ def samples(case):
     return torch.randn(case["rows"], FEATURES, generator=torch.Generator().manual_seed(1))
 
 
+def evaluated_rows(case):
+    """They fill neither the last round nor its last batch."""
+    return (workers + 1) * case["batch"] + 1 + case["number"] % (case["batch"] - 1) + workers * case["batch"]
+
+
+def checksum(values):
+    """It shows their number and order, too."""
+    values = torch.as_tensor(values).flatten().double()
+    return float(len(values) + values @ torch.linspace(0, 1, len(values)).double())
+
+
 def loader_of(case):
     sampler = Backwards(case["rows"]) if case["own_sampler"] else None
     return DataLoader(Growing(samples(case)), case["batch"], sampler=sampler, drop_last=case["drop_last"])
@@ -103,6 +115,12 @@ def stop_if(is_due, job=None):
             member.mesh.poll(0.01)
 
 
+def die_once_if(is_due):
+    if is_due and not Path("died").exists():
+        Path("died").touch()
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
 def stopping(case):
     class Stopping(__import__("transformers").TrainerCallback):
         def on_step_end(self, args, state, control, **_):
@@ -119,7 +137,12 @@ def with_trainer(case, name):
             return super().get_batch_samples(({**batch, "x": 2 * batch["x"]} for batch in batches), *rest)
 
     class OwnLoss(transformers.Trainer):
-        def compute_loss(self, model, inputs, **_):
+        def compute_loss(self, model, inputs, **more):
+            if not model.training:
+                loss, outputs = super().compute_loss(model, inputs, **more)
+                spread = (loss - self.accelerator.gather(loss).mean()).abs()
+                die_once_if(self.is_in_train and case.get("dies") and self.args.process_index == 1)
+                return loss + self.accelerator.reduce(spread, "sum") * self.args.process_index, outputs
             loss = model(inputs["x"])
             self.accelerator.gather(loss.detach())  # as for a metric
             return loss
@@ -133,10 +156,17 @@ def with_trainer(case, name):
     bases = [*[Doubling] * case["overrides"], *[OwnLoss] * case["own_loss"], transformers.Trainer]
     labels = [torch.arange(FEATURES).masked_fill(torch.arange(FEATURES) > row % 3, IGNORED) for row in range(3)]
     data = Growing(samples(case), lambda x, row: {"x": x, "labels": labels[row % 3]})
+    evaluated = [data[row] for row in range(evaluated_rows(case))]
+
+    def metrics_of(prediction):
+        return {"errors": checksum(prediction.predictions), "labels": checksum(prediction.label_ids)}
+
     for resumes in (False, True)[: 1 + case["ignore_data_skip"]]:
         arguments = transformers.TrainingArguments(
             f"out-{name}",
             per_device_train_batch_size=case["batch"],
+            per_device_eval_batch_size=case["batch"],
+            eval_strategy="epoch",
             gradient_accumulation_steps=case["accumulate"],
             average_tokens_across_devices=not case["own_tokens"],
             dataloader_drop_last=case["drop_last"],
@@ -153,10 +183,18 @@ def with_trainer(case, name):
         arguments.learning_rate = rate_of(case, arguments.world_size)
         substeps = Substeps()
         trainer = type("Trainer", tuple(bases), {})(
-            Model(), arguments, train_dataset=data, callbacks=[substeps, stopping(case)]
+            Model(),
+            arguments,
+            train_dataset=data,
+            eval_dataset=evaluated,
+            compute_metrics=metrics_of,
+            callbacks=[substeps, stopping(case)],
         )
         trainer.train(f"out-{name}/checkpoint-1" if resumes else case["resumes"])
-    return trainer.model, [trainer.state.global_step, substeps.count], lambda: arguments.process_index == 0
+    rows = [row for row in [*trainer.state.log_history, trainer.evaluate()] if "eval_loss" in row]
+    numbers = [row[f"eval_{key}"] for row in rows for key in ("loss", "errors", "labels")]
+    numbers.append(checksum(trainer.predict(evaluated[:-1]).predictions))
+    return trainer.model, [trainer.state.global_step, substeps.count, *numbers], lambda: arguments.process_index == 0
 
 
 def with_trl(case, name):
@@ -210,13 +248,14 @@ def with_trl(case, name):
         model(),
         args=arguments,
         train_dataset=data,
-        eval_dataset=data.select(range(2 * workers * case["batch"])),
+        eval_dataset=data.select(range(evaluated_rows(case))),
         processing_class=transformers.PreTrainedTokenizerFast(tokenizer_object=words, eos_token=".", pad_token="."),
         callbacks=[stopping(case), Norms()],
         **({"ref_model": model()} if kind == "DPO" else {}),
     )
     trainer.train(case["resumes"])
     logged = {f"{key} {row['step']}": value for row in trainer.state.log_history for key, value in row.items()}
+    logged |= trainer.evaluate(data.select(range(evaluated_rows(case) - 1)), metric_key_prefix="after")
     logged |= {path.name: float(path.read_text() or 0) for path in Path(f"out-{name}").glob("norm-*")}
     timeless = {key: value for key, value in logged.items() if not re.search("runtime|second", key)}
     return trainer.model, timeless, lambda: arguments.process_index == 0
@@ -252,7 +291,7 @@ def with_accelerate(case, _):
     )
 
 
-def with_lightning(case, _):
+def with_lightning(case, name):
     lightning = __import__("lightning")
 
     class Module(lightning.LightningModule):
@@ -276,6 +315,11 @@ def with_lightning(case, _):
 
         def validation_step(self, x):
             self.log("validated", self.model(x), sync_dist=True)
+            self.log("of rank 0", self.model(x))
+            for name in ("mean", *LOGGED):
+                self.log(f"validated {name}", x.sum(), on_step=True, sync_dist=True, reduce_fx=name)
+
+        test_step = validation_step
 
         def on_validation_end(self):
             self.validations += self.trainer.global_step
@@ -296,17 +340,23 @@ def with_lightning(case, _):
         limit_train_batches=case["limit"],
         val_check_interval=case["accumulate"] if case["validates_each_step"] else None,
         num_sanity_val_steps=0,
-        logger=False,
-        limit_val_batches=2,
+        logger=lightning.pytorch.loggers.CSVLogger(f"logs-{name}", version=0) if not case["stops"] else False,
+        limit_val_batches=(1.0, 2, 0.7)[case["number"] % 3],
         enable_checkpointing=case["stops"],
-        callbacks=[saving] * case["stops"],
+        log_every_n_steps=1,
+        callbacks=[saving if case["stops"] else lightning.pytorch.callbacks.LearningRateMonitor()],
         enable_progress_bar=False,
         enable_model_summary=False,
     )
-    trainer.fit(
-        module, loader_of(case), DataLoader(samples(case)), ckpt_path="saved/epoch=0.ckpt" if case["resumes"] else None
-    )
-    logged = [float(trainer.callback_metrics[name]) for name in (*LOGGED, "validated")] + module.seen.tolist()
+    evaluated = DataLoader(samples(case)[: evaluated_rows(case)], case["batch"])
+    trainer.fit(module, loader_of(case), evaluated, ckpt_path="saved/epoch=0.ckpt" if case["resumes"] else None)
+    logged = [float(value) for _, value in sorted(trainer.callback_metrics.items())] + module.seen.tolist()
+    logged += [value for _, value in sorted(trainer.test(module, evaluated, verbose=False)[0].items())]
+    if trainer.global_rank == 0:
+        rows = [*csv.DictReader(Path(trainer.logger.log_dir, "metrics.csv").read_text().splitlines())]
+        for column in sorted(rows[0]):  # stock repeats the rate for each accumulated batch
+            cells = dict.fromkeys((row["step"], row[column]) for row in rows if row[column])
+            logged.append(checksum(sorted(int(step) + float(value) for step, value in cells)))
     return module.model, [trainer.global_step, int(module.validations), *logged], lambda: trainer.global_rank == 0
 
 

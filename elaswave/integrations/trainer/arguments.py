@@ -37,7 +37,6 @@ def check_arguments(args: Any) -> None:
     if args.accelerator_config.dispatch_batches:
         why = "one worker would load the batches of all; leave it out"
         raise ConfigError("TrainingArguments.accelerator_config.dispatch_batches", True, why)
-    args.accelerator_config.dispatch_batches = False  # the default is True for iterable data
     if args.n_gpu > 1:
         why = "start one worker for each GPU, with torchrun --nproc-per-node, or choose one by CUDA_VISIBLE_DEVICES"
         raise ConfigError("TrainingArguments.n_gpu", args.n_gpu, why)

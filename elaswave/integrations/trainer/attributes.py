@@ -1,8 +1,15 @@
-"""Replaces attributes of a trainer for a while, and keeps those that a script has assigned."""
+"""Replaces attributes of a trainer for a while, and puts back what a repeated batch has counted there."""
 
-from collections.abc import Iterator
+from collections import deque
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
+
+import torch
+
+MARKED_MAX = 1024  # entries of a dict, or elements of a tensor; larger ones are data, and no counters
+MARKED_DEPTH = 4
 
 
 @contextmanager
@@ -16,3 +23,44 @@ def replaced(owner: Any, **attributes: Any) -> Iterator[None]:
         for name in attributes:
             vars(owner).pop(name, None)
         vars(owner).update(before)
+
+
+def mark_attributes(owner: Any) -> Callable[[], None]:
+    """Returns what undoes later assignments to an object's attributes and dicts, and additions to its lists."""
+    undos = [*_undos_for(vars(owner), MARKED_DEPTH)]
+
+    def undo_all() -> None:
+        for undo in undos:
+            undo()
+
+    return undo_all
+
+
+def _undos_for(value: Any, depth: int) -> Iterator[Callable[[], Any]]:
+    if isinstance(value, list) or (isinstance(value, deque) and value.maxlen is None):
+        yield partial(_shorten, value, len(value))
+    elif isinstance(value, deque):
+        yield partial(_refill, value, value.extend, [*value])
+    elif isinstance(value, dict) and depth and len(value) <= MARKED_MAX:
+        yield partial(_refill, value, value.update, dict(value))
+        for item in value.values():
+            yield from _undos_for(item, depth - 1)
+    elif type(value) is torch.Tensor and value.numel() <= MARKED_MAX and not value.is_inference():
+        yield partial(_put_back, value, value.detach().clone(), value._version)
+
+
+def _shorten(items: Any, length: int) -> None:
+    while len(items) > length:
+        items.pop()
+
+
+def _refill(container: Any, fill: Callable[[Any], None], content: Any) -> None:
+    is_same = isinstance(content, dict) and container.keys() == content.keys()
+    if not (is_same and all(container[key] is item for key, item in content.items())):  # some dicts are read-only
+        container.clear()
+        fill(content)
+
+
+def _put_back(tensor: torch.Tensor, content: torch.Tensor, version: int) -> None:
+    if tensor._version != version:
+        tensor.detach().copy_(content)

@@ -57,6 +57,7 @@ class EpochData:
             changes=changes,
             world_changes=world_changes,
             workers=self._workers,
+            evaluates=args.eval_strategy != "no",
         )
 
 

@@ -1,89 +1,194 @@
-"""An evaluation of a Trainer, whose batches the workers share."""
+"""An evaluation of a Trainer. Its own loop runs on every worker, and gets what all ranks have predicted in a round."""
 
+import copy
 from collections import deque
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, nullcontext, suppress
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
-from torch.utils.data import IterableDataset
+import torch
+from accelerate.utils import send_to_device
+from transformers.trainer_pt_utils import nested_concat
 from transformers.trainer_utils import EvalLoopOutput
 
 from elaswave.base.device import copy_to_device, fetch
+from elaswave.integrations.launched import world
+from elaswave.integrations.rounds import BeforeWork, Rounds
 from elaswave.integrations.runtime import Runtime
-from elaswave.integrations.trainer.attributes import replaced
+from elaswave.integrations.trainer.attributes import mark_attributes, replaced
+from elaswave.integrations.trainer.evaluation_data import RoundLoader
 from elaswave.integrations.trainer.generation import whole_weights
 from elaswave.integrations.trainer.metrics import metric_lists
-from elaswave.integrations.trainer.steps import StepAbandoned, leave_if_abandoned
+from elaswave.integrations.trainer.steps import StepAbandoned
+from elaswave.integrations.trl import rollouts
+from elaswave.integrations.trl.metrics import BatchMetrics, combine
 from elaswave.job import Job
 
 PREDICTIONS_MAX = 1 << 20  # bytes of an evaluation's predictions that the journal has; metrics are always there
+PADDING = -100  # as in the Trainer's loop
+
+PlainLoop = Callable[[Any], Any]
+"""The Trainer's own evaluation of a loader."""
 
 
-def evaluate(
-    trainer: Any, job: Job, dataloader: Any, plain_loop: Callable[[], Any], servers: Any, *, generates: bool
-) -> Any:
-    """The output of `plain_loop`, the Trainer's own evaluation; a replay takes it from the journal.
-
-    Args:
-        servers: the pool that the trainer generates with, or None.
-        generates: the forward passes of its batches differ in number.
-    """
-    loader = getattr(dataloader, "base_dataloader", dataloader)
-    weights = partial(whole_weights, trainer, job) if generates else nullcontext
+def evaluate(trainer: Any, job: Job | None, dataloader: Any, plain_loop: PlainLoop) -> Any:
+    """The output of `plain_loop` on all ranks. In a training the workers share it, and a replay has the journal's."""
+    if job is None or not Runtime(job).is_between_batches:
+        return _Evaluation(trainer, None, dataloader).run(plain_loop)
     output = None
 
     def evaluate_together() -> list[Any]:
         nonlocal output
-        is_stream = isinstance(loader.dataset, IterableDataset)
+        weights = partial(whole_weights, trainer, job) if rollouts.generates(trainer) else nullcontext
         with ExitStack() as stack:
-            if servers is not None:
+            if (servers := rollouts.servers_of(trainer)) is not None:
                 stack.enter_context(servers.serving(job))
                 with weights():
                     servers.update_weights_for_all(job)
-            stack.enter_context(weights() if is_stream else _shared_predictions(trainer, job, loader, weights))
-            output = plain_loop()
+            output = _Evaluation(trainer, job, dataloader, weights).run(plain_loop)
         return [*output, dict(metric_lists(trainer, "eval"))]
 
     recorded = Runtime(job).evaluate_once(evaluate_together, PREDICTIONS_MAX)
     if recorded is None:
-        return plain_loop()
+        return _Evaluation(trainer, None, dataloader).run(plain_loop)
     *fields, metrics = recorded
     metric_lists(trainer, "eval").update(metrics)
     return EvalLoopOutput(*fields) if output is None else output
 
 
-@contextmanager
-def _shared_predictions(trainer: Any, job: Job, loader: Any, weights: Callable[[], Any]) -> Iterator[None]:
-    """In this context the Trainer's loop gets predictions that all workers have computed together.
+class Prediction(NamedTuple):
+    """Of one rank's batch; `metrics` are those that TRL has collected."""
 
-    `weights` returns the context of each batch.
-    """
-    predict = trainer.prediction_step
-    process_logits = trainer.preprocess_logits_for_metrics
-    predictions = deque[Any]()
+    loss: Any
+    logits: Any
+    labels: Any
+    main_input: Any
+    metrics: dict[str, list[float]]
 
-    def next_prediction(model: Any, inputs: Any, loss_only: bool, ignore_keys: Any = None) -> Any:
-        """The first call computes all batches, and processes logits before they are sent.
 
-        Results wait on the host: the device gets each when the Trainer asks for it, which may move it back at once.
-        """
-        metrics = metric_lists(trainer, "eval")
-        if not predictions:
-            shared = job.share(loader)
-            for batch in shared:
-                with suppress(StepAbandoned), weights():  # the job notices the failure after the batch
-                    loss, logits, labels = predict(model, batch, loss_only, ignore_keys=ignore_keys)
-                    if process_logits is not None and logits is not None:
-                        logits = process_logits(logits, labels)
-                    shared.collect((fetch((loss, logits, labels)), dict(metrics)))
-                metrics.clear()
-            leave_if_abandoned(job)
-            predictions.extend(shared.collected)
-        prediction, metrics_of_batch = predictions.popleft()
-        for name, values in metrics_of_batch.items():
-            metrics.setdefault(name, []).extend(values)
-        return copy_to_device(prediction, trainer.args.device)
+class RoundLosses(NamedTuple):
+    """For the Trainer's loop, which repeats a rank's loss for each of its samples before it gathers them."""
 
-    with replaced(trainer, prediction_step=next_prediction, preprocess_logits_for_metrics=None):
-        yield
+    by_rank: Sequence[torch.Tensor]
+
+    def repeat(self, count: int) -> torch.Tensor:
+        return torch.cat([loss.repeat(count) for loss in self.by_rank])
+
+
+class _Evaluation:
+    """`weights` returns the context of each batch."""
+
+    def __init__(
+        self, trainer: Any, job: Job | None, dataloader: Any, weights: Callable[[], Any] = nullcontext
+    ) -> None:
+        args = trainer.args
+        self._trainer = trainer
+        self._weights = weights
+        self._rounds = Rounds(job)
+        self._needs_inputs = "inputs" in args.include_for_metrics
+        dispatches = args.accelerator_config.dispatch_batches is not False
+        self.loader = RoundLoader(dataloader, self._rounds, dispatches=dispatches, shows_rank_0=self._needs_inputs)
+        self._plain_predict = trainer.prediction_step
+        self._predict: Any = None  # with the arguments of the present round
+        self._computed = deque[list[Prediction]]()  # ahead of the Trainer's loop
+        self._process_logits = trainer.preprocess_logits_for_metrics
+        self._main_input_name = getattr(trainer.model, "main_input_name", "input_ids")
+        # vLLM's answers can't be repeated, so a batch has whole groups of completions, as in the training.
+        self._is_self_contained = rollouts.generates(trainer) and bool(getattr(args, "use_vllm", False))
+
+    def run(self, plain_loop: PlainLoop) -> Any:
+        trainer = self._trainer
+        undo = mark_attributes(trainer)
+        replacements = {"prediction_step": self._predict_round, "preprocess_logits_for_metrics": None}
+        try:
+            with replaced(trainer, **replacements), world.alone():
+                return plain_loop(self.loader)
+        except StepAbandoned:
+            undo()
+            raise
+
+    def _predict_round(self, model: Any, inputs: Any, loss_only: bool, ignore_keys: Any = None) -> Any:
+        """Replaces `prediction_step`."""
+        trainer = self._trainer
+        self._predict = lambda batch: self._plain_predict(model, batch, loss_only, ignore_keys=ignore_keys)
+        if trainer.args.batch_eval_metrics and self._rounds.may_be_abandoned and not self._computed:
+            self._compute_all_rounds()
+        by_rank = self._computed.popleft() if self._computed else self._compute_round()
+        lists = metric_lists(trainer, "eval")
+        for name, values in self._metrics_of(by_rank).items():
+            lists.setdefault(name, []).extend(values)
+        losses, *parts = copy_to_device([*zip(*by_rank, strict=True)][:-1], trainer.args.device)
+        logits, labels, main_input = (self._gathered(part) for part in parts)
+        if main_input is not None:
+            inputs[self._main_input_name] = main_input  # the loop gathers it from there
+        return None if losses[0] is None else RoundLosses(losses), logits, labels
+
+    def _compute_round(self) -> list[Prediction]:
+        if (results := self._rounds.compute_next(self)) is None:
+            raise StepAbandoned
+        return [Prediction(*result) for result in results]
+
+    def _compute_all_rounds(self) -> None:
+        """A `compute_metrics` that counts round by round must get no part of an evaluation that is repeated."""
+        with replaced(self, loader=copy.copy(self.loader)):
+            self._computed.extend(self._compute_round() for _ in self.loader)
+
+    def _metrics_of(self, by_rank: Sequence[Prediction]) -> dict[str, list[float]]:
+        if not self._is_self_contained:
+            return by_rank[0].metrics
+        size = self._trainer.args.eval_batch_size
+        tokens = [round(size * sum(part.metrics.get("completions/mean_length", [1]))) for part in by_rank]
+        pairs = zip(by_rank, tokens, strict=True)
+        return combine([BatchMetrics(metrics=part.metrics, completions=size, tokens=n, table={}) for part, n in pairs])
+
+    def _gathered(self, parts: Sequence[Any]) -> Any:
+        if len(parts) == 1 or parts[0] is None:
+            return parts[0]
+        if self._trainer.args.eval_use_gather_object and isinstance(parts[0], list):
+            return [item for part in parts for item in part]
+        half = len(parts) // 2
+        return nested_concat(self._gathered(parts[:half]), self._gathered(parts[half:]), PADDING)
+
+    # -- a `Round` ---------------------------------------------------------------------------------------------
+
+    def mark(self) -> Callable[[], None]:
+        return mark_attributes(self._trainer)
+
+    def compute(self, rank: int, before_work: BeforeWork) -> tuple[Any, ...] | None:
+        trainer = self._trainer
+        lists = metric_lists(trainer, "eval")
+        earlier_lists = dict(lists)
+        lists.clear()
+        plain_count = trainer._get_num_items_in_batch
+
+        def count_items(*args: Any, **more: Any) -> Any:
+            with before_work():
+                return plain_count(*args, **more)
+
+        try:
+            with (
+                suppress(StepAbandoned),  # the job notices the failure after the batch
+                self._weights(),
+                replaced(trainer, _get_num_items_in_batch=count_items),
+                world.alone() if self._is_self_contained else nullcontext(),
+            ):
+                return *fetch(self._predict_batch(rank)), dict(lists)
+            return None
+        finally:
+            lists.clear()
+            lists.update(earlier_lists)
+
+    def _predict_batch(self, rank: int) -> tuple[Any, ...]:
+        """Logits are processed before they are sent."""
+        trainer = self._trainer
+        batch = self.loader.batch_of(rank)
+        if (device := getattr(self.loader, "device", None)) is not None:
+            batch = send_to_device(batch, device)
+        loss, logits, labels = self._predict(batch)
+        if self._process_logits is not None and logits is not None:
+            pad = partial(trainer.accelerator.pad_across_processes, dim=1, pad_index=PADDING)
+            labels = None if labels is None else pad(labels)
+            logits = self._process_logits(pad(logits), labels)
+        is_gathered = self._needs_inputs and not trainer.args.batch_eval_metrics
+        return loss, logits, labels, batch[self._main_input_name] if is_gathered else None

@@ -7,7 +7,6 @@ from typing import Any
 
 from elaswave.integrations.launched import world
 from elaswave.integrations.trainer import gathered
-from elaswave.integrations.trainer.attributes import replaced
 from elaswave.integrations.trainer.gathered import Numbers
 from elaswave.script.loop.step import Step
 
@@ -35,37 +34,6 @@ def _is_metric(name: str) -> bool:
 
 def _varies(name: str, batches: Sequence[Numbers]) -> bool:
     return len({batch[name] for batch in batches if math.isfinite(batch.get(name, math.nan))}) > 1
-
-
-@contextmanager
-def evaluating_by_rounds(trainer: Any, ranks: int) -> Iterator[None]:
-    """After this context, the metrics of an evaluation have a value for each round, and not for each batch."""
-    if ranks == 1 or not is_trl_trainer(trainer):
-        yield
-        return
-    lists = metric_lists(trainer, "eval")
-    predict = trainer.prediction_step
-
-    def predict_and_summarize(*args: Any, **more: Any) -> Any:
-        with world.recording_gathers() as values:
-            prediction = predict(*args, **more)
-        for name, value in gathered.summaries_of(values).items():
-            lists.setdefault(name, []).append(value)
-        return prediction
-
-    try:
-        with replaced(trainer, prediction_step=predict_and_summarize):
-            yield
-    finally:
-        summaries = {name: lists.pop(name) for name in [*lists] if name.startswith(gathered.SUMMARY)}
-    count = max(map(len, summaries.values()), default=0)
-    columns = {name: values for name, values in (summaries | lists).items() if len(values) == count > 1}
-    batches = [dict(zip(columns, row, strict=True)) for row in zip(*columns.values(), strict=True)]
-    for name in columns.keys() - summaries.keys() - {"num_tokens"}:
-        if by_round := gathered.by_round(name, batches, ranks):
-            lists[name] = by_round
-        elif _varies(name, batches):
-            world.tell(AVERAGED.format(name))
 
 
 class StepMetrics:

@@ -9,7 +9,14 @@ from elaswave.integrations import runtime
 
 FOLDER = Path(runtime.__file__).parent
 INTERFACE = ("runtime.py", "launched.py", "role.py", "world.py", "exchange.py", "distributed.py", "batchwise.py")
-INTERFACE += ("script_loop.py", "batch_route.py", "shared_outputs.py", "single_gpu.py", "wrapped_models.py")
+INTERFACE += (
+    "script_loop.py",
+    "batch_route.py",
+    "shared_outputs.py",
+    "rounds.py",
+    "single_gpu.py",
+    "wrapped_models.py",
+)
 OF_ENGINES = ("sharding/", "deepspeed/", "accelerate_sharded.py", "expert_parallelism.py")
 OF_ENGINES += ("trainer/sharded_", "trainer/request.py", "trainer/generation.py")
 """These translate options, models and files of sharding for an engine, so they know that engine."""

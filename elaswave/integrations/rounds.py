@@ -1,0 +1,164 @@
+"""A framework's evaluation in rounds, each of which has one batch for every rank.
+
+While each rank has a worker, that computes its batch, and collectives are exchanged as they come. Otherwise the workers
+compute the round in `passes`, which give the same values. Outside of a training a worker does so alone.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
+from functools import partial
+from typing import Any, Protocol
+
+import torch
+from torch.utils.data import DataLoader
+
+from elaswave.errors import PeerLost
+from elaswave.integrations import passes
+from elaswave.integrations.launched import initial_workers, world
+from elaswave.integrations.passes import Attempt, Call, Knowledge, Report
+from elaswave.integrations.world import ImitatedRank
+from elaswave.job import Job, loop_of
+from elaswave.script.data.batches import Batches
+from elaswave.script.data.epochs import BatchPosition
+from elaswave.script.data.seeds import DATA, EVALUATION, seed_all
+from elaswave.script.loop.evaluation import share_list
+from elaswave.script.loop.loop import Loop
+from elaswave.state import rng, states
+
+BeforeWork = Callable[[], AbstractContextManager[None]]
+"""Returns a context for collectives that precede a batch's work."""
+
+
+class Round(Protocol):
+    def compute(self, rank: int, before_work: BeforeWork) -> Any:
+        """The result of a rank's batch. This may be called again."""
+
+    def mark(self) -> Callable[[], None]:
+        """Returns what undoes the side effects of later calls of `compute`."""
+
+
+class Rounds:
+    """Those of one evaluation.
+
+    Args:
+        job: whose workers share them; with None, this worker computes all.
+    """
+
+    def __init__(self, job: Job | None) -> None:
+        self.ranks = world.resumed_size or initial_workers()
+        self._loop = loop = None if job is None else loop_of(job)
+        self._number = -1
+        if loop is None:
+            self._seed = int(torch.empty((), dtype=torch.int64).random_())  # as a loader draws it
+            self._rank_alone = world.rank
+        else:
+            loop.num_evaluations += 1
+            self._seed = rng.key_of(loop.cursor.seed, loop.member.step, EVALUATION, loop.num_evaluations)
+            loop.seed_generators(self._seed, DATA)  # a stream or sampler must draw the same on all workers
+
+    # -- data --------------------------------------------------------------------------------------------------
+
+    @property
+    def own_rank(self) -> int:
+        """The side effects of its batches stay."""
+        return (self._rank_alone if self._loop is None else self._loop.workers.turn_after_main) % self.ranks
+
+    @property
+    def own_ranks(self) -> Sequence[int]:
+        """Those that this worker computes, unless another one fails."""
+        if self._loop is None:
+            return range(self.ranks)
+        return range(self.own_rank, self.ranks, len(self._loop.workers.ids))
+
+    @contextmanager
+    def loading(self, loader: DataLoader, ranks: Callable[[], Sequence[int]]) -> Iterator[Callable[[int], Any]]:
+        """Yields what returns a batch by its number, with the same draws on every worker; `ranks` are loaded ahead."""
+
+        def upcoming(position: BatchPosition) -> Iterator[BatchPosition]:
+            return ((0, number) for number in range(position[1] + 1, len(loader)) if number % self.ranks in ranks())
+
+        def load(number: int) -> Any:
+            with world.alone(), rng.restoring(rng.GLOBAL_GENERATORS):
+                return batches.get((0, number))
+
+        with closing(Batches(loader, self._seed, upcoming)) as batches:
+            yield load
+
+    # -- a round -----------------------------------------------------------------------------------------------
+
+    @property
+    def may_be_abandoned(self) -> bool:
+        return self._loop is not None and not self._loop.engine.computes_alone
+
+    def compute_next(self, work: Round) -> list[Any] | None:
+        """The results of all ranks; None if a worker of a sharded model has failed, and the step is abandoned."""
+        self._number += 1
+        undo = work.mark()
+        knowledge = Knowledge()
+        while True:
+            if self._loop is None:
+                reports = [self._attempt(work, rank, knowledge) for rank in range(self.ranks)]
+            else:
+                reports = self._shared_pass(self._loop, work, knowledge)
+                if self._loop.step_is_abandoned:
+                    return None
+            if reports and (knowledge := passes.after_pass(knowledge, reports)).is_final:
+                return [report.result for report in reports]
+            undo()
+
+    def _attempt(self, work: Round, rank: int, knowledge: Knowledge) -> Report:
+        attempt = Attempt(rank, self.ranks, knowledge)
+        undo = work.mark() if rank != self.own_rank else lambda: None
+        with self._as_rank(rank, attempt.gather):
+            report = attempt.run(partial(work.compute, rank, attempt.without_guesses))
+        undo()
+        return report
+
+    @contextmanager
+    def _as_rank(self, rank: int, gather: Callable[[str, Any], list[Any]]) -> Iterator[None]:
+        position = self._seed, EVALUATION, self._number, rank
+        place = world.as_rank(ImitatedRank(rank, gather)) if self.ranks > 1 else world.alone()
+        if self._loop is None:
+            with rng.restoring(rng.GLOBAL_GENERATORS), place:
+                seed_all(*position)
+                yield
+        else:
+            self._loop.seed_generators(*position)
+            with self._loop.generators.seeded(*position), place:
+                yield
+
+    def _shared_pass(self, loop: Loop, work: Round, knowledge: Knowledge) -> list[Report]:
+        """Empty if a failure has left some ranks with exchanged values, and others without."""
+        complete_view = self._view_with_all_ranks(loop)
+        shared = share_list(loop, range(self.ranks))
+        for rank in shared:
+            is_exchanged = complete_view is not None and loop.member.view is complete_view
+            report = self._with_others(loop, work, rank) if is_exchanged else self._attempt(work, rank, knowledge)
+            shared.collect([is_exchanged, [[*call] for call in report.calls], report.finished, report.result])
+        reports = [Report([*map(Call._make, calls)], *rest) for _, calls, *rest in shared.collected]
+        exchanged = [is_exchanged and finished for is_exchanged, _, finished, _ in shared.collected]
+        return reports if all(exchanged) or not any(row[0] for row in shared.collected) else []
+
+    def _view_with_all_ranks(self, loop: Loop) -> object | None:
+        """That in which all begin the pass: after a recovery, some may have left their batches already."""
+        with suppress(PeerLost):  # the step is abandoned
+            view, workers = loop.workers.run_together(lambda: (loop.member.view, len(loop.workers.ids)))
+            return view if workers == self.ranks and loop.assignment.partners == 1 else None
+        return None
+
+    def _with_others(self, loop: Loop, work: Round, rank: int) -> Report:
+        def gather(name: str, value: Any) -> list[Any]:
+            try:
+                loop.workers.gather(f"calls {name} in an evaluation", None)
+                values = dict(states.all_gather(loop.workers.group, [rank, value], loop.member.device))
+            except PeerLost as failure:
+                raise _Interrupted from failure
+            return [value if other == rank else values[other] for other in range(self.ranks)]
+
+        with suppress(_Interrupted), self._as_rank(rank, gather):  # the job notices the failure after the batch
+            return Report((), True, work.compute(rank, nullcontext))
+        return Report((), False)
+
+
+class _Interrupted(BaseException):
+    """A worker has failed in a collective; no handler of the script may take it for an error."""

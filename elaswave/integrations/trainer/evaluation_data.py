@@ -1,0 +1,221 @@
+"""The batches that Accelerate gives each rank in a Trainer's evaluation, round by round."""
+
+import copy
+import math
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence, Sized
+from contextlib import closing
+from functools import cache, partial
+from itertools import chain, cycle, islice, zip_longest
+from typing import Any, NamedTuple
+
+from accelerate.data_loader import BatchSamplerShard
+from accelerate.state import GradientState
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
+
+from elaswave.integrations import data_parallel
+from elaswave.integrations.launched import world
+from elaswave.integrations.rounds import Rounds
+
+NO_REMAINDER = -1  # Accelerate's word for: nothing is cut off the last round
+LOADER_OPTIONS = ("num_workers", "pin_memory", "timeout", "worker_init_fn", "multiprocessing_context")
+LOADER_OPTIONS += ("prefetch_factor",)
+UNDIVIDED = (
+    "the evaluation's loader has batch_size=None, so every rank gets all of its batches; under torchrun each gets a "
+    "part, and predictions aren't repeated. Give it a batch size"
+)
+
+
+class RoundData(NamedTuple):
+    """`batch_of` returns a rank's batch, anew each time; `remainder`: the samples that count, if it is the last."""
+
+    batch_of: Callable[[int], Any]
+    remainder: int = NO_REMAINDER
+    is_last: bool = False
+
+
+class RoundLoader:
+    """What the Trainer's loop goes through: one batch of each round. It has the attributes of the Trainer's loader.
+
+    Args:
+        dispatches: with several processes, the main one would read a stream for all.
+        shows_rank_0: the loop gets the batches of that rank, and not those of this worker's own.
+
+    Attributes:
+        batch_of: for the present round, see `RoundData`.
+        end_of_dataloader: by this and `remainder`, `gather_for_metrics` drops the samples that fill the last round.
+    """
+
+    def __init__(self, given: Any, rounds: Rounds, *, dispatches: bool, shows_rank_0: bool) -> None:
+        self._given = given
+        self._loader = getattr(given, "base_dataloader", given)
+        self._is_prepared = self._loader is not given
+        self._rounds = rounds
+        self._dispatches = dispatches
+        self._shows_rank_0 = shows_rank_0
+        self.batch_of: Any = None
+        self.end_of_dataloader = False
+        self.remainder = NO_REMAINDER
+        if self._is_prepared:
+            given.set_epoch(given.iteration)
+            given.iteration += 1
+        with world.alone():
+            self._indices = indices_by_rank(self._loader, rounds.ranks, is_prepared=self._is_prepared)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(vars(self).get("_given"), name)
+
+    def __len__(self) -> int:
+        if self._indices is not None:
+            return len(self._indices[0])
+        rounds = len(self._loader) / (self._rounds.ranks if self._is_divided_stream else 1)
+        return math.floor(rounds) if getattr(self._loader, "drop_last", False) else math.ceil(rounds)
+
+    @property
+    def _is_divided_stream(self) -> bool:
+        return self._is_prepared and self._loader.batch_size is not None and self._rounds.ranks > 1
+
+    @property
+    def _shown_rank(self) -> int:
+        return 0 if self._shows_rank_0 else self._rounds.own_rank
+
+    def __iter__(self) -> Iterator[Any]:
+        data = _with_end(self._of_stream()) if self._indices is None else self._of_indices(self._indices)
+        state = GradientState()
+        state._add_dataloader(self)
+        try:
+            with closing(data) as rounds:
+                for present in rounds:
+                    self.batch_of, self.remainder, self.end_of_dataloader = present
+                    yield present.batch_of(self._shown_rank)
+        finally:
+            state._remove_dataloader(self)
+
+    def _of_indices(self, by_rank: Sequence[Sequence[Any]]) -> Generator[RoundData, None, None]:
+        if not by_rank[0]:
+            return
+        loader = self._loader
+        ranks = self._rounds.ranks
+        batches = [*chain.from_iterable(zip(*by_rank, strict=True))]
+        if loader.batch_sampler is None:  # the data set is given each list of indices as a whole
+            flat = _loader_like(loader, batch_sampler=[[batch] for batch in batches], collate_fn=_Only(loader))
+        else:
+            flat = _loader_like(loader, batch_sampler=batches, collate_fn=loader.collate_fn)
+        batch_sampler = _batch_sampler_of(loader)
+        size = getattr(batch_sampler, "batch_size", 0)
+        is_cut = self._is_prepared and size and not getattr(batch_sampler, "drop_last", False)
+        remainder = len(loader.dataset) % (size * ranks) if is_cut else NO_REMAINDER
+
+        def needed_ranks() -> list[int]:
+            return sorted({self._shown_rank, *self._rounds.own_ranks})
+
+        def batch_of(load: Callable[[int], Any], first: int, rank: int) -> Any:
+            for earlier in (other for other in needed_ranks() if other < rank):  # they are loaded ahead in this order
+                load(first + earlier)
+            return copy.deepcopy(load(first + rank))
+
+        with self._rounds.loading(flat, needed_ranks) as load:
+            for first in range(0, len(batches), ranks):
+                yield RoundData(partial(batch_of, cache(load), first), remainder, first + ranks == len(batches))
+
+    def _of_stream(self) -> Iterator[RoundData]:
+        """Every worker reads all of it."""
+        loader = self._loader
+        ranks = self._rounds.ranks
+        if not self._is_divided_stream:
+            if self._is_prepared and ranks > 1:
+                world.tell(UNDIVIDED)
+            for batch in loader:
+                yield RoundData(lambda _, batch=batch: copy.deepcopy(batch))
+            return
+        streams = [loader.dataset]
+        is_by_shards = not self._dispatches and _has_shards_for(loader.dataset, ranks)
+        if is_by_shards:
+            streams = [loader.dataset.shard(num_shards=ranks, index=rank) for rank in range(ranks)]
+        loaders = [_loader_like(loader, stream, batch_size=loader.batch_size, collate_fn=list) for stream in streams]
+        samples = chain.from_iterable(chain.from_iterable(zip_longest(*loaders, fillvalue=())))
+        fills_batches = not (self._dispatches or is_by_shards)
+        for parts, count in rounds_of_samples(samples, loader.batch_size, ranks, fills_batches=fills_batches):
+            is_short = count < loader.batch_size * ranks
+            if not (is_short and loader.drop_last):
+                is_cut = is_short and (isinstance(loader.dataset, Sized) if fills_batches else not is_by_shards)
+                is_cut |= is_by_shards and count % ranks > 0  # ranks with unequal numbers of samples
+                yield RoundData(partial(_collated, loader, parts), count if is_cut else NO_REMAINDER)
+
+
+def _with_end(rounds: Iterator[RoundData]) -> Generator[RoundData, None, None]:
+    following = next(rounds, None)
+    while (present := following) is not None:
+        following = next(rounds, None)
+        yield present._replace(is_last=following is None)
+
+
+def rounds_of_samples(
+    samples: Iterable[Any], batch_size: int, ranks: int, *, fills_batches: bool
+) -> Iterator[tuple[list[list[Any]], int]]:
+    """The samples of each rank, and how many of them are no repetitions. The first samples fill the last round.
+
+    `fills_batches`: its batches are whole, as with `IterableDatasetShard`, and not only of equal size.
+    """
+    samples = iter(samples)
+    first = None
+    while taken := [*islice(samples, batch_size * ranks)]:
+        first = first or taken
+        size = batch_size if fills_batches else math.ceil(len(taken) / ranks)
+        filled = [*islice(chain(taken, cycle(first)), size * ranks)]
+        yield [filled[start : start + size] for start in range(0, len(filled), size)], len(taken)
+
+
+def _collated(loader: DataLoader, parts: Sequence[list[Any]], rank: int) -> Any:
+    with world.alone():
+        return loader.collate_fn(copy.deepcopy(parts[rank]))
+
+
+def _has_shards_for(stream: Any, ranks: int) -> bool:
+    """Accelerate divides a stream of `datasets` by its files."""
+    return any(kind.__module__.startswith("datasets.") for kind in type(stream).__mro__) and stream.n_shards >= ranks
+
+
+def _batch_sampler_of(loader: DataLoader) -> Any:
+    return loader.sampler if isinstance(loader.sampler, BatchSampler) else loader.batch_sampler
+
+
+class _Drawn(list[Any]):
+    """The batches of a batch sampler, which may draw others each time, with its sizes."""
+
+    def __init__(self, batch_sampler: Any) -> None:
+        super().__init__(map(list, batch_sampler))
+        self.batch_size = getattr(batch_sampler, "batch_size", None)
+        self.drop_last = getattr(batch_sampler, "drop_last", False)
+
+    def __iter__(self) -> Iterator[Any]:
+        return map(list, super().__iter__())  # Accelerate extends the last one
+
+
+def indices_by_rank(loader: Any, ranks: int, *, is_prepared: bool) -> list[list[Any]] | None:
+    """None for data without indices."""
+    if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
+        return None
+    if (batch_sampler := _batch_sampler_of(loader)) is None:
+        return None
+    if not is_prepared and isinstance(loader.sampler, DistributedSampler):
+        samplers = [data_parallel.sampler_of_rank(loader.sampler, rank, ranks) for rank in range(ranks)]
+        return [[*BatchSampler(sampler, batch_sampler.batch_size, batch_sampler.drop_last)] for sampler in samplers]
+    drawn: Any = _Drawn(batch_sampler)
+    if not is_prepared or ranks == 1:
+        return [[*drawn]] * ranks
+    return [[*iter(BatchSamplerShard(drawn, ranks, rank))] for rank in range(ranks)]
+
+
+class _Only:
+    """Collates a batch that the data set has returned as one sample."""
+
+    def __init__(self, loader: DataLoader) -> None:
+        self._convert = loader.collate_fn
+
+    def __call__(self, samples: Sequence[Any]) -> Any:
+        return self._convert(samples[0])
+
+
+def _loader_like(loader: DataLoader, dataset: Any = None, **options: Any) -> DataLoader:
+    options |= {name: getattr(loader, name) for name in LOADER_OPTIONS}
+    return DataLoader(loader.dataset if dataset is None else dataset, **options)
