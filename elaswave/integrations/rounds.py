@@ -12,7 +12,7 @@ from typing import Any, Protocol
 import torch
 from torch.utils.data import DataLoader
 
-from elaswave.errors import PeerLost
+from elaswave.errors import ConfigError, PeerLost
 from elaswave.integrations import passes
 from elaswave.integrations.launched import initial_workers, world
 from elaswave.integrations.passes import Attempt, Call, Knowledge, Report
@@ -24,6 +24,8 @@ from elaswave.script.data.seeds import DATA, EVALUATION, seed_all
 from elaswave.script.loop.evaluation import share_list
 from elaswave.script.loop.loop import Loop
 from elaswave.state import rng, states
+
+UNSENDABLE = "can't send its value in an evaluation; use tensors, arrays, numbers, strings, and lists and dicts of them"
 
 BeforeWork = Callable[[], AbstractContextManager[None]]
 """Returns a context for collectives that precede a batch's work."""
@@ -42,9 +44,11 @@ class Rounds:
 
     Args:
         job: whose workers share them; with None, this worker computes all.
+        as_sent: what all ranks get in place of a value that one has given to a collective.
     """
 
-    def __init__(self, job: Job | None) -> None:
+    def __init__(self, job: Job | None, as_sent: Callable[[Any], Any] = lambda value: value) -> None:
+        self._as_sent = as_sent
         self.ranks = world.resumed_size or initial_workers()
         self._loop = loop = None if job is None else loop_of(job)
         self._number = -1
@@ -117,7 +121,8 @@ class Rounds:
     @contextmanager
     def _as_rank(self, rank: int, gather: Callable[[str, Any], list[Any]]) -> Iterator[None]:
         position = self._seed, EVALUATION, self._number, rank
-        place = world.as_rank(ImitatedRank(rank, gather)) if self.ranks > 1 else world.alone()
+        imitated = ImitatedRank(rank, lambda name, value: gather(name, self._as_sent(value)))
+        place = world.as_rank(imitated) if self.ranks > 1 else world.alone()
         if self._loop is None:
             with rng.restoring(rng.GLOBAL_GENERATORS), place:
                 seed_all(*position)
@@ -148,6 +153,8 @@ class Rounds:
 
     def _with_others(self, loop: Loop, work: Round, rank: int) -> Report:
         def gather(name: str, value: Any) -> list[Any]:
+            if not states.is_storable(value):
+                raise ConfigError("a collective", name, UNSENDABLE)
             try:
                 loop.workers.gather(f"calls {name} in an evaluation", None)
                 values = dict(states.all_gather(loop.workers.group, [rank, value], loop.member.device))

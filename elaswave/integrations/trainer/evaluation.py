@@ -22,7 +22,7 @@ from elaswave.integrations.trainer.generation import whole_weights
 from elaswave.integrations.trainer.metrics import metric_lists
 from elaswave.integrations.trainer.steps import StepAbandoned
 from elaswave.integrations.trl import rollouts
-from elaswave.integrations.trl.metrics import BatchMetrics, combine
+from elaswave.integrations.trl.metrics import BatchMetrics, combine, portable
 from elaswave.job import Job
 
 PREDICTIONS_MAX = 1 << 20  # bytes of an evaluation's predictions that the journal has; metrics are always there
@@ -85,7 +85,7 @@ class _Evaluation:
         args = trainer.args
         self._trainer = trainer
         self._weights = weights
-        self._rounds = Rounds(job)
+        self._rounds = Rounds(job, portable) if rollouts.generates(trainer) else Rounds(job)  # its table has images
         self._needs_inputs = "inputs" in args.include_for_metrics
         dispatches = args.accelerator_config.dispatch_batches is not False
         self.loader = RoundLoader(dataloader, self._rounds, dispatches=dispatches, shows_rank_0=self._needs_inputs)

@@ -110,7 +110,7 @@ def capturing_table(trainer: Any) -> Iterator[dict[str, Any]]:
     trainer._logs = _empty_like(before)
     try:
         yield table
-        table |= tree_map(_portable, _as_lists(trainer._logs))
+        table |= portable(_as_lists(trainer._logs))
     finally:
         trainer._logs = before
 
@@ -136,6 +136,10 @@ def _empty_like(logs: Mapping[str, Any]) -> dict[str, Any]:
 
 def _as_lists(column: Any) -> Any:
     return {name: _as_lists(inner) for name, inner in column.items()} if isinstance(column, Mapping) else list(column)
+
+
+def portable(cells: Any) -> Any:
+    return tree_map(_portable, cells)
 
 
 def _portable(cell: Any) -> Any:
