@@ -43,6 +43,7 @@ from elaswave.integrations.trainer.step_size import keep_step_size
 from elaswave.integrations.trainer.steps import StepAbandoned, leave_if_abandoned
 from elaswave.integrations.training_arguments import TrainingArguments
 from elaswave.integrations.trl import rollouts
+from elaswave.integrations.trl.evaluation import generation_of
 from elaswave.job import Job
 from elaswave.run.run_folder import current_run_folder
 from elaswave.script.loop.step import Step
@@ -446,7 +447,9 @@ class Elastic(_AnyTrainer):
         elif self.__sharding is not None:  # before the training, each worker has the whole model
             for model in (self.model, *other_modules(self).values()):
                 super()._move_model_to_device(model, self.args.device)
-        return evaluate(self, self.__job, dataloader, lambda loader: plain_loop(loader, *args, **more))
+        return evaluate(
+            self, self.__job, dataloader, lambda loader: plain_loop(loader, *args, **more), generation_of(self)
+        )
 
     # -- files -------------------------------------------------------------------------------------------------
 

@@ -21,8 +21,6 @@ from elaswave.integrations.trainer.evaluation_data import RoundLoader
 from elaswave.integrations.trainer.generation import whole_weights
 from elaswave.integrations.trainer.metrics import metric_lists
 from elaswave.integrations.trainer.steps import StepAbandoned
-from elaswave.integrations.trl import rollouts
-from elaswave.integrations.trl.metrics import BatchMetrics, combine, portable
 from elaswave.job import Job
 
 PREDICTIONS_MAX = 1 << 20  # bytes of an evaluation's predictions that the journal has; metrics are always there
@@ -32,26 +30,42 @@ PlainLoop = Callable[[Any], Any]
 """The Trainer's own evaluation of a loader."""
 
 
-def evaluate(trainer: Any, job: Job | None, dataloader: Any, plain_loop: PlainLoop) -> Any:
+class Generation(NamedTuple):
+    """Of a trainer that generates, so that the forward passes of its batches differ in number.
+
+    Attributes:
+        find_servers: returns the pool that it generates with, or None.
+        as_sent: see `Rounds`.
+        combine: if each batch is computed as by a single process, makes a round's metrics of those of its ranks.
+    """
+
+    find_servers: Callable[[], Any]
+    as_sent: Callable[[Any], Any]
+    combine: Callable[[Sequence[dict[str, list[float]]]], dict[str, list[float]]] | None
+
+
+def evaluate(
+    trainer: Any, job: Job | None, dataloader: Any, plain_loop: PlainLoop, generation: Generation | None
+) -> Any:
     """The output of `plain_loop` on all ranks. In a training the workers share it, and a replay has the journal's."""
     if job is None or not Runtime(job).is_between_batches:
-        return _Evaluation(trainer, None, dataloader).run(plain_loop)
+        return _Evaluation(trainer, None, dataloader, generation).run(plain_loop)
     output = None
 
     def evaluate_together() -> list[Any]:
         nonlocal output
-        weights = partial(whole_weights, trainer, job) if rollouts.generates(trainer) else nullcontext
+        weights = partial(whole_weights, trainer, job) if generation else nullcontext
         with ExitStack() as stack:
-            if (servers := rollouts.servers_of(trainer)) is not None:
+            if generation and (servers := generation.find_servers()) is not None:
                 stack.enter_context(servers.serving(job))
                 with weights():
                     servers.update_weights_for_all(job)
-            output = _Evaluation(trainer, job, dataloader, weights).run(plain_loop)
+            output = _Evaluation(trainer, job, dataloader, generation, weights).run(plain_loop)
         return [*output, dict(metric_lists(trainer, "eval"))]
 
     recorded = Runtime(job).evaluate_once(evaluate_together, PREDICTIONS_MAX)
     if recorded is None:
-        return _Evaluation(trainer, None, dataloader).run(plain_loop)
+        return _Evaluation(trainer, None, dataloader, generation).run(plain_loop)
     *fields, metrics = recorded
     metric_lists(trainer, "eval").update(metrics)
     return EvalLoopOutput(*fields) if output is None else output
@@ -80,12 +94,18 @@ class _Evaluation:
     """`weights` returns the context of each batch."""
 
     def __init__(
-        self, trainer: Any, job: Job | None, dataloader: Any, weights: Callable[[], Any] = nullcontext
+        self,
+        trainer: Any,
+        job: Job | None,
+        dataloader: Any,
+        generation: Generation | None,
+        weights: Callable[[], Any] = nullcontext,
     ) -> None:
         args = trainer.args
         self._trainer = trainer
         self._weights = weights
-        self._rounds = Rounds(job, portable) if rollouts.generates(trainer) else Rounds(job)  # its table has images
+        self._rounds = Rounds(job, generation.as_sent) if generation else Rounds(job)
+        self._combine = generation.combine if generation else None
         self._needs_inputs = "inputs" in args.include_for_metrics
         dispatches = args.accelerator_config.dispatch_batches is not False
         self.loader = RoundLoader(dataloader, self._rounds, dispatches=dispatches, shows_rank_0=self._needs_inputs)
@@ -94,8 +114,6 @@ class _Evaluation:
         self._computed = deque[list[Prediction]]()  # ahead of the Trainer's loop
         self._process_logits = trainer.preprocess_logits_for_metrics
         self._main_input_name = getattr(trainer.model, "main_input_name", "input_ids")
-        # vLLM's answers can't be repeated, so a batch has whole groups of completions, as in the training.
-        self._is_self_contained = rollouts.generates(trainer) and bool(getattr(args, "use_vllm", False))
 
     def run(self, plain_loop: PlainLoop) -> Any:
         trainer = self._trainer
@@ -116,7 +134,8 @@ class _Evaluation:
             self._compute_all_rounds()
         by_rank = self._computed.popleft() if self._computed else self._compute_round()
         lists = metric_lists(trainer, "eval")
-        for name, values in self._metrics_of(by_rank).items():
+        metrics = self._combine([part.metrics for part in by_rank]) if self._combine else by_rank[0].metrics
+        for name, values in metrics.items():
             lists.setdefault(name, []).extend(values)
         losses, *parts = copy_to_device([*zip(*by_rank, strict=True)][:-1], trainer.args.device)
         logits, labels, main_input = (self._gathered(part) for part in parts)
@@ -133,14 +152,6 @@ class _Evaluation:
         """A `compute_metrics` that counts round by round must get no part of an evaluation that is repeated."""
         with replaced(self, loader=copy.copy(self.loader)):
             self._computed.extend(self._compute_round() for _ in self.loader)
-
-    def _metrics_of(self, by_rank: Sequence[Prediction]) -> dict[str, list[float]]:
-        if not self._is_self_contained:
-            return by_rank[0].metrics
-        size = self._trainer.args.eval_batch_size
-        tokens = [round(size * sum(part.metrics.get("completions/mean_length", [1]))) for part in by_rank]
-        pairs = zip(by_rank, tokens, strict=True)
-        return combine([BatchMetrics(metrics=part.metrics, completions=size, tokens=n, table={}) for part, n in pairs])
 
     def _gathered(self, parts: Sequence[Any]) -> Any:
         if len(parts) == 1 or parts[0] is None:
@@ -171,7 +182,7 @@ class _Evaluation:
                 suppress(StepAbandoned),  # the job notices the failure after the batch
                 self._weights(),
                 replaced(trainer, _get_num_items_in_batch=count_items),
-                world.alone() if self._is_self_contained else nullcontext(),
+                world.alone() if self._combine else nullcontext(),
             ):
                 return *fetch(self._predict_batch(rank)), dict(lists)
             return None
