@@ -93,8 +93,11 @@ class Role:
         if self._acts_as_main:
             return is_main
         is_main = successor.note_answer(is_main)
-        loop = self._loop()
-        return is_main if loop is None else loop.note_answer(is_main)
+        return self._note_answer(is_main)
+
+    def _note_answer(self, is_main: bool) -> bool:
+        engine = None if (job := self._job()) is None else job.member.engine
+        return engine.note_answer(is_main) if isinstance(engine, LoopEngine) else is_main
 
     def pass_barrier(self) -> None:
         """All workers pass this place of the script, without waiting: the main worker's tasks before it are done."""
@@ -114,6 +117,8 @@ class Role:
     def _set_is_main(self, is_main: bool) -> None:
         was_main = self._is_main
         self._is_main = is_main
+        if is_main and was_main is False:
+            self._note_answer(is_main)  # callbacks read flags, and need the last main worker's values before that
         if is_main and was_main is False and hidden_variables:
             os.environ["RANK"] = "0"  # a script may save by it, and the failed worker may have no replacement
         if is_main and not was_main and (on_takeover := self._on_takeover()) is not None:

@@ -61,8 +61,7 @@ def write(name, *more):
     buffers = [state["momentum_buffer"] for state in optimizer.state.values()]
     if KIND in ("own", "trainer", "lightning") and name.startswith("step-") and len(history) < 3:
         history.append({"average": average.clone()})
-    rows = history if name.startswith(("step-", "gradient-")) else []
-    tensors = [*model.parameters(), *buffers, average, *more, *(row["average"] for row in rows)]
+    tensors = [*model.parameters(), *buffers, average, *more, *(row["average"] for row in history)]
     digest = hashlib.sha256(b"".join(tensor.detach().numpy().tobytes() for tensor in tensors)).hexdigest()[:12]
     with (OUT / "log").open("a") if IS_LAZY else nullcontext(log) as file:
         file.write(f"{name} {digest} {optimizer.param_groups[0]['lr']}\n")

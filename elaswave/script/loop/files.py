@@ -57,6 +57,7 @@ class Files:
         raised = list[Exception]()
 
         def try_work() -> list[Any]:
+            loop.note_answer(is_main=True)  # it may have become the main worker within this call
             try:
                 return [work(), ""]
             except ElasWaveError:
