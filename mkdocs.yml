@@ -85,6 +85,7 @@ nav:
       - main_worker.md
       - around_training.md
       - collectives.md
+      - ranks.md
       - parity.md
       - wrong_results.md
       - clocks.md

@@ -25,6 +25,7 @@ from torch.utils.hooks import RemovableHandle
 from elaswave.base.internals import ACCELERATOR_INTERNALS
 from elaswave.errors import ConfigError
 from elaswave.integrations import accelerate_checkpoints, data_parallel, launched
+from elaswave.integrations.accelerate_shares import RankShare
 from elaswave.integrations.batchwise import (
     POSITION_FILE,
     BatchwiseTraining,
@@ -116,6 +117,7 @@ class Accelerator(accelerate.Accelerator):
         self.__training.sets_epoch = partial(
             data_parallel.accelerate_sets_epoch, is_seedable=config.use_seedable_sampler
         )
+        self.__training.share_of = partial(RankShare, config)
         self.__asks_to_accumulate = False
         self.__tracker_arguments: tuple[Any, Any] | None = None
         role.follow_job(self.__job, self.__take_over)
@@ -206,11 +208,8 @@ class Accelerator(accelerate.Accelerator):
         factor = self.__training.loss_factor
         if not more.pop("scale_wrt_gas", True):  # of DeepSpeed
             factor *= self.gradient_accumulation_steps
-        scaled_loss = loss if factor == 1.0 else loss * factor
-        if self.scaler is not None:
-            scaled_loss = self.scaler.scale(scaled_loss)
-        scaled_loss.backward(**more)
-        self.__training.after_backward(loss)
+        scale = (lambda loss: loss) if self.scaler is None else self.scaler.scale
+        self.__training.backward(loss, lambda weighted: scale(weighted).backward(**more), factor)
         self.gradient_state._set_sync_gradients(self.__training.is_step_complete)
         if self.__sharded is not None and self.__training.is_step_complete:
             self.__sharded.clip(self._models)

@@ -47,11 +47,17 @@ def install(world: World) -> None:
         chosen = prepare_backend(self, cpu, sagemaker_dp, backend)
         return (backend, DistributedType.NO) if chosen[1] is DistributedType.MULTI_CPU else chosen
 
+    split = state.split_between_processes
+
     @contextmanager
-    def split_between_processes(_: Any, inputs: Any, apply_padding: bool = False) -> Iterator[Any]:
-        """Every worker gets all, so that no part is lost with a worker."""
-        with world.evaluating():
-            yield inputs
+    def split_between_processes(self: Any, inputs: Any, apply_padding: bool = False) -> Iterator[Any]:
+        """Unless ranks are real, every worker gets all, so that no part is lost with a worker."""
+        if world.divides_work():
+            with split(self, inputs, apply_padding) as part:
+                yield part
+        else:
+            with world.evaluating():
+                yield inputs
 
     state._prepare_backend = prepare_no_backend
     for kind in (state, AcceleratorState):

@@ -4,17 +4,17 @@ import copy
 import json
 import math
 import os
-from collections.abc import Callable, Iterator
+import weakref
+from collections.abc import Callable, Generator, Iterator
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import Any
-from weakref import WeakSet
+from typing import Any, Protocol
 
 import torch
 from torch.utils._pytree import tree_leaves
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset
 
 from elaswave.base.log import worker_log
 from elaswave.config import Config, ScriptState
@@ -29,6 +29,7 @@ from elaswave.integrations.shared_outputs import SharedOutputs
 from elaswave.integrations.world import calling_frame
 from elaswave.integrations.wrapped_models import offer_module
 from elaswave.job import Job, loop_of
+from elaswave.launch.arrival import hidden_variables
 from elaswave.launch.exit_report import this_worker
 from elaswave.launch.launch_settings import with_launcher_settings
 from elaswave.script.data import bookmark
@@ -39,8 +40,12 @@ from elaswave.script.loop.idle import batches_of
 from elaswave.script.loop.step import Step
 from elaswave.script.variables.objects import frames_above, is_of_script
 
+Epoch = Generator[Any, None, None]
+ShareOf = Callable[[DataLoader, int, int], "Share | None"]
+
 POSITION_FILE = "elaswave.json"  # file with the position of the training, beside the states that a framework saves
 POSITION_FORMAT = 1
+OWN_GRADIENTS = "each rank adds up the gradients of its own samples, so their last digits differ"
 SKIPPED = "_skipped"  # logged by a batch that the script has left out
 LEFT_TOO_SOON = (
     "ends the function of the training loop, and this worker has a further batch in the step; write the `break` or "
@@ -55,6 +60,14 @@ EARLY_LENGTH = (
     "that evaluates gets all {batches} on every worker. Ask in or after the loop; for an evaluation, also within "
     "torch.no_grad()"
 )
+
+
+class Share(Protocol):
+    """A rank's part of an evaluation, as its framework deals it out."""
+
+    def __len__(self) -> int: ...
+
+    def batches(self, epoch: int) -> Iterator[Any]: ...
 
 
 def check_script_state(job: Job | None, *, is_sharded: bool) -> None:
@@ -83,6 +96,8 @@ class BatchwiseTraining:
         is_step_complete: the last backward pass has completed a step, so optimizers may use the gradients.
         around_loop: returns the context of a loop over a prepared loader.
         sets_epoch: given a loader and the world size, returns whether the framework calls its data set's `set_epoch`.
+        dealt_out: given a loader and the world size, returns one with the batches of all ranks in turn, if they differ.
+        share_of: given a loader, a rank and the world size, returns the framework's loader of that rank, if it has one.
         was_step_skipped: returns whether an optimizer has left out the step, as a GradScaler may have it do.
     """
 
@@ -99,7 +114,8 @@ class BatchwiseTraining:
         self.job = job
         self._size = step_size.StepSize(accumulate)
         self.is_resumed = False
-        self.unused_loaders = WeakSet[Loader]()
+        self.loaders = weakref.WeakSet[Loader]()
+        self.unused_loaders = weakref.WeakSet[Loader]()
         self._backward_name = backward_name
         self._epoch_limit = epoch_limit
         self._divides_loss = divides_loss
@@ -109,6 +125,8 @@ class BatchwiseTraining:
         self.was_step_skipped = lambda: False
         self.around_loop: Callable[[Loader], AbstractContextManager[Any]] = nullcontext
         self.sets_epoch: Callable[[DataLoader, int], bool] = data_parallel.accelerate_sets_epoch
+        self.share_of: ShareOf = lambda loader, rank, ranks: None
+        self.dealt_out: Callable[[DataLoader, int], DataLoader | None] = lambda loader, workers: None
         self.loader_epochs = LoaderEpochs()
         self._is_skipped = False
         self._last_output: torch.Tensor | None = None  # of a sharded model, until the backward pass
@@ -122,7 +140,8 @@ class BatchwiseTraining:
         self._batches: Iterator[Any] = iter(())
         self._next_batch: Any = NO_BATCH
         self._script_loop: ScriptLoop | None = None  # set while the script's loop has a batch
-        self._unfinished: tuple[ScriptLoop, Iterator[Any]] | None = None  # a loop to be entered again, and its epoch
+        self._unfinished: tuple[ScriptLoop, Epoch] | None = None  # a loop to be entered again, and its epoch
+        self._open_epoch: Callable[[], Epoch | None] = lambda: None
         self._told = set[str]()
 
     @property
@@ -162,6 +181,9 @@ class BatchwiseTraining:
         role.pass_barrier()
         left_loop, epoch = self._unfinished or (None, self._epoch_batches(loader, number, skipped))
         self._unfinished = None
+        if left_loop is None and (open_epoch := self._open_epoch()) is not None:
+            open_epoch.close()  # the script may still hold its iterator
+        self._open_epoch = weakref.ref(epoch)
         script_loop = ScriptLoop(next(frames_above(0)), left_loop)
         for batch in epoch:
             if self._step is not None:
@@ -190,7 +212,7 @@ class BatchwiseTraining:
         loop = loop_of(self.job)
         return step.batches[loop.assignment.current if loop.is_computing else 0] // launched.initial_workers()
 
-    def _epoch_batches(self, loader: DataLoader, number: int, skipped: int) -> Iterator[Any]:
+    def _epoch_batches(self, loader: DataLoader, number: int, skipped: int) -> Epoch:
         """This worker's batches of the next epoch, or of the rest of the epoch in which a checkpoint was saved."""
         job = self.job
         workers = launched.initial_workers()
@@ -220,6 +242,10 @@ class BatchwiseTraining:
             changes=self._changes_for(loader, limit),
             world_changes=[*data_parallel.world_changes(workers), *self._size.changes],
             workers=workers,
+            evaluates=loop.engine.computes_alone and any(other.loader is not loader for other in self.loaders),
+            rank_changes=self._rank_changes(loader, workers) if loop.engine.computes_alone else (),
+            reordered=None if (dealt := self.dealt_out(loader, workers)) is None else lambda _: dealt,
+            ranks=workers if loop.engine.computes_alone else 0,
         )
         steps = job.steps(loader, batches_per_step=self.accumulate * workers, epochs=1, epoch=epoch, limit=limit)
         self.is_training = True
@@ -242,6 +268,10 @@ class BatchwiseTraining:
         if self._divides_loss and self._may_end_with_short_step(loader):
             changes.append(data_parallel.SHORT_STEP)
         return changes
+
+    def _rank_changes(self, loader: DataLoader, workers: int) -> list[str]:
+        is_rounded_otherwise = self.accumulate > 1 or self.dealt_out(loader, workers) is not None
+        return [OWN_GRADIENTS] if is_rounded_otherwise else []
 
     def _may_end_with_short_step(self, loader: DataLoader) -> bool:
         if self.accumulate == 1:
@@ -347,7 +377,16 @@ class BatchwiseTraining:
     def _learning_rates(self) -> list[Any]:
         return [group.get("lr") for optimizer in loop_of(self.job).kept.optimizers for group in optimizer.param_groups]
 
-    def after_backward(self, loss: torch.Tensor) -> None:
+    def backward(self, loss: torch.Tensor, backward: Callable[[torch.Tensor], object], factor: float = 1.0) -> None:
+        """Let `backward` compute the gradients of the batch's loss times a factor, and fetch the next batch."""
+        if self._step is not None and self._awaits_backward:
+            factor *= self._step._before_backward()
+        is_in_one_thread = self.is_training and loop_of(self.job).ranks.exchanges_gradients
+        with torch.autograd.set_multithreading_enabled(False) if is_in_one_thread else nullcontext():
+            backward(loss if factor == 1.0 else loss * factor)
+        self._after_backward(loss)
+
+    def _after_backward(self, loss: torch.Tensor) -> None:
         """Check the script's backward call, and fetch the next batch: if there is none, the step is complete."""
         if not self.is_training:
             why = "must be in a loop over a prepared loader, which begins after model.train() and outside of no_grad()"
@@ -364,6 +403,8 @@ class BatchwiseTraining:
         self._advance()
         self._check_iterators()
         if self._script_loop is not None and loop_of(self.job).script.will_put_back:
+            if loop_of(self.job).ranks.are_real and (refusal := self._script_loop.refusal()) is not None:
+                raise refusal
             # The script counts the step as done and may leave its loop, but this worker has a further batch in the
             # step. There the count is put back, and the script will leave its loop again.
             self._script_loop.trap_exit(ConfigError("return", f"step {self._step.number}", LEFT_TOO_SOON))
@@ -372,6 +413,10 @@ class BatchwiseTraining:
         """A run that has begun with this loop is not taken from its checkpoint."""
         refusal = None if self._script_loop is None else self._script_loop.refusal()
         if refusal is None:
+            return
+        loop = loop_of(self.job)
+        loop.ranks.obstacle = loop.ranks.obstacle or refusal
+        if loop.ranks.are_real or loop.replay.is_on:
             return
         if not (self.is_resumed or this_worker.has_earlier_work):
             raise refusal
@@ -452,14 +497,12 @@ def _place_that_uses_length() -> str:
 
 
 class Loader:
-    """A prepared loader: in training it gives this worker's batches of every step, otherwise all batches.
+    """A prepared loader: it gives this worker's batches of every step, and of an evaluation its rank's share or all.
 
     Args:
         skipped: batches to leave out at the start of an epoch, counted as in `len`.
         number: of the prepared loader of which it leaves them out; see `LoaderEpochs`.
     """
-
-    remainder = 0  # for Accelerate: no sample was repeated to fill the last batch
 
     def __init__(
         self,
@@ -478,7 +521,9 @@ class Loader:
         self._evaluates = False  # in its last loop
         self._has_trained = False
         self._outputs: SharedOutputs | None = None  # while it evaluates
+        self._share: tuple[int, Share | None] | None = None  # a rank, and its part of an evaluation
         self.early_lengths = dict[int, str]()  # that the script has got before the first loop, and where
+        training.loaders.add(self)
         training.unused_loaders.add(self)
 
     def __getattr__(self, name: str) -> Any:
@@ -495,9 +540,33 @@ class Loader:
         return length
 
     def _length(self, *, evaluates: bool) -> int:
+        if evaluates and self._has_real_ranks and (share := self._share_of_rank()) is not None:
+            return max(0, len(share) - self._skipped)
         if evaluates:
             return max(0, len(self.loader) - self._skipped * launched.initial_workers())
         return max(0, self._training.rounds_of(self.loader) - self._skipped)
+
+    @property
+    def _has_real_ranks(self) -> bool:
+        job = self._training.job
+        return job._has_begun and not job.member.has_finished and loop_of(job).ranks.are_several
+
+    def _share_of_rank(self) -> Share | None:
+        """None for a stream, whose batches the frameworks don't divide by a sampler."""
+        if isinstance(self.loader.dataset, IterableDataset):
+            return None
+        rank = loop_of(self._training.job).ranks.own if self._has_real_ranks else 0
+        if self._share is None or self._share[0] != rank:
+            self._share = rank, self._training.share_of(self.loader, rank, launched.initial_workers())
+        return self._share[1]
+
+    @property
+    def remainder(self) -> int:
+        """Accelerate's name for the samples of the last round that are no repetitions; 0 if all count."""
+        if self._evaluates or not self._has_real_ranks or self.loader.drop_last or not self.loader.batch_size:
+            return 0
+        is_stream = isinstance(self.loader.dataset, IterableDataset)
+        return 0 if is_stream else len(self.loader.sampler) % self.total_batch_size  # type: ignore[arg-type]
 
     @property
     def end_of_dataloader(self) -> bool:
@@ -513,7 +582,21 @@ class Loader:
             lengths = {"rounds": self._length(evaluates=False), "batches": self._length(evaluates=True)}
             if told != lengths["batches" if evaluates else "rounds"]:
                 difference = ConfigError("len(loader)", place, EARLY_LENGTH.format(told=told, **lengths))
-                launched.fall_back_or_warn(difference, is_resumed=self._training.is_resumed)
+                if self._will_be_divided(told):
+                    loop = loop_for_kept_models(self._training.job)
+                    loop.ranks.obstacle = loop.ranks.obstacle or difference
+                else:
+                    launched.fall_back_or_warn(difference, is_resumed=self._training.is_resumed)
+
+    def _will_be_divided(self, length: int) -> bool:
+        """Whether an evaluation gives each rank so many batches, as long as all are there."""
+        loop = loop_for_kept_models(self._training.job)
+        has_all = hidden_variables.get("WORLD_SIZE") == str(launched.initial_workers())
+        if not (has_all and loop.engine.computes_alone and loop.replay.is_recorded) or (
+            self._evaluates and loop.index < 0
+        ):
+            return False
+        return (share := self._share_of_rank()) is not None and len(share) == length
 
     def _begin_first_loop(self) -> None:
         """The other loaders probably evaluate. When that is certain, it is too late to fall back."""
@@ -555,13 +638,27 @@ class Loader:
         self._has_trained |= not self._evaluates
         try:
             with training.around_loop(self):
-                if self._evaluates:
+                if self._evaluates and self._has_real_ranks and (share := self._share_of_rank()) is not None:
+                    yield from self._batches_of_rank(share)
+                elif self._evaluates:
                     yield from self._all_batches()
                 else:
                     yield from training.batches(self.loader, self._number, self._skipped, self._to_device)
             training.loader_epochs.finish_loop(self._number)
         finally:
             self._outputs = None
+
+    def _batches_of_rank(self, share: Share) -> Iterator[Any]:
+        """The evaluation is code of the script like any other: the ranks meet only in its collectives."""
+        training = self._training
+        loop = loop_of(training.job)
+        loop.ranks.begin_evaluation()
+        world.begin_batch()
+        for batch in islice(share.batches(training.loader_epochs.epoch_of(self._number)), self._skipped, None):
+            role.pass_barrier()
+            yield self._to_device(batch)
+            if loop.replay.has_replayed and not loop.replay.is_following:
+                return  # a script that skips the loops before a checkpoint needs no more than a batch
 
     def _unskipped(self) -> Iterator[Any]:
         yield from islice(self.loader, self._skipped * launched.initial_workers(), None)

@@ -6,11 +6,19 @@ gradients of some rounds.
 
 import copy
 import math
-from collections.abc import Sized
+from collections.abc import Iterator, Sized
 from typing import Any
 
 from accelerate.data_loader import BatchSamplerShard
-from torch.utils.data import BatchSampler, DistributedSampler, IterableDataset, RandomSampler
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    DistributedSampler,
+    IterableDataset,
+    RandomSampler,
+    Sampler,
+    SequentialSampler,
+)
 
 from elaswave.errors import ConfigError
 
@@ -60,6 +68,37 @@ def _limit(loader: Any, rounds: int, workers: int) -> int | None:
         why = f"leaves nothing to train, as the data doesn't fill a batch on each of {workers} workers"
         raise ConfigError("drop_last", True, why)
     return rounds * workers
+
+
+class DealtSamples(Sampler[int]):
+    """The samples in their order, such that batch after batch is that of rank after rank of a `DistributedSampler`.
+
+    Each round has the same samples as before. A last one that isn't full stays as it is, as no sample is repeated.
+    """
+
+    def __init__(self, size: int, batch_size: int, ranks: int) -> None:
+        self._size = size
+        self._round_size = batch_size * ranks
+        self._ranks = ranks
+
+    def __len__(self) -> int:
+        return self._size
+
+    def __iter__(self) -> Iterator[int]:
+        in_full_rounds = self._size - self._size % self._round_size
+        for start in range(0, in_full_rounds, self._round_size):
+            for rank in range(self._ranks):
+                yield from range(start + rank, start + self._round_size, self._ranks)
+        yield from range(in_full_rounds, self._size)
+
+
+def dealt_by_samples(loader: Any, workers: int) -> DataLoader | None:
+    """None if the batches stay as they are: in a random order, any samples may come to a rank."""
+    is_plain = type(loader.sampler) is SequentialSampler and type(loader.batch_sampler) is BatchSampler
+    if workers == 1 or not is_plain or (loader.batch_size or 1) == 1:
+        return None
+    sampler = DealtSamples(len(loader.sampler), loader.batch_size, workers)
+    return DataLoader(loader.dataset, loader.batch_size, sampler=sampler, drop_last=loader.drop_last)
 
 
 def accelerate_sets_epoch(loader: Any, workers: int, *, is_seedable: bool = False) -> bool:

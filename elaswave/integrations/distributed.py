@@ -14,7 +14,7 @@ from torch.distributed import distributed_c10d
 
 from elaswave.base.patches import Patch
 from elaswave.errors import ConfigError
-from elaswave.integrations.world import Place, World, is_script_calling, reduction_of
+from elaswave.integrations.world import Place, World, is_script_calling, reduction_of, with_rows_of
 from elaswave.links.process_group import completed_work
 
 DEFAULT_GROUP = Patch(
@@ -133,7 +133,9 @@ class Distributed:
     ) -> dist.Work | None:
         count = output_tensor.numel() // max(1, input_tensor.numel())
         parts = self._gather("dist.all_gather_into_tensor", input_tensor.detach(), count)
-        output_tensor.detach().copy_(torch.stack(parts).view(output_tensor.shape))
+        output_tensor.detach().copy_(
+            torch.stack([with_rows_of(input_tensor, part) for part in parts]).view(output_tensor.shape)
+        )
         return _work(async_op)
 
     def all_gather_object(self, object_list: list[Any], obj: Any, group: None = None) -> None:
@@ -166,7 +168,7 @@ def _replace(plain: Callable[..., Any], replacement: Callable[..., Any]) -> None
 
 def _fill(outputs: Sequence[torch.Tensor], parts: Sequence[torch.Tensor]) -> None:
     for output, part in zip(outputs, parts, strict=False):
-        output.detach().copy_(part.reshape(output.shape))
+        output.detach().copy_(with_rows_of(output, part).reshape(output.shape))
 
 
 def _work(async_op: bool) -> dist.Work | None:

@@ -30,7 +30,7 @@ from elaswave.links.tree_gather import VALUE_BYTES_MAX
 from elaswave.run.run_folder import EVENTS_FOLDER, has_begun
 from elaswave.script.loop.loop import Loop
 from elaswave.script.loop.main_tasks import main_tasks
-from elaswave.script.replay.replay import ReplayKind
+from elaswave.script.replay.replay import VALUE_MAX, ReplayKind
 from elaswave.state import states
 
 Values = dict[int, Any]
@@ -38,6 +38,7 @@ Values = dict[int, Any]
 FOLDER = "collectives"  # in the run folder
 FILES_MAX = 1000  # collectives outside of trainings whose values stay there, for workers that come later
 FILE_BYTES_MAX = 16 << 20
+OF_EVALUATION_MAX = 1 << 16  # bytes in the journal for one of its many collectives; of more, it has the shapes
 
 
 def launched_rank() -> int:
@@ -57,14 +58,14 @@ def shares_folder_with_main(folder: Path) -> bool:
     return hidden_variables.get("GROUP_RANK", "0") == "0" or len([*folder.glob(f"{EVENTS_FOLDER}/node-*")]) > 1
 
 
-def _check_storable(call: str, value: Any) -> None:
+def check_storable(call: str, value: Any) -> None:
     if not states.is_storable(value):
         why = f"can't send a {type(value).__name__}; use tensors, arrays, numbers, strings, and lists and dicts of them"
         raise ConfigError("a collective", call, why)
 
 
 def _text_of(call: str, value: Any, bytes_max: int) -> str:
-    _check_storable(call, value)
+    check_storable(call, value)
     if (text := states.as_text(value, bytes_max)) is None:
         raise ConfigError("a collective", call, f"outside of a training, a worker sends at most {bytes_max >> 20} MB")
     return text
@@ -74,29 +75,38 @@ def _device() -> torch.device:
     return torch.accelerator.current_accelerator(check_available=True) or torch.device("cpu")
 
 
-def in_training(loop: Loop, call: str, rank: int, value: Any) -> Values | None:
+def in_training(loop: Loop, call: str, rank: Callable[[], int], value: Any) -> Values | None:
     """Survivors repeat it if a worker fails meanwhile. A replay takes the values from the journal."""
     replay = loop.replay
     workers = loop.workers
     loop.close_left_step()
-    if replay.is_following:
+    ranks = loop.ranks
+    if replay.is_following and not (ranks.are_several and ranks.catch_up.join_here()):
         recorded = replay.decode(replay.take(ReplayKind.COLLECTIVE))
+        if recorded and len(recorded) < ranks.size:
+            ranks.follow_journal(None)
+        if ranks.catch_up.is_for_real:
+            recorded = ranks.catch_up.take_result(call, value)
         replay.resume()
         return recorded and dict(recorded)
     if loop.is_catching_up:
         return None
-    _check_storable(call, value)
+    check_storable(call, value)
+    name = call.partition(" ")[0]
 
     def attempt() -> list[Any]:
-        workers.gather(f"calls {call.partition(' ')[0]}", None)
-        return states.all_gather(workers.group, [rank, value], loop.member.device)
+        workers.gather(f"calls {name}", None)
+        return states.all_gather(workers.group, [rank(), value], loop.member.device)
 
     try:
         with replay.unrecorded():
-            pairs = workers.run_together(attempt)
+            pairs = ranks.meet(attempt) if ranks.are_several else None
+            pairs = pairs or workers.run_together(attempt)
     except PeerLost:  # the step will be offered again
         return None
-    replay.record(ReplayKind.COLLECTIVE, lambda: replay.encode(pairs))
+    bytes_max = OF_EVALUATION_MAX if ranks.has_evaluated else VALUE_MAX
+    replay.record(ReplayKind.COLLECTIVE, lambda: replay.encode(pairs, bytes_max))
+    replay.resume()
     return dict(pairs)
 
 

@@ -1,11 +1,15 @@
 """Elastic training for Lightning Fabric, through its strategy: the script's loop sees one batch at a time."""
 
+from collections.abc import Iterator
 from typing import Any
+from weakref import WeakSet
 
 import torch
+from lightning.fabric import Fabric
 from lightning.fabric.strategies import SingleDeviceStrategy
+from lightning.fabric.utilities.data import _set_sampler_epoch, _update_dataloader
 from lightning_utilities.core.rank_zero import rank_zero_only
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, DistributedSampler
 
 from elaswave.base.patches import Patch
 from elaswave.integrations import data_parallel, launched
@@ -25,6 +29,24 @@ FABRIC_SCHEDULER = Patch(
 )
 
 POSITION_KEY = "elaswave"  # position of the training in a checkpoint
+
+
+class RankShare:
+    """A rank's part of an evaluation, from Fabric's own sampler."""
+
+    def __init__(self, loader: DataLoader, rank: int, ranks: int) -> None:
+        self._loader = loader
+        if ranks > 1:
+            self._loader = _update_dataloader(
+                loader, Fabric._get_distributed_sampler(loader, num_replicas=ranks, rank=rank)
+            )
+
+    def __len__(self) -> int:
+        return len(self._loader)
+
+    def batches(self, epoch: int) -> Iterator[Any]:
+        _set_sampler_epoch(self._loader, epoch)
+        return iter(self._loader)
 
 
 class FabricStrategy(InWorld, SingleDeviceStrategy):
@@ -47,6 +69,10 @@ class FabricStrategy(InWorld, SingleDeviceStrategy):
         self.__was_optimizer_called = False
         self.__training.was_step_skipped = lambda: self.__was_optimizer_called
         self.__training.sets_epoch = lambda loader, workers: False
+        self.__training.dealt_out = data_parallel.dealt_by_samples
+        self.__training.share_of = self.__share_of
+        self.__asks_for_sampler = False
+        self.__divided = WeakSet[DataLoader]()
         role.follow_job(self.job, self.__update_role)
         self.__update_role()
 
@@ -96,7 +122,19 @@ class FabricStrategy(InWorld, SingleDeviceStrategy):
             scheduler.__class__ = type(kind.__name__, (kind,), {"__module__": kind.__module__, "step": step})
         return module, optimizers, scheduler
 
+    @property
+    def distributed_sampler_kwargs(self) -> None:
+        """Fabric asks for these unless the script has said that a loader is not to be divided."""
+        self.__asks_for_sampler = True
+
+    def __share_of(self, loader: DataLoader, rank: int, ranks: int) -> "RankShare":
+        is_divided = loader in self.__divided and not isinstance(loader.sampler, DistributedSampler)
+        return RankShare(loader, rank, ranks if is_divided else 1)
+
     def process_dataloader(self, dataloader: DataLoader) -> Any:
+        if self.__asks_for_sampler:
+            self.__divided.add(dataloader)
+        self.__asks_for_sampler = False
         return Loader(self.__training, dataloader, self.__on_batch)
 
     def __on_batch(self, batch: Any) -> Any:
@@ -104,8 +142,8 @@ class FabricStrategy(InWorld, SingleDeviceStrategy):
         return batch
 
     def backward(self, tensor: torch.Tensor, module: Any, *args: Any, **more: Any) -> None:
-        super().backward(tensor, module, *args, **more)
-        self.__training.after_backward(tensor)
+        plain_backward = super().backward
+        self.__training.backward(tensor, lambda loss: plain_backward(loss, module, *args, **more))
         self.__was_optimizer_called = False
         self.__update_role()
 

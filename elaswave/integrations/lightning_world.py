@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 from elaswave.errors import ConfigError
 from elaswave.integrations.accelerate_state import answered_by
 from elaswave.integrations.launched import role, world
-from elaswave.integrations.world import reduction_of
+from elaswave.integrations.world import reduction_of, with_rows_of
 
 
 def claim_global_rank() -> int:
@@ -29,7 +29,9 @@ class InWorld:
 
     def all_gather(self, tensor: torch.Tensor, group: Any = None, sync_grads: bool = False) -> torch.Tensor:
         parts = world.gather("all_gather", tensor if sync_grads else tensor.detach())
-        return tensor if len(parts) == 1 else torch.stack([part.to(tensor.device) for part in parts])
+        return (
+            tensor if len(parts) == 1 else torch.stack([with_rows_of(tensor, part).to(tensor.device) for part in parts])
+        )
 
     def all_reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
         if not isinstance(tensor, torch.Tensor):

@@ -1,9 +1,10 @@
 """The one source of world size, rank and collectives, for scripts whose elastic framework has no process group.
 
-The size is that of the job's start. The rest depends on where the script is:
+The size is that of the job's start. Real ranks see what they see under torchrun: see `Ranks`. So does a framework's
+evaluation in rounds. Where ranks are imitated, the rest depends on where the script is:
 
 - In a batch, the rank is the one that would have computed it. A collective can't reach the others: see `Probe`.
-- In an evaluation a worker has all batches, so it is the only process.
+- In a script's evaluation a worker has all batches, so it is the only process.
 - Elsewhere the main worker is rank 0, and collectives are served by the workers that are there.
 """
 
@@ -32,6 +33,7 @@ from elaswave.launch import arrival, successor
 from elaswave.launch.arrival import hidden_variables
 from elaswave.launch.exit_report import is_worker, this_worker
 from elaswave.script.data.streams import NO_BATCH
+from elaswave.script.loop.gathered_gradients import gather_with_gradients
 from elaswave.script.loop.loop import Loop
 from elaswave.script.loop.main_tasks import main_tasks
 
@@ -135,6 +137,14 @@ class World:
                 yield batch
                 has_gathered = self._has_gathered
 
+    def divides_work(self) -> bool:
+        """Whether each rank is to do its own part of what follows, outside of batches. If so, all are needed for it."""
+        loop = self._loop
+        if loop is None or not loop.ranks.are_several or self.place is not Place.OUTSIDE:
+            return False
+        loop.ranks.begin_evaluation()
+        return True
+
     def begin_batch(self) -> None:
         """Of a training. An iterator over an evaluation's batches may have been left open."""
         self._evaluations.clear()
@@ -203,6 +213,8 @@ class World:
         if place is Place.BATCH and self._imitated is not None:
             return self._imitated.rank
         loop = self._loop
+        if place is Place.BATCH and loop is not None and loop.ranks.are_several:
+            return loop.ranks.own
         return 0 if place is Place.ALONE or loop is None else (loop.open_batch or 0) % self.size
 
     def _membership(self) -> tuple[View, str, str] | None:
@@ -218,6 +230,8 @@ class World:
         """A replacement of rank 0 swaps with the main worker."""
         if is_main:
             return 0
+        if (loop := self._loop) is not None and loop.ranks.are_several and (loop.ranks.own or loop.replay.is_for_real):
+            return loop.ranks.own
         if (membership := self._membership()) is None:
             return exchange.launched_rank() or 1
         view, own_id, main_id = membership
@@ -290,6 +304,8 @@ class World:
                 self.pass_barrier()
             elif stay.has_state:
                 main_tasks.meetings(stay).barrier()
+        elif self._meets_real_ranks():
+            pass
         elif loop.is_computing or (loop.is_in_step and loop.script.visible_every):
             self._role.claim_main_task()
             self._role.pass_barrier()
@@ -299,9 +315,18 @@ class World:
     def pass_barrier(self) -> None:
         """A framework's. Once a training has begun, workers have waited already where they asked for the main one."""
         self._role.pass_barrier()
+        self._meets_real_ranks()
         is_before = self._loop is None and self._stay is None
         if is_before and hidden_variables and self.place is Place.OUTSIDE and not main_tasks.is_alone:
             self._before.barrier(self._role.job)
+
+    def _meets_real_ranks(self) -> bool:
+        """A barrier outside of batches waits for all ranks, and so for a replacement that ends a failed one's work."""
+        loop = self._loop
+        if loop is None or not loop.ranks.are_several or self.place is not Place.OUTSIDE or main_tasks.is_alone:
+            return False
+        self._exchange("barrier", self.rank, None, None)
+        return True
 
     @property
     def has_gathered(self) -> bool:
@@ -322,7 +347,8 @@ class World:
         rank = self.rank
         values = self._exchange(call, rank, value if source in (None, rank) else None, source) or {}
         if source is not None and (source in values or not values):
-            return [value if source == rank else values.get(source, value)]
+            is_following = (loop := self._loop) is not None and loop.is_catching_up
+            return [value if source == rank and not is_following else values.get(source, value)]
         if self._has_all_batches and source is None and (not values or exchange.are_equal(values.values())):
             self.tell(HAS_ALL.format(call=call))
             return [value]
@@ -331,6 +357,10 @@ class World:
     def _in_batch(self, call: str, value: Any, *, is_of_script: bool) -> list[Any]:
         loop = self._loop
         assert loop is not None
+        if loop.ranks.are_several and loop.is_computing and not loop.is_catching_up:
+            loop.probe.has_called = True
+            if (values := self._from_real_ranks(loop, call.partition(" ")[0], value)) is not None:
+                return values
         is_altered = loop.is_computing and not loop.is_catching_up and loop.probe.alters(call)
         if is_of_script and this_worker.knows_rank:
             this_worker.unserved_call = call
@@ -340,11 +370,17 @@ class World:
         own_rank = self.rank
         return [value if rank == own_rank else other for rank in range(self.size)]
 
+    def _from_real_ranks(self, loop: Loop, name: str, value: Any) -> list[Any] | None:
+        if isinstance(value, torch.Tensor) and value.requires_grad and torch.is_grad_enabled():
+            return gather_with_gradients(loop, name, value)
+        exchange.check_storable(name, value)
+        return loop.ranks.gather_in_batch(name, tree_map(_detached, value))
+
     def _exchange(self, call: str, rank: int, value: Any, source: int | None) -> exchange.Values | None:
         if main_tasks.is_alone or threading.current_thread() is not threading.main_thread():
             raise ConfigError("a collective", call, "comes where one worker acts alone; call it in the main thread")
         if (loop := self._loop) is not None:
-            return exchange.in_training(loop, call, rank, value)
+            return exchange.in_training(loop, call, lambda: self.rank, value)
         if not hidden_variables:
             return {rank: value}
         if (stay := self._stay) is not None:
@@ -372,6 +408,13 @@ class World:
         if text not in self._told and self._role.is_main():
             self._told.add(text)
             log.warning(text)
+
+
+def with_rows_of(own: torch.Tensor, part: torch.Tensor) -> torch.Tensor:
+    """Another rank's part in the shape of this one's: an epoch's last batch is smaller here, as none is filled."""
+    if part.numel() == own.numel() or not (part.dim() and len(part)) or part.shape[1:] != own.shape[1:]:
+        return part
+    return part[torch.arange(len(own), device=part.device) % len(part)]
 
 
 def reduction_of(operation: Any) -> str:

@@ -111,7 +111,6 @@ def test_a_script_that_falls_back_early_runs_to_its_last_line(code, job: TrainJo
     ("kind", "code", "saved"),
     [
         ("accelerate", {"DURING": f"step == 5 and {REFUSED}"}, 5),
-        slow("accelerate", {"DURING": f"step == 4 and {REFUSED}"}, 3),  # within its batches: one is computed twice
         slow("accelerate", {"AFTER": REFUSED}, 6),
         slow("trainer", {"DURING": f"step == 4 and get_rank() and {REFUSED}"}, 4),
         slow("trainer", {"AFTER": REFUSED}, 6),

@@ -30,9 +30,8 @@ def test_before_between_and_after_steps_they_have_the_values_of_all_ranks(kind, 
     assert len(results(job)) == 1
 
 
-def test_a_script_that_fails_without_the_values_of_other_ranks_falls_back(job: TrainJob):
-    """The first step is computed twice, with the whole body of the loop."""
-    assert FALLS_BACK in run(job, "accelerate", DURING=SERVED)
+def test_in_the_body_of_a_scripts_loop_they_have_the_values_of_all_ranks(job: TrainJob):
+    assert FALLS_BACK not in run(job, "accelerate", DURING=SERVED)
     assert len(results(job)) == 1
 
 
@@ -46,11 +45,8 @@ def test_those_for_metrics_and_a_kill_change_no_bit(kind, job: TrainJob):
     assert wounded == without_collectives
 
 
-@pytest.mark.parametrize(
-    ("kind", "loss"),
-    [("accelerate", "loss / summed((x > -9).sum()).item()"), slow("trainer", "loss / summed(loss.detach())")],
-)
-def test_a_loss_that_uses_one_falls_back_and_the_line_names_the_call(kind, loss, job: TrainJob):
+def test_a_trainers_loss_that_uses_one_falls_back_and_the_line_names_the_call(job: TrainJob):
+    kind, loss = "trainer", "loss / summed(loss.detach())"
     assert re.search(rf"dist.all_reduce at around_training_script.py:\d+.*{FALLS_BACK}", run(job, kind, LOSS=loss))
     run(job, kind, LOSS=loss, ELASWAVE_OWN_PROCESSES="1")
     fallen_back, stock = results(job)

@@ -41,7 +41,7 @@ def main():
             batches += 1
             with accelerator.accumulate(model):
                 loss = cross_entropy(model(inputs), labels)
-                total += accelerator.gather(loss).mean().item() / 2
+                total += accelerator.gather(loss)[0].item() / 2  # imitated ranks don't have the others' values
                 accelerator.backward(loss)
                 if accelerator.sync_gradients:
                     accelerator.clip_grad_norm_(model.parameters(), 1.0)

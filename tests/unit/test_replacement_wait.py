@@ -17,8 +17,9 @@ class Survivor:
         self.events = []
         self.lines = []
         self.other = {"epoch": 4, "is_coming": True, "waited_s": NOT_WAITING, "is_leaving": False}
+        self.other |= {"node_id": "a", "is_signalled": False}
         clock = SimpleNamespace(monotonic=lambda: self.now_s, wall=lambda: self.now_s)
-        self.client = SimpleNamespace(is_leaving=False)
+        self.client = SimpleNamespace(is_leaving=False, node_id="a", node_signal=0)
         member = SimpleNamespace(
             config=SimpleNamespace(elasticity=SimpleNamespace(wait_for_workers_s=4.0, start_timeout_s=6.0)),
             recorder=Recorder((SimpleNamespace(emit=self.events.append),), clock=clock),
@@ -73,3 +74,12 @@ def test_a_stop_ends_a_wait_unless_the_step_boundary_handles_it(monkeypatch):
     assert not survivor.wait.review_between_steps("why").why_over
     survivor.other["waited_s"] = 11.0
     assert "no replacement has come within" in survivor.wait.review_between_steps("why").why_over
+
+
+@pytest.mark.parametrize(("node_of_other", "is_stopped"), [("a", True), ("b", False)])
+def test_a_signal_to_a_node_stops_also_its_workers_that_have_not_read_it(monkeypatch, node_of_other, is_stopped):
+    survivor = Survivor(monkeypatch)
+    survivor.client.is_leaving = True
+    survivor.client.node_signal = 15
+    survivor.other["node_id"] = node_of_other
+    assert survivor.wait.review("why").is_stopped is is_stopped

@@ -1,6 +1,6 @@
 """Every worker has the whole state, so any of them can compute any batch, and a loss takes nothing along."""
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
@@ -115,6 +115,9 @@ class ReplicatedEngine(LoopEngine):
         return self.loop.kept.start_digest(self.loop.workers.read)
 
     # -- members come and go -----------------------------------------------------------------------------------
+
+    def able_to_compute(self, worker_ids: Sequence[str]) -> list[str]:
+        return self.loop.ranks.admissible(worker_ids)
 
     def patience_for_standby_s(self) -> float:
         return STANDBY_SHARE * self.member.timings.step_s

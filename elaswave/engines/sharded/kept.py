@@ -58,8 +58,12 @@ class RoundAssignment(BatchAssignment):
     def _own_index(self) -> int:
         return self._workers.ids.index(self._workers.own_id)
 
+    @property
+    def turn(self) -> int:
+        return self._own_index() // self.partners
+
     def even_share(self, batches: int) -> range:
-        return range(self._own_index() // self.partners, batches, len(self._workers.ids) // self.partners)
+        return range(self.turn, batches, len(self._workers.ids) // self.partners)
 
     def redistribute(self, reports: Mapping[str, Any]) -> None:
         self.done = {}  # their gradients are gone with the rows of the lost worker

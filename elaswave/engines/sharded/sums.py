@@ -374,7 +374,7 @@ class MixedSums:
         for sums in self._both:
             sums.begin(batches)
 
-    def accumulate(self, weight: float, *, is_last: bool = False) -> None:
+    def accumulate(self, weight: float, *, is_last: bool = False, may_overwrite: bool = True) -> None:
         self._both[0].accumulate(weight, is_last=is_last)
         self.sharded_sums.accumulate(weight)
 

@@ -97,6 +97,7 @@ class MiniJob:
         self._starter = starter
         self.folder = folder
         self._replace = replace
+        self._retires_ranks = bool(script) and not replace  # benches of the engines replace workers themselves
         self._workers = workers
         self._guests = guests
         self._suspicion_s = suspicion_s
@@ -213,7 +214,17 @@ class MiniJob:
         status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
         self.statuses.append(status)
         self._mailboxes.pop(pid).close()
-        return pid, self.running.pop(pid), status
+        local_rank = self.running.pop(pid)
+        if self._retires_ranks and not self.standbys:
+            self._report_retired()
+        return pid, local_rank, status
+
+    def _report_retired(self) -> None:
+        """As a launcher does, so that the survivors wait for no replacement."""
+        for node in {*self._nodes.values()}:
+            node.set_retired(
+                frozenset(rank for rank in self._nodes if self._nodes[rank] is node) - {*self.running.values()}
+            )
 
     def wait(self, timeout_s: float = WAIT_TIMEOUT_S) -> History:
         """Replace the dead until the job is done; raises BenchError if it did not end in time, or a worker failed."""

@@ -8,7 +8,7 @@ New members signal along a tree whose root is the first worker: at the start of 
 
 from collections.abc import Collection, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 from torch.utils._pytree import tree_leaves
@@ -22,6 +22,7 @@ from elaswave.errors import DeadlineExceeded, Differs, PeerLost
 from elaswave.links import tree
 from elaswave.links.inbox import PendingMessage
 from elaswave.run.events import Phase
+from elaswave.script.loop.succession import wait_a_moment
 from elaswave.script.loop.workers import DIFFERS
 from elaswave.state import states
 
@@ -42,6 +43,9 @@ class MemberProgress(NamedTuple):
     has_replayed: bool
     has_job_begun: bool
     is_recovering: bool
+    waits_for_ranks: bool
+    is_announced: bool
+    wants_values: bool
 
 
 class Admission:
@@ -103,6 +107,14 @@ class Admission:
                 return False
             self.welcome()
         return True
+
+    def meet_replacements(self, limit_s: float) -> None:
+        """The others wait for missing ranks: meet their replacements, if these are ready within the limit."""
+        self._listen_for_signals()
+        if all(gather_json(self._workers.group, self._wait_for_signals(limit_s))):
+            self.welcome()
+        else:
+            wait_a_moment(self._loop)
 
     def _listen_for_signals(self) -> None:
         world = self._member.world()
@@ -197,6 +209,7 @@ class Admission:
     def _meet(self, *, can_join: bool) -> None:
         """Give new members the lines that they lack, or the state if they lack none."""
         replay = self._loop.replay
+        ranks = self._loop.ranks
         world = self._member.world()
         own_progress = MemberProgress(
             replay.journal.position,
@@ -204,6 +217,9 @@ class Admission:
             replay.has_replayed or replay.was_resumed,
             self._member.has_committed_step,
             not self._member.views.is_recovered,
+            ranks.is_waiting,
+            ranks.catch_up.is_announced,
+            ranks.catch_up.wants_values,
         )
         progress = [MemberProgress(*row) for row in gather_json(world, own_progress)]
         of_source = progress[self._source()]
@@ -212,16 +228,90 @@ class Admission:
         self._expects_signals = fewest_lines < of_source.journal_lines
         if self._expects_signals:
             self._pass_lines(fewest_lines, len(replay.journal))
+        if of_source.waits_for_ranks:
+            self._meet_replacements(progress)
+            return
+        was_announced = ranks.catch_up.is_announced
+        ranks.catch_up.abandon()
         up_to_date = [peer for peer in self._new_members() if progress[peer].journal_lines == of_source.journal_lines]
         joining = [peer for peer in up_to_date if progress[peer].can_join]
         has_all_lines = replay.journal.position >= of_source.journal_lines
-        if not self._workers.has_state and has_all_lines and world.rank not in joining:
+        if not self._workers.has_state and has_all_lines and world.rank not in joining and not was_announced:
             raise Differs(f"is not between two steps of a training loop, where the others are. {DIFFERS}")
         if joining:
             self.lacks_values |= of_source.is_recovering and world.rank in joining
             has_any_replayed = of_source.has_replayed or any(progress[peer].has_replayed for peer in joining)
             compares_scripts = has_any_replayed and not of_source.is_recovering
             self._admit(joining, compares_scripts=compares_scripts, compares_data=of_source.has_job_begun)
+
+    def _meet_replacements(self, progress: Sequence[MemberProgress]) -> None:
+        """They meet the others up to three times: for the events, at the safe point, and to join; see `RankCatchUp`."""
+        loop = self._loop
+        catch_up = loop.ranks.catch_up
+        world = self._member.world()
+        is_first = self._workers.is_first
+        own_news = [loop.ranks.admissible(world.members), catch_up.announcement(), loop.ranks.state()]
+        wanted, announcement, ranks_state = states.broadcast(world, own_news if is_first else None, self._source())
+        peers = [peer for peer in self._new_members() if world.members[peer] in wanted]
+        if world.rank in peers:
+            catch_up.note_announcement(*announcement)
+        if not all(progress[peer].is_announced for peer in peers):
+            return
+        if at_safe_point := [peer for peer in peers if progress[peer].wants_values]:
+            self._lend_state(at_safe_point)
+        elif all(progress[peer].can_join for peer in peers):
+            self._admit_replacements(peers, ranks_state)
+        elif world.rank in peers and not progress[world.rank].can_join:
+            raise Differs(f"has not come to the place of its script where the others wait. {DIFFERS}")
+
+    def _pass_rank_values(self, peers: Sequence[int]) -> Any:
+        """And what all ranks have in common. Returns what `RankCatchUp` needs, on these new members."""
+        loop = self._loop
+        ranks = loop.ranks
+        workers = self._workers
+        world = self._member.world()
+        sent: Any = None
+        if workers.has_state:
+            sent = [ranks.snapshots.for_replacements(ranks.missing), None]
+        if workers.is_first:
+            sent[1] = ranks.catch_up.place_of_wait()
+        sent = states.broadcast(world, sent if workers.is_first else None, self._source(), self._member.device)
+        survivors = [world.members.index(worker_id) for worker_id in workers.ids]
+        own_paths = ranks.catch_up.paths_of_own(sent[0]) if world.rank in peers else ()
+        loop.script.compare(world, survivors, peers, self._member.device, own_paths)
+        return sent
+
+    def _lend_state(self, peers: Sequence[int]) -> None:
+        """Of the kept objects; these new members go on from the safe point without the others."""
+        kept = self._loop.kept
+        world = self._member.world()
+        if self._workers.is_first:
+            states.send_to(world, {"beside": kept.extra_state(), "kept": kept.states()}, self._source(), peers)
+        elif world.rank in peers:
+            state = states.send_to(world, self._loop.engine.outdated_state(), self._source(), peers)
+            kept.load_extra_state(state["beside"])
+            kept.load(state["kept"])
+        sent = self._pass_rank_values(peers)
+        if world.rank in peers:
+            with self._loop.replay.unrecorded():
+                self._loop.ranks.catch_up.go_on_for_real(*sent)
+
+    def _admit_replacements(self, peers: Sequence[int], ranks_state: Sequence[Any]) -> None:
+        loop = self._loop
+        world = self._member.world()
+        self._pass_state(peers)
+        self._pass_checks(joins=world.rank in peers, is_late=True)
+        sent = self._pass_rank_values(peers)
+        try:
+            if world.rank in peers:
+                loop.ranks.load(ranks_state)
+            self._regroup(peers, compares_data=True)
+        finally:
+            if world.rank in peers and self._workers.has_state:  # also if a failure has interrupted the last barrier
+                with loop.replay.unrecorded():
+                    loop.ranks.catch_up.note_joined(*sent)
+        if self._workers.has_state:
+            loop.ranks.snapshots.share_again()
 
     def _pass_lines(self, first_line: int, stop_line: int, *, is_resuming: bool = False) -> None:
         replay = self._loop.replay
@@ -243,6 +333,8 @@ class Admission:
         own_lines = len(replay.journal)
         if self._workers.has_state and not is_resuming:
             own_lines = loop.inspector.num_settled_lines if self._member.has_committed_step else 0
+            if (point := loop.ranks.snapshots.point) is not None:  # a replacement must not pass it unawares
+                own_lines = min(own_lines, point.place[0])
         lines, resuming = zip(*gather_json(self._member.world(), [own_lines, is_resuming]), strict=True)
         fewest_lines = min(lines[peer] for peer in self._new_members())
         source = self._source()
@@ -254,13 +346,31 @@ class Admission:
         loop = self._loop
         workers = self._workers
         world = self._member.world()
-        source = self._source()
         joins = world.rank in joining
         self._pass_state(joining)
         self._pass_checks(joins=joins, is_late=compares_data)
+        snapshots = loop.ranks.snapshots
+        if loop.ranks.size:
+            ranks_state = states.broadcast(world, loop.ranks.state() if workers.is_first else None, self._source())
+            if joins:
+                loop.ranks.load(ranks_state)
         if compares_scripts:
             survivors = [world.members.index(worker_id) for worker_id in workers.ids]
-            loop.script.compare(world, survivors, joining, self._member.device)
+            is_resumed = joins and not compares_data
+            loop.script.compare(
+                world, survivors, joining, self._member.device, snapshots.stored_paths() if is_resumed else ()
+            )
+            if is_resumed:
+                snapshots.restore_stored()
+        self._regroup(joining, compares_data=compares_data)
+
+    def _regroup(self, joining: Sequence[int], *, compares_data: bool) -> None:
+        """New members that have the same data as the others count among them from now on."""
+        loop = self._loop
+        workers = self._workers
+        world = self._member.world()
+        source = self._source()
+        joins = world.rank in joining
         own_data = loop.batches.identity() if compares_data and (workers.is_first or joins) else ""
         data = gather_json(world, own_data)
         admitted = {world.members[peer] for peer in joining if data[peer] == data[source]}

@@ -1,6 +1,6 @@
 """Which worker computes which batch of a pass."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
@@ -54,13 +54,27 @@ class BatchAssignment:
     def missing(self) -> list[int]:
         agreed, computed = self._redistributed
         size = len(self.all_batches)
-        is_redistributed = computed and agreed == self._workers.agreements
-        planned = share_of_rest(self._workers.own_id, computed, size) if is_redistributed else self.even_share(size)
+        ranks = self._workers.ranks
+        if computed and agreed == self._workers.agreements and not ranks.are_real:
+            planned = share_of_rest(self._workers.own_id, computed, size, ranks.size or size)
+        else:
+            planned = self.even_share(size)
         return [number for number in planned if number not in self.done]
 
-    def even_share(self, batches: int) -> range:
-        """This worker's share of `batches` batches, if members stay the same."""
-        return range(self._workers.turn_after_main, batches, len(self._workers.ids))
+    @property
+    def turn(self) -> int:
+        """This worker's place among those that share the batches."""
+        return self._workers.turn_after_main
+
+    def even_share(self, batches: int) -> Sequence[int]:
+        """This worker's share of `batches` batches, if members stay the same: those of whole ranks, if it has ranks."""
+        ranks = self._workers.ranks
+        if ranks.are_real:
+            return range(ranks.own, batches, ranks.size)
+        own_ranks = range(self.turn, ranks.size or batches, len(self._workers.ids))
+        return (
+            [number for rank in own_ranks for number in range(rank, batches, ranks.size)] if ranks.size else own_ranks
+        )
 
     def redistribute(self, reports: Mapping[str, Any]) -> None:
         """Distribute the batches that no member has computed; `reports`: what each has, None for one that is behind.
@@ -72,12 +86,14 @@ class BatchAssignment:
 
 
 @lru_cache(maxsize=1)
-def share_of_rest(own_id: str, computed: Computed, num_batches: int) -> list[int]:
-    """Each batch that nobody has goes to the worker that has the fewest."""
-    counts = {worker_id: len(done) for worker_id, done in computed}
-    own_batches = []
-    for number in sorted(set(range(num_batches)).difference(*(done for _, done in computed))):
+def share_of_rest(own_id: str, computed: Computed, num_batches: int, num_ranks: int) -> list[int]:
+    """A worker ends the ranks that it has begun. Each other rank goes to the worker that has the fewest."""
+    begun = {worker_id: {number % num_ranks for number in done} for worker_id, done in computed}
+    counts = {worker_id: len(ranks) for worker_id, ranks in begun.items()}
+    own_ranks = sorted(begun.get(own_id, ()))
+    for rank in sorted(set(range(min(num_ranks, num_batches))).difference(*begun.values())):
         worker_id = min(counts, key=lambda candidate: (counts[candidate], candidate))
         counts[worker_id] += 1
-        own_batches += [number] if worker_id == own_id else []
-    return own_batches
+        own_ranks += [rank] if worker_id == own_id else []
+    own_done = dict(computed).get(own_id, frozenset())
+    return [number for rank in own_ranks for number in range(rank, num_batches, num_ranks) if number not in own_done]

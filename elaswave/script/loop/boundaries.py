@@ -6,15 +6,18 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, NoReturn
 
+from elaswave.base.log import worker_log
 from elaswave.core.ending import exit_status, note_finished
 from elaswave.core.joining import take_rank
 from elaswave.core.stay import Stay, begin_stay
 from elaswave.core.step import change_members, exchange_reports
 from elaswave.errors import Dismissed, Interrupted, LaunchError, PeerLost, WorkersDiffer
+from elaswave.launch.arrival import hidden_variables
 from elaswave.launch.node_client import NodeClient
 from elaswave.links.inbox import PendingMessage
 from elaswave.script.loop import checkpoints, state
 from elaswave.script.loop.main_tasks import main_tasks
+from elaswave.script.loop.rank_snapshots import Meeting
 from elaswave.script.loop.succession import leader, wait_a_moment
 from elaswave.script.loop.workers import KnownWorkers
 from elaswave.script.replay.replay import Replay
@@ -25,6 +28,7 @@ if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
 
 NAMED_MAX = 3
+ENDS_WITHOUT = "the training ends without the worker of rank {ranks}, so the rest of the script runs without it, too"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,10 +42,15 @@ class BetweenTrainings:
 
 
 class Boundaries:
+    """Attributes:
+    is_between_steps: the script asks for a step, and the workers have not agreed on who computes it.
+    """
+
     def __init__(self, loop: "Loop") -> None:
         self._loop = loop
         self._member = loop.member
         self._workers = loop.workers
+        self.is_between_steps = False
         self._begins_later_training = False  # with the next loop, whose state only the first worker makes
         self._has_started_training = False
         self._awaits_main = False  # as all have agreed
@@ -127,7 +136,14 @@ class Boundaries:
 
     def between_steps(self) -> None:
         """Let members leave and join, until all agree on who computes the next step."""
+        catch_up = self._loop.ranks.catch_up
+        if catch_up.is_behind:
+            catch_up.is_behind = False
+            self._loop.admission.report_arrival()
+            return
+        self.is_between_steps = True
         self._until_agreed("continues", self._change_members)
+        self.is_between_steps = False
 
     def after_steps(self) -> None:
         """The code after a loop needs a main worker, too: wait for its successor, if it has failed."""
@@ -136,12 +152,17 @@ class Boundaries:
             return self._change_members(are_new_members_ready) if self._awaits_main else self._loop.engine.agree()
 
         can_join_here = not self._loop.epochs.ends_with_data  # a new worker must know that the loop is over
-        if can_join_here and self._member.view is not None and self._member.view.main:
+        if can_join_here and self._loop.ranks.size > 1:
+            self.between_steps()
+        elif can_join_here and self._member.view is not None and self._member.view.main:
             self._until_agreed("continues", decide)
 
     def _until_agreed(self, activity: str, decide: Callable[[bool], bool]) -> None:
         """Exchange reports, and call `decide` with whether all new members are ready, until that returns true."""
         while True:
+            self._loop.ranks.wait()
+            if self.is_between_steps:
+                self._loop.ranks.choose_mode()
             try:
                 self._loop.engine.redistribute_state(is_new_view=False)
                 self._loop.admission.report_arrival()
@@ -168,6 +189,12 @@ class Boundaries:
         activity += f" after step {self._member.step}"
         if workers.loop_index:
             activity += f" in training loop {workers.loop_index + 1}"
+        snapshots = loop.ranks.snapshots if self.is_between_steps and loop.ranks.are_several else None
+        has_left_values = True
+        if snapshots is not None:
+            workers.gather(activity, None)  # a rank that is elsewhere in its script is named here
+            may_read = snapshots.point is None or self._member.step >= loop.epochs.last_step
+            has_left_values = snapshots.leave(Meeting.BETWEEN_STEPS, may_read=may_read)
         changed_values = loop.script.main_values.report()
         awaits_main = main_tasks.awaits_successor(loop)
         is_hurried = loop.engine.is_repeating_step and not awaits_main
@@ -178,10 +205,14 @@ class Boundaries:
             loop.inspector.is_due(),
             awaits_main,
             loop.admission.lacks_values,
+            has_left_values,
+            snapshots is not None and loop.ranks.has_evaluated,
             loop.main_id == workers.own_id and changed_values,
         ]
         reports = exchange_reports(self._member, workers.group, own_report, partial(workers.exchange, activity)).rows
-        hurried, ready, due, awaiting, lacking, values = zip(*reports, strict=True)
+        hurried, ready, due, awaiting, lacking, left, evaluated, values = zip(*reports, strict=True)
+        if snapshots is not None:
+            snapshots.settle_meeting(has_all=all(left))
         self._awaits_main = any(awaiting)
         values_of_main = values[workers.ids.index(loop.main_id)]
         loop.script.main_values.learn(values_of_main)
@@ -192,7 +223,13 @@ class Boundaries:
         if any(hurried):
             self._member.agreed_epoch = self._member.entered_epoch
         must_inspect = any(due) or (all(ready) and self._has_new_members)  # they skip up to here
-        self._had_news = must_inspect or bool(values_of_main)
+        self._had_news = must_inspect or bool(values_of_main) or any(evaluated)
+        if any(evaluated):
+            loop.comparison.follow_evaluation()
+        if must_inspect and snapshots is not None and not all(left):  # a replay may skip all that lies before
+            snapshots.leave(Meeting.BETWEEN_STEPS)
+            workers.gather("leaves its variables", None)
+            snapshots.commit()
         if must_inspect:
             loop.inspector.inspect()
         return all(ready)
@@ -219,7 +256,7 @@ class Boundaries:
             if self._loop.is_main:
                 leader.invite(self._loop)
             wait_a_moment(self._loop)
-        elif engine.must_wait_for_workers():
+        elif engine.must_wait_for_workers() or self._awaits_ranks_for_last_step():
             wait_a_moment(self._loop)
         elif self._had_news:
             return engine.agree()
@@ -227,6 +264,25 @@ class Boundaries:
             workers.count_agreement()  # whoever was interrupted in the exchange learns its outcome from the count
             return True
         return False
+
+    def _awaits_ranks_for_last_step(self) -> bool:
+        """A framework's survivors take over at once; but the script may count on all ranks after it. Collective."""
+        loop = self._loop
+        member = self._member
+        is_due = loop.inspector.follows_framework and member.step + 1 == loop.epochs.last_step
+        if is_due and self._lacks_ranks and not loop.engine.is_repeating_step and loop.assignment.partners == 1:
+            has_joined = len(member.client.newest_view.members) > len(self._workers.ids)
+            is_coming = has_joined or bool(member.client.coming_ranks)
+            if not loop.waiting.review("the training is to end with all ranks", is_coming=is_coming).why_over:
+                return True
+        if is_due:
+            loop.waiting.end()
+        return False
+
+    @property
+    def _lacks_ranks(self) -> bool:
+        """Of the script's world size, unless the job was started with fewer workers."""
+        return len(self._workers.ids) < self._loop.corrections.workers <= int(hidden_variables.get("WORLD_SIZE", "0"))
 
     def _end_script(self) -> NoReturn:
         """This worker has left. If Ctrl-C has stopped the job, its script may still save the model, which is whole."""
@@ -245,11 +301,18 @@ class Boundaries:
             self._until_agreed("has ended its training", self._save_last)
         except Dismissed:
             pass  # the others have finished and left already
+        if self._lacks_ranks and self._workers.is_first and self._loop.corrections.loader is not None:
+            worker_log.warning(ENDS_WITHOUT.format(ranks=", ".join(map(str, self._missing_ranks()))))
         if isinstance(member.client, NodeClient):
             self.stay_for_next_training()
         else:
             member.client.finish()
         note_finished(member, is_early=is_early)
+
+    def _missing_ranks(self) -> list[int]:
+        assert self._member.view is not None
+        present = {*map(self._member.view.rank_of, self._workers.ids)}
+        return [rank for rank in range(self._loop.corrections.workers) if rank not in present]
 
     def _save_last(self, _: bool) -> bool:
         checkpoints.save_last(self._loop)

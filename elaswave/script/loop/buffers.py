@@ -239,6 +239,13 @@ class Buffers:
     def values(self) -> list[torch.Tensor | None]:
         return [_tensor_of(ref) for ref in self._all_refs]
 
+    def start_values(self) -> list[torch.Tensor | None]:
+        """As `values`, as every batch of the present pass finds them."""
+        return [
+            *(value for statistics in self._statistics for value in statistics.start_tensors()),
+            *self._start_values,
+        ]
+
     def first_differing(self, values: Sequence[torch.Tensor | None]) -> BufferRef | None:
         for ref, value in zip(self._all_refs, values, strict=True):
             present = _tensor_of(ref)
@@ -310,6 +317,10 @@ class Statistics:
 
     def _summand(self, present: torch.Tensor) -> torch.Tensor:
         return present
+
+    def start_tensors(self) -> list[torch.Tensor]:
+        parts = self.start_values.split([start_tensor.numel() for start_tensor in self._tensors])
+        return [part.view_as(buffer).to(buffer.dtype) for part, buffer in zip(parts, self._tensors, strict=True)]
 
     def _put_back(self) -> None:
         parts = self.start_values.split([start_tensor.numel() for start_tensor in self._tensors])

@@ -156,30 +156,13 @@ class StateComparison:
     def equalize_buffers(self, activity: str = "compares its buffers") -> None:
         """Give all workers the buffers of the main one, if some differ; all call this with the same `activity`."""
         loop = self._loop
-        workers = self._loop.workers
-        if len(workers.ids) == 1:
+        if len(loop.workers.ids) == 1:
             return
-
-        def attempt() -> tuple[list[torch.Tensor | None], str] | None:
-            loop.buffers.begin()
-            self.begin()
-            if len(set(workers.gather(activity, loop.buffers.digest(self._digests.results())))) == 1:
-                return None
-            own_values = loop.buffers.values()
-            source = workers.ids.index(loop.main_id)
-            values = states.broadcast(workers.group, own_values if loop.is_main else None, source, loop.member.device)
-            names = workers.gather(
-                "looks for a difference", loop.kept.name_of_buffer(loop.buffers.first_differing(values))
-            )
-            return values, next(filter(None, names), "")
-
-        difference = workers.run_together(attempt)
+        difference = loop.workers.run_together(lambda: self._buffers_of_main(activity))
         if difference is None:
             return
         values, name = difference
-        loop.buffers.adopt(values)
-        loop.kept.note_buffers()
-        self.begin()
+        self._adopt_buffers(values)
         if loop.member.step and not self._is_watched:
             self._is_watched = True
             if loop.is_main:
@@ -188,6 +171,30 @@ class StateComparison:
                     "value on the main worker now. If that worker fails just then, the change is lost, too: use the "
                     "model in eval() mode there, or do the same on all workers"
                 )
+
+    def follow_evaluation(self) -> None:
+        """Collective; raises PeerLost. Ranks that evaluate in train() mode get the buffers of rank 0, as with DDP."""
+        if self._loop.buffers.values() and (difference := self._buffers_of_main("has evaluated")) is not None:
+            self._adopt_buffers(difference[0])
+
+    def _buffers_of_main(self, activity: str) -> tuple[list[torch.Tensor | None], str] | None:
+        """With the name of one that differs on some worker; None if none does."""
+        loop = self._loop
+        workers = loop.workers
+        loop.buffers.begin()
+        self.begin()
+        if len(set(workers.gather(activity, loop.buffers.digest(self._digests.results())))) == 1:
+            return None
+        own_values = loop.buffers.values()
+        source = workers.ids.index(loop.main_id)
+        values = states.broadcast(workers.group, own_values if loop.is_main else None, source, loop.member.device)
+        name = loop.kept.name_of_buffer(loop.buffers.first_differing(values))
+        return values, next(filter(None, workers.gather("looks for a difference", name)), "")
+
+    def _adopt_buffers(self, values: Sequence[torch.Tensor | None]) -> None:
+        self._loop.buffers.adopt(values)
+        self._loop.kept.note_buffers()
+        self.begin()
 
 
 def _readable(key: str) -> str:

@@ -20,7 +20,8 @@ WORLD = 2  # the one that shows scripts all ranks
 ZERO = 3  # the one that follows DeepSpeed's rules for ZeRO
 SET_EPOCH = 4  # the one that calls a data set's `set_epoch` as the frameworks do
 EVALUATIONS = 5  # the one that gives each rank its own batches in a framework's evaluation
-NEWEST = EVALUATIONS
+RANKS = 6  # the one in which a rank of Accelerate or Fabric adds up its own gradients as floats
+NEWEST = RANKS
 UNKNOWN_SIZE = (
     "the checkpoint is of a release that showed scripts a world size of 1, and its batch size {doubt}. The run goes "
     "on with {size}. If the script divides a batch size by the world size, samples may be repeated or lost: stop, "
@@ -48,8 +49,10 @@ class Corrections:
             framework doesn't call it.
         changes: for the user, what this loop does differently since the revision `DATA`.
         world_changes: the same since `WORLD`.
+        rank_changes: the same since `RANKS`.
         workers: the world size that the script sees since then.
         evaluates: the framework evaluates during this loop.
+        ranks: each batch belongs to one of so many ranks, which adds up its own gradients as floats; 0: to none.
         reordered: given a seed, a loader whose sampler replaces that of the script's; only its order is used.
     """
 
@@ -57,8 +60,10 @@ class Corrections:
     dataset_epoch: Callable[[int], int] | None = None
     changes: Sequence[str] = ()
     world_changes: Sequence[str] = ()
+    rank_changes: Sequence[str] = ()
     workers: int = 1
     evaluates: bool = False
+    ranks: int = 0
     reordered: Callable[[int], DataLoader] | None = None
 
     def notice_for(self, saved: Mapping[str, Any], *, has_zero: bool) -> str:
@@ -71,6 +76,8 @@ class Corrections:
             changes += self._changes_of_set_epoch()
         if revision < EVALUATIONS and self.evaluates and self.workers > 1:
             changes.append(EVALUATES_BY_RANKS)
+        if revision < RANKS:
+            changes += self.rank_changes
         if not changes:
             return ""
         return f"the checkpoint is of an earlier release; from here on, as under torchrun, {'; '.join(changes)}"

@@ -46,6 +46,7 @@ from elaswave.script.loop.once import Once
 from elaswave.script.loop.optimizer_hooks import OptimizerHooks
 from elaswave.script.loop.position import Cursor, Position, position_for_script
 from elaswave.script.loop.probe import Probe
+from elaswave.script.loop.ranks import Ranks
 from elaswave.script.loop.rechecks import Rechecks
 from elaswave.script.loop.refusals import LateRefusal
 from elaswave.script.loop.reports import Reports
@@ -133,6 +134,7 @@ class Loop:
         self.comparison = StateComparison(self)
         self.rechecks = Rechecks(self)
         self.probe = Probe()
+        self.ranks = Ranks(self)
         self.replayed = ReplayedSteps(self)
         self.inspector = Inspector(self)
         self.waiting = ReplacementWait(self)
@@ -218,6 +220,7 @@ class Loop:
             epoch, numbers = self._next_batches()
             if not numbers:
                 break  # iterable data: the previous step was the last one after all
+            self.ranks.begin_step()
             step = self.open_step(epoch, numbers, ends_epoch=self.epochs.ends_epoch(self.member.step + 1))
             if self.batches.stream:
                 self.batches.stream.forget_before((epoch, numbers[0]))
@@ -229,7 +232,7 @@ class Loop:
         self.boundaries.after_steps()
         self.unused_gradients.check()
         self.comparison.equalize_buffers()
-        self.replay.record(ReplayKind.END)
+        self.replay.record(ReplayKind.END, lambda: self.ranks.mode.main_rank)
 
     def _has_next_step(self) -> bool:
         """Find the epoch of the next step, whose length may differ from earlier ones; false if the loop is over."""
@@ -383,6 +386,7 @@ class Loop:
         self.buffers = Buffers(kept.modules, kept.parameters(), kept.buffer_rules, kept.derived_parameters())
         self.unused_gradients.begin_loop()
         self.kept.begin_loop()
+        self.ranks.begin_loop(self.corrections.ranks if loader is self.corrections.loader else 0)
         self._attribute_generators = list(generators_of([*self.kept.modules, loader.dataset]))
         variables = {"kept": self.kept.given} if self.script.is_explicit else script_variables()
         self.generators.find({"modules": self.kept.modules, **variables}, self._attribute_generators)
@@ -424,11 +428,7 @@ class Loop:
         """Start a loop with the others, or go on in theirs."""
         request = self.request
         older_values = self.inherited_script_state.get("changes")
-        self.replay.end()
-        as_successor.note_joined()
-        if self.is_main and successor.is_successor():
-            seal.move_to_ends()
-        self.replayed.report()
+        self.end_replay()
         self.inspector.begin_loop()
         self.member.check_placement(self.kept.parameters())
         self.boundaries.begin_loop(lambda: self._begin_with_state(position))
@@ -448,6 +448,14 @@ class Loop:
             next_batch = request.batch_after(self.member.step - self._cursor.steps_before, per_step, self.batches.size)
             self._cursor = replace(self._cursor, next_batch=next_batch)
         self.reports.update_config(self.index, self.epochs)
+
+    def end_replay(self) -> None:
+        """This process has the state, and is where the others are."""
+        self.replay.end()
+        as_successor.note_joined()
+        if self.is_main and successor.is_successor():
+            seal.move_to_ends()
+        self.replayed.report()
 
     def _journal_entry(self, older_values: Any) -> dict[str, Any]:
         return {
@@ -524,6 +532,8 @@ class Loop:
         self.replay.pause()
         self.replay.hold_back_events()
         self.close_left_step(resumes_script=False)
+        if not self.workers.has_state and self.ranks.are_several:
+            self.ranks.catch_up.join_here()
         if not self.workers.has_state:
             self.replay.expect_end()
             self.boundaries.stay_for_next_training()
@@ -590,7 +600,9 @@ class Loop:
     def note_answer(self, is_main: bool) -> bool:
         """See `Engine.note_answer`."""
         is_training = self.main_id and not (self.is_catching_up or self.member.has_finished)
-        return self.script.note_answer(is_main) if is_training or as_successor.is_main else is_main
+        takes_over_later = is_main and self.member.has_finished
+        is_for_real = is_training or takes_over_later or self.replay.is_for_real
+        return self.script.note_answer(is_main) if is_for_real else is_main
 
     def set_members(self, batches_done: Mapping[str, Any]) -> None:
         """Continue with these members: by worker id, the batches of the pass that each has; None counts as none."""
@@ -624,7 +636,7 @@ class Loop:
     def must_prove(self) -> bool:
         """Whether to compute the next batch twice, to compare the gradients; fast kernels of a device may differ."""
         repeats = self.member.is_exact or self.member.device == CPU
-        return repeats and not self.gradients.is_proven and len(self.workers.ids) > 1
+        return repeats and not (self.gradients.is_proven or self.ranks.are_real) and len(self.workers.ids) > 1
 
     @contextmanager
     def opening(self, number: int) -> Iterator[None]:

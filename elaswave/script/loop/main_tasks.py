@@ -110,6 +110,10 @@ class MainTasks:
         """What the script is told, as far as this worker knows."""
         if as_successor.is_main:
             return not loop.is_computing
+        if loop.ranks.catch_up.is_for_real:
+            return loop.ranks.own == 0
+        if loop.ranks.awaits_main and not loop.member.has_finished:
+            return False
         if loop.member.has_finished and (stay := current_stay()) is not None:
             return self.is_main_after(stay)
         return loop.is_main and not (loop.member.view is not None and self._defers(loop.member.client.newest_view))
@@ -142,6 +146,8 @@ class MainTasks:
             do_all_wait: what follows may depend on the task; otherwise only the worker that would take over waits.
         """
         self._wait_for_main(do_all_wait=do_all_wait)
+        if self._position() is not None and (loop := self._loop()) is not None:
+            loop.ranks.wait_for_main()
         if not self._may_be_point():
             return
         if not successor.setup.is_explicit:
@@ -249,7 +255,9 @@ class MainTasks:
         if (stay := current_stay()) is not None:
             return view if self._leads(stay) and not stay.client.is_leaving else None
         loop = self._loop()
-        return view if loop is not None and loop.is_main and not loop.member.client.is_leaving else None
+        if loop is None or loop.ranks.awaits_main:
+            return None
+        return view if loop.is_main and not loop.member.client.is_leaving else None
 
     def awaits_successor(self, loop: "Loop") -> bool:
         """Between two steps: whether the main worker is still to come. A model's layout may have no place for it."""

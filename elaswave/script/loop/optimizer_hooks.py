@@ -59,6 +59,8 @@ class OptimizerHooks:
         loop.replay.numbers.is_active = False  # optimizers ask for the step count of each parameter
         if not loop.replay.is_on:
             loop.unused_gradients.note_update()
+            if loop.ranks.are_several:
+                loop.ranks.snapshots.note_update()
         elif self._is_kept(optimizer):
             loop.replayed.before_optimizer(optimizer)
         loop.engine.before_optimizer(optimizer)

@@ -1,7 +1,7 @@
 """Whether a step's result depends on what a framework's collectives return in its batches.
 
-A survivor computes the batches of a failed worker one after another, so a collective in a batch can't reach the other
-ranks: they all seem to have this batch's value. That is harmless for a metric, but not for a loss. So when a batch
+A worker that imitates ranks computes their batches one after another, so a collective in a batch can't reach the
+others: they all seem to have this batch's value. That is harmless for a metric, but not for a loss. So when a batch
 makes a new call, the step is computed once more with other values for the other ranks, and the results are compared.
 """
 

@@ -75,14 +75,30 @@ class Rechecks:
 
     def _checks_of(self, step: int, num_batches: int) -> Checks:
         checks = self.referee.checks_of(self._loop.cursor.seed, step, num_batches, self._num_teams)
-        return checks if checks is NO_CHECKS or self._can_swap_batches else replace(checks, batches=())
+        ranks = self._loop.ranks
+        if checks is NO_CHECKS:
+            return checks
+        if not (self._can_swap_batches and self._may_repeat_batches):
+            return replace(checks, batches=())
+        # Only the first batch of a rank has gradients of its own.
+        return (
+            replace(checks, batches=tuple(number % ranks.size for number in checks.batches)) if ranks.size else checks
+        )
+
+    @property
+    def _may_repeat_batches(self) -> bool:
+        """With real ranks only on request, and once a step has shown that a batch needs no other rank."""
+        loop = self._loop
+        ranks = loop.ranks
+        is_repeatable = loop.member.has_committed_step and not (ranks.calls_in_batches or ranks.obstacle)
+        return not ranks.are_real or (self.referee.is_asked_for and is_repeatable)
 
     def _chance_of_check(self) -> float:
         return chance_of_check(self.referee.share, self._num_batches, self._num_teams)
 
     def batches_in(self, step: int, num_batches: int) -> Sequence[int]:
         """The batches of others that this worker will compute in a step, so that they are loaded in advance."""
-        turn = self._loop.assignment.even_share(num_batches).start
+        turn = self._loop.assignment.turn
         return self._checks_of(step, num_batches).batches[turn : turn + 1]
 
     def begin_training(self) -> None:
@@ -191,7 +207,8 @@ class Rechecks:
     def review_batches(self, reports: Sequence[Mapping[str, Any]]) -> Ruling | None:
         loop = self._loop
         referee = self.referee
-        if referee.docket.inquiry is None and (referee.docket.is_stopped or not any(reports)):
+        is_void = referee.docket.is_stopped or (loop.ranks.are_real and loop.ranks.calls_in_batches)
+        if referee.docket.inquiry is None and (is_void or not any(reports)):
             return None
         partners = loop.assignment.partners
         results = _results_of_teams(reports, partners)

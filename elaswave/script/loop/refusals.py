@@ -118,11 +118,11 @@ class LateRefusal:
             self._loop.move_to(self._loop.saver.step)
             self._save_checkpoint("")
         elif is_first and engine.has_whole_state:
-            self._save_checkpoint(self._close_open_step())
+            self._save_checkpoint(self.close_open_step())
         elif is_first:
             self._save_weights(folder / WEIGHTS_FILE)
 
-    def _close_open_step(self) -> str:
+    def close_open_step(self) -> str:
         """A replicated state has no snapshot, so a step counts if it has changed the weights. Returns what to tell."""
         loop = self._loop
         step = loop.present_step
@@ -131,16 +131,23 @@ class LateRefusal:
         if not (step.whole and loop.optimizer_hooks.last_stepped == step.number):
             if step.passes and not step.whole:
                 loop.buffers.end_batch(None)
-            return f", with what the script has changed in step {step.number}"
+            is_undone = bool(self._loop.ranks.snapshots.for_checkpoint) and not step.whole
+            return "" if is_undone else f", with what the script has changed in step {step.number}"
         loop.move_to(step.number, next_batch=step._next_batch)
         return ", without what the script would still have changed in that step"
+
+    def write_checkpoint(self) -> None:
+        """The last one of this job, also if it writes no others."""
+        self._is_done = True
+        checkpoints = self._loop.member.checkpoints
+        checkpoints.format = checkpoints.format._replace(prune=lambda *_: None)  # it must not cost an ordinary one
+        self._loop.saver.save()
 
     def _save_checkpoint(self, caveat: str) -> None:
         """Of several writers, the last one completes the checkpoint, and tells of it."""
         member = self._loop.member
         checkpoints = member.checkpoints
-        checkpoints.format = checkpoints.format._replace(prune=lambda *_: None)  # it must not cost an ordinary one
-        self._loop.saver.save()
+        self.write_checkpoint()
         if checkpoints.saved_step == member.step:
             command = checkpoints.resume_command(checkpoints.newest() or checkpoints.origin or "auto")
             worker_log.error(f"step {member.step} is saved{caveat}. {self._remedy}: {command}")

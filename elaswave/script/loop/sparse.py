@@ -3,7 +3,7 @@
 The result has the rows that any batch had, also those that are zero: `SparseAdam` moves exactly these.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 import torch
 from torch import nn
@@ -17,6 +17,11 @@ class SparseGradients:
     def __init__(self, parameters: Sequence[nn.Parameter]) -> None:
         self._parameters = parameters
         self._rows: dict[int, torch.Tensor] = {}  # by parameter: 1 where a batch of this worker had an entry
+
+    @property
+    def indices(self) -> Collection[int]:
+        """Of the parameters that have had a sparse gradient here."""
+        return self._rows.keys()
 
     def make_dense(self) -> None:
         """A batch has been computed."""

@@ -8,13 +8,13 @@ from elaswave.base.log import worker_log
 from elaswave.config import Denormals
 from elaswave.core.denormals import choose_denormals
 from elaswave.script.loop import corrections
-from elaswave.script.variables.changes import format_paths
+from elaswave.script.variables.changes import format_paths, without_paths
 from elaswave.state.numerics.digests import Digests
 
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
 
-INHERITED = ("journal", "journal_index", "skipped_paths", "causes", "values", "changes", "next_step")
+INHERITED = ("journal", "journal_index", "skipped_paths", "causes", "values", "changes", "next_step", "ranks")
 """What a checkpoint says of the script; older ones lack some. `next_step` is a file of its own, see `verification`."""
 
 
@@ -84,10 +84,15 @@ def load_state(loop: "Loop", state: Mapping[str, Any]) -> None:
 
 def script_state_of(loop: "Loop") -> dict[str, Any]:
     """What checkpoints have beyond `state_of`; new workers get it by a replay."""
+    ranks = loop.ranks
+    values = loop.script.stored()
+    if ranks.is_waiting and values is not None:  # the script has gone beyond the safe point
+        values = without_paths(values, {*ranks.snapshots.stored_paths(), *ranks.snapshots.capture().paths})
     return loop.replay.stored(loop.inspector.skip_to_here) | {
         "skipped_paths": sorted(loop.script.changes.skipped_paths),
         "causes": dict(loop.inspector.causes),
-        "values": loop.script.stored(),
+        "values": values,
+        "ranks": [ranks.size, ranks.snapshots.for_checkpoint],
     }
 
 
@@ -111,3 +116,9 @@ def restore_script_state(loop: "Loop") -> None:
         worker_log.warning(f"the resumed run may lack what the steps that it has not replayed have made of {causes}")
     loop.script.restore(inherited.get("values"), tells=loop.is_main)
     loop.script.restore_older(inherited.get("changes"), tells=loop.is_main)
+    if inherited:
+        loop.ranks.follow_journal(None)  # the others have still to get the state
+    size, of_ranks = inherited.get("ranks") or (0, {})
+    if of_ranks and size == loop.ranks.size:
+        loop.ranks.snapshots.for_checkpoint = of_ranks
+        loop.ranks.snapshots.restore_stored()

@@ -21,6 +21,8 @@ from elaswave.script.data.epochs import BatchPosition
 from elaswave.script.data.seeds import AFTER_BATCHES
 from elaswave.script.loop.buffers import FirstBatch
 from elaswave.script.loop.probe import outcome_of
+from elaswave.script.loop.rank_gradients import RankGradients
+from elaswave.script.loop.rank_snapshots import Meeting
 from elaswave.script.loop.shared_batches import (
     BatchTotals,
     NoCommunication,
@@ -76,6 +78,8 @@ class Step(SharedBatches):
         self.whole = False
         self.has_finite_gradients = True
         self._has_handed_out = False
+        self._has_filled = False
+        self._rank_gradients = RankGradients(())
         self._proved_batch = 0
         self._once_samples = dict[str, Any]()
         self._count_of: Callable[[Any], Any] | None = None
@@ -123,8 +127,21 @@ class Step(SharedBatches):
         self._count_of = count_of
         return self._counts
 
-    def _journal_entry(self) -> list[int]:
-        return [self.number, self.epoch, self.batches.start, self.batches.stop, self.ends_epoch, self._loop.member.size]
+    def _journal_entry(self) -> list[int | None]:
+        loop = self._loop
+        position = self.number, self.epoch, self.batches.start, self.batches.stop, self.ends_epoch
+        return [*position, loop.member.size, loop.ranks.mode.main_rank]
+
+    def _before_backward(self) -> float:
+        """A batch adds its gradients to those of its rank's earlier ones; returns the factor for its loss."""
+        loop = self._loop
+        size = loop.ranks.size
+        if not (size and loop.is_computing and loop.assignment.counts) or loop.replay.is_on:
+            return 1.0
+        if loop.assignment.current % size + size >= len(self.batches):
+            return 1.0
+        self._rank_gradients.put_back(but_for=self._sparse.indices)  # their rows are noted before they are added
+        return self._rank_gradients.factor_for(self._weight)
 
     # -- a pass ------------------------------------------------------------------------------------------------
 
@@ -159,7 +176,7 @@ class Step(SharedBatches):
         loop.assignment.end()
         self.whole = True
         findings = forms_in(caller) != forms_before, loop.replayed.may_count(caller)
-        loop.replay.record(ReplayKind.PASS, lambda: [*self._journal_results(), *findings])
+        loop.replay.record(ReplayKind.PASS, lambda: [*self._journal_results(), *findings, loop.ranks.are_real])
         loop.once.learn(self._once_samples)
         loop.seed_generators(self.number, self.passes, AFTER_BATCHES)
         loop.engine.after_batches()
@@ -191,6 +208,7 @@ class Step(SharedBatches):
         sums.begin(len(self.batches))
         loop.rechecks.begin_pass(self.number, len(self.batches), is_first=self.passes == 1)
         self._sparse = SparseGradients(sums.parameters)
+        self._rank_gradients = RankGradients(sums.parameters)
         return sums
 
     def _compute_and_reduce(self, sums: Sums) -> Iterator[Any]:
@@ -201,7 +219,11 @@ class Step(SharedBatches):
                 self._exchange_counts()
                 yield from self._compute_batches_of_others()
                 yield from self._compute_own_batches(sums)
-                if self._finish_batches(sums):
+                yield from self._fill_last_round()
+                self._loop.ranks.wait()
+                if self._loop.ranks.is_pass_void:
+                    self._begin_anew(sums)
+                elif self._finish_batches(sums):
                     return
             except PeerLost:
                 if not self._loop.engine.recover_in_step():
@@ -213,6 +235,11 @@ class Step(SharedBatches):
         sums.begin(len(self.batches))
         self._loop.buffers.discard_batches()
         self._loop.assignment.done = {}
+        if self._loop.ranks.is_pass_void:
+            self._loop.assignment.redistribute({})
+        self._loop.ranks.forget_collectives()
+        self._has_filled = False
+        self._rank_gradients = RankGradients(sums.parameters)
         self._loop.script.repeat_pass()
         self._loop.rechecks.begin_anew(self.number, len(self.batches))
 
@@ -234,18 +261,20 @@ class Step(SharedBatches):
     def _compute_own_batches(self, sums: Sums) -> Iterator[Any]:
         loop = self._loop
         for is_last in loop.assignment.own_batches():
+            if loop.ranks.is_pass_void:
+                return
             number = loop.assignment.current
             sums.prepare_batch()
             batch = self._load(number)
             is_hidden = loop.script.hides(number)
-            is_proof = loop.must_prove
+            is_proof = loop.must_prove and not self._rank_gradients.has_begun
             if is_proof:
                 yield from self._compute_for_proof(number, copy.deepcopy(batch))
             if is_proof or is_hidden:
                 loop.script.snapshot_before_batch()
             self._begin_batch()
-            if is_last and loop.engine.computes_alone:
-                sums.overlap_last_batch(self._collectives(sums), lambda: self._weight)
+            if is_last and loop.engine.computes_alone and not self._lacks_last_batch:
+                sums.overlap_last_batch(self._collectives(sums), self._weight_of_gradients)
             watcher = loop.gradients.record_flow(loop.rechecks.place_in_script) if is_proof else None
             yield from self._compute(number, batch, is_compared=loop.rechecks.is_compared(number), watcher=watcher)
             loop.buffers.end_batch(number if loop.assignment.counts else None)
@@ -256,10 +285,63 @@ class Step(SharedBatches):
                 loop.hints.tell_of_counters(loop.gradients.carried_values)
             loop.script.put_back()
             if loop.assignment.counts:
-                sums.accumulate(self._weight, is_last=is_last)
+                self._accumulate(sums, number, is_last=is_last)
                 loop.assignment.done[number] = self._end_batch()
             else:
                 loop.gradients.discard()  # they would become part of the next batch's
+
+    def _accumulate(self, sums: Sums, number: int, *, is_last: bool) -> None:
+        """Only the sum over ranks is exact. A real rank keeps its floats until the scales are known to fit."""
+        ranks = self._loop.ranks
+        of_rank = self._rank_gradients
+        of_rank.put_back()
+        if ranks.size and number + ranks.size < len(self.batches):
+            of_rank.set_aside()
+            return
+        weight = self._weight_of_gradients()
+        if ranks.are_real:
+            of_rank.remember()
+            of_rank.weight = weight
+        else:
+            self._rank_gradients = RankGradients(sums.parameters)
+        sums.accumulate(weight, is_last=is_last, may_overwrite=not ranks.are_real)
+
+    def _accumulate_again(self, sums: Sums) -> None:
+        """With other scales, and without running the script's batches again."""
+        of_rank = self._rank_gradients
+        sums.begin(len(self.batches))
+        of_rank.put_back()
+        of_rank.remember()
+        sums.accumulate(of_rank.weight, is_last=True, may_overwrite=False)
+
+    def _weight_of_gradients(self) -> float:
+        return self._rank_gradients.weight or self._weight
+
+    @property
+    def _lacks_last_batch(self) -> bool:
+        ranks = self._loop.ranks
+        return ranks.are_several and 0 < len(self.batches) % ranks.size <= ranks.own
+
+    def _fill_last_round(self) -> Iterator[Any]:
+        """As under torchrun, a rank without a batch in the last round gets an early one. It counts as nothing."""
+        loop = self._loop
+        if self._has_filled or not self._lacks_last_batch:
+            return
+        last = len(self.batches) - 1
+        if loop.batches.stream is None:
+            early = (loop.ranks.own - len(self.batches) % loop.ranks.size) % self.batches.stop
+            batch = loop.batches.get_without_processes((self.epoch, early))
+        else:
+            batch = copy.deepcopy(self._load(last))
+        loop.assignment.repeat(last)
+        if loop.script.hides(last):
+            loop.script.snapshot_before_batch()
+        self._begin_batch()
+        yield from self._hand_out(last, batch, None)
+        self._has_filled = True
+        loop.gradients.discard()
+        loop.buffers.end_batch(None)
+        loop.script.put_back()
 
     def _compute_batches_of_others(self) -> Iterator[Any]:
         """Only the digests of their gradients stay. They come first, while the sums are empty and take no memory."""
@@ -348,6 +430,7 @@ class Step(SharedBatches):
         rechecks = summaries["rechecks"]
         if self._must_recompute(sums, reports, rechecks, largest):
             return False
+        self._rank_gradients = RankGradients(sums.parameters)  # frees their memory
         of_batches: BatchTotals = summaries["batches"]
         of_batches.check(len(self.batches))
         is_audited = loop.rechecks.audits_sums(rechecks)
@@ -362,6 +445,8 @@ class Step(SharedBatches):
         if not loop.engine.agree():  # a worker was lost meanwhile: its batches come to the others
             return False
 
+        loop.ranks.snapshots.commit()
+        loop.ranks.forget_collectives()
         sums.set_gradients(summaries["touched"], largest)
         self._sparse.make_sparse(used_rows)
         self.has_finite_gradients = math.inf not in largest
@@ -377,7 +462,9 @@ class Step(SharedBatches):
         loop = self._loop
         overlaps = loop.engine.computes_alone
         overlapped_divisor = sums.overlap_remaining(self._collectives(sums)) if overlaps else None
+        capture = loop.ranks.snapshots.capture() if loop.ranks.are_several else None
         pending_reads = [
+            *(capture.pending_reads() if capture else ()),
             *pending_logs(loop.assignment.done),
             *sums.pending_reads(),
             *loop.buffers.pending_reads(),
@@ -411,6 +498,8 @@ class Step(SharedBatches):
             touched=maxima(sums.touched, bool),
             rechecks=sparse_rows(loop.workers.group, loop.rechecks.report()),
         )
+        if capture is not None:
+            loop.ranks.snapshots.leave(Meeting.REDUCTION, capture)
         if not loop.rechecks.doubts_processor([report["failed_proof"] for report in reports]):
             is_known = any(report["is_noisy"] for report in reports)
             if loop.member.device != CPU and (
@@ -442,7 +531,8 @@ class Step(SharedBatches):
             return True
         if not loop.comparison.check(states_of_workers):
             loop.comparison.equalize_buffers()
-            self._begin_anew(sums)
+            if not (loop.ranks.are_real and loop.ranks.obstacle):  # such a loop can't repeat its batches
+                self._begin_anew(sums)
             return True
         if self._is_overruled(sums, loop.rechecks.review_proofs([report["failed_proof"] for report in reports])):
             return True
@@ -461,7 +551,10 @@ class Step(SharedBatches):
         if loop.workers.agree():
             if not is_stale:
                 sums.rescale(largest)
-            self._begin_anew(sums)
+            if loop.ranks.are_real and not is_stale:
+                self._accumulate_again(sums)
+            else:
+                self._begin_anew(sums)
         return True
 
     def _is_overruled(self, sums: Sums, ruling: Ruling | None) -> bool:

@@ -1,5 +1,6 @@
 """The one way in which the survivors of a loop wait for replacements, whatever they need them for."""
 
+from itertools import compress
 from typing import TYPE_CHECKING, NamedTuple
 
 from elaswave.base.formatting import duration
@@ -51,8 +52,11 @@ class ReplacementWait:
         group = self._loop.workers.group
         now_s = member.recorder.clock.monotonic()
         waited_s = NOT_WAITING if self._since_s is None else now_s - self._since_s
-        own_row = [member.newest_epoch(), is_coming, waited_s, is_leaving]
-        epochs, coming, waits_s, leaving = zip(*gather_json(group, own_row), strict=True)
+        client = member.client
+        own_row = [member.newest_epoch(), is_coming, waited_s, is_leaving, client.node_id, bool(client.node_signal)]
+        epochs, coming, waits_s, leaving, node_ids, signals = zip(*gather_json(group, own_row), strict=True)
+        signalled = {*compress(node_ids, signals)}  # also the workers of these nodes that have not read the message yet
+        is_stopped = all(leaves or node_id in signalled for leaves, node_id in zip(leaving, node_ids, strict=True))
         self._informs_user = group.rank == waits_s.index(max(waits_s))
         why_over = ""
         if any(leaving):
@@ -65,7 +69,7 @@ class ReplacementWait:
             self._since_s = now_s
             if self._informs_user:
                 self._emit(f"{reason}, so the job waits up to {duration(self.limit_s)} for replacements")
-        return Review(min(epochs), why_over, is_stopped=all(leaving))
+        return Review(min(epochs), why_over, is_stopped=is_stopped)
 
     def end(self) -> None:
         """Every survivor records it, as the one that has recorded the beginning may have failed."""

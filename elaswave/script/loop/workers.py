@@ -8,6 +8,7 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import torch
@@ -29,6 +30,7 @@ from elaswave.script.loop.hints import remedy_for
 
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
+    from elaswave.script.loop.ranks import Ranks
 
 Result = TypeVar("Result")
 
@@ -112,13 +114,22 @@ class ActiveWorkers:
         return self.has_state and self.ids[0] == self.own_id
 
     @property
+    def ranks(self) -> "Ranks":
+        return self._loop.ranks
+
+    @property
     def turn_after_main(self) -> int:
         """This member's place in the order of all: the main one is first, so it prints losses of the same batches."""
+        if self._loop.ranks.are_real:
+            return self._loop.ranks.own
         return (self.ids.index(self.own_id) - self.ids.index(self._loop.main_id)) % len(self.ids)
 
     def main_among(self, worker_ids: Sequence[str], *earlier_mains: str) -> str:
         """The one that has run the script's setup as the main worker; otherwise the one that is it, or the first."""
         member = self._member
+        ranks = self._loop.ranks
+        if ranks.are_several:
+            earlier_mains = *(worker_id for worker_id in worker_ids if ranks.rank_of(worker_id) == 0), *earlier_mains
         candidates = member.view.main if member.view else "", *earlier_mains, *worker_ids
         return next(filter(worker_ids.__contains__, candidates))
 
@@ -226,6 +237,7 @@ class ActiveWorkers:
             "agreements": self.agreements,
             "main": self._loop.main_id,
             "layout": engine.layout(),
+            **self._loop.ranks.report(),
             "checks": self._loop.rechecks.referee.rulings_so_far(),
             "batches": sorted(self._loop.assignment.done),
         }
@@ -233,6 +245,8 @@ class ActiveWorkers:
             reports = dict(zip(world.members, gather_json(world, own_report), strict=True))
             self._find_active(reports)
             self._continue_from_newest_agreement(reports)
+            if self.has_state:
+                self._loop.ranks.recover([reports[worker_id] for worker_id in self.ids])
             if self.has_state:
                 engine.redistribute_state(is_new_view=True)
                 report_holders(self._member, self.group)
@@ -255,6 +269,8 @@ class ActiveWorkers:
             raise Unrecoverable(f"every worker that held state is gone. {member.checkpoints.advice()}")
         active = loop.engine.founders(tuple(reports)) if self.all_begin else with_state
         loop.engine.adopt_layout(reports[active[0]]["layout"])
+        if self.has_state:
+            loop.ranks.adopt_mode(*max((reports[worker_id]["ranks"] for worker_id in with_state), key=itemgetter(0)))
         loop.admission.note_members(reports)
         mains = [reports[worker_id]["main"] for worker_id in with_state]
         self.regroup(self.in_order(active, self.main_among(active, *mains)))

@@ -49,6 +49,10 @@ class Newcomer:
     def device(self) -> torch.device:
         return self._member.device
 
+    @property
+    def is_for_real(self) -> bool:
+        return self._loop.ranks.catch_up.is_for_real
+
     def wait(self, *, can_join: bool) -> None:
         """Do the next thing that brings lines, or the state; `can_join`: the script is between two steps."""
         member = self._member

@@ -105,6 +105,7 @@ class Replay:
         self._events: deque[ReplayEvent] = deque()  # of the line that is being replayed
         self._line_length = 0  # events of that line
         self._unfinished_line: list[ReplayEvent] | None = None  # that follows the journal; see `borrow`
+        self._borrowed_line: list[ReplayEvent] = []
         self._num_borrowed = 0  # events of the next line that were replayed before it was complete
         self._is_in_step = False
         self._is_ending = False
@@ -150,6 +151,11 @@ class Replay:
         """Whether `take` has what the others were told here."""
         return self.is_on and not self.is_skipping and not self._is_off
 
+    @property
+    def is_for_real(self) -> bool:
+        """Whether the script has the true values, and its effects count, although this process has not joined."""
+        return as_successor.is_main or (self._workers is not None and self._newcomer.is_for_real)
+
     # -- between the job's code and the script's -----------------------------------------------------------------
 
     def pause(self) -> None:
@@ -160,7 +166,7 @@ class Replay:
     def resume(self) -> None:
         """Code of the script follows. In a replay, it does so only when the others have come to its end."""
         event = self.peek(takes_pending=True) if self.is_on else None
-        is_repeated = event is not None and not as_successor.is_main
+        is_repeated = event is not None and not self.is_for_real
         self.numbers.give(event.noted if event is not None and is_repeated else None)
         if is_repeated:
             self.repeat_code()
@@ -352,15 +358,33 @@ class Replay:
 
     def lend(self, *, has_ended: bool) -> tuple[Excerpt, str]:
         """All lines, and the events of the one that is being made; `has_ended`: the training is over."""
-        pending = ReplayEvent(ReplayKind.PENDING, self.numbers.noted, has_ended)
-        return self.journal.excerpt(0, len(self.journal)), json.dumps([*self._new_events, pending])
+        return self.journal.excerpt(0, len(self.journal)), self.unfinished_events(has_ended=has_ended)
+
+    def unfinished_events(self, *, has_ended: bool = False) -> str:
+        return json.dumps([*self._new_events, ReplayEvent(ReplayKind.PENDING, self.numbers.noted, has_ended)])
 
     def borrow(self, excerpt: Excerpt, events: str) -> None:
         """Go on with what another worker's `lend` has returned, up to the midst of a step."""
         self.receive(0, excerpt)
+        self.follow_unfinished(events)
+
+    def follow_unfinished(self, events: str) -> None:
         line = [*map(ReplayEvent._make, json.loads(events))]
         self._note_samples(line)
         self._unfinished_line = _without_samples(line)
+        self._borrowed_line = line[:-1]
+
+    def continue_unfinished(self) -> None:
+        """This process has joined the others behind the events that they have lent, and makes the rest of the line."""
+        self._new_events = self._borrowed_line if self._num_borrowed else []
+        self._borrowed_line = []
+        self._num_borrowed = 0
+        kinds = [event.kind for event in self._new_events]
+        self._is_in_step = ReplayKind.STEP in kinds and ReplayKind.COMMIT not in kinds
+
+    def meet_others(self) -> None:
+        """Where this process can't join."""
+        self._newcomer.wait(can_join=False)
 
     @property
     def is_at_pending(self) -> bool:

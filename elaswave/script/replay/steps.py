@@ -17,6 +17,7 @@ from elaswave.launch import arrival
 from elaswave.run.event_fields import Replayed
 from elaswave.script.data.seeds import AFTER_BATCHES, BEFORE_BATCHES
 from elaswave.script.loop.corrections import SET_EPOCH_KEY
+from elaswave.script.loop.rank_snapshots import Meeting
 from elaswave.script.replay import fallback, shortcuts
 from elaswave.script.replay.inspection import SkippedSteps
 from elaswave.script.replay.replay import ReplayKind
@@ -64,9 +65,10 @@ class ReplayedSteps:
             if event.kind == ReplayKind.SKIP:
                 self._skip(SkippedSteps(*event.values), last_done or 0, has_replayed_step=self._num_steps > num_before)
                 continue
+            loop.ranks.catch_up.pass_meeting(Meeting.BETWEEN_STEPS)
             if event.kind != ReplayKind.STEP:
                 if event.kind == ReplayKind.END:
-                    replay.take(ReplayKind.END)
+                    loop.ranks.follow_journal(replay.take(ReplayKind.END))
                 return False
             if last_done is not None and event.values[0] <= last_done:
                 loop.move_to(event.values[0])
@@ -139,8 +141,11 @@ class ReplayedSteps:
             and beginning["epoch"] == loop.request.first_epoch
         )
 
-    def _offer(self, number: int, epoch: int, start: int, stop: int, ends_epoch: bool, size: int) -> Iterator["Step"]:
+    def _offer(
+        self, number: int, epoch: int, start: int, stop: int, ends_epoch: bool, size: int, main_rank: int | None = None
+    ) -> Iterator["Step"]:
         loop = self._loop
+        loop.ranks.follow_journal(main_rank)
         loop.move_to(number - 1)
         self._num_steps += 1
         loop.member.replayed_size = size
@@ -176,7 +181,11 @@ class ReplayedSteps:
             yield from stand_ins if is_of_framework else self._probes.hand_out(stand_ins, caller)
         else:
             shortcuts.give_zero_gradients(loop.kept.parameters())
-        step._take_journal_results(replay.take(ReplayKind.PASS))
+        loop.ranks.catch_up.pass_meeting(Meeting.REDUCTION)
+        results = replay.take(ReplayKind.PASS)
+        step._take_journal_results(results)
+        if results is not None and results[5:] == [False]:  # ranks were given up in this pass
+            loop.ranks.follow_journal(None)
         step.whole = True
         loop.seed_generators(step.number, step.passes, AFTER_BATCHES)
         loop.engine.after_batches()
@@ -189,7 +198,7 @@ class ReplayedSteps:
 
     def _script_needs_batch(self, caller: FrameType) -> bool:
         event = self._loop.replay.peek()
-        findings = event.values[3:] if event is not None and event.kind == ReplayKind.PASS else []
+        findings = event.values[3:5] if event is not None and event.kind == ReplayKind.PASS else []
         has_counted = findings[:1] != [False]
         may_count = findings[1:] != [False] and self.may_count(caller)  # older journals lack the workers' probe
         return has_counted or may_count or self._is_thorough
@@ -225,7 +234,8 @@ class ReplayedSteps:
 
     def before_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
         """Let an optimizer step once, so that it has a state that scripts may look at; later it finds no gradients."""
-        if id(optimizer) not in self._stepped_optimizers:
+        self._loop.ranks.catch_up.before_update()
+        if id(optimizer) not in self._stepped_optimizers and not self._loop.ranks.catch_up.is_for_real:
             self._stepped_optimizers.add(id(optimizer))
             return
         for group in optimizer.param_groups:

@@ -66,6 +66,16 @@ def differing_columns(survivors: Sequence[Sequence[int]], newcomers: Sequence[Se
     ]
 
 
+def without_paths(changes: Sequence[Any], paths: Collection[str]) -> list[Any]:
+    """Without the changes of these paths and their parts. A change begins with its path."""
+    return [change for change in changes if not any(holder in paths for holder in _holders_of(change[0]))]
+
+
+def _holders_of(path: str) -> list[str]:
+    """A path, and all that it may lead through."""
+    return [path, *(path[:stop] for stop, character in enumerate(path) if character in ".[")]
+
+
 def format_paths(paths: Iterable[str]) -> str:
     names = [*dict.fromkeys(map(objects.readable, paths))]
     more = f" and {len(names) - NAMES_MAX} more" if len(names) > NAMES_MAX else ""
@@ -99,8 +109,12 @@ class Changes:
         kept: Collection[int],
         device: torch.device,
         recorder: Recorder,
+        own_paths: Collection[str] = (),
     ) -> None:
-        """Give new workers what differs. Every member of a group calls this; the lists have numbers in it."""
+        """Give new workers what differs, but for their `own_paths`.
+
+        Every member of a group calls this; the lists have numbers in it.
+        """
         if self._baseline is None:
             return
         takes_part = group.rank in (*survivors, *newcomers)
@@ -119,7 +133,10 @@ class Changes:
         changes, skipped_paths = states.broadcast(group, message, survivors[0], device)
         if group.rank in newcomers:
             self.skipped_paths.update(skipped_paths)
-            self._apply(present, [Change(*change) for change in changes], "a new worker", recorder, len(survivors))
+            shared = [Change(*change) for change in without_paths(changes, own_paths)]
+            if own_paths:  # the others may be further in the script, where a model is in another mode
+                shared = [change for change in shared if type(change.value) is not bool or change.path in skipped_paths]
+            self._apply(present, shared, "a new worker", recorder, len(survivors))
 
     def stored(self, roots: Roots, kept: Collection[int], *, is_in_step: bool = False) -> list[Any] | None:
         """For a checkpoint: all that has changed, as nobody knows what a replay will come to.

@@ -1,8 +1,6 @@
 """A rank's own variables: captured a few times in each step, so that its replacement can go on with them."""
 
 from collections.abc import Callable, Collection
-from types import MappingProxyType
-from typing import Any
 
 import torch
 
@@ -13,7 +11,6 @@ from elaswave.script.variables.capture.records import Capture, RankValues
 from elaswave.script.variables.capture.restore import Restoration
 from elaswave.script.variables.capture.watch import Watch, variables_among
 from elaswave.script.variables.objects import Roots
-from elaswave.state.states import is_immutable
 
 __all__ = ["Capture", "OwnValues", "RankValues"]
 
@@ -27,7 +24,6 @@ class OwnValues:
     def __init__(self, roots: Callable[[], Roots], left_out: Callable[[], Collection[int]]) -> None:
         self._script_roots = roots
         self._kept_ids = left_out
-        self._also = dict[str, Any]()
         self._watch = Watch()
         self._outbox = Outbox()
 
@@ -42,19 +38,11 @@ class OwnValues:
         return [objects.readable(path) for path, is_lasting in self._outbox.left_out.items() if is_lasting]
 
     def _roots(self) -> Roots:
-        return variables_among(self._script_roots()) | self._also
+        return variables_among(self._script_roots())
 
-    def begin(self, also: Roots = MappingProxyType({})) -> None:
-        """A loop begins; what never changes after the first one began is never captured.
-
-        `also`: further objects, or lists of them, which may be those of libraries.
-        """
+    def begin(self) -> None:
+        """A loop begins; what never changes after the first one began is never captured."""
         self._watch.kept = self._kept_ids()
-        self._also = dict(also)
-        for name, things in also.items():
-            if type(things) in (list, tuple) and not any(map(is_immutable, things)):
-                del self._also[name]
-                self._also |= {f"{name}[{index}]": thing for index, thing in enumerate(things)}
         self._make_baseline()
 
     def _make_baseline(self) -> None:

@@ -1,6 +1,6 @@
 """What one training knows of the script's own variables and objects."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from types import FrameType
 from typing import Any
 
@@ -15,6 +15,7 @@ from elaswave.script.variables import older_checkpoints
 from elaswave.script.variables.changes import Changes, format_paths
 from elaswave.script.variables.main_values import MainValues
 from elaswave.script.variables.objects import CONTAINERS, Reached, Roots, frames_above, is_of_script, roots_of_script
+from elaswave.script.variables.own_values import OwnValues
 from elaswave.script.variables.undo import FILLED_BY_SCRIPTS, Undo, objects_of_script
 from elaswave.script.variables.values import Values
 from elaswave.state import states
@@ -40,6 +41,7 @@ class Script:
         self.loader: Any = None
         self.callbacks = dict[str, Any]()
         self.main_values = MainValues(self._roots, self._kept_ids, tells=recorder.identity.get("rank") == 1)
+        self.own_values = OwnValues(self._roots, self._kept_ids)
         self.visible_every = 0
         self.shown_rows = set[int]()
         self.moved_iterators = dict[int, str]()
@@ -178,8 +180,17 @@ class Script:
 
     # -- new workers and resumed runs ----------------------------------------------------------------------------
 
-    def compare(self, group: Group, survivors: Sequence[int], newcomers: Sequence[int], device: torch.device) -> None:
-        self.changes.compare(group, survivors, newcomers, self._roots(), self._kept_ids(), device, self._recorder)
+    def compare(
+        self,
+        group: Group,
+        survivors: Sequence[int],
+        newcomers: Sequence[int],
+        device: torch.device,
+        own_paths: Collection[str] = (),
+    ) -> None:
+        """`own_paths`: a new worker keeps what it has there."""
+        roots = self._roots()
+        self.changes.compare(group, survivors, newcomers, roots, self._kept_ids(), device, self._recorder, own_paths)
         of_main = states.broadcast(
             group, self.main_values.state() if group.rank == survivors[0] else None, survivors[0]
         )

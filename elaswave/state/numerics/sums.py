@@ -109,7 +109,7 @@ class Sums(Scaled):
         self.discard_overlapped()
         self._add_last_to_total()
 
-    def accumulate(self, weight: float, *, is_last: bool = False) -> None:
+    def accumulate(self, weight: float, *, is_last: bool = False, may_overwrite: bool = True) -> None:
         """Add the parameters' gradients, times a weight, and remove them; `is_last`: no batch follows here."""
         self._last_weight = weight
         gradients = dict[int, torch.Tensor]()
@@ -122,7 +122,7 @@ class Sums(Scaled):
             if index in in_reduction:
                 gradients[index] = in_reduction[index]
             else:
-                gradients[index] = self._weighted(gradient, weight, in_place=True)
+                gradients[index] = self._weighted(gradient, weight, in_place=may_overwrite)
         self._add(gradients, keep=is_last and (self.device == CPU or self._overlapped is not None))
         self._expected_gradients = {*gradients}
         for index in gradients:

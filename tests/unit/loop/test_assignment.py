@@ -11,11 +11,14 @@ from elaswave.errors import CorruptState
 from elaswave.script.loop.assignment import BatchAssignment
 from elaswave.script.loop.shared_batches import add_up
 
+NO_RANKS = SimpleNamespace(size=0, are_real=False)
 
-def assignments(ids: str, num_batches: int) -> dict[str, BatchAssignment]:
+
+def assignments(ids: str, num_batches: int, num_ranks: int = 0) -> dict[str, BatchAssignment]:
     by_worker = {}
+    ranks = SimpleNamespace(size=num_ranks, are_real=False)
     for turn, worker_id in enumerate(ids):
-        workers: Any = SimpleNamespace(ids=list(ids), own_id=worker_id, turn_after_main=turn, agreements=0)
+        workers: Any = SimpleNamespace(ids=list(ids), own_id=worker_id, turn_after_main=turn, agreements=0, ranks=ranks)
         by_worker[worker_id] = BatchAssignment(workers)
         assert by_worker[worker_id].missing() == [], "no pass has begun"
         by_worker[worker_id].begin(num_batches)
@@ -73,8 +76,18 @@ def test_if_nothing_is_kept_workers_take_turns_as_if_nothing_had_happened():
     assert [assignment.missing() for assignment in survivors.values()] == [[0, 2], [1, 3]]
 
 
+def test_a_worker_takes_whole_ranks_and_ends_those_that_it_has_begun():
+    by_worker = assignments("ab", 7, num_ranks=4)
+    assert [assignment.missing() for assignment in by_worker.values()] == [[0, 4, 2, 6], [1, 5, 3]]
+    by_worker["a"].done = {0: {}, 4: {}, 2: {}}
+    by_worker["b"].done = {1: {}}
+    for assignment in by_worker.values():
+        assignment.redistribute({"a": [0, 4, 2], "b": [1]})
+    assert [assignment.missing() for assignment in by_worker.values()] == [[6], [5, 3]]
+
+
 def test_a_distribution_holds_only_until_the_next_agreement():
-    workers: Any = SimpleNamespace(ids=["a", "b"], own_id="a", turn_after_main=0, agreements=0)
+    workers: Any = SimpleNamespace(ids=["a", "b"], own_id="a", turn_after_main=0, agreements=0, ranks=NO_RANKS)
     assignment = BatchAssignment(workers)
     assignment.begin(4)
     assignment.redistribute({"a": None, "b": [0, 1, 2]})
@@ -85,7 +98,7 @@ def test_a_distribution_holds_only_until_the_next_agreement():
 
 
 def test_a_batch_of_another_worker_counts_as_nothing():
-    workers: Any = SimpleNamespace(ids=["a", "b"], own_id="a", turn_after_main=0, agreements=0)
+    workers: Any = SimpleNamespace(ids=["a", "b"], own_id="a", turn_after_main=0, agreements=0, ranks=NO_RANKS)
     assignment = BatchAssignment(workers)
     assert assignment.counts, "as does all that a script computes outside of a pass"
     assignment.begin(2)

@@ -47,11 +47,11 @@ class Block(nn.Module):
 class Rank:
     """A script's variables, and what a neighbour knows of them."""
 
-    def __init__(self, kept=(), also=None, **variables):
+    def __init__(self, kept=(), **variables):
         self.script = ModuleType("script")
         vars(self.script).update(variables)
         self.values = OwnValues(lambda: {"": self.script}, lambda: {*map(id, kept)})
-        self.values.begin(also or {})
+        self.values.begin()
         self.held = RankValues()
 
     def send(self, times=1):
@@ -250,23 +250,6 @@ def test_kept_tensors_and_their_views_are_left_alone():
     assert [*rank.held.paths] == ["groups['all']"]
     script = new_rank().replace(rank)
     assert script.groups["all"][0] is script.model[0].bias
-
-
-def test_further_objects_may_be_those_of_libraries():
-    def new_rank():
-        optimizer = torch.optim.SGD([weight := nn.Parameter(torch.ones(1))], lr=1.0)
-        scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1, gamma=0.5)
-        also = {"groups": [optimizer.param_groups], "schedulers": [scheduler]}
-        return Rank(kept=[weight, optimizer, scheduler], also=also), optimizer, scheduler
-
-    rank, optimizer, scheduler = new_rank()
-    optimizer.step()
-    scheduler.step()
-    rank.values.begin({"groups": [optimizer.param_groups], "schedulers": [scheduler]})
-    rank.send()
-    replacement, optimizer, scheduler = new_rank()
-    replacement.replace(rank)
-    assert (optimizer.param_groups[0]["lr"], scheduler.last_epoch, scheduler.get_last_lr()) == (0.5, 1, [0.5])
 
 
 def test_outputs_metrics_and_generators_of_libraries_are_restored():

@@ -1,0 +1,41 @@
+"""The gradients of one rank's batches in a step. They add up as floats, as with DistributedDataParallel."""
+
+from collections.abc import Collection, Sequence
+
+import torch
+from torch import nn
+
+
+class RankGradients:
+    """Between two backward passes they are set aside, where no `zero_grad` of the script finds them.
+
+    Attributes:
+        weight: that of the rank's first batch with one; the sum is in units of it.
+    """
+
+    def __init__(self, parameters: Sequence[nn.Parameter]) -> None:
+        self._parameters = parameters
+        self._sums: dict[int, torch.Tensor] = {}  # by index of the parameter
+        self.has_begun = False
+        self.weight = 0.0
+
+    def factor_for(self, weight: float) -> float:
+        """For the loss of a batch with this weight."""
+        self.weight = self.weight or weight
+        return weight and weight / self.weight
+
+    def set_aside(self) -> None:
+        self.has_begun = True
+        self.remember()
+        for parameter in self._parameters:
+            parameter.grad = None
+
+    def remember(self) -> None:
+        self._sums = {index: given.grad for index, given in enumerate(self._parameters) if given.grad is not None}
+
+    def put_back(self, but_for: Collection[int] = ()) -> None:
+        """`but_for`: indices of parameters."""
+        for index in self._sums.keys() - but_for:
+            parameter = self._parameters[index]
+            earlier = self._sums.pop(index)
+            parameter.grad = earlier if parameter.grad is None else earlier + parameter.grad

@@ -1,0 +1,294 @@
+"""Twice in a step, each rank leaves what has changed of its script's variables with its neighbours.
+
+The newest such place is the *safe point*: a rank's replacement goes on from there, with these variables, and with the
+logged results of the collectives since. A collective itself is none, as it lies in the midst of an expression.
+"""
+
+import copy
+from collections.abc import Collection, Mapping, Sequence
+from enum import StrEnum
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import torch
+from torch.utils._pytree import tree_leaves, tree_map
+
+from elaswave.base.device import PendingRead, finish_reads
+from elaswave.base.log import worker_log
+from elaswave.script.loop.schedules import Schedules
+from elaswave.script.variables.changes import format_paths
+from elaswave.script.variables.own_values import Capture, RankValues
+from elaswave.state import states
+
+if TYPE_CHECKING:
+    from elaswave.script.loop.loop import Loop
+
+SIZE_BYTES = 8
+RESULTS_BYTES_MAX = 256 << 20
+RESULT_BYTES = 64  # what a small value counts as
+NOT_SET = "rank {rank} goes on without its earlier {paths}, which can't be set"
+TOO_LARGE = (
+    "{paths}: too large to be copied in every step. If that differs between the ranks, a rank's replacement and a "
+    "resumed run lack its own; if it is the same on all, nothing is lost. See docs/ranks.md"
+)
+
+
+class Meeting(StrEnum):
+    BETWEEN_STEPS = "between steps"
+    REDUCTION = "reduction"  # of a step's gradients, within the script's last backward call
+
+
+class SafePoint(NamedTuple):
+    """Attributes:
+    serial: the same on all ranks, and larger for a later one.
+    place: in the journal, before the meeting's event; see `Replay.place`.
+    """
+
+    serial: Sequence[int]
+    place: Sequence[int]
+    meeting: str
+
+
+class Pending(NamedTuple):
+    """What was sent and received at a meeting that not all may have come to; `notes`: by rank."""
+
+    point: SafePoint
+    capture: Capture
+    data: bytes
+    notes: Mapping[int, bytes]
+
+
+class RankSnapshots:
+    """Attributes:
+    point: None before the first.
+    results: of the collectives outside of batches since then; None if they were too large to be kept.
+    differing: paths in which this rank and a neighbour have ever differed.
+    for_checkpoint: by rank, encoded: what the next checkpoint stores, or what the loaded one had.
+    """
+
+    schedules: Schedules
+
+    def __init__(self, loop: "Loop") -> None:
+        self._loop = loop
+        self._own = loop.script.own_values
+        self.point: SafePoint | None = None
+        self.results: list[Any] | None = []
+        self._results_bytes = 0
+        self.differing = set[str]()
+        self.for_checkpoint: dict[int, torch.Tensor] = {}
+        self._held: dict[int, RankValues] = {}  # by rank
+        self._pending: Pending | None = None
+        self._members: list[int] = []  # the beginning of serials, as long as the members stay the same
+        self._count = 0
+        self._num_kept = -1
+        self._neighbours: tuple[Sequence[int], Sequence[int]] = (), ()
+        self._before_update: Capture | None = None
+        self._told = set[str]()
+
+    def begin_loop(self) -> None:
+        self._own.begin()
+        if len(self._loop.kept.objects) != self._num_kept:
+            self._num_kept = len(self._loop.kept.objects)
+            self.schedules = Schedules(self._loop.kept, self._loop.script)
+
+    def forget(self) -> None:
+        """The job has gone on without some ranks."""
+        self.point = None
+        self._pending = None
+        self._members = []
+
+    # -- at a meeting ------------------------------------------------------------------------------------------
+
+    def capture(self) -> Capture:
+        with self._loop.replay.unrecorded():
+            return self._own.capture()
+
+    def leave(self, meeting: Meeting, capture: Capture | None = None, *, may_read: bool = True) -> bool:
+        """Collective; raises PeerLost. False if the values are on a device, and it must not be waited for."""
+        loop = self._loop
+        reads: Sequence[PendingRead] = ()
+        if capture is None:
+            capture = self.capture()
+            reads = capture.pending_reads()
+        is_ready = may_read or not reads
+        if is_ready:
+            with loop.replay.unrecorded():
+                finish_reads(reads, loop.member.mesh.read)
+                data = capture.encode()
+        else:
+            data = b""
+        base = b"" if self._note_members() else self._own.committed.encode()
+        receivers, senders = self._neighbours
+        notes = loop.workers.group.exchange_notes(len(base).to_bytes(SIZE_BYTES) + base + data, receivers, senders)
+        self._count += 1
+        point = SafePoint([*self._members, self._count], [*loop.replay.place], meeting)
+        ranks = [loop.ranks.rank_of(loop.workers.ids[sender]) for sender in senders]
+        self._pending = Pending(point, capture, data, dict(zip(ranks, notes, strict=True))) if is_ready else None
+        return is_ready
+
+    def _note_members(self) -> bool:
+        """Whether the neighbours have this rank's committed values: after a recovery they may lack some."""
+        loop = self._loop
+        workers = loop.workers
+        members = [loop.member.entered_epoch, len(workers.ids)]
+        if members != self._members:
+            from elaswave.state.zero import ring  # a loop of the script's own needs nothing of that package
+
+            self._members = members
+            self._count = 0
+            holders = ring.holders(workers.domains_of(workers.ids), max(1, loop.member.config.snapshot.copies))
+            own = workers.group.rank
+            self._neighbours = holders[own], [peer for peer, of_peer in enumerate(holders) if own in of_peer]
+        return self.point is not None and self.point.serial[:-1] == members
+
+    def settle_meeting(self, *, has_all: bool) -> None:
+        """`has_all`: every rank could leave its values."""
+        if has_all:
+            self.commit()
+        self._pending = None
+
+    def commit(self) -> None:
+        """All ranks have come to the meeting, and have left their values."""
+        pending = self._pending
+        self._pending = None
+        if pending is None:
+            return
+        self.point = pending.point
+        self._before_update = None
+        self.results = []
+        self._results_bytes = 0
+        self.schedules.note()
+        own_paths = self._own.commit(pending.capture, pending.data)
+        self._held = {rank: self._held.get(rank) or RankValues() for rank in pending.notes}
+        for rank, note in pending.notes.items():
+            stop = SIZE_BYTES + int.from_bytes(note[:SIZE_BYTES])
+            paths = own_paths.union(*map(self._held[rank].apply, filter(None, (note[SIZE_BYTES:stop], note[stop:]))))
+            self.differing |= self._own.committed.differing(self._held[rank], paths)
+        if untold := sorted({*self._own.too_large} - self._told):
+            self._told.update(untold)
+            if self._loop.is_main:
+                worker_log.warning(TOO_LARGE.format(paths=format_paths(untold)))
+
+    def note_result(self, result: Any) -> None:
+        self._results_bytes += RESULT_BYTES + sum(getattr(leaf, "nbytes", RESULT_BYTES) for leaf in tree_leaves(result))
+        if self._results_bytes > RESULTS_BYTES_MAX:
+            self.results = None
+        if self.results is not None:
+            self.results.append(copied(result))
+
+    def note_update(self) -> None:
+        """The gradients and the old weights are about to be gone: keep what the script has made of them."""
+        if self._before_update is None:
+            self._before_update = self.capture()
+
+    # -- after a failure ---------------------------------------------------------------------------------------
+
+    def settle(self, serials: Sequence[Any]) -> None:
+        """A survivor that was interrupted in a meeting takes its values, if another one has passed it."""
+        if self._pending is not None and self._pending.point.serial in serials:
+            self.commit()
+
+    def _encoded(self) -> dict[int, bytes]:
+        held = {rank: values.encode() for rank, values in self._held.items()}
+        return held | {self._loop.ranks.own: self._own.committed.encode()}
+
+    def _present_values(self, capture: Capture) -> RankValues:
+        with self._loop.replay.unrecorded():
+            finish_reads(capture.pending_reads(), self._loop.member.mesh.read)
+            return values_of(self._own.committed.encode(), capture.encode())
+
+    def for_replacements(self, ranks: Sequence[int]) -> dict[str, Any]:
+        """Collective. What the replacements of these ranks need beside the state; see `RankCatchUp`."""
+        loop = self._loop
+        now = self.capture()
+        capture = self._before_update or now
+        own_row = {
+            "held": {rank: as_tensor(self._held[rank].encode()) for rank in ranks if rank in self._held},
+            "differing": sorted(self.differing),
+            "before_update": as_tensor(self._present_values(capture).encode()) if loop.workers.group.rank < 2 else None,
+        }
+        rows = states.all_gather(loop.workers.group, own_row)
+        self.differing.update(path for row in rows for path in row["differing"])
+        first, *second = (values_of(as_bytes(row["before_update"])) for row in rows[:2])
+        # One survivor can't show that a value is the same on all ranks, unless it has changed and agreed before.
+        shared = (
+            {*capture.paths} - first.differing(second[0]) if second else {*capture.paths} & {*self._own.committed.paths}
+        )
+        return {
+            "values": {rank: values for row in rows for rank, values in row["held"].items()},
+            "of_survivor": as_tensor(self._own.committed.encode()),
+            "differing": sorted(self.differing),
+            "changed": sorted({*now.paths, *self._own.committed.paths}),
+            "before_update": rows[0]["before_update"],
+            "shared": sorted(shared - self.differing),
+            "results": self.results,
+            "schedules": self.schedules.noted(),
+        }
+
+    def adopt(self, point: SafePoint | None, package: Mapping[str, Any]) -> None:
+        """In a replacement, which has restored its rank's values."""
+        self.point = point
+        self.results = [*package["results"]]
+        self.differing = {*package["differing"]}
+        self.schedules.adopt(package["schedules"])
+
+    def share_again(self) -> None:
+        """Collective. Replacements have joined, and a further failure may come before the next meeting."""
+        self._members = []
+        self._note_members()
+        self._members = []
+        receivers, senders = self._neighbours
+        workers = self._loop.workers
+        notes = workers.group.exchange_notes(self._own.committed.encode(), receivers, senders)
+        ranks = (self._loop.ranks.rank_of(workers.ids[sender]) for sender in senders)
+        self._held = {rank: values_of(note) for rank, note in zip(ranks, notes, strict=True)}
+
+    # -- checkpoints -------------------------------------------------------------------------------------------
+
+    def collect(self, *, at_safe_point: bool = False) -> None:
+        """Collective. Give the first worker the values of all ranks, as they are now or at the last safe point."""
+        loop = self._loop
+        workers = loop.workers
+        missing = loop.ranks.missing
+        known = self._encoded()
+        own_data = known[loop.ranks.own] if at_safe_point else self._present_values(self.capture()).encode()
+        of_ranks = {rank: known[rank] for rank in missing if rank in known} | {loop.ranks.own: own_data}
+        self.for_checkpoint = {}
+        for peer in range(workers.group.size):
+            if workers.is_first or peer == workers.group.rank:
+                own_part = {rank: as_tensor(data) for rank, data in of_ranks.items()}
+                part = own_part if peer == 0 else states.send_to(workers.group, own_part, peer, [0])
+                self.for_checkpoint |= part if workers.is_first else {}
+
+    def restore_stored(self) -> None:
+        """Go on with this rank's values of the checkpoint that the run resumes from."""
+        if (stored := self.for_checkpoint.get(self._loop.ranks.own)) is not None:
+            self.restore(values_of(as_bytes(stored)))
+
+    def restore(self, values: RankValues, paths: Collection[str] | None = None) -> None:
+        loop = self._loop
+        with loop.replay.unrecorded():
+            if failed := self._own.restore(values, loop.member.device, paths):
+                worker_log.warning(NOT_SET.format(rank=loop.ranks.own, paths=format_paths(failed)))
+
+    def stored_paths(self) -> set[str]:
+        return {path for stored in self.for_checkpoint.values() for path in values_of(as_bytes(stored)).paths}
+
+
+def copied(result: Any) -> Any:
+    """Scripts change the results of collectives in place."""
+    return tree_map(lambda leaf: leaf.detach().clone() if isinstance(leaf, torch.Tensor) else copy.copy(leaf), result)
+
+
+def values_of(*parts: bytes) -> RankValues:
+    values = RankValues()
+    for data in parts:
+        values.apply(data)
+    return values
+
+
+def as_tensor(data: bytes) -> torch.Tensor:
+    return torch.frombuffer(bytearray(data), dtype=torch.uint8)
+
+
+def as_bytes(tensor: torch.Tensor) -> bytes:
+    return tensor.numpy().tobytes()

@@ -1,0 +1,352 @@
+"""The ranks of a framework's script. While all are there, each worker is one of them, as under torchrun.
+
+Survivors that come to a place where they need a missing rank wait there for its replacement: see `rank_snapshots` and
+`replay/rank_catch_up`. If none comes, they imitate the missing ranks, or save and end.
+"""
+
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
+
+from elaswave.base.clock import Deadline
+from elaswave.base.log import worker_log
+from elaswave.core.ending import exit_status, let_leave
+from elaswave.errors import ConfigError, LaunchError, PeerLost
+from elaswave.script.loop.main_tasks import main_tasks
+from elaswave.script.loop.rank_snapshots import RankSnapshots, copied
+from elaswave.script.loop.succession import leader, wait_a_moment
+from elaswave.script.replay.rank_catch_up import RankCatchUp
+from elaswave.state import states
+
+if TYPE_CHECKING:
+    from elaswave.script.loop.loop import Loop
+
+ADMISSION_S = 0.5
+DIVIDED = "a collective needs its part of an evaluation"
+UNLOGGED = "the results of the last collectives were too large to be kept for a replacement"
+LEFT_OUT = "what only the main worker does after step {step} is left out, as its replacement has failed, too"
+IMITATED = (
+    "the job goes on without {ranks}, as {why}. Until all ranks are back, sums that the script keeps for each rank "
+    "lack their batches, and evaluations see all batches; see docs/ranks.md"
+)
+
+
+class Mode(NamedTuple):
+    """Attributes:
+    version: grows with each change; after a failure, the newest one that a survivor knows holds for all.
+    main_rank: in the view, of the worker that is the script's rank 0; None while ranks are imitated.
+    """
+
+    version: int = 0
+    main_rank: int | None = None
+
+
+class Ranks:
+    """Attributes:
+    size: the world size of the script; 0 in a loop whose batches belong to no ranks.
+    obstacle: why the script's loop can't compute the batches of other ranks, if it can't.
+    calls_in_batches: a batch has made a collective.
+    exchanges_gradients: so does its backward pass.
+    has_evaluated: by shares, since the last step began.
+    is_waiting: for replacements, which this worker admits where it is.
+    is_pass_void: ranks were given up within the present pass, which begins anew.
+    """
+
+    def __init__(self, loop: "Loop") -> None:
+        self._loop = loop
+        self.snapshots = RankSnapshots(loop)
+        self.catch_up = RankCatchUp(loop)
+        self.size = 0
+        self.mode = Mode()
+        self.obstacle: ConfigError | None = None
+        self.calls_in_batches = False
+        self.exchanges_gradients = False
+        self.has_evaluated = False
+        self.is_waiting = False
+        self.is_pass_void = False
+        self.log: list[list[Any]] = []  # the results of the collectives in the present pass
+        self._num_called = 0  # of these, by this worker
+        self._why_imitated = ""
+        self._stands_in = False  # for the main worker, whose replacement is late
+        self._has_left_task = False  # to that replacement
+
+    # -- who is there ------------------------------------------------------------------------------------------
+
+    @property
+    def are_real(self) -> bool:
+        """Whether each worker computes the batches of its own rank, and no others; in a replay, whether it did."""
+        return self.mode.main_rank is not None
+
+    @property
+    def are_several(self) -> bool:
+        return self.are_real and self.size > 1
+
+    @property
+    def own(self) -> int:
+        return self.rank_of(self._loop.workers.own_id)
+
+    def rank_of(self, worker_id: str) -> int:
+        view = self._loop.member.view
+        return self._swapped((view and view.rank_of(worker_id)) or 0) if self.size > 1 else 0
+
+    def _swapped(self, rank: int) -> int:
+        """A survivor that has become the main worker stays it, and has changed places with rank 0."""
+        main_rank = self.mode.main_rank or 0
+        return 0 if rank == main_rank else rank or main_rank
+
+    @property
+    def missing(self) -> list[int]:
+        workers = self._loop.workers
+        if not (self.are_real and workers.has_state) or len(workers.ids) >= self.size:
+            return []
+        return sorted({*range(self.size)} - {*map(self.rank_of, workers.ids)})
+
+    @property
+    def _are_coming(self) -> bool:
+        client = self._loop.member.client
+        return {*map(self._swapped, (*client.coming_ranks, *client.newest_view.ranks()))}.issuperset(self.missing)
+
+    @property
+    def awaits_main(self) -> bool:
+        """Whether the main worker's tasks are left to its replacement."""
+        return 0 in self.missing and self._are_coming and not self._stands_in
+
+    def admissible(self, worker_ids: Sequence[str]) -> list[str]:
+        """Further workers than ranks would make the job imitate them, which not every script allows."""
+        if not (self.are_real and (self.is_waiting or self.obstacle or self.calls_in_batches)):
+            return [*worker_ids]
+        with_state = self._loop.workers.ids
+        wanted = self.missing
+        return [worker_id for worker_id in worker_ids if worker_id in with_state or self.rank_of(worker_id) in wanted]
+
+    # -- real or imitated --------------------------------------------------------------------------------------
+
+    def begin_loop(self, size: int) -> None:
+        self.size = size
+        if size > 1:
+            self.snapshots.begin_loop()
+        elif not size:
+            self._switch(None)
+
+    def choose_mode(self) -> None:
+        """Between two steps, where all workers know the same members."""
+        loop = self._loop
+        view = loop.member.view
+        if not self.size or view is None:
+            return
+        ranks = view.ranks_by_worker()
+        present = sorted(ranks[worker_id] for worker_id in loop.workers.ids) if self.size > 1 else [0]
+        is_complete = len(loop.workers.ids) == self.size and present == [*range(self.size)]
+        self._switch(ranks[loop.main_id] if is_complete and (self.size == 1 or loop.replay.is_recorded) else None)
+
+    def _switch(self, main_rank: int | None) -> None:
+        if main_rank != self.mode.main_rank:
+            self.adopt_mode(self.mode.version + 1, main_rank)
+
+    def adopt_mode(self, version: int, main_rank: int | None) -> None:
+        if version <= self.mode.version:
+            return
+        self.mode = Mode(version, main_rank)
+        self.is_pass_void = self._loop.is_computing
+        self._loop.gradients.is_proven = False
+        self.snapshots.forget()
+
+    def state(self) -> list[Any]:
+        """For a new worker."""
+        return [*self.mode, self.calls_in_batches, self.has_evaluated, self.snapshots.for_checkpoint]
+
+    def load(self, state: Sequence[Any]) -> None:
+        version, main_rank, self.calls_in_batches, self.has_evaluated, self.snapshots.for_checkpoint = state
+        self.mode = Mode(version, main_rank)
+
+    def follow_journal(self, main_rank: int | None) -> None:
+        """In a replay."""
+        self.mode = Mode(0, main_rank)
+
+    def begin_step(self) -> None:
+        """Raises LaunchError if ranks were given up, and the script can't go on without them."""
+        if self._why_imitated and not self.are_real and self.obstacle is not None:
+            self._save_and_end(f"{self._why_imitated}, and {self.obstacle}")
+        self.has_evaluated = False
+        self.snapshots.for_checkpoint = {}
+
+    def begin_evaluation(self) -> None:
+        """Each rank does its own part of it."""
+        self.has_evaluated = True
+        self.catch_up.before_evaluation()
+
+    # -- collectives -------------------------------------------------------------------------------------------
+
+    def forget_collectives(self) -> None:
+        """The pass has ended, or begins anew."""
+        self.is_pass_void = False
+        self._num_called = 0
+        self.log = []
+
+    def gather_in_batch(self, name: str, value: Any) -> list[Any] | None:
+        """The values of all ranks; None if some were given up.
+
+        It needs no agreement: whoever is interrupted, or comes later, takes the result from the log of another.
+        """
+        workers = self._loop.workers
+        self.calls_in_batches = True
+        while self._num_called >= len(self.log):
+            if not self.are_real:
+                return None
+            if self.missing:
+                self.wait()
+                continue
+            try:
+                self.log.append([value for _, value in self.gather(name, value)])
+            except PeerLost:
+                workers.recover()
+        values = [*map(copied, self.log[self._num_called])]
+        self._num_called += 1
+        return values
+
+    def gather(self, name: str, value: Any) -> list[Any]:
+        """Pairs of rank and value; raises PeerLost."""
+        loop = self._loop
+        with loop.replay.unrecorded():
+            loop.workers.gather(f"calls {name}", None)
+            return sorted(states.all_gather(loop.workers.group, [self.own, value], loop.member.device), key=_first)
+
+    def meet(self, work: Callable[[], Any]) -> Any:
+        """Run a collective outside of batches with all ranks; None if some were given up."""
+        workers = self._loop.workers
+        while True:
+            self.wait(is_in_collective=True)
+            if not self.are_real:
+                return None
+            try:
+                result = work()
+            except PeerLost:
+                workers.recover()
+                continue
+            if workers.agree():
+                self.snapshots.note_result(result)
+                return result
+
+    # -- a rank is missing -------------------------------------------------------------------------------------
+
+    def report(self) -> dict[str, Any]:
+        """For the other members, in a recovery."""
+        point = self.snapshots.point
+        return {"ranks": [*self.mode], "safe_point": point and point.serial, "collectives": len(self.log)}
+
+    def recover(self, reports: Sequence[Mapping[str, Any]]) -> None:
+        """Let all survivors have what one of them has got before the failure; raises PeerLost."""
+        loop = self._loop
+        if not self.are_several:
+            return
+        if loop.is_computing and loop.open_batch is not None:
+            loop.gradients.open().discard_overlapped()
+        self.snapshots.settle([report["safe_point"] for report in reports])
+        newest = max(report["agreements"] for report in reports)
+        lengths = [report["collectives"] if report["agreements"] == newest else 0 for report in reports]
+        if min(lengths) < max(lengths):
+            group = loop.workers.group
+            source = lengths.index(max(lengths))
+            self.log = states.broadcast(group, self.log if group.rank == source else None, source, loop.member.device)
+
+    def wait(self, *, is_in_collective: bool = False) -> None:
+        """Until all ranks are there, or the missing ones are given up.
+
+        Within a pass, survivors may be at different collectives. Anywhere else all are at the same place.
+        """
+        if not self.missing:
+            return
+        loop = self._loop
+        self.is_waiting = True
+        try:
+            with loop.replay.unrecorded():
+                while self.missing:
+                    try:
+                        self._wait_a_moment(is_in_collective=is_in_collective)
+                    except PeerLost:
+                        loop.workers.recover()
+        finally:
+            self.is_waiting = False
+            self._stands_in = False
+            self._has_left_task = False
+            loop.waiting.end()
+
+    def wait_for_main(self) -> None:
+        """The script asks for the main worker. The leader can't come back here, so it waits to know who answers."""
+        loop = self._loop
+        member = loop.member
+        deadline = Deadline(loop.waiting.limit_s, member.recorder.clock)
+        while loop.is_main and self.awaits_main:
+            if 0 in map(self._swapped, member.client.newest_view.ranks()):
+                self._has_left_task = True
+                return
+            if deadline.passed() or member.client.is_leaving:
+                self._stands_in = True
+                return
+            try:
+                self._let_successor_join()
+            except PeerLost:
+                loop.workers.recover()
+
+    def _let_successor_join(self) -> None:
+        loop = self._loop
+        if main_tasks.awaits_successor(loop) and loop.is_main:
+            leader.invite(loop)
+        wait_a_moment(loop)
+
+    def _wait_a_moment(self, *, is_in_collective: bool) -> None:
+        loop = self._loop
+        member = loop.member
+        ranks = f"rank {', '.join(map(str, self.missing))}"
+        review = loop.waiting.review(f"the script needs {ranks}", is_coming=self._are_coming)
+        if why := review.why_over or (UNLOGGED if self.snapshots.results is None else ""):
+            self._give_up(ranks, why, is_stopped=review.is_stopped, is_in_collective=is_in_collective)
+        elif (view := member.views.at_boundary(review.newest_epoch)) is not None:
+            loop.workers.recover(view.reason, view)
+        elif len(self.admissible(member.world().members)) == self.size:
+            loop.admission.meet_replacements(ADMISSION_S)
+        else:
+            self._let_successor_join()
+
+    def _give_up(self, ranks: str, why: str, *, is_stopped: bool, is_in_collective: bool) -> None:
+        loop = self._loop
+        lacking = f"the job lacks {ranks}, as {why}"
+        own_obstacle = str(self.obstacle or "") if loop.is_computing else ""
+        obstacles = loop.workers.gather(
+            "gives up ranks", DIVIDED if is_in_collective and self.has_evaluated else own_obstacle
+        )
+        self.snapshots.collect(at_safe_point=True)
+        if self._has_left_task:
+            worker_log.warning(LEFT_OUT.format(step=loop.member.step + loop.is_in_step))
+        if is_stopped and loop.is_computing and (any(obstacles) or self.calls_in_batches):
+            self._stop()
+        if any(obstacles):
+            self._save_and_end(f"{lacking}, and {next(filter(None, obstacles))}")
+        self._why_imitated = lacking
+        if loop.workers.is_first and not is_stopped and not (loop.is_ending or self.obstacle):
+            worker_log.warning(IMITATED.format(ranks=ranks, why=why))
+        self._switch(None)
+
+    def _stop(self) -> NoReturn:
+        """Within a pass that can't be finished, so the job stops after the step before."""
+        loop = self._loop
+        loop.buffers.end_batch(None)
+        loop.present_step = None
+        let_leave(loop.member, loop.workers.ids)
+        sys.exit(exit_status(loop.member))
+
+    def _save_and_end(self, why: str) -> NoReturn:
+        loop = self._loop
+        caveat = loop.late_refusal.close_open_step()
+        self.is_waiting = True  # so that the checkpoint has the values of the safe point
+        if loop.workers.is_first and loop.engine.has_whole_state and loop.member.step:
+            loop.late_refusal.write_checkpoint()
+        with suppress(PeerLost):
+            loop.workers.group.barrier()  # the first one that ends takes the others along
+        member = loop.member
+        raise LaunchError(f"{why}. The job ends after step {member.step}{caveat}. {member.checkpoints.advice()}")
+
+
+def _first(pair: Sequence[Any]) -> Any:
+    return pair[0]

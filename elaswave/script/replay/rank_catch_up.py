@@ -1,0 +1,212 @@
+"""How the replacement of a rank comes to the place where the others wait for it.
+
+It replays the script up to the safe point, see `loop/rank_snapshots`. There it gets the weights and its rank's
+variables, and runs the script for real from then on. Where the others wait, it joins, and gets the state again, as it
+may have repeated changes that they had made before. If they wait within a pass, it joins before that pass, and takes
+the results of their collectives from their log.
+"""
+
+import sys
+from collections import deque
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from elaswave.base.log import worker_log
+from elaswave.launch import seal, successor
+from elaswave.script.loop.rank_snapshots import Meeting, SafePoint, as_bytes, copied, values_of
+from elaswave.script.loop.succession import as_successor
+from elaswave.script.variables.changes import format_paths
+from elaswave.state import states
+
+if TYPE_CHECKING:
+    from elaswave.script.loop.loop import Loop
+
+LOST = "the variables of rank {rank} were lost with its neighbours, so it goes on without its own {paths}"
+OTHER_VALUE = (
+    "the new rank {rank} has another value for {call} than the failed worker had, as with a time. The result stays, "
+    "but the script's own variables of that rank may differ"
+)
+LEFT_OUT = "the new rank {rank} ends step {step} without its {paths}, which are too large to be copied"
+
+
+class RankCatchUp:
+    """Attributes:
+    is_announced: the others wait for this process, and it knows their events.
+    is_for_real: it has passed the safe point, and has not joined yet.
+    wants_values: it is at the safe point.
+    is_behind: it has joined, and has still to begin the pass in which the others wait.
+    """
+
+    def __init__(self, loop: "Loop") -> None:
+        self._loop = loop
+        self.is_announced = False
+        self.is_for_real = False
+        self.wants_values = False
+        self.is_behind = False
+        self._point: SafePoint | None = None
+        self._package: Mapping[str, Any] = {}
+        self._has_passed_update = False
+        self._has_evaluated = False
+        self._results = deque[Any]()
+
+    # -- the side of the first survivor ------------------------------------------------------------------------
+
+    def announcement(self) -> list[Any]:
+        """A replacement comes to a pass or a step by itself; anywhere else it needs the newest events."""
+        loop = self._loop
+        is_between_steps = loop.is_computing or loop.boundaries.is_between_steps
+        return [
+            loop.ranks.snapshots.point and [*loop.ranks.snapshots.point],
+            "" if is_between_steps else loop.replay.unfinished_events(),
+        ]
+
+    def place_of_wait(self) -> dict[str, Any]:
+        """What a replacement needs there beside the state."""
+        loop = self._loop
+        ranks = loop.ranks
+        is_in_tail = loop.present_step is not None and not loop.is_computing
+        return {
+            "is_in_pass": loop.is_computing,
+            "log": ranks.log if loop.is_computing else [],
+            "buffers": loop.buffers.start_values() if loop.is_computing else None,
+            "gradients": [parameter.grad for parameter in loop.kept.parameters()] if is_in_tail else None,
+            "trackers": loop.trackers.run_ids,
+        }
+
+    # -- the side of the replacement ---------------------------------------------------------------------------
+
+    def note_announcement(self, point: Sequence[Any] | None, events: str) -> None:
+        if not self.is_announced:
+            self.is_announced = True
+            self._point = None if point is None else SafePoint(*point)
+            if events:
+                self._loop.replay.follow_unfinished(events)
+
+    def abandon(self) -> None:
+        """The others have gone on without this rank, so it replays their steps as any new worker."""
+        self.is_announced = False
+        self.is_for_real = False
+        self.wants_values = False
+        self._point = None
+
+    def pass_meeting(self, meeting: Meeting) -> None:
+        """The script is at a meeting that the others have passed, and that may be the safe point."""
+        loop = self._loop
+        point = self._point
+        if point is None or self.is_for_real or (point.meeting, *point.place) != (meeting, *loop.replay.place):
+            return
+        self._fetch_values()
+
+    def _fetch_values(self) -> None:
+        replay = self._loop.replay
+        replay.pause()
+        self.wants_values = True
+        while self.wants_values:
+            replay.meet_others()
+
+    def before_evaluation(self) -> None:
+        """It may use what the script has updated once more since the safe point, such as an average of the weights."""
+        if self.is_for_real and not self._has_evaluated:
+            self._has_evaluated = True
+            if self._loop.is_in_step:
+                self._fetch_values()
+                self._loop.replay.resume()
+
+    def take_result(self, call: str, value: Any) -> Any:
+        """Of a collective that all have passed since the safe point; `value`: what this process would give to it."""
+        loop = self._loop
+        pairs = copied(self._results.popleft())
+        texts = {states.as_text(given, sys.maxsize) for given in (value, dict(pairs)[loop.ranks.own])}
+        if len(texts) > 1 and loop.member.is_exact:
+            worker_log.warning(OTHER_VALUE.format(rank=loop.ranks.own, call=call))
+        return pairs
+
+    def join_here(self) -> bool:
+        """The script is at a collective, or ends its training: join, if the others wait here."""
+        replay = self._loop.replay
+        if replay.peek(takes_pending=True) is None or not (self.is_announced and replay.is_at_pending):
+            return False
+        replay.pause()
+        if replay.peek(can_join=True) is not None:
+            return False
+        self._loop.end_replay()
+        return True
+
+    def paths_of_own(self, package: Mapping[str, Any]) -> set[str]:
+        """Those that must not be taken from the others, who are further in the script."""
+        loop = self._loop
+        paths = {*package["changed"], *package["differing"]}
+        if (stored := package["values"].get(loop.ranks.own)) is not None:
+            paths.update(values_of(as_bytes(stored)).paths)
+        return paths | {*(loop.ranks.snapshots.capture().paths if self.is_for_real else ())}
+
+    def go_on_for_real(self, package: Mapping[str, Any], place: Mapping[str, Any]) -> None:
+        """At the safe point; the kept objects have their state."""
+        loop = self._loop
+        self.wants_values = False
+        if self.is_for_real:
+            return
+        self._package = package
+        self._results = deque(package["results"])
+        self._has_passed_update = False
+        self._has_evaluated = False
+        self._take_gradients(place)
+        self._take_values(package)
+        loop.ranks.snapshots.schedules.restore(package["schedules"])
+        self.is_for_real = True
+        loop.replay.numbers.give(None)
+        seal.end()
+        if loop.ranks.own == 0 and successor.is_successor():
+            seal.move_to_ends()
+        loop.trackers.resume(place["trackers"], logs=loop.ranks.own == 0)
+
+    def _take_values(self, package: Mapping[str, Any]) -> None:
+        loop = self._loop
+        rank = loop.ranks.own
+        snapshots = loop.ranks.snapshots
+        loop.script.note_answer(rank == 0)  # what a new main worker takes over is older than its own values
+        if (stored := package["values"].get(rank)) is not None:
+            values = values_of(as_bytes(stored))
+            snapshots.restore(values)
+            if values.left_out and self._point is not None and self._point.meeting != Meeting.BETWEEN_STEPS:
+                worker_log.warning(
+                    LEFT_OUT.format(rank=rank, step=loop.member.step + 1, paths=format_paths(values.left_out))
+                )
+        elif self._point is not None:
+            values = values_of(as_bytes(package["of_survivor"]))
+            snapshots.restore(values, {*values.paths} - {*package["differing"]})
+            if package["differing"]:
+                worker_log.warning(LOST.format(rank=rank, paths=format_paths(package["differing"])))
+
+    def _take_gradients(self, place: Mapping[str, Any]) -> None:
+        """If the others have dropped theirs, the script keeps those of its stand-in batch."""
+        gradients: Sequence[torch.Tensor | None] = place["gradients"] or ()
+        if any(gradient is not None for gradient in gradients) or self._loop.workers.has_state:
+            for parameter, gradient in zip(self._loop.kept.parameters(), gradients, strict=False):
+                parameter.grad = None if gradient is None else gradient.to(parameter.device)
+
+    def before_update(self) -> None:
+        """What the script has made of the gradients since the safe point, the others have made of the true ones."""
+        if self.is_for_real and not self._has_passed_update and self._loop.is_in_step:
+            self._has_passed_update = True
+            values = values_of(as_bytes(self._package["before_update"]))
+            self._loop.ranks.snapshots.restore(values, self._package["shared"])
+
+    def note_joined(self, package: Mapping[str, Any], place: Mapping[str, Any]) -> None:
+        loop = self._loop
+        if not self.is_for_real:
+            self._take_values(package)
+        elif self._point is not None and self._point.meeting != Meeting.BETWEEN_STEPS:
+            self.before_update()
+        loop.ranks.snapshots.adopt(self._point, package)
+        self._take_gradients(place)
+        if place["is_in_pass"]:
+            self.is_behind = True
+            loop.ranks.log = [*place["log"]]
+            loop.buffers.adopt(place["buffers"])
+        loop.replay.continue_unfinished()
+        as_successor.note_joined()
+        self._package = {}
+        self.abandon()

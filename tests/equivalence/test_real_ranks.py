@@ -1,0 +1,149 @@
+"""Each worker of an unedited Accelerate script is one rank, and the others wait for its replacement."""
+
+import json
+import random
+import re
+import signal
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from support import warm
+from support.torchrun_job import ROOT, TrainJob
+
+SCRIPT = str(ROOT / "tests/support/ranks_script.py")
+WAITS = "the script needs rank"
+
+
+def start(job: TrainJob, workers: int = 3, restarts: int = 100, script: str = SCRIPT, **variables: str):
+    variables = {"ELASWAVE_FORK_SERVER": "1", "ELASWAVE_SPARES": "0", **variables}
+    return job.torchrun(
+        workers, command=[script], launcher=warm.TORCHRUN_FRAMEWORKS, restarts=restarts, environment=variables
+    )
+
+
+def run(folder: Path, *, fails: bool = False, **options) -> str:
+    with closing(TrainJob(folder)) as job:
+        agent = start(job, **options)
+        assert bool(job.ended(agent, 200)) is fails, job.story()
+        assert "as under torchrun" not in job.output(agent), job.output(agent)
+        return job.output(agent)
+
+
+def results_in(output: str) -> dict[str, str]:
+    return dict(re.findall(r"RESULT ([\w ]+) = ([^;\n]*);", output))
+
+
+def resuming(folder: Path, output: str) -> str:
+    (checkpoint,) = {*re.findall(r"--checkpoint.resume=([^\s']+)", output)}
+    return f"--checkpoint.resume={folder / checkpoint}"
+
+
+@pytest.fixture(scope="module")
+def healthy_folder(tmp_path_factory) -> Path:
+    return tmp_path_factory.mktemp("healthy")
+
+
+@pytest.fixture(scope="module")
+def healthy(healthy_folder) -> dict[str, str]:
+    """The last round of an epoch lacks a batch, and that of an evaluation some samples."""
+    settings = "--checkpoint.every_steps=1 --checkpoint.keep=9"
+    results = results_in(run(healthy_folder, NEGATIVES="1", ELASWAVE_SETTINGS=settings))
+    assert results["bodies"] == "[8, 8, 8]"
+    assert results["parts"] == "[0, 2, 4]"
+    assert results["evaluation 1"].startswith("[29, ")
+    return results
+
+
+@pytest.mark.parametrize(
+    "kills",
+    [
+        "between:1:2,between:2:2,evaluation:0:4,tail:2:6",
+        pytest.param("batch:0:1,tail:1:4,batch:2:4,between:0:8", marks=pytest.mark.slow),
+        pytest.param("tail:0:2,tail:1:2,evaluation:2:8", marks=pytest.mark.slow),
+    ],
+)
+def test_kills_change_no_bit_of_the_weights_or_of_a_ranks_own_sums(kills, healthy, tmp_path):
+    output = run(tmp_path, NEGATIVES="1", DIE=kills, ELASWAVE_SETTINGS="--snapshot.copies=2")
+    assert len([*tmp_path.glob("died*")]) == len(kills.split(","))
+    assert results_in(output) == healthy, output
+    assert WAITS in output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(5))
+def test_kills_at_any_line_change_no_bit(seed, tmp_path):
+    """They also hit the code of the job, and sometimes a recovery."""
+    draw = random.Random(seed)
+    kills = ",".join(f"tail:{draw.randrange(3)}:{body}" for body in draw.sample(range(1, 50), 10))
+    variables = {"NEGATIVES": "1", "EPOCHS": "16", "ELASWAVE_SETTINGS": "--snapshot.copies=2"}
+    killed = run(tmp_path / "killed", DIE=kills, DELAY_S="0.1", ELASWAVE_SPARES="1", **variables)
+    assert results_in(killed) == results_in(run(tmp_path / "healthy", **variables)), killed
+
+
+def test_a_checkpoint_has_the_sums_of_every_rank(healthy, healthy_folder, tmp_path):
+    (checkpoint,) = healthy_folder.glob("runs/latest/checkpoints/step-*3")
+    output = run(tmp_path, NEGATIVES="1", ELASWAVE_SETTINGS=f"--checkpoint.resume={checkpoint}")
+    assert results_in(output) | {"evaluation 0": ""} == healthy | {"evaluation 0": ""}, output
+
+
+@pytest.mark.parametrize(
+    ("kill", "why"),
+    [("between:1:6", "next()"), pytest.param("evaluation:0:4", "its part of an evaluation", marks=pytest.mark.slow)],
+)
+def test_without_a_replacement_a_script_that_needs_it_saves_and_resumes_with_all_sums(kill, why, healthy, tmp_path):
+    variables = {"NEGATIVES": "1", "FORM": "next" if why == "next()" else "for"}
+    output = run(tmp_path, fails=True, restarts=0, DIE=kill, **variables)
+    assert "no replacement is coming" in output
+    assert why in output
+    resumed = run(tmp_path / "again", ELASWAVE_SETTINGS=resuming(tmp_path, output), **variables)
+    assert results_in(output) | results_in(resumed) == healthy, resumed
+
+
+def test_a_wait_obeys_sigterm_and_saves_the_step_before(healthy, tmp_path):
+    with closing(TrainJob(tmp_path)) as job:
+        settings = "--checkpoint.every_steps=100"
+        agent = start(job, NEGATIVES="1", DIE="between:1:6", STAYS_AWAY="1", ELASWAVE_SETTINGS=settings)
+        job.wait_output(agent, WAITS)
+        agent.send_signal(signal.SIGTERM)
+        job.ended(agent)
+        output = job.output(agent)
+    assert "stopped after step 2" in output
+    resumed = run(tmp_path / "again", NEGATIVES="1", ELASWAVE_SETTINGS=resuming(tmp_path, output))
+    assert results_in(output) | results_in(resumed) == healthy, resumed
+
+
+def test_without_a_replacement_a_plain_loop_shrinks_with_the_same_bits(tmp_path):
+    alone = run(tmp_path / "alone", workers=1, ELASWAVE_WORKERS="3")
+    shrunk = run(tmp_path / "shrunk", restarts=0, DIE="batch:1:2")
+    assert "the job goes on without rank 1" in shrunk
+    assert results_in(shrunk)["digest"] == results_in(alone)["digest"]
+
+
+GATHERS_GRADIENTS = """
+import torch
+from lightning import Fabric
+fabric = Fabric(accelerator="cpu", devices=2)
+fabric.launch()
+torch.manual_seed(0)
+model = torch.nn.Linear(4, 3)
+rows = torch.randn(16, 4)
+model, optimizer = fabric.setup(model, torch.optim.SGD(model.parameters(), 0.1))
+for x in fabric.setup_dataloaders(torch.utils.data.DataLoader(rows, 2)):
+    output = model(x)
+    fabric.backward((output @ fabric.all_gather(output, sync_grads=True).flatten(0, 1).T).logsumexp(1).mean())
+    optimizer.step()
+    optimizer.zero_grad()
+fabric.print(f"RESULT weights = {model.weight.flatten().tolist()};")
+"""
+
+
+def test_gradients_flow_through_a_gather_as_under_torchrun(tmp_path):
+    (script := tmp_path / "train.py").write_text(GATHERS_GRADIENTS)
+    ours = results_in(run(tmp_path / "ours", workers=2, script=str(script)))
+    with closing(TrainJob(tmp_path / "stock")) as job:
+        options = ["--nproc-per-node=2", "--master-addr=127.0.0.1", f"--master-port={job.port}", "--start-method=fork"]
+        agent = job.start([warm.TORCHRUN_FRAMEWORKS, *options, "--run-path", str(script)], {"GLOO_SOCKET_IFNAME": "lo"})
+        assert job.ended(agent) == 0, job.story()
+        stock = results_in(job.output(agent))
+    assert json.loads(ours["weights"]) == pytest.approx(json.loads(stock["weights"]), abs=1e-5)
