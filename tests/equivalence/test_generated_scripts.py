@@ -1,0 +1,126 @@
+"""Drawn scripts print what they print under torchrun, although a rank is killed at a random line.
+
+A case's folder has `train.py`, and for each job a folder with `output.txt` and the run's events.
+"""
+
+import json
+import re
+from contextlib import closing
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+from support import warm
+from support.generated_scripts import Script, draw_script, text_of
+from support.torchrun_job import Event, TrainJob
+
+LAUNCHER = warm.TORCHRUN_FRAMEWORKS
+CI_SEEDS = (0, 12, 19)
+SEEDS = range(100)
+TIMEOUT_S = 120
+TOLERANCE = 2e-5
+
+
+@dataclass(frozen=True)
+class Outcome:
+    results: dict[str, object]
+    output: str
+    events: list[Event]
+    story: str
+    """For whoever reads a failure."""
+
+
+def results_in(output: str, story: str) -> dict[str, object]:
+    """After a kill, a line may appear twice, but only with the same value."""
+    texts: dict[str, str] = {}
+    for key, text in re.findall(r"RESULT ([\w ]+) = ([^;\n]*);", output):
+        assert texts.setdefault(key, text) == text, f"{key} was printed with two values\n{story}"
+    return {key: json.loads(text) for key, text in texts.items()}
+
+
+def is_close(value, expected) -> bool:
+    if isinstance(expected, list):
+        return isinstance(value, list) and len(value) == len(expected) and all(map(is_close, value, expected))
+    return value == pytest.approx(expected, rel=TOLERANCE, abs=TOLERANCE)
+
+
+def run(script: Script, path: Path, how: str) -> Outcome:
+    """`how`: stock, killed or healthy."""
+    folder = path.parent / how
+    with closing(TrainJob(folder)) as job:
+        if how == "stock":
+            options = [f"--nproc-per-node={script.workers}", "--master-addr=127.0.0.1", f"--master-port={job.port}"]
+            words = [LAUNCHER, *options, "--start-method=fork", "--run-path", str(path)]
+            agent = job.start(words, {"GLOO_SOCKET_IFNAME": "lo"})
+        else:
+            variables = {"ELASWAVE_FORK_SERVER": "1", "ELASWAVE_SPARES": "0"}
+            if how == "killed":
+                variables |= {"KILL_MARKER": str(folder / "killed.pid"), "ELASWAVE_SPARES": str(script.spares)}
+            agent = job.torchrun(script.workers, command=[str(path)], launcher=LAUNCHER, environment=variables)
+        try:
+            status = job.ended(agent, TIMEOUT_S)
+        except AssertionError as error:
+            error.add_note(f"the {how} job of {path}")
+            raise
+        finally:
+            output = job.output(agent)
+            (folder / "output.txt").write_text(output)
+    story = f"the {how} job of {path}\n{script}\n{output}"
+    assert status == 0, story
+    assert not re.search("it as under torchrun|keeps its . processes", output), f"it fell back: {story}"
+    assert not any(event["kind"] == "script_started" for event in job.events), f"it fell back: {story}"
+    return Outcome(results_in(output, story), output, job.events, story)
+
+
+def stock_results(script: Script, path: Path) -> dict[str, object]:
+    stock = run(script, path, "stock")
+    assert "weights" in stock.results, stock.story
+    assert stock.output.count("RESULT") == len(stock.results), f"a key is not unique: {stock.story}"
+    return stock.results
+
+
+def check_results(outcome: Outcome, stock: dict[str, object]) -> None:
+    """The digest of the weights differs from stock's, as their last digits do."""
+    printed = outcome.results
+    differences = [
+        f"{key}: {printed.get(key, 'missing')}, but under torchrun {stock.get(key, 'missing')}"
+        for key in stock | printed
+        if key not in printed or key not in stock or (key != "digest" and not is_close(printed[key], stock[key]))
+    ]
+    assert not differences, "\n".join([*differences, outcome.story])
+
+
+def check_survivors(script: Script, outcome: Outcome, marker: Path) -> None:
+    assert marker.exists(), f"the kill never came: {outcome.story}"
+    views = [event["members"] for event in outcome.events if event["kind"] == "view"]
+    first_pids = next({rank: pid for rank, _, pid in members} for members in views if len(members) == script.workers)
+    survivors = set(first_pids.values()) - {int(marker.read_text())}
+    assert len(survivors) == script.workers - 1, f"the kill hit no worker: {outcome.story}"
+    finished = {int(pid) for pid in re.findall(r"FINISHED (\d+);", outcome.output)}
+    assert survivors <= finished, f"a survivor lost its process: {outcome.story}"
+
+
+def case(seed: int, *, compares_bits: bool):
+    name = f"{draw_script(seed).framework}-{'seed' if compares_bits else 'quick'}{seed:03}"
+    return pytest.param(seed, compares_bits, id=name, marks=[pytest.mark.slow] * compares_bits)
+
+
+@pytest.mark.timeout(3 * TIMEOUT_S + 60)
+@pytest.mark.parametrize(
+    ("seed", "compares_bits"),
+    [*(case(seed, compares_bits=False) for seed in CI_SEEDS), *(case(seed, compares_bits=True) for seed in SEEDS)],
+)
+def test_a_drawn_script_prints_what_it_prints_under_torchrun(seed, compares_bits, tmp_path: Path):
+    script = draw_script(seed)
+    path = tmp_path / "train.py"
+    path.write_text(text_of(script))
+    stock = stock_results(script, path)
+    if compares_bits:  # first, so that a failure of the killed job is known to be the kill's
+        healthy = run(script, path, "healthy")
+        check_results(healthy, stock)
+    killed = run(script, path, "killed")
+    check_survivors(script, killed, tmp_path / "killed" / "killed.pid")
+    check_results(killed, stock)
+    if compares_bits:
+        assert killed.results["digest"] == healthy.results["digest"], killed.story
+        assert killed.results == healthy.results, killed.story
