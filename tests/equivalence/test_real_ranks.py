@@ -8,7 +8,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from support import warm
+from support import pretended, warm
 from support.torchrun_job import ROOT, TrainJob
 
 SCRIPT = str(ROOT / "tests/support/ranks_script.py")
@@ -25,7 +25,7 @@ def start(job: TrainJob, workers: int = 3, restarts: int = 100, script: str = SC
 def run(folder: Path, *, fails: bool = False, **options) -> str:
     with closing(TrainJob(folder)) as job:
         agent = start(job, **options)
-        assert bool(job.ended(agent, 200)) is fails, job.story()
+        assert bool(job.ended(agent, 120)) is fails, job.story()
         assert "as under torchrun" not in job.output(agent), job.output(agent)
         return job.output(agent)
 
@@ -40,15 +40,9 @@ def resuming(folder: Path, output: str) -> str:
 
 
 @pytest.fixture(scope="module")
-def healthy_folder(tmp_path_factory) -> Path:
-    return tmp_path_factory.mktemp("healthy")
-
-
-@pytest.fixture(scope="module")
-def healthy(healthy_folder) -> dict[str, str]:
+def healthy(tmp_path_factory) -> dict[str, str]:
     """The last round of an epoch lacks a batch, and that of an evaluation some samples."""
-    settings = "--checkpoint.every_steps=1 --checkpoint.keep=9"
-    results = results_in(run(healthy_folder, NEGATIVES="1", ELASWAVE_SETTINGS=settings))
+    results = results_in(run(tmp_path_factory.mktemp("healthy"), NEGATIVES="1"))
     assert results["bodies"] == "[8, 8, 8]"
     assert results["parts"] == "[0, 2, 4]"
     assert results["evaluation 1"].startswith("[29, ")
@@ -71,6 +65,14 @@ def test_kills_change_no_bit_of_the_weights_or_of_a_ranks_own_sums(kills, health
 
 
 @pytest.mark.slow
+def test_on_a_device_a_replacement_also_repeats_the_end_of_the_step_before(tmp_path):
+    """A sum has changed there since the backward pass, and no step waits to read it."""
+    variables = {"NEGATIVES": "1", "GLOO_FOR_NCCL": "apart", "ROWS": "92", **pretended.environment()}
+    killed = run(tmp_path / "killed", DIE="between:1:5,tail:2:10,batch:0:13", **variables)
+    assert results_in(killed) == results_in(run(tmp_path / "healthy", **variables)) != {}, killed
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_kills_at_any_line_change_no_bit(seed, tmp_path):
     """They also hit the code of the job, and sometimes a recovery."""
@@ -81,10 +83,13 @@ def test_kills_at_any_line_change_no_bit(seed, tmp_path):
     assert results_in(killed) == results_in(run(tmp_path / "healthy", **variables)), killed
 
 
-def test_a_checkpoint_has_the_sums_of_every_rank(healthy, healthy_folder, tmp_path):
-    (checkpoint,) = healthy_folder.glob("runs/latest/checkpoints/step-*3")
-    output = run(tmp_path, NEGATIVES="1", ELASWAVE_SETTINGS=f"--checkpoint.resume={checkpoint}")
-    assert results_in(output) | {"evaluation 0": ""} == healthy | {"evaluation 0": ""}, output
+def test_a_checkpoint_has_the_sums_of_every_rank_also_of_one_that_failed_in_its_step(healthy, tmp_path):
+    settings = "--checkpoint.every_steps=3 --checkpoint.keep=9"
+    output = run(tmp_path, NEGATIVES="1", DIE="tail:1:6", ELASWAVE_SETTINGS=settings)
+    (checkpoint,) = tmp_path.glob("runs/latest/checkpoints/step-*3")
+    resumed = run(tmp_path / "again", NEGATIVES="1", ELASWAVE_SETTINGS=f"--checkpoint.resume={checkpoint}")
+    assert results_in(output) == results_in(output) | results_in(resumed) == healthy, resumed
+    assert "sums" in results_in(resumed)
 
 
 @pytest.mark.parametrize(

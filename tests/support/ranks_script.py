@@ -50,6 +50,7 @@ def loss_of(x):
 
 def train_on(x):
     global bodies, own_sum
+    x = x.to(device)
     bodies += 1
     with accelerator.accumulate(model):
         loss = loss_of(x)
@@ -63,14 +64,15 @@ def train_on(x):
 
 if os.environ.get("STAYS_AWAY") and any(Path().glob("died*")):
     signal.pause()
-accelerator = Accelerator(cpu=True, gradient_accumulation_steps=2)
+accelerator = Accelerator(cpu=True, device_placement=False, gradient_accumulation_steps=2)
+device = torch.accelerator.current_accelerator(check_available=True) or "cpu"
 torch.manual_seed(0)
-model = nn.Sequential(nn.Linear(8, 8), nn.BatchNorm1d(8), nn.Dropout(0.1), nn.Linear(8, 4))
+model = nn.Sequential(nn.Linear(8, 8), nn.BatchNorm1d(8), nn.Dropout(0.1), nn.Linear(8, 4)).to(device)
 optimizer = torch.optim.Adam(model.parameters(), 0.01)
 loaders = DataLoader(torch.randn(ROWS, 8), 4), DataLoader(torch.randn(29, 8), 4)
 model, optimizer, loader, validation = accelerator.prepare(model, optimizer, *loaders)
 bodies = 0
-own_sum = torch.zeros(())
+own_sum = torch.zeros((), device=device)
 losses = []
 for epoch in range(EPOCHS):
     model.train()
@@ -85,7 +87,7 @@ for epoch in range(EPOCHS):
     outputs = []
     with torch.no_grad():
         for x in validation:
-            outputs.append(accelerator.gather_for_metrics(model(x)))
+            outputs.append(accelerator.gather_for_metrics(model(x.to(device))))
             die("evaluation")
     say(f"evaluation {epoch}", [len(torch.cat(outputs)), torch.cat(outputs).sum().item()])
 with accelerator.split_between_processes([*range(6)]) as part:
@@ -93,5 +95,6 @@ with accelerator.split_between_processes([*range(6)]) as part:
 say("bodies", accelerator.gather(torch.tensor(bodies)).tolist())
 say("sums", accelerator.gather(own_sum).tolist())
 say("losses", accelerator.gather(torch.tensor(losses)).tolist())
-say("digest", hashlib.sha256(b"".join(part.numpy().tobytes() for part in model.state_dict().values())).hexdigest())
+weights = b"".join(part.cpu().numpy().tobytes() for part in model.state_dict().values())
+say("digest", hashlib.sha256(weights).hexdigest())
 accelerator.end_training()

@@ -144,6 +144,8 @@ class Boundaries:
         self.is_between_steps = True
         self._until_agreed("continues", self._change_members)
         self.is_between_steps = False
+        if self._loop.ranks.owes_checkpoint:
+            checkpoints.save_step(self._loop)
 
     def after_steps(self) -> None:
         """The code after a loop needs a main worker, too: wait for its successor, if it has failed."""

@@ -49,10 +49,22 @@ def save_if_due(loop: "Loop") -> None:
     if not loop.member.checkpoints.is_due(loop.member.step):
         return
     loop.verification.note_checkpoint()
-    if loop.saver.in_background:
-        loop.workers.run_together(lambda: _write_state(loop, lambda: loop.saver.start_saving(loop.weights_digest)))
-    else:
-        loop.workers.run_together(lambda: _save_now(loop))
+    save_step(loop)
+
+
+def save_step(loop: "Loop") -> None:
+    """A missing rank has not ended the step, so the checkpoint waits for its replacement."""
+
+    def attempt() -> None:
+        loop.ranks.owes_checkpoint = bool(loop.ranks.missing)
+        if loop.ranks.owes_checkpoint:
+            return
+        if loop.saver.in_background:
+            _write_state(loop, lambda: loop.saver.start_saving(loop.weights_digest))
+        else:
+            _save_now(loop)
+
+    loop.workers.run_together(attempt)
 
 
 def save_last(loop: "Loop") -> None:

@@ -49,6 +49,7 @@ class Ranks:
     calls_in_batches: a batch has made a collective.
     exchanges_gradients: so does its backward pass.
     has_evaluated: by shares, since the last step began.
+    owes_checkpoint: one was due while a rank was missing.
     is_waiting: for replacements, which this worker admits where it is.
     is_pass_void: ranks were given up within the present pass, which begins anew.
     """
@@ -63,6 +64,7 @@ class Ranks:
         self.calls_in_batches = False
         self.exchanges_gradients = False
         self.has_evaluated = False
+        self.owes_checkpoint = False
         self.is_waiting = False
         self.is_pass_void = False
         self.log: list[list[Any]] = []  # the results of the collectives in the present pass
@@ -117,7 +119,7 @@ class Ranks:
         if not (self.are_real and (self.is_waiting or self.obstacle or self.calls_in_batches)):
             return [*worker_ids]
         with_state = self._loop.workers.ids
-        wanted = self.missing
+        wanted = {*range(self.size)} - {*map(self.rank_of, with_state)}
         return [worker_id for worker_id in worker_ids if worker_id in with_state or self.rank_of(worker_id) in wanted]
 
     # -- real or imitated --------------------------------------------------------------------------------------
@@ -154,10 +156,12 @@ class Ranks:
 
     def state(self) -> list[Any]:
         """For a new worker."""
-        return [*self.mode, self.calls_in_batches, self.has_evaluated, self.snapshots.for_checkpoint]
+        flags = self.calls_in_batches, self.has_evaluated, self.owes_checkpoint
+        return [*self.mode, *flags, self.snapshots.for_checkpoint]
 
     def load(self, state: Sequence[Any]) -> None:
-        version, main_rank, self.calls_in_batches, self.has_evaluated, self.snapshots.for_checkpoint = state
+        version, main_rank, *flags, self.snapshots.for_checkpoint = state
+        self.calls_in_batches, self.has_evaluated, self.owes_checkpoint = flags
         self.mode = Mode(version, main_rank)
 
     def follow_journal(self, main_rank: int | None) -> None:
