@@ -26,16 +26,23 @@ def test_results_stay_on_the_host_until_they_are_handed_out():
         trainer = SimpleNamespace(
             prediction_step=lambda model, x, *_, **__: (None, x.to(job.device).repeat(LOGITS), None),
             preprocess_logits_for_metrics=None,
-            args=SimpleNamespace(device=job.device),
+            _get_num_items_in_batch=None,
+            model=model,
+            args=SimpleNamespace(
+                device=job.device,
+                include_for_metrics=[],
+                batch_eval_metrics=False,
+                accelerator_config=SimpleNamespace(dispatch_batches=None),
+            ),
         )
 
-        def plain_loop() -> list[tuple[str, float]]:
+        def plain_loop(rounds) -> list[tuple[str, float]]:
             """As with `eval_accumulation_steps=1`."""
-            every = (trainer.prediction_step(model, x, False)[1] for x in loader)
+            every = (trainer.prediction_step(model, x, False)[1] for x in rounds)
             return [(logits.device.type, logits[-1].item()) for logits in every]
 
         torch.accelerator.reset_peak_memory_stats()
         before = pretend.counts().bytes_now
-        results = evaluate(trainer, job, loader, plain_loop, None, generates=False)
+        results = evaluate(trainer, job, loader, plain_loop, None)
         assert results == [("pretend", number) for number in range(BATCHES)]
         assert pretend.counts().bytes_most - before < 4 * 4 * LOGITS
