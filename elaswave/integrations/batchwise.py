@@ -236,6 +236,8 @@ class BatchwiseTraining:
         loop.script.visible_every = workers
         limit = self._epoch_limit(loader, workers)
         loader_epoch = self.loader_epochs.begin_training(number, epoch, skips_batches=skipped > 0)
+        dealt = self.dealt_out(loader, workers)
+        is_rounded_otherwise = loop.engine.computes_alone and (self.accumulate > 1 or dealt is not None)
         loop.corrections = corrections.Corrections(
             loader=loader,
             dataset_epoch=(lambda _: loader_epoch) if self.sets_epoch(loader, workers) else None,
@@ -243,8 +245,8 @@ class BatchwiseTraining:
             world_changes=[*data_parallel.world_changes(workers), *self._size.changes],
             workers=workers,
             evaluates=loop.engine.computes_alone and any(other.loader is not loader for other in self.loaders),
-            rank_changes=self._rank_changes(loader, workers) if loop.engine.computes_alone else (),
-            reordered=None if (dealt := self.dealt_out(loader, workers)) is None else lambda _: dealt,
+            rank_changes=[OWN_GRADIENTS] if is_rounded_otherwise else (),
+            reordered=None if dealt is None else lambda _: dealt,
             ranks=workers if loop.engine.computes_alone else 0,
         )
         steps = job.steps(loader, batches_per_step=self.accumulate * workers, epochs=1, epoch=epoch, limit=limit)
@@ -268,10 +270,6 @@ class BatchwiseTraining:
         if self._divides_loss and self._may_end_with_short_step(loader):
             changes.append(data_parallel.SHORT_STEP)
         return changes
-
-    def _rank_changes(self, loader: DataLoader, workers: int) -> list[str]:
-        is_rounded_otherwise = self.accumulate > 1 or self.dealt_out(loader, workers) is not None
-        return [OWN_GRADIENTS] if is_rounded_otherwise else []
 
     def _may_end_with_short_step(self, loader: DataLoader) -> bool:
         if self.accumulate == 1:

@@ -92,11 +92,9 @@ def in_training(loop: Loop, call: str, rank: Callable[[], int], value: Any) -> V
     if loop.is_catching_up:
         return None
     check_storable(call, value)
-    name = call.partition(" ")[0]
 
     def attempt() -> list[Any]:
-        workers.gather(f"calls {name}", None)
-        return states.all_gather(workers.group, [rank(), value], loop.member.device)
+        return workers.gather_by_rank(f"calls {call.partition(' ')[0]}", rank(), value)
 
     try:
         with replay.unrecorded():

@@ -156,8 +156,7 @@ class Rounds:
             if not states.is_storable(value):
                 raise ConfigError("a collective", name, UNSENDABLE)
             try:
-                loop.workers.gather(f"calls {name} in an evaluation", None)
-                values = dict(states.all_gather(loop.workers.group, [rank, value], loop.member.device))
+                values = dict(loop.workers.gather_by_rank(f"calls {name} in an evaluation", rank, value))
             except PeerLost as failure:
                 raise _Interrupted from failure
             return [value if other == rank else values[other] for other in range(self.ranks)]

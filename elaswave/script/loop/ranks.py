@@ -202,19 +202,13 @@ class Ranks:
                 self.wait()
                 continue
             try:
-                self.log.append([value for _, value in self.gather(name, value)])
+                with self._loop.replay.unrecorded():
+                    self.log.append([value for _, value in workers.gather_by_rank(f"calls {name}", self.own, value)])
             except PeerLost:
                 workers.recover()
         values = [*map(copied, self.log[self._num_called])]
         self._num_called += 1
         return values
-
-    def gather(self, name: str, value: Any) -> list[Any]:
-        """Pairs of rank and value; raises PeerLost."""
-        loop = self._loop
-        with loop.replay.unrecorded():
-            loop.workers.gather(f"calls {name}", None)
-            return sorted(states.all_gather(loop.workers.group, [self.own, value], loop.member.device), key=_first)
 
     def meet(self, work: Callable[[], Any]) -> Any:
         """Run a collective outside of batches with all ranks; None if some were given up."""
@@ -350,7 +344,3 @@ class Ranks:
             loop.workers.group.barrier()  # the first one that ends takes the others along
         member = loop.member
         raise LaunchError(f"{why}. The job ends after step {member.step}{caveat}. {member.checkpoints.advice()}")
-
-
-def _first(pair: Sequence[Any]) -> Any:
-    return pair[0]

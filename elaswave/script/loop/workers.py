@@ -27,6 +27,7 @@ from elaswave.run.event_fields import RecoveryFields
 from elaswave.run.events import Phase
 from elaswave.script.loop.checkpoints import start_training, try_folders
 from elaswave.script.loop.hints import remedy_for
+from elaswave.state import states
 
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
@@ -192,6 +193,11 @@ class ActiveWorkers:
     def gather(self, activity: str, value: Any) -> list[Any]:
         """Gather a JSON value of each; see `exchange`."""
         return self.exchange(activity, value).rows
+
+    def gather_by_rank(self, activity: str, rank: int, value: Any) -> list[Any]:
+        """For a collective of the script, whose values may have tensors: pairs of rank and value, in order of rank."""
+        self.gather(activity, None)
+        return sorted(states.all_gather(self.group, [rank, value], self._member.device), key=itemgetter(0))
 
     def exchange(self, activity: str, row: Any = None, **summaries: Summary) -> Reports:
         """All must be at the same place of their scripts, which `activity` describes.
