@@ -29,12 +29,12 @@ from elaswave.integrations.accelerate_shares import RankShare
 from elaswave.integrations.batchwise import (
     POSITION_FILE,
     BatchwiseTraining,
-    Loader,
     check_script_state,
     read_position,
     write_position,
 )
 from elaswave.integrations.launched import role
+from elaswave.integrations.prepared_loader import Loader
 from elaswave.integrations.releases import check_releases
 from elaswave.integrations.runtime import Runtime
 from elaswave.integrations.sharding.variables import asks_for_sharding, take_variables

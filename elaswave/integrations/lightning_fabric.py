@@ -13,10 +13,11 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 from elaswave.base.patches import Patch
 from elaswave.integrations import data_parallel, launched
-from elaswave.integrations.batchwise import BatchwiseTraining, Loader, check_script_state
+from elaswave.integrations.batchwise import BatchwiseTraining, check_script_state
 from elaswave.integrations.launched import role, world
 from elaswave.integrations.lightning_trainer import device_of, seed_of_lightning
 from elaswave.integrations.lightning_world import InWorld
+from elaswave.integrations.prepared_loader import Loader
 from elaswave.integrations.runtime import Runtime
 from elaswave.job import Job
 

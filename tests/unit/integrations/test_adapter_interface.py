@@ -10,6 +10,7 @@ from elaswave.integrations import runtime
 FOLDER = Path(runtime.__file__).parent
 INTERFACE = ("runtime.py", "launched.py", "role.py", "world.py", "exchange.py", "distributed.py", "batchwise.py")
 INTERFACE += (
+    "prepared_loader.py",
     "script_loop.py",
     "batch_route.py",
     "shared_outputs.py",
