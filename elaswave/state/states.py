@@ -21,6 +21,10 @@ from elaswave.base.device import CPU, copy_to_device
 from elaswave.errors import ConfigError, ProtocolError
 from elaswave.links import reports, tree
 from elaswave.links.group import Group
+from elaswave.links.spans import Spans
+
+GatherBytes = Callable[[torch.Tensor, torch.Tensor, Spans], object]
+"""Has the arguments of `Group.all_gather`."""
 
 SKELETON_BYTES_MAX = 64 << 20
 MESSAGE_BYTES = 1 << 20  # tensors are sent together up to this size
@@ -325,14 +329,18 @@ def _tensors_in(skeleton: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[tup
             yield from _tensors_in(item, (*path, index))
 
 
-def _buffers_for(skeleton: Any, reusable: Mapping[str, torch.Tensor] = {}) -> list[tuple[torch.Tensor, bool]]:
-    """Memory for the tensors of a packed value, and whether they were on a device."""
+def _buffers_for(
+    skeleton: Any, reusable: Mapping[str, torch.Tensor] = {}, device: torch.device = CPU
+) -> list[tuple[torch.Tensor, bool]]:
+    """Memory for the tensors of a packed value, and whether they were on a device; for these it is on `device`."""
     buffers = list[tuple[torch.Tensor, bool]]()
     for place in _tensors_in(skeleton):
         _, (kind, shape, stride, was_on_device) = place
         buffer = reusable.get(repr(place)) if reusable else None
         if buffer is None:
-            buffer = torch.empty_strided(shape, stride, dtype=getattr(torch, kind))
+            buffer = torch.empty_strided(
+                shape, stride, dtype=getattr(torch, kind), device=device if was_on_device else CPU
+            )
         buffers.append((buffer, was_on_device))
     return buffers
 
@@ -381,16 +389,44 @@ def send_to(group: Group, value: Any, source: int, receivers: Sequence[int]) -> 
 def all_gather(group: Group, value: Any, device: torch.device = CPU) -> list[Any]:
     """The values of all members, in order of rank; tensors on a device there come to `device`. Raises PeerLost."""
     tensors = list[torch.Tensor]()
-    skeletons = reports.exchange(group, pack(value, tensors)).rows
-    buffers = [*map(_buffers_for, skeletons)]
-    targets = [_memory(buffer).view(torch.uint8) for of_member in buffers for buffer, _ in of_member if buffer.numel()]
-    if targets:
-        ends = [*accumulate(sum(buffer.nbytes for buffer, _ in of_member) for of_member in buffers)]
-        own_parts = group.mesh.read([part for message in _messages(tensors) for part in message])
-        data = torch.empty(ends[-1], dtype=torch.uint8)
-        group.all_gather(torch.cat([data[:0], *own_parts]), data, [[span] for span in pairwise([0, *ends])])
-        torch._foreach_copy_(targets, list(data.split([*map(len, targets)])))
-    return [_unpack_on(device, skeleton, of_member) for skeleton, of_member in zip(skeletons, buffers, strict=True)]
+    return gather_packed(group, reports.exchange(group, pack(value, tensors)).rows, tensors, device)
+
+
+def gather_packed(
+    group: Group,
+    skeletons: Sequence[Any],
+    tensors: Sequence[torch.Tensor],
+    device: torch.device,
+    on_device: GatherBytes | None = None,
+) -> list[Any]:
+    """The rest of `all_gather`, once all have the skeletons. With `on_device`, a device's tensors stay off the host."""
+    buffers = [_buffers_for(skeleton, device=device if on_device else CPU) for skeleton in skeletons]
+    targets = [[buffer for buffer, _ in of_member] for of_member in buffers]
+    staged = [tensor for tensor in tensors if tensor.is_cpu or on_device is None]
+    host_targets = [[target for target in of_member if target.is_cpu] for of_member in targets]
+    _gather_bytes(group.all_gather, group.mesh.read(_bytes_of(staged)), host_targets)
+    if on_device is None:
+        return [_unpack_on(device, skeleton, of_member) for skeleton, of_member in zip(skeletons, buffers, strict=True)]
+    device_targets = [[target for target in of_member if not target.is_cpu] for of_member in targets]
+    _gather_bytes(on_device, _bytes_of([tensor.to(device) for tensor in tensors if not tensor.is_cpu]), device_targets)
+    return [*map(unpack, skeletons, targets)]
+
+
+def _bytes_of(tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+    return [_memory(tensor).view(torch.uint8) for tensor in tensors if tensor.numel()]
+
+
+def _gather_bytes(
+    gather: GatherBytes, own_parts: Sequence[torch.Tensor], buffers: Sequence[Sequence[torch.Tensor]]
+) -> None:
+    """Fill the buffers of all members, in one collective."""
+    targets = [target for of_member in buffers for target in _bytes_of(of_member)]
+    if not targets:
+        return
+    ends = [*accumulate(sum(buffer.nbytes for buffer in of_member) for of_member in buffers)]
+    data = targets[0].new_empty(ends[-1])
+    gather(torch.cat([data[:0], *own_parts]), data, [[span] for span in pairwise([0, *ends])])
+    torch._foreach_copy_(targets, list(data.split([*map(len, targets)])))
 
 
 def _unpack_on(device: torch.device, skeleton: Any, buffers: Sequence[tuple[torch.Tensor, bool]]) -> Any:

@@ -12,6 +12,7 @@ from support import pretended, warm
 from support.torchrun_job import ROOT, TrainJob
 
 SCRIPT = str(ROOT / "tests/support/ranks_script.py")
+GATHERS = str(ROOT / "tests/support/gathers_script.py")
 WAITS = "the script needs rank"
 
 
@@ -70,6 +71,19 @@ def test_on_a_device_a_replacement_also_repeats_the_end_of_the_step_before(tmp_p
     variables = {"NEGATIVES": "1", "GLOO_FOR_NCCL": "apart", "ROWS": "92", **pretended.environment()}
     killed = run(tmp_path / "killed", DIE="between:1:5,tail:2:10,batch:0:13", **variables)
     assert results_in(killed) == results_in(run(tmp_path / "healthy", **variables)) != {}, killed
+
+
+def test_a_gather_of_a_device_travels_by_nccl_and_an_aborted_one_changes_no_bit(tmp_path):
+    """It leaves the survivors arbitrary bytes, and seems to have worked."""
+    variables = {"script": GATHERS, "GLOO_FOR_NCCL": "apart", **pretended.environment()}
+    order = tmp_path / "die"
+    order.touch()
+    killed = run(tmp_path / "killed", DIES_IN_GATHER=str(order), FAILS_AFTER="4", **variables)
+    assert not order.exists()
+    assert {*re.findall(r"COPIED (-?\d+);", killed.partition("died: SIGKILL")[0])} == {"0"}, killed
+    by_links = run(tmp_path / "links", ELASWAVE_SETTINGS="--elasticity.collectives=links", **variables)
+    assert "COPIED" not in by_links
+    assert results_in(killed) == results_in(by_links) != {}, killed
 
 
 @pytest.mark.slow

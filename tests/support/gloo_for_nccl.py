@@ -5,6 +5,7 @@ As with NCCL, an operation that lacks a member never fails: it holds up its call
 `abort()`, and then seems to have worked. Once the file that one of these variables names exists, member 1 removes it:
 
     DIES_IN_NCCL    and dies behind its part of a sum
+    DIES_IN_GATHER  and dies in place of its part of a gather of bytes; not in the first FAILS_AFTER of a group
     HANGS_IN_NCCL   and stands still before it begins a sum, with open links and live heartbeats
     FAILS_IN_NCCL   and gets an error from a batch of sends and receives, for which the others go on waiting;
                     not in the first FAILS_AFTER batches of a group
@@ -29,6 +30,8 @@ from elaswave.links import guard, torch_group
 
 
 class Nccl:
+    gathered_bytes = 0  # of this member, in gathers of bytes; unlike NCCL, it copies them to the host
+
     class Options:
         def __init__(self) -> None:
             self.config = SimpleNamespace(blocking=1)
@@ -37,6 +40,7 @@ class Nccl:
         self._gloo = torch_group._create_gloo_group(store, rank, size, timedelta(seconds=60), "127.0.0.1")
         self._size = size
         self._batches = 0
+        self._gathers = 0
         self._rank = rank
         self._aborted = threading.Event()
         self._maker = threading.current_thread()
@@ -63,6 +67,11 @@ class Nccl:
         return self._then(work, lambda: out.copy_(theirs.view(self._size, -1).sum(0)))
 
     def _allgather_base(self, rows: torch.Tensor, part: torch.Tensor) -> Any:
+        if rows.dtype is torch.uint8:
+            self._gathers += 1
+            Nccl.gathered_bytes += part.nbytes
+            if self._gathers > int(os.environ.get("FAILS_AFTER", "0")) and self._is_due("DIES_IN_GATHER"):
+                os.kill(os.getpid(), signal.SIGKILL)
         near = torch.empty(rows.shape, dtype=rows.dtype)
         return self._then(self._gloo._allgather_base(near, part.cpu()), lambda: rows.copy_(near))
 

@@ -489,7 +489,7 @@ class ShardedEngine(LoopEngine):
         """The same for the engine's own purposes; raises PeerLost."""
         transport = self.member.carrier.order if is_queued else self.member.carrier.carry
         group = self.group_along(axes)
-        transport(self.loop.workers.group, self._carried_groups(), device, lambda via: work(via(group)))
+        transport(self.loop.workers.group, self.carried_groups(), device, lambda via: work(via(group)))
 
     def shift(self, device: torch.device, sends: Messages, receives: Messages) -> None:
         """Queue sends and receives between devices, which count after `confirm_results` and a vote; raises PeerLost."""
@@ -497,11 +497,16 @@ class ShardedEngine(LoopEngine):
         if device == CPU:
             group.shift(sends, receives)
             return
-        self.member.carrier.order(group, self._carried_groups(), device, lambda via: via(group).shift(sends, receives))
+        self.member.carrier.order(group, self.carried_groups(), device, lambda via: via(group).shift(sends, receives))
 
-    def _carried_groups(self) -> list[Group]:
+    def carried_groups(self) -> list[Group]:
         replicas = ["replicas"] if self.grid.replicas > 1 else []
         return [self.group_along(axes) for axes in ("shards", *replicas, ALL)]
+
+    @property
+    def is_on_device(self) -> bool:
+        """Also if the shards are offloaded."""
+        return any(unit.device != CPU for _, unit in self.kept.units)
 
     def communicate(self, work: Callable[[], Result]) -> Result | None:
         """Communicate on behalf of the script, which must not see a loss; None if the others can't answer."""
@@ -594,7 +599,7 @@ class ShardedEngine(LoopEngine):
             self.gradients.sharded_sums.drop_totals()
         member.await_device()
         _, first_unit = self.kept.units[0]
-        member.carrier.prepare(self.loop.workers.group, self._carried_groups(), first_unit.device)
+        member.carrier.prepare(self.loop.workers.group, self.carried_groups(), first_unit.device)
 
     def wait_for_copies(self) -> None:
         self.rows.complete_copies()

@@ -247,6 +247,15 @@ class LoopEngine(Engine):
         """Further groups that the members with the state need."""
         return {}
 
+    def carried_groups(self) -> list[Group]:
+        """Those for which the carrier forms process groups."""
+        return [self.loop.workers.group]
+
+    @property
+    def is_on_device(self) -> bool:
+        """Whether gradients are exchanged on an accelerator."""
+        return any(not parameter.is_cpu for module in self.loop.kept.modules for parameter in module.parameters())
+
     def redistribute_state(self, *, is_new_view: bool) -> None:
         """The members with the state may be others; all of them call this."""
 

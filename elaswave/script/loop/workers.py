@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import torch
 
+from elaswave.base.device import CPU
 from elaswave.base.topology import View, failure_domains
 from elaswave.core.carrier import Carrier, gather_json
 from elaswave.core.member import WORLD, Member
@@ -23,6 +24,7 @@ from elaswave.errors import Differs, LaunchError, PeerLost, Unrecoverable
 from elaswave.launch.exit_report import this_worker
 from elaswave.links.group import Group, GroupSpec
 from elaswave.links.reports import Reports, Summary, TopicsDiffer, exchange
+from elaswave.links.spans import Spans
 from elaswave.run.event_fields import RecoveryFields
 from elaswave.run.events import Phase
 from elaswave.script.loop.checkpoints import start_training, try_folders
@@ -195,9 +197,25 @@ class ActiveWorkers:
         return self.exchange(activity, value).rows
 
     def gather_by_rank(self, activity: str, rank: int, value: Any) -> list[Any]:
-        """For a collective of the script, whose values may have tensors: pairs of rank and value, in order of rank."""
-        self.gather(activity, None)
-        return sorted(states.all_gather(self.group, [rank, value], self._member.device), key=itemgetter(0))
+        """For a collective of the script: pairs of rank and value, in order of rank. Raises PeerLost.
+
+        Tensors on the model's device travel as its gradients do. An aborted collective of a device leaves arbitrary
+        bytes, so neither the value nor the result may come from one that is not confirmed.
+        """
+        group = self.group
+        device = self._member.device
+        groups = self._loop.engine.carried_groups()
+
+        def on_device(own_bytes: torch.Tensor, all_bytes: torch.Tensor, spans: Spans) -> None:
+            self.carrier.order(group, groups, device, lambda via: via(group).all_gather(own_bytes, all_bytes, spans))
+            self.carrier.confirm(group)
+
+        self.carrier.confirm(group)
+        tensors = list[torch.Tensor]()
+        skeletons = self.gather(activity, states.pack([rank, value], tensors))
+        is_carried = device != CPU and self._loop.engine.is_on_device
+        pairs = states.gather_packed(group, skeletons, tensors, device, on_device if is_carried else None)
+        return sorted(pairs, key=itemgetter(0))
 
     def exchange(self, activity: str, row: Any = None, **summaries: Summary) -> Reports:
         """All must be at the same place of their scripts, which `activity` describes.
