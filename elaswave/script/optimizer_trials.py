@@ -2,6 +2,7 @@
 
 import copy
 import inspect
+import traceback
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -12,7 +13,7 @@ import torch
 from torch import nn
 
 from elaswave.base.device import CPU
-from elaswave.state.states import is_immutable
+from elaswave.state.states import copy_state, is_immutable
 
 ROWS = 64  # of the parameters with which optimizers are tried out
 WIDTH = 7  # a row is shorter than a processor's vector
@@ -20,8 +21,12 @@ LOUD = 1e4  # factor of gradients that would show in the updates of other parame
 TRIAL_RATE = 0.1  # in place of a learning rate that a scheduler has made too small to show any difference
 
 
-def steps_alone(optimizer: torch.optim.Optimizer) -> bool:
-    """Whether a parameter's update depends only on its own gradient and state; tested on small parameters."""
+class _Obstacle(Exception):
+    """What a trial has observed."""
+
+
+def why_not_alone(optimizer: torch.optim.Optimizer) -> str:
+    """Empty if a parameter's update depends only on its own gradient and state; tested on small parameters."""
 
     def moved(*, loud: bool) -> tuple[list[Any], str]:
         random = torch.Generator().manual_seed(0)
@@ -36,13 +41,16 @@ def steps_alone(optimizer: torch.optim.Optimizer) -> bool:
             return [of_first, *(torch.randn(shape, generator=random) * (LOUD if loud else 1) for shape in others)]
 
         trial = _stand_in(optimizer, groups)
+        likes = [max(group["params"], key=torch.Tensor.dim, default=None) for group in optimizer.param_groups]
+        _construct_state(trial, optimizer, dict(zip(likes, groups, strict=True)))
         _run_steps(trial, gradients)
         return groups[0][0].tolist(), _shared_values(trial)
 
     try:
-        return moved(loud=False) == moved(loud=True)
-    except Exception:  # can't be tested, for instance as it needs a closure: every worker keeps the whole state
-        return False
+        is_alone = moved(loud=False) == moved(loud=True)
+    except Exception as error:
+        return _describe(error)
+    return "" if is_alone else "in a trial, the gradients of some parameters changed the step of another"
 
 
 def steps_by_row(optimizer: torch.optim.Optimizer, *, exactly: bool) -> bool:
@@ -80,8 +88,8 @@ def steps_by_row(optimizer: torch.optim.Optimizer, *, exactly: bool) -> bool:
     return have_same_weights and len(shared_values) == len(dtypes)
 
 
-def steps_whole(optimizer: torch.optim.Optimizer) -> bool:
-    """Whether workers can each step some of the whole parameters, or none, with the results of one that steps all."""
+def why_not_whole(optimizer: torch.optim.Optimizer) -> str:
+    """Empty if workers can each step some of the whole parameters, or none, with the results of one that steps all."""
     examples = _examples(optimizer)
     likes = [*chain(*examples)]
     attributes = _constants(optimizer)
@@ -98,18 +106,29 @@ def steps_whole(optimizer: torch.optim.Optimizer) -> bool:
         trial = _stand_in_for(optimizer, examples, parameters)
         vars(trial).update(attributes)
         _run_steps(trial, lambda: [*chain(*map(drawn, likes))])
-        if any(vars(trial)[name] != value for name, value in attributes.items()):
-            raise ValueError("no snapshot would have this attribute")
+        if changed := [name for name, value in attributes.items() if vars(trial)[name] != value]:
+            raise _Obstacle(f"its steps change the attribute {changed[0]!r}, which is not in its state_dict()")
         weights = [[of_kind[number].detach() for of_kind in parameters.values()] for number in range(len(seeds))]
         return weights, _shared_values(trial)
 
     try:
         together, settings = stepped([0, 1])
         apart = [stepped(seeds) for seeds in ([0], [1], [])]
-    except Exception:
-        return False
+    except Exception as error:
+        return _describe(error)
     weights_apart = [weight for weights, _ in apart for weight in chain(*weights)]
-    return all(map(torch.equal, chain(*together), weights_apart)) and all(settings == other for _, other in apart)
+    if not all(map(torch.equal, chain(*together), weights_apart)):
+        return "in a trial, parameters that were stepped apart got other weights than when they were stepped together"
+    if any(settings != other for _, other in apart):
+        return "in a trial, its groups or its shared state depended on which parameters it had stepped"
+    return ""
+
+
+def _describe(error: Exception) -> str:
+    if isinstance(error, _Obstacle):
+        return str(error)
+    frame = traceback.extract_tb(error.__traceback__)[-1]
+    return f"a trial on small parameters raised {type(error).__name__}: {error} ({frame.filename}:{frame.lineno})"
 
 
 def step_apart(
@@ -173,9 +192,40 @@ def _stand_in_for(
 ) -> torch.optim.Optimizer:
     """With some `parameters` in the place of each of the `examples`."""
     trial = _stand_in(optimizer, [[other for like in group for other in parameters[like]] for group in examples])
+    _construct_state(trial, optimizer, parameters)
     for like, others in parameters.items():
-        trial.state.update((other, _flags(optimizer, like)) for other in others)
+        for other in others:
+            trial.state[other].update(_flags(optimizer, like))
     return trial
+
+
+def _construct_state(
+    trial: torch.optim.Optimizer, optimizer: torch.optim.Optimizer, parameters: Mapping[Any, Sequence[nn.Parameter]]
+) -> None:
+    """Give a trial the state that its class makes before the first step. `parameters`: see `_stand_in_for`."""
+    if not optimizer.state:
+        return
+    stored = vars(optimizer) | optimizer.defaults
+    names = [*inspect.signature(type(optimizer)).parameters][1:]
+    groups = [{**group, "params": [*group["params"]]} for group in trial.param_groups]
+    try:
+        with torch.random.fork_rng(devices=[]):
+            constructed = type(optimizer)(groups, **{name: stored[name] for name in names if name in stored})
+    except Exception:  # it needs arguments that it doesn't store, or takes no groups
+        shared = {key: value for key, value in optimizer.state.items() if not isinstance(key, torch.Tensor)}
+        trial.state.update(copy.deepcopy(shared))
+        for like, others in parameters.items():
+            for other in others:
+                trial.state[other] = copy_state(optimizer.state.get(like, {}), partial(_resized, like, other))
+    else:
+        trial.state.update(constructed.state)
+
+
+def _resized(like: nn.Parameter, parameter: nn.Parameter, tensor: torch.Tensor) -> torch.Tensor:
+    """In place of a tensor in the state of `like`, one for a trial's parameter: with its sizes where it had those."""
+    sizes = {like.numel(): parameter.numel(), **dict(zip(like.shape, parameter.shape, strict=False)), 1: 1}
+    shape = parameter.shape if tensor.shape == like.shape else [sizes.get(size, size) for size in tensor.shape]
+    return torch.ones(shape, dtype=tensor.dtype, device=parameter.device if tensor.ndim else tensor.device)
 
 
 def _run_steps(trial: torch.optim.Optimizer, gradients: Callable[[], list[torch.Tensor]]) -> None:

@@ -6,6 +6,7 @@ from typing import Any
 
 import torch
 
+from elaswave.base.log import log
 from elaswave.config import Numerics
 from elaswave.core.member import Member
 from elaswave.engines.loop.holders import Holders
@@ -16,7 +17,7 @@ from elaswave.script.loop.checkpoints import StateSaver
 from elaswave.script.loop.engine import LoopEngine
 from elaswave.script.loop.gradients import Gradients
 from elaswave.script.loop.state import load_state, script_state_of, state_of
-from elaswave.script.optimizer_trials import steps_alone
+from elaswave.script.optimizer_trials import why_not_alone
 from elaswave.state import states
 from elaswave.state.numerics.digests import Digests
 
@@ -41,8 +42,12 @@ class ReplicatedEngine(LoopEngine):
 
     def keep(self, thing: Any, copies: int | None) -> None:
         is_new = self.loop.kept.add(thing)
-        if copies is not None and is_new and isinstance(thing, torch.optim.Optimizer) and steps_alone(thing):
+        if copies is None or not is_new or not isinstance(thing, torch.optim.Optimizer):
+            return
+        if not (obstacle := why_not_alone(thing)):
             self._holders.append(Holders(self.loop.workers, thing, copies))
+        elif self.member.starts_as_main:
+            log.info(f"every worker keeps the whole state of {type(thing).__name__}: {obstacle}")
 
     def parameters_of_backward(self) -> list[torch.nn.Parameter]:
         return self.loop.kept.summed_parameters()

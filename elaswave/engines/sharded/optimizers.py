@@ -4,7 +4,7 @@ torch would dispatch each operation for sharded tensors, which takes longer than
 members have just changed. For optimizers whose results depend on more than a row, see `whole_steps`.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
@@ -12,8 +12,53 @@ import torch
 from torch import nn
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from elaswave.engines.sharded.torch_fsdp import own_rows, unwatch, watch, with_rows
+from elaswave.engines.sharded.torch_fsdp import own_rows, part_of, unwatch, watch, with_rows
 from elaswave.script.kept import is_sharded
+from elaswave.state.states import copy_state
+
+
+def use_shards(optimizer: torch.optim.Optimizer, sharded_of: Mapping[nn.Parameter, nn.Parameter]) -> None:
+    """Give an optimizer sharded parameters in place of the whole ones that it was made for; its state follows."""
+    for group in optimizer.param_groups:
+        for whole in group["params"]:
+            if whole in sharded_of and (state := optimizer.state.pop(whole, None)):
+                optimizer.state[sharded_of[whole]] = {
+                    name: _widened(value, whole, sharded_of[whole]) for name, value in state.items()
+                }
+        group["params"] = [sharded_of.get(whole, whole) for whole in group["params"]]
+    shard_state(optimizer)
+
+
+def _widened(value: Any, whole: nn.Parameter, sharded: nn.Parameter) -> Any:
+    """With mixed precision a shard is wider than the weight was, and torch would widen the state when it loads it."""
+    if isinstance(value, torch.Tensor) and value.is_floating_point() and value.shape == whole.shape:
+        return value.to(torch.promote_types(value.dtype, sharded.dtype))
+    return value
+
+
+def shard_state(optimizer: torch.optim.Optimizer) -> None:
+    """However a constructor has made it: shard what has the shape of a sharded parameter, and leave the rest plain."""
+    for parameter, state in optimizer.state.items():
+        if isinstance(parameter, torch.Tensor) and is_sharded(parameter):
+            for name, value in state.items():
+                if isinstance(value, torch.Tensor) and value.shape == parameter.shape:
+                    state[name] = _sharded_like(parameter, value)
+                elif isinstance(value, torch.Tensor | list | tuple | dict):
+                    state[name] = copy_state(value, _plain_if_replicated)
+
+
+def _sharded_like(parameter: torch.Tensor, tensor: torch.Tensor) -> torch.Tensor:
+    whole = _plain_if_replicated(tensor)
+    if type(whole) is not torch.Tensor:
+        return whole
+    rows = part_of(whole, parameter).to(parameter.device, copy=True, memory_format=torch.contiguous_format)
+    return with_rows(rows, parameter)
+
+
+def _plain_if_replicated(tensor: Any) -> torch.Tensor:
+    """`parameter.new_zeros(size)` is a DTensor of which every worker has all."""
+    is_replicated = is_sharded(tensor) and all(placement.is_replicate() for placement in tensor.placements)
+    return own_rows(tensor) if is_replicated else tensor
 
 
 class StepCallbacks(NamedTuple):

@@ -19,11 +19,12 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from elaswave.config import Numerics
 from elaswave.engines.sharded import torch_fsdp
 from elaswave.engines.sharded.grid import Grid
+from elaswave.engines.sharded.optimizers import shard_state
 from elaswave.engines.sharded.quantized_optimizers import Quantizer, quantizer_of
 from elaswave.engines.sharded.torch_fsdp import leaf_of, own_rows, rows_of, with_rows
 from elaswave.errors import ConfigError
 from elaswave.script.kept import is_sharded
-from elaswave.script.optimizer_trials import step_apart, steps_by_row, steps_whole
+from elaswave.script.optimizer_trials import step_apart, steps_by_row, why_not_whole
 from elaswave.state import states
 from elaswave.state.states import ShardedLeaf
 
@@ -81,15 +82,13 @@ class WholeSteps:
         exactly = self._engine.member.config.training.numerics is not Numerics.FAST
         if optimizer in self or not _sharded_parameters(optimizer):
             return
+        shard_state(optimizer)
         if (quantizer := quantizer_of(optimizer)) is not None:
             self._quantizers[optimizer] = quantizer
         elif steps_by_row(optimizer, exactly=exactly):
             return
-        elif not steps_whole(optimizer):
-            why = (
-                "can't step each parameter of a sharded model by itself, as it needs all gradients together, a "
-                "closure, random numbers, collectives or state outside of its state_dict: use AdamW or Muon"
-            )
+        elif obstacle := why_not_whole(optimizer):
+            why = f"can't step each parameter of a sharded model by itself: {obstacle}. See docs/optimizers.md"
             raise ConfigError("optimizer", type(optimizer).__name__, why)
         before = optimizer.register_step_pre_hook(self._begin)
         self._hooks[optimizer] = before, optimizer.register_step_post_hook(lambda *_: self._endings.pop()())

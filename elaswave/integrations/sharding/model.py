@@ -19,6 +19,7 @@ from torch.utils.hooks import RemovableHandle
 from elaswave.base.log import log
 from elaswave.engines.sharded.grid import Grid, fit_grid
 from elaswave.engines.sharded.master_weights import add_masters, master_of, optimized
+from elaswave.engines.sharded.optimizers import use_shards
 from elaswave.engines.sharded.torch_fsdp import part_of, with_rows
 from elaswave.errors import ConfigError
 from elaswave.integrations import launched
@@ -81,7 +82,7 @@ def shard_model(
     if it isn't trained.
 
     Args:
-        optimizers: made for the whole parameters; they get the sharded ones, and must have no state yet.
+        optimizers: made for the whole parameters; they get the sharded ones, and their states are sharded.
         wrap_policy: a framework's own wrapping policy, in place of that in `sharding`.
     """
     end_loading()
@@ -111,8 +112,8 @@ def shard_model(
     if hasattr(model, "generate"):
         fsdp.register_fsdp_forward_method(model, "generate")
     sharded = dict(model.named_parameters())
-    for group in (group for optimizer in optimizers for group in optimizer.param_groups):
-        group["params"] = [sharded[names[whole]] if whole in names else whole for whole in group["params"]]
+    for optimizer in optimizers:
+        use_shards(optimizer, {whole: sharded[name] for whole, name in names.items()})
 
 
 def _keep_whole(model: nn.Module, sharding: Sharding, mesh: DeviceMesh) -> None:

@@ -251,8 +251,11 @@ class _Trial:
                 parameter.grad = part.clone()
         try:
             self.optimizer.step()
-        except (TypeError, RuntimeError) as error:
-            raise _refuse(self.optimizer, f"step() fails on plain gradients ({error})") from error
+        except ConfigError:
+            raise
+        except Exception as error:
+            why = f"cannot be sharded: a trial on flat parts of weights raised {type(error).__name__}: {error}"
+            raise ConfigError("optimizer.name", type(self.optimizer).__name__, why) from error
 
     def copied(self, schema: Schema) -> "_Trial":
         other = copy.copy(self)

@@ -4,10 +4,12 @@ from itertools import product
 
 import pytest
 import torch
+from support.constructing import CONSTRUCTING
 from torch import nn
 
 from elaswave.engines.loop.holders import assign
-from elaswave.script.optimizer_trials import steps_alone
+from elaswave.lab.continual.classp import CLASSP
+from elaswave.script.optimizer_trials import why_not_alone
 
 
 def test_every_parameter_has_its_holders_and_nobody_has_much_more():
@@ -47,7 +49,7 @@ def test_an_optimizer_that_needs_a_closure_keeps_all_its_state(name, alone):
     weights = [nn.Parameter(torch.randn(4, 4)), nn.Parameter(torch.randn(4, 4))]
     optimizer = getattr(torch.optim, name)(weights, lr=0.1)
     before = [weight.clone() for weight in weights]
-    assert steps_alone(optimizer) is alone
+    assert (not why_not_alone(optimizer)) is alone
     assert not optimizer.state
     assert all(torch.equal(one, other) for one, other in zip(before, weights, strict=True))
 
@@ -61,4 +63,16 @@ def test_an_optimizer_that_looks_at_all_gradients_keeps_all_its_state():
                     one.grad /= norm
             return super().step(closure)
 
-    assert not steps_alone(Together([nn.Parameter(torch.randn(4)), nn.Parameter(torch.randn(4))], lr=0.1))
+    weights = [nn.Parameter(torch.randn(4)), nn.Parameter(torch.randn(4))]
+    assert "changed the step of another" in why_not_alone(Together(weights, lr=0.1))
+
+
+@pytest.mark.parametrize("kind", [torch.optim.Adagrad, CLASSP, *CONSTRUCTING])
+def test_an_optimizer_that_makes_its_state_in_its_constructor_can_be_divided(kind):
+    assert not why_not_alone(kind([nn.Parameter(torch.randn(5, 3)), nn.Parameter(torch.randn(3))]))
+
+
+def test_a_trial_that_fails_shows_its_error():
+    obstacle = why_not_alone(torch.optim.LBFGS([nn.Parameter(torch.randn(4))]))
+    assert "raised TypeError: " in obstacle
+    assert "closure" in obstacle

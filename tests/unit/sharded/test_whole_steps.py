@@ -9,6 +9,7 @@ import torch
 import torch.distributed as dist
 from hypothesis import given
 from hypothesis import strategies as st
+from support.constructing import CONSTRUCTING
 from torch import nn
 from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
 from torch.distributed.fsdp import fully_shard
@@ -18,6 +19,9 @@ import elaswave as ew
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.whole_steps import assign, shard_in, sources
 from elaswave.errors import ConfigError
+from elaswave.lab.continual.binary import FieldAdam
+from elaswave.lab.continual.classp import CLASSP
+from elaswave.lab.continual.ewc import ElasticSGD
 from elaswave.state.states import WHOLE, ShardedLeaf
 
 DATA = TensorDataset(torch.randn(64, 9, generator=torch.Generator().manual_seed(0)))
@@ -132,6 +136,12 @@ def with_hooks(model, optimizer):
         (torch.optim.Adafactor, get_optimizer_state_dict),
         (partial(torch.optim.AdamW, fused=True), with_hooks),
         (Flagged, with_hooks),
+        (torch.optim.Adagrad, with_hooks),
+        (CLASSP, with_hooks),
+        (partial(CLASSP, power=1.5), with_hooks),
+        (partial(ElasticSGD, task_ends=[2]), with_hooks),
+        (partial(FieldAdam, strength=0.1), with_hooks),
+        *((kind, with_hooks) for kind in CONSTRUCTING),
     ],
 )
 def test_weights_and_state_are_those_of_a_plain_model(make_optimizer, prepare):
@@ -146,6 +156,27 @@ def test_weights_and_state_are_those_of_a_plain_model(make_optimizer, prepare):
 def test_one_whose_result_would_depend_on_the_workers_is_refused(make_optimizer):
     with pytest.raises(ConfigError, match=f"{make_optimizer.__name__}.*can't step each parameter"):
         trained(make_optimizer)
+
+
+class Broken(torch.optim.SGD):
+    def step(self):
+        raise KeyError("momentum")
+
+
+@pytest.mark.usefixtures("_as_in_a_new_process")
+@pytest.mark.parametrize(
+    ("kind", "observed"),
+    [
+        (Broken, r"raised KeyError: 'momentum' \(.*test_whole_steps.py:\d+\)"),
+        (CountsInAttribute, "change the attribute 'decay'"),
+        (Noisy, "stepped apart got other weights"),
+        (FindsItsRate, "depended on which parameters"),
+    ],
+)
+def test_a_refusal_says_what_the_trial_has_observed_and_guesses_no_cause(kind, observed):
+    with pytest.raises(ConfigError, match=observed) as refusal:
+        trained(kind)
+    assert not {"closure", "random", "collectives"} & {*str(refusal.value).replace(",", "").split()}
 
 
 @pytest.mark.usefixtures("_as_in_a_new_process")
