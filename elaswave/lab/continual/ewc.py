@@ -5,36 +5,131 @@ https://arxiv.org/abs/1805.06370 (online: one spring). The penalty is strength /
 Springs of several tasks at one weight are one spring: importances add up, and its anchor is their weighted mean.
 """
 
+import math
 from abc import abstractmethod
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, ClassVar
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
+
+from elaswave.errors import ConfigError
+from elaswave.lab.continual.fisher import Penalty
+from elaswave.lab.continual.shards import local, placed_like
+from elaswave.script.kept import is_sharded
+
+Spring = tuple[Tensor, Tensor]  # importance and anchor
+
+
+def joined(spring: Spring | None, added: Tensor, weight: Tensor, *, online: bool) -> Spring:
+    """One spring in place of an earlier one, and of another that holds the weight where it is now."""
+    held, anchor = spring or (torch.zeros_like(added), weight)
+    importance = held + added
+    if online:
+        return importance, weight.clone()
+    share = torch.where(importance > 0, added / importance, 0.5)  # of the new spring
+    return importance, anchor + share * (weight - anchor)
+
+
+class ElasticWeights(Penalty):
+    """Elastic weight consolidation beside any optimizer. Give it to `job.keep`.
+
+    `measure` ends a task, whenever the script decides so: it adds importances, and anchors the weights where they are.
+    `pull` adds the gradient of strength / 2 * sum of importance * (w - anchor)^2 to that of a step.
+
+    Args:
+        model: it may be sharded, also later.
+        online: hold weights where the last task left them; otherwise every task pulls to where it has been.
+        names: of the parameters to hold; by default those that are trained now.
+
+    Attributes:
+        importances: by name, in float32 or better, and sharded like the parameter; empty before a measurement.
+        anchors: likewise.
+
+    Example:
+        from elaswave.lab.continual.ewc import ElasticWeights
+
+        ewc = ElasticWeights(model, strength=100)
+        job.keep(model, optimizer, ewc)
+        ewc.measure(job, dataset, lambda batch: loss_fn(model(batch[0]), batch[1]))
+        for step in job.steps(loader):
+            for x, y in step:
+                loss_fn(model(x), y).backward()
+            ewc.pull()
+            optimizer.step()
+    """
+
+    def __init__(
+        self, model: nn.Module, strength: float, *, online: bool = False, names: Iterable[str] | None = None
+    ) -> None:
+        if not 0 <= strength < math.inf:
+            raise ConfigError("ElasticWeights.strength", strength, "must be a finite number, at least 0")
+        super().__init__(model, names)
+        self.strength = strength
+        self.anchors = dict[str, Tensor]()
+        self._online = online
+
+    def state_dict(self) -> dict[str, dict[str, Tensor]]:
+        return super().state_dict() | {"anchors": dict(self.anchors)}
+
+    def load_state_dict(self, state: Mapping[str, Mapping[str, Tensor]]) -> None:
+        super().load_state_dict(state)
+        self.anchors = self._placed(state["anchors"])
+
+    def add(self, name: str, parameter: nn.Parameter, added: Tensor) -> None:
+        """Weights rest during a measurement, so the springs of its steps join to that of the whole task."""
+        earlier = (local(self.importances[name]), local(self.anchors[name])) if name in self.anchors else None
+        importance, anchor = joined(earlier, added, local(parameter).to(added.dtype), online=self._online)
+        self.importances[name] = placed_like(importance, parameter)
+        self.anchors[name] = placed_like(anchor, parameter)
+
+    def _stretches(self) -> Iterator[tuple[nn.Parameter, Tensor, Tensor]]:
+        """Each parameter that is held; and of this worker's elements, the importance and distance from the anchor."""
+        for name, parameter in self.parameters().items() if self.anchors else ():
+            yield parameter, local(self.importances[name]), local(parameter) - local(self.anchors[name])
+
+    @torch.no_grad()
+    def pull(self) -> None:
+        """Add the penalty's gradient to `.grad`: after the loop over a step's batches, and before the optimizer's step.
+
+        It does nothing before the first measurement, and sends nothing.
+        """
+        for parameter, importance, stretch in self._stretches():
+            if not parameter.requires_grad:
+                continue
+            # Not addcmul: fused kernels round by an element's place in its shard.
+            force = stretch.mul_(importance).mul_(self.strength)
+            if parameter.grad is None:
+                parameter.grad = placed_like(force.to(parameter.dtype), parameter)
+                continue
+            if parameter.grad.is_sparse:
+                parameter.grad = parameter.grad.to_dense()
+            local(parameter.grad).add_(force)
+
+    @torch.no_grad()
+    def penalty(self) -> float:
+        """The penalty's value, for a log. With a sharded model all workers call this together."""
+        total = 0.0
+        for parameter, importance, stretch in self._stretches():
+            summed: Any = placed_like(importance * stretch.square(), parameter).sum()
+            total += float(summed.full_tensor() if is_sharded(summed) else summed)
+        return total * self.strength / 2
 
 
 class EWC:
-    """The springs of a model, by name. They are elementwise: a shard of the weights needs only that shard of them."""
+    """Springs for plain tensors by name, with importances from anywhere; for experiments that need no job."""
 
     def __init__(self, strength: float, *, online: bool = False) -> None:
         """`online`: hold weights where the last task left them; otherwise every task pulls to where it has been."""
         self.strength = strength
         self._online = online
-        self.springs: dict[str, tuple[Tensor, Tensor]] = {}  # importance and anchor of each weight
+        self.springs: dict[str, Spring] = {}
 
     @torch.no_grad()
     def consolidate(self, fisher: Mapping[str, Tensor], weights: Mapping[str, Tensor]) -> None:
         """End a task with these importances and the weights as it leaves them."""
         for name, added in fisher.items():
-            weight = weights[name].detach()
-            held, anchor = self.springs.get(name, (torch.zeros_like(added), weight))
-            importance = held + added
-            if self._online:
-                anchor = weight.clone()
-            else:
-                share = torch.where(importance > 0, added / importance, 0.5)  # of the new spring
-                anchor = anchor + share * (weight - anchor)
-            self.springs[name] = importance, anchor
+            self.springs[name] = joined(self.springs.get(name), added, weights[name].detach(), online=self._online)
 
     def penalty(self, weights: Mapping[str, Tensor]) -> Tensor:
         """() strength / 2 * sum, without what springs of several tasks hold against each other, which moves nothing."""

@@ -1,0 +1,225 @@
+"""Elastic weight consolidation under the Trainer of transformers.
+
+A measurement is a training of its own, by a second Trainer with the same arguments: so the model is sharded, cast and
+fed as in the real one. The importances are part of the optimizer's state, because that is what a Trainer's snapshots
+and checkpoints hold.
+"""
+
+import copy
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+from weakref import WeakKeyDictionary, ref
+
+import torch
+from accelerate.optimizer import AcceleratedOptimizer
+from torch import Tensor
+from transformers import PrinterCallback, TrainerCallback
+
+from elaswave.errors import ConfigError
+from elaswave.integrations.transformers import Trainer
+from elaswave.job import loop_of
+from elaswave.lab.continual.fisher import Penalty, backward_squared, count_samples, resting_optimizer
+from elaswave.script.kept import is_sharded
+
+KEY = "ewc"  # in the state of an optimizer
+MEASURING_ARGUMENTS: Mapping[str, Any] = {
+    "num_train_epochs": 1,
+    "max_steps": -1,
+    "dataloader_drop_last": False,
+    "train_sampling_strategy": "sequential",
+    "eval_strategy": "no",
+    "eval_on_start": False,
+    "batch_eval_metrics": False,
+    "save_strategy": "no",
+    "load_best_model_at_end": False,
+    "push_to_hub": False,
+    "logging_strategy": "no",
+    "logging_first_step": False,
+    "report_to": (),
+    "lr_scheduler_type": "constant",
+    "lr_scheduler_kwargs": None,
+    "neftune_noise_alpha": None,
+    "include_num_input_tokens_seen": "no",
+}
+"""One pass over all samples that leaves no trace. Batch sizes stay, as a DeepSpeed config may prescribe them."""
+
+_hosts = WeakKeyDictionary[Penalty, ref[torch.optim.Optimizer]]()
+
+
+def _host(optimizer: Any, ewc: Penalty) -> None:
+    """Make the importances part of this optimizer's state, and no longer of another one's.
+
+    Its methods are wrapped, because some optimizers load their state without calling torch's hooks.
+    """
+    while isinstance(optimizer, AcceleratedOptimizer):
+        optimizer = optimizer.optimizer
+    _hosts[ewc] = ref(optimizer)
+    kind = type(optimizer)
+
+    def state_dict() -> dict[str, Any]:
+        state = kind.state_dict(optimizer)
+        return {**state, KEY: ewc.state_dict()} if _hosts[ewc]() is optimizer else state
+
+    def load_state_dict(state_dict: Mapping[str, Any]) -> None:
+        kind.load_state_dict(optimizer, {key: value for key, value in state_dict.items() if key != KEY})
+        if KEY in state_dict:
+            ewc.load_state_dict(state_dict[KEY])
+
+    optimizer.state_dict = state_dict
+    optimizer.load_state_dict = load_state_dict
+
+
+class _Calls(TrainerCallback):
+    def __init__(self, before_optimizer: Callable[[], None], at_end: Callable[[], None]) -> None:
+        self._before_optimizer = before_optimizer
+        self._at_end = at_end
+
+    def on_pre_optimizer_step(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        self._before_optimizer()
+
+    def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        self._at_end()
+
+
+class _KeepingImportances(Trainer):
+    """Carries importances through a training, and from one to the next."""
+
+    model: Any
+    optimizer: Any
+    job: Any
+
+    def __init__(self, *args: Any, ewc: Penalty, **more: Any) -> None:
+        super().__init__(*args, **more)
+        self.ewc = ewc
+        self._given_job = more.get("job")
+        self._whole_state: dict[str, dict[str, Tensor]] | None = None
+        self.add_callback(_Calls(self._before_optimizer, self._gather_if_unsharded_next))
+
+    def _before_optimizer(self) -> None:
+        raise NotImplementedError
+
+    def create_optimizer(self, *args: Any, **more: Any) -> Any:
+        """See transformers. The model is sharded by now."""
+        if not any(module is self.ewc.model for module in self.model.modules()):
+            why = "holds the weights of another model than the Trainer's; make it for that one, without model_init"
+            raise ConfigError("ewc", type(self.ewc).__name__, why)
+        optimizer = super().create_optimizer(*args, **more)
+        self.ewc.load_state_dict(self.ewc.state_dict())  # whole importances are sharded now, too
+        _host(self.optimizer, self.ewc)
+        return optimizer
+
+    def _gather_if_unsharded_next(self) -> None:
+        """With ZeRO-1 and 2, a job of the Trainer's own ends with the training, and its shards with it."""
+        if self._given_job is None and not any(map(is_sharded, self.model.parameters())):
+            state: dict[str, dict[str, Any]] = self.ewc.state_dict()
+            self._whole_state = {
+                kind: {name: tensor.full_tensor() if is_sharded(tensor) else tensor for name, tensor in tensors.items()}
+                for kind, tensors in state.items()
+            }
+
+    def train(self, *args: Any, **more: Any) -> Any:
+        """See transformers."""
+        output = super().train(*args, **more)
+        if self._whole_state is not None:
+            self.ewc.load_state_dict(self._whole_state)
+            self._whole_state = None
+        return output
+
+
+class EWCTrainer(_KeepingImportances):
+    """An elastic `Trainer` whose steps add a penalty's gradient, after clipping. Its checkpoints have the importances.
+
+    For a subclass of transformers' Trainer, such as TRL's, write `class Mine(EWCTrainer, SFTTrainer)`.
+
+    Args:
+        ewc: an `ElasticWeights` of the model. Later Trainers may get the same one.
+
+    Example:
+        from transformers import GPT2Config, GPT2LMHeadModel, TrainingArguments
+
+        from elaswave.lab.continual.ewc import ElasticWeights
+        from elaswave.lab.continual.ewc_trainer import EWCTrainer
+
+        gpt = GPT2LMHeadModel(GPT2Config(n_embd=8, n_layer=1, n_head=1))
+        old, new = ([{"input_ids": ids, "labels": ids} for ids in torch.randint(99, (8, 8))] for _ in range(2))
+        trainer = EWCTrainer(gpt, TrainingArguments("out"), train_dataset=new, ewc=ElasticWeights(gpt, strength=100))
+        trainer.measure(old)
+        trainer.train()
+    """
+
+    def _before_optimizer(self) -> None:
+        self.ewc.pull()
+
+    def measure(self, samples: Any) -> None:
+        """Add the importances for a data set, by this Trainer's collator and `compute_loss` of each single sample.
+
+        Call it on every worker, before or between trainings. It saves and logs nothing.
+        """
+        count_samples(samples)
+        with self._following_sharding(), self.ewc.measuring():
+            _Measurement(self, samples).train()
+
+    @contextmanager
+    def _following_sharding(self) -> Iterator[None]:
+        """A measurement may shard the model, after the script has made its optimizer."""
+        wholes = dict(self.model.named_parameters()) if self.optimizer is not None else {}
+        yield
+        parameters = dict(self.model.named_parameters())
+        if replaced := {whole: parameters[name] for name, whole in wholes.items() if parameters[name] is not whole}:
+            from elaswave.engines.sharded.optimizers import use_shards
+
+            use_shards(self.optimizer, replaced)
+
+
+class _Measurement(_KeepingImportances):
+    """A batch is a list of single samples, each with a backward pass of its own."""
+
+    def __init__(self, trainer: EWCTrainer, samples: Any) -> None:
+        arguments = copy.copy(trainer.args)
+        vars(arguments).update(MEASURING_ARGUMENTS)
+        collate = partial(_collate_singly, trainer.data_collator)
+        super().__init__(trainer.model, arguments, collate, samples, job=trainer._given_job, ewc=trainer.ewc)
+        self._trainer = trainer
+        self._num_samples = len(samples)
+        self.accelerator.scaler = None  # squares would have the square of its factor
+        self.remove_callback(PrinterCallback)
+
+    def _set_signature_columns_if_needed(self) -> None:
+        self._trainer._set_signature_columns_if_needed()
+        self._signature_columns = self._trainer._signature_columns
+
+    def create_optimizer(self, *args: Any, **more: Any) -> Any:
+        if not isinstance(self.optimizer, AcceleratedOptimizer):
+            self.optimizer = resting_optimizer(self.ewc.parameters().values())
+        return super().create_optimizer(*args, **more)
+
+    def training_step(self, model: Any, inputs: Any, num_items_in_batch: Any = None) -> Tensor:
+        """All workers of a sharded model call it equally often: a short batch repeats a sample, times zero."""
+        model.eval()
+        samples = inputs["samples"]
+        for number in range(self.args.per_device_train_batch_size):
+            with self.compute_loss_context_manager():
+                loss: Any = self._trainer.compute_loss(model, self._prepare_inputs(samples[number % len(samples)]))
+            backward_squared(self.job, loss * (number < len(samples)))
+        return torch.zeros((), device=self.args.device)
+
+    def _clip_grad_norm(self, model: Any) -> None:
+        """Squares are never clipped."""
+
+    def _get_grad_norm(self, model: Any, grad_norm: Any = None) -> None:
+        """Nor is their norm of use."""
+
+    def log(self, logs: dict[str, Any], *args: Any, **more: Any) -> None:
+        """Its summary would look like that of the script's training."""
+
+    def _before_optimizer(self) -> None:
+        """The Trainer has taken the mean over the step's batches, times the number of batches of one process."""
+        step = loop_of(self.job).present_step
+        assert step is not None
+        self.ewc.absorb(self.job, len(step.batches) / self.current_gradient_accumulation_steps / self._num_samples)
+
+
+def _collate_singly(collate: Callable[[list[Any]], Any], samples: list[Any]) -> dict[str, list[Any]]:
+    return {"samples": [collate([sample]) for sample in samples]}

@@ -1,0 +1,209 @@
+"""How much each weight matters to what a model has learned: the diagonal of the Fisher information, measured by a job.
+
+That is the mean over samples of the squared gradient. A measurement is a training loop in which each backward pass
+leaves squares in place of gradients, and no optimizer steps. So the job shares out the samples, sums exactly, and
+survives failures as in any loop. Each step adds its part to the importances, which are all the state that there is.
+"""
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.utils.data import DataLoader, IterableDataset
+
+from elaswave.errors import ConfigError
+from elaswave.job import Job, loop_of
+from elaswave.lab.continual.shards import local, optimized, placed_like
+
+
+class Fisher:
+    """The importances of a model's weights; further measurements add to them. Give it to `job.keep`.
+
+    Args:
+        model: it may be sharded, also later.
+        names: of the parameters to measure, which may be frozen; by default those that are trained now.
+
+    Attributes:
+        importances: by name, in float32 or better, and sharded like the parameter; empty before a measurement.
+    """
+
+    def __init__(self, model: nn.Module, names: Iterable[str] | None = None) -> None:
+        parameters = dict(model.named_parameters())
+        chosen = [name for name in parameters if parameters[name].requires_grad] if names is None else [*names]
+        if not chosen:
+            raise ConfigError(type(self).__name__, type(model).__name__, "has no trained parameters; give `names`")
+        for name in chosen:
+            if name not in parameters or not parameters[name].is_floating_point():
+                why = "is no floating-point parameter of the model; take the names from named_parameters()"
+                raise ConfigError(type(self).__name__, name, why)
+        self.model = model
+        self.importances = dict[str, Tensor]()
+        # Sharding replaces parameters and wrappers rename them, but their modules stay.
+        self._owners = {name: model.get_submodule(name.rpartition(".")[0]) for name in chosen}
+
+    def parameters(self) -> dict[str, nn.Parameter]:
+        """By name, the measured parameters as an optimizer has them; not within a forward or backward pass."""
+        return {name: optimized(parameter) for name, parameter in self._of_model().items()}
+
+    def _of_model(self) -> dict[str, nn.Parameter]:
+        return {name: getattr(owner, name.rpartition(".")[2]) for name, owner in self._owners.items()}
+
+    # -- state -------------------------------------------------------------------------------------------------
+
+    def state_dict(self) -> dict[str, dict[str, Tensor]]:
+        """No tensor of it is ever changed in place."""
+        return {"importances": dict(self.importances)}
+
+    def load_state_dict(self, state: Mapping[str, Mapping[str, Tensor]]) -> None:
+        """Of whole tensors, a worker keeps its shards."""
+        self.importances = self._placed(state["importances"])
+
+    def _placed(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        parameters = self.parameters()
+        if tensors and (differing := sorted(tensors.keys() ^ parameters.keys())):
+            why = "is measured either here or in the state that is loaded; use the same model and names"
+            raise ConfigError(type(self).__name__, differing[0], why)
+        placed = {name: placed_like(tensor, parameters[name]) for name, tensor in tensors.items()}
+        for name, tensor in placed.items():
+            if local(tensor).shape != local(parameters[name]).shape:
+                raise ConfigError(type(self).__name__, name, "has another shape in the state that is loaded")
+        return placed
+
+    # -- a measurement in a loop of the script's own -----------------------------------------------------------
+
+    def measure(
+        self,
+        job: Job,
+        samples: Any,
+        loss: Callable[[Any], Tensor],
+        *,
+        collate: Callable[[list[Any]], Any] | None = None,
+        samples_per_step: int = 32,
+    ) -> None:
+        """Add the mean of the squared gradients of some samples to the importances. The model is in `eval()` for that.
+
+        Call it on every worker, before or between the job's loops. Its steps count as steps of the job.
+
+        Args:
+            samples: a data set with a length.
+            loss: a batch of one sample -> its negative log-likelihood.
+            collate: as `collate_fn` of a DataLoader.
+            samples_per_step: a failure costs at most so many; choose a multiple of the number of workers.
+
+        Raises:
+            ConfigError: the model is not kept, there are no samples, or a gradient is not finite.
+        """
+        num_samples = count_samples(samples)
+        self._keep_in(job)
+        loader = DataLoader(samples, batch_size=1, collate_fn=collate)
+        for step in job.steps(loader, batches_per_step=samples_per_step):
+            with self.measuring():  # between steps, snapshots and checkpoints find frozen weights frozen
+                for batch in step:
+                    backward_squared(job, loss(batch))
+                self.absorb(job, len(step.batches) / num_samples)
+
+    def _keep_in(self, job: Job) -> None:
+        """A job sums the gradients only of parameters that its optimizers have."""
+        kept = loop_of(job).kept
+        names = kept.names_by_id()
+        parameters = self.parameters()
+        if any(id(parameter) not in names for parameter in parameters.values()):
+            why = "is measured, but not kept: call job.keep with it before"
+            raise ConfigError("job.keep", type(self.model).__name__, why)
+        job.keep(self)
+        summed = {*kept.parameters()}
+        if others := [parameter for parameter in parameters.values() if parameter not in summed]:
+            job.keep(resting_optimizer(others))
+
+    # -- the parts of a measurement, for the loops of frameworks -----------------------------------------------
+
+    @contextmanager
+    def measuring(self) -> Iterator[None]:
+        """In this context the model is in `eval()`, and all measured parameters get gradients."""
+        modes = {module: module.training for module in self.model.modules()}
+        frozen = [name for name, parameter in self._of_model().items() if not parameter.requires_grad]
+        self.model.eval()
+        self._set_trained(frozen, True)
+        try:
+            yield
+        finally:
+            self._set_trained(frozen, False)
+            for module, is_training in modes.items():
+                module.training = is_training
+
+    def _set_trained(self, names: Iterable[str], is_trained: bool) -> None:
+        parameters = self._of_model()
+        for name in names:
+            parameters[name].requires_grad_(is_trained)
+
+    @torch.no_grad()
+    def absorb(self, job: Job, factor: float) -> None:
+        """After the batches of a step: add its squares, times a factor, and leave no gradient to any optimizer."""
+        loop = loop_of(job)
+        if (step := loop.present_step) is not None and not step.has_finite_gradients:
+            why = "has a sample whose squared gradient is infinite or NaN, as that of a text without labels; drop it"
+            raise ConfigError("the measurement of importances", f"step {step.number}", why)
+        for name, parameter in self.parameters().items():
+            dtype = torch.promote_types(parameter.dtype, torch.float32)
+            if parameter.grad is None:
+                added = torch.zeros_like(local(parameter), dtype=dtype)
+            else:
+                added = local(parameter.grad).to_dense().to(dtype) * factor
+            self.add(name, parameter, added)
+        loop.kept.discard_gradients()
+
+    def add(self, name: str, parameter: nn.Parameter, added: Tensor) -> None:
+        """Add to the importances of this worker's elements of a parameter."""
+        total = local(self.importances[name]) + added if name in self.importances else added
+        self.importances[name] = placed_like(total, parameter)
+
+
+class Penalty(Fisher, ABC):
+    """Importances that hold weights back during a training."""
+
+    @abstractmethod
+    def pull(self) -> None:
+        """Add the penalty's gradient to that of each trained parameter, after the loop over a step's batches."""
+
+
+def count_samples(samples: Any) -> int:
+    """Raises ConfigError unless these are a data set, with at least one sample."""
+    if isinstance(samples, DataLoader | IterableDataset) or not isinstance(samples, Sized) or not len(samples):
+        why = "must be a list or data set with a length, and not empty; a DataLoader has its own in `.dataset`"
+        raise ConfigError("samples", type(samples).__name__, why)
+    return len(samples)
+
+
+def resting_optimizer(parameters: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
+    """One without a state, for which the job sums the gradients of these parameters. It never gets any."""
+    return torch.optim.SGD([*parameters], lr=0.0)
+
+
+def backward_squared(job: Job, loss: Tensor) -> None:
+    """A backward pass that adds the squares of its gradients to `.grad`, before any worker's are summed."""
+    if loss.numel() != 1:
+        raise ConfigError("loss", f"of shape {tuple(loss.shape)}", "must be one number for the sample")
+    squared = set[int]()
+    with ExitStack() as hooks:
+        # Only the forward pass has told FSDP2's gathered parameters whether they are frozen.
+        for number, parameter in enumerate(loop_of(job).engine.parameters_of_backward()):
+            if parameter.requires_grad:
+                hooks.enter_context(parameter.register_hook(partial(_square, squared, number)))
+        loss.backward()
+
+
+def _square(squared: set[int], number: int, gradient: Tensor) -> Tensor:
+    shape = f"a parameter of shape {tuple(gradient.shape)}"
+    if number in squared:
+        why = "gets its gradient in parts, whose squares don't add up: use checkpoints with use_reentrant=False"
+        raise ConfigError("the measurement of importances", shape, why)
+    if gradient.dtype is torch.float16:
+        why = "has float16 gradients, whose squares vanish: use bfloat16, or float32 weights with autocast"
+        raise ConfigError("the measurement of importances", shape, why)
+    squared.add(number)
+    whole = gradient.coalesce() if gradient.is_sparse else gradient
+    return whole * whole

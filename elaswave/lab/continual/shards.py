@@ -1,0 +1,39 @@
+"""Tensors with the shape of a parameter, of which a worker has the same elements as of the parameter: all, or a shard.
+
+The sharded engine needs a recent torch, so it is imported only where a model is sharded already.
+"""
+
+import sys
+
+import torch
+from torch import Tensor, nn
+
+from elaswave.script.kept import is_sharded
+
+
+def local(tensor: Tensor) -> Tensor:
+    """This worker's elements as a plain tensor, in the same memory."""
+    if not is_sharded(tensor):
+        return tensor.detach()
+    from elaswave.engines.sharded.torch_fsdp import own_rows
+
+    return own_rows(tensor)
+
+
+def placed_like(values: Tensor, parameter: Tensor) -> Tensor:
+    """A tensor that lies where a parameter does, from all its values or from this worker's."""
+    if is_sharded(values):
+        return values
+    if not is_sharded(parameter):
+        return values.to(parameter.device)
+    from elaswave.engines.sharded.torch_fsdp import part_of, with_rows
+
+    if values.shape == parameter.shape:
+        values = part_of(values, parameter).clone(memory_format=torch.contiguous_format)
+    return with_rows(values.to(parameter.device), parameter)
+
+
+def optimized(parameter: nn.Parameter) -> nn.Parameter:
+    """What an optimizer steps for a model's parameter: itself, or with ZeRO-1 and 2 its sharded master weight."""
+    masters = sys.modules.get("elaswave.engines.sharded.master_weights")
+    return parameter if masters is None else masters.optimized(parameter)
