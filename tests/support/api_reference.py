@@ -14,7 +14,7 @@ from elaswave import errors
 from elaswave.engines.layers.handles import ModelHandle, OptimizerHandle
 from elaswave.handles import Handle, PipelineCalls
 from elaswave.lab.continual.classp import CLASSP
-from elaswave.lab.continual.ewc import ElasticSGD
+from elaswave.lab.continual.ewc import ElasticSGD, ElasticWeights
 from elaswave.script.loop.evaluation import Evaluation
 from elaswave.script.loop.step import Step
 
@@ -85,6 +85,7 @@ ENTRIES = [
     Entry("ew.balance_experts", elaswave.balance_experts),
     Entry("CLASSP", CLASSP),
     Entry("ElasticSGD", ElasticSGD),
+    Entry("ElasticWeights", ElasticWeights, "ewc", ("measure", "pull", "penalty")),
     Entry("ew.ElasWaveError", errors.ElasWaveError),
 ]
 FRAMEWORKS = {  # in elaswave.integrations: heading -> module, and the name in it

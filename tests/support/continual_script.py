@@ -2,15 +2,20 @@
 
 KIND is loop, copies, sharded, pipeline, trainer, fsdp or zero2. It prints the bits of the weights, and of importances
 and anchors. A task has `TASK_STEPS` steps; with `ewc` or `frozen`, a measurement follows each but the last.
+With REPLACED, the job has all its workers again after each step of a task.
 """
 
 import hashlib
 import os
+import signal
 import sys
+from contextlib import suppress
 from functools import partial
+from pathlib import Path
 
 import torch
 from support.constructing import CONSTRUCTING
+from support.replaced import await_members
 from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, TensorDataset
@@ -49,6 +54,19 @@ def result(model, ewc=None):
     return f"weights {bits(model.parameters())} springs {len(springs)} {bits(springs)}"
 
 
+def await_replacements(job):
+    if "REPLACED" in os.environ:
+        await_members(job, int(os.environ["ELASWAVE_WORKERS"]))
+
+
+def die_once(mark):
+    """The first worker that comes here dies; a scenario reaches only the first of a script's trainings."""
+    if "REPLACED" in os.environ:
+        with suppress(FileExistsError):
+            Path(os.environ["REPLACED"], mark).touch(exist_ok=False)
+            os.kill(os.getpid(), signal.SIGKILL)
+
+
 def perceptron():
     torch.manual_seed(0)
     tasks = [TensorDataset(torch.randn(48, 6), torch.randint(5, (48,))) for _ in range(TASKS)]
@@ -78,6 +96,7 @@ def own_loop(job, kind, method):
             if ewc:
                 ewc.pull()
             optimizer.step()
+            await_replacements(job)
         if ewc and task is not tasks[-1]:
             ewc.measure(job, [task[index] for index in range(MEASURED)], loss_of, samples_per_step=6)
     return result(model, ewc)
@@ -114,8 +133,22 @@ def trainer_arguments(kind, **more):
 
 
 def under_trainer(kind, method):
+    from transformers import TrainerCallback
+
     from elaswave.integrations.transformers import Trainer
     from elaswave.lab.continual.ewc_trainer import EWCTrainer
+
+    class Awaiting(TrainerCallback):
+        def on_step_end(self, *_, **__):
+            await_replacements(trainer.job)
+
+    class Mortal(EWCTrainer):
+        def compute_loss(self, model, *arguments, **options):
+            if model.training and self.state.global_step == TASK_STEPS - 1:
+                die_once("at the end of a task")
+            if not model.training and number == TASKS - 1:
+                die_once("in the last measurement")
+            return super().compute_loss(model, *arguments, **options)
 
     model, tasks = language_model()
     output = os.environ["OUTPUT"]
@@ -123,14 +156,16 @@ def under_trainer(kind, method):
     if method not in MEASURING:
         arguments = trainer_arguments(kind, output_dir=output, max_steps=TASKS * TASK_STEPS, save_steps=TASK_STEPS)
         optimizers = OPTIMIZERS[method](model.parameters()), None
-        Trainer(model, arguments, train_dataset=tasks[0], optimizers=optimizers).train(resume)
+        trainer = Trainer(model, arguments, train_dataset=tasks[0], optimizers=optimizers, callbacks=[Awaiting()])
+        trainer.train(resume)
         return result(model)
     model.transformer.h[0].attn.requires_grad_(method != "frozen")
     ewc = ElasticWeights(model, strength=50, names=[name for name, _ in model.named_parameters()])
     for number in range(TASKS - 1 if resume else 1, TASKS):  # a checkpoint has the springs of all tasks before it
         arguments = trainer_arguments(kind, output_dir=f"{output}/{number}")
         optimizer = torch.optim.Adagrad(model.parameters()) if method == "frozen" and number == 1 else None
-        trainer = EWCTrainer(model, arguments, train_dataset=tasks[number], optimizers=(optimizer, None), ewc=ewc)
+        trainer = Mortal(model, arguments, train_dataset=tasks[number], optimizers=(optimizer, None), ewc=ewc)
+        trainer.add_callback(Awaiting())
         if not resume:
             trainer.measure(tasks[number - 1][:MEASURED])
         trainer.train(resume)

@@ -39,6 +39,7 @@ class ElasticWeights(Penalty):
 
     Args:
         model: it may be sharded, also later.
+        strength: the papers' lambda.
         online: hold weights where the last task left them; otherwise every task pulls to where it has been.
         names: of the parameters to hold; by default those that are trained now.
 
@@ -57,6 +58,7 @@ class ElasticWeights(Penalty):
                 loss_fn(model(x), y).backward()
             ewc.pull()
             optimizer.step()
+        print(ewc.penalty())
     """
 
     def __init__(

@@ -135,18 +135,6 @@ class EWCTrainer(_KeepingImportances):
 
     Args:
         ewc: an `ElasticWeights` of the model. Later Trainers may get the same one.
-
-    Example:
-        from transformers import GPT2Config, GPT2LMHeadModel, TrainingArguments
-
-        from elaswave.lab.continual.ewc import ElasticWeights
-        from elaswave.lab.continual.ewc_trainer import EWCTrainer
-
-        gpt = GPT2LMHeadModel(GPT2Config(n_embd=8, n_layer=1, n_head=1))
-        old, new = ([{"input_ids": ids, "labels": ids} for ids in torch.randint(99, (8, 8))] for _ in range(2))
-        trainer = EWCTrainer(gpt, TrainingArguments("out"), train_dataset=new, ewc=ElasticWeights(gpt, strength=100))
-        trainer.measure(old)
-        trainer.train()
     """
 
     def _before_optimizer(self) -> None:
@@ -164,13 +152,14 @@ class EWCTrainer(_KeepingImportances):
     @contextmanager
     def _following_sharding(self) -> Iterator[None]:
         """A measurement may shard the model, after the script has made its optimizer."""
-        wholes = dict(self.model.named_parameters()) if self.optimizer is not None else {}
+        optimizer: Any = self.optimizer
+        wholes = {} if optimizer is None else dict(self.model.named_parameters())
         yield
         parameters = dict(self.model.named_parameters())
         if replaced := {whole: parameters[name] for name, whole in wholes.items() if parameters[name] is not whole}:
             from elaswave.engines.sharded.optimizers import use_shards
 
-            use_shards(self.optimizer, replaced)
+            use_shards(optimizer, replaced)
 
 
 class _Measurement(_KeepingImportances):
