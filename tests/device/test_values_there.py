@@ -43,8 +43,8 @@ def test_a_capture_waits_for_nothing_and_needs_few_reads():
             assert capture.needs_device
             assert len(capture.pending_reads()) <= 4
             finish_reads(capture.pending_reads())
-            held.apply(data := capture.encode())
-            own.commit(capture, data)
+            held.apply(capture.encode())
+            own.commit(capture)
             waits = pretend.counts().waits
     assert "constant" not in held.paths
     replacement = new_script()

@@ -192,11 +192,10 @@ class Boundaries:
         if workers.loop_index:
             activity += f" in training loop {workers.loop_index + 1}"
         snapshots = loop.ranks.snapshots if self.is_between_steps and loop.ranks.are_several else None
-        has_left_values = True
+        own_note = None
         if snapshots is not None:
-            workers.gather(activity, None)  # a rank that is elsewhere in its script is named here
             may_read = snapshots.point is None or self._member.step >= loop.epochs.last_step
-            has_left_values = snapshots.leave(Meeting.BETWEEN_STEPS, may_read=may_read)
+            own_note = snapshots.offer(Meeting.BETWEEN_STEPS, may_read=may_read)
         changed_values = loop.script.main_values.report()
         awaits_main = main_tasks.awaits_successor(loop)
         is_hurried = loop.engine.is_repeating_step and not awaits_main
@@ -207,14 +206,13 @@ class Boundaries:
             loop.inspector.is_due(),
             awaits_main,
             loop.admission.lacks_values,
-            has_left_values,
+            own_note,
             snapshots is not None and loop.ranks.has_evaluated,
             loop.main_id == workers.own_id and changed_values,
         ]
         reports = exchange_reports(self._member, workers.group, own_report, partial(workers.exchange, activity)).rows
-        hurried, ready, due, awaiting, lacking, left, evaluated, values = zip(*reports, strict=True)
-        if snapshots is not None:
-            snapshots.settle_meeting(has_all=all(left))
+        hurried, ready, due, awaiting, lacking, notes, evaluated, values = zip(*reports, strict=True)
+        is_safe_point = snapshots is not None and snapshots.settle_meeting(notes)
         self._awaits_main = any(awaiting)
         values_of_main = values[workers.ids.index(loop.main_id)]
         loop.script.main_values.learn(values_of_main)
@@ -228,10 +226,8 @@ class Boundaries:
         self._had_news = must_inspect or bool(values_of_main) or any(evaluated)
         if any(evaluated):
             loop.comparison.follow_evaluation()
-        if must_inspect and snapshots is not None and not all(left):  # a replay may skip all that lies before
-            snapshots.leave(Meeting.BETWEEN_STEPS)
-            workers.gather("leaves its variables", None)
-            snapshots.commit()
+        if must_inspect and snapshots is not None and not is_safe_point:  # a replay may skip all that lies before
+            snapshots.settle_meeting(workers.gather("leaves its variables", snapshots.offer(Meeting.BETWEEN_STEPS)))
         if must_inspect:
             loop.inspector.inspect()
         return all(ready)

@@ -2,18 +2,21 @@
 
 The newest such place is the *safe point*: a rank's replacement goes on from there, with these variables, and with the
 logged results of the collectives since. A collective itself is none, as it lies in the midst of an expression.
+
+A small note travels in its rank's row of the reports that all exchange there anyway. A large one follows them.
 """
 
-import copy
+import base64
 from collections.abc import Collection, Mapping, Sequence
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
-from torch.utils._pytree import tree_leaves, tree_map
+from torch.utils._pytree import tree_leaves
 
 from elaswave.base.device import PendingRead, finish_reads
 from elaswave.base.log import worker_log
+from elaswave.errors import ProtocolError
 from elaswave.script.loop.schedules import Schedules
 from elaswave.script.variables.changes import format_paths
 from elaswave.script.variables.own_values import Capture, RankValues
@@ -23,6 +26,7 @@ if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
 
 SIZE_BYTES = 8
+ROWS_BYTES_MAX = 16 << 10  # of the notes in all rows together
 RESULTS_BYTES_MAX = 256 << 20
 RESULT_BYTES = 64  # what a small value counts as
 NOT_SET = "rank {rank} goes on without its earlier {paths}, which can't be set"
@@ -30,6 +34,11 @@ TOO_LARGE = (
     "{paths}: too large to be copied in every step. If that differs between the ranks, a rank's replacement and a "
     "resumed run lack its own; if it is the same on all, nothing is lost. See docs/ranks.md"
 )
+COMPARED_IN_PART = (
+    "the variables of rank {rank} may lack a recent change within {paths}: too large to be compared whole in every "
+    "step. If the script only reads that, or appends to it, nothing is lost. See docs/ranks.md"
+)
+Row = str | bool  # a note in base64; or whether one follows, which none does if it would have to wait for a device
 
 
 class Meeting(StrEnum):
@@ -49,12 +58,20 @@ class SafePoint(NamedTuple):
 
 
 class Pending(NamedTuple):
-    """What was sent and received at a meeting that not all may have come to; `notes`: by rank."""
+    """What was sent and received at a meeting that not all may have come to.
+
+    Attributes:
+        senders: by rank, the neighbours' places among the rows.
+        rows: of all members; empty until they have come.
+        large_notes: by place.
+    """
 
     point: SafePoint
     capture: Capture
-    data: bytes
-    notes: Mapping[int, bytes]
+    note: bytes
+    senders: Mapping[int, int]
+    rows: Sequence[Row] = ()
+    large_notes: Mapping[int, bytes] = {}
 
 
 class RankSnapshots:
@@ -80,7 +97,9 @@ class RankSnapshots:
         self._members: list[int] = []  # the beginning of serials, as long as the members stay the same
         self._count = 0
         self._num_kept = -1
-        self._neighbours: tuple[Sequence[int], Sequence[int]] = (), ()
+        self._receivers: Sequence[int] = ()
+        self._senders: Mapping[int, int] = {}
+        self._rows: Sequence[Row] = ()  # of the safe point
         self._before_update: Capture | None = None
         self._told = set[str]()
 
@@ -98,32 +117,47 @@ class RankSnapshots:
 
     # -- at a meeting ------------------------------------------------------------------------------------------
 
-    def capture(self) -> Capture:
+    def capture(self, *, is_limited: bool = True) -> Capture:
         with self._loop.replay.unrecorded():
-            return self._own.capture()
+            return self._own.capture(is_limited=is_limited)
 
-    def leave(self, meeting: Meeting, capture: Capture | None = None, *, may_read: bool = True) -> bool:
-        """Collective; raises PeerLost. False if the values are on a device, and it must not be waited for."""
+    def offer(self, meeting: Meeting, capture: Capture | None = None, *, may_read: bool = True) -> Row:
+        """This rank's part of an exchange, after which all call `receive` or `settle_meeting`."""
         loop = self._loop
         reads: Sequence[PendingRead] = ()
         if capture is None:
             capture = self.capture()
             reads = capture.pending_reads()
-        is_ready = may_read or not reads
-        if is_ready:
+        has_base = self._note_members()
+        self._count += 1
+        self._pending = None
+        if reads and not may_read:
+            return False
+        if reads:
             with loop.replay.unrecorded():
                 finish_reads(reads, loop.member.mesh.read)
-                data = capture.encode()
-        else:
-            data = b""
-        base = b"" if self._note_members() else self._own.committed.encode()
-        receivers, senders = self._neighbours
-        notes = loop.workers.group.exchange_notes(len(base).to_bytes(SIZE_BYTES) + base + data, receivers, senders)
-        self._count += 1
+        base = b"" if has_base else self._own.committed.encode()
+        note = len(base).to_bytes(SIZE_BYTES) + base + capture.encode()
         point = SafePoint([*self._members, self._count], [*loop.replay.place], meeting)
-        ranks = [loop.ranks.rank_of(loop.workers.ids[sender]) for sender in senders]
-        self._pending = Pending(point, capture, data, dict(zip(ranks, notes, strict=True))) if is_ready else None
-        return is_ready
+        self._pending = Pending(point, capture, note, self._senders)
+        return len(note) * len(loop.workers.ids) > ROWS_BYTES_MAX or base64.b64encode(note).decode()
+
+    def receive(self, rows: Sequence[Row]) -> None:
+        """Collective; raises PeerLost. All have offered notes; `commit` follows once all are known to have them."""
+        pending = self._pending
+        assert pending is not None
+        large_notes = {}
+        if not all(type(row) is str for row in rows):
+            group = self._loop.workers.group
+            receivers = () if type(rows[group.rank]) is str else self._receivers
+            senders = [peer for peer in pending.senders.values() if type(rows[peer]) is not str]
+            large_notes = dict(zip(senders, group.exchange_notes(pending.note, receivers, senders), strict=True))
+        self._pending = pending._replace(rows=rows, large_notes=large_notes)
+
+    def leave(self, meeting: Meeting, capture: Capture) -> None:
+        """Collective; raises PeerLost."""
+        self.offer(meeting, capture)
+        self.receive([True] * len(self._loop.workers.ids))
 
     def _note_members(self) -> bool:
         """Whether the neighbours have this rank's committed values: after a recovery they may lack some."""
@@ -137,32 +171,42 @@ class RankSnapshots:
             self._count = 0
             holders = ring.holders(workers.domains_of(workers.ids), max(1, loop.member.config.snapshot.copies))
             own = workers.group.rank
-            self._neighbours = holders[own], [peer for peer, of_peer in enumerate(holders) if own in of_peer]
+            self._receivers = holders[own]
+            senders = [peer for peer, of_peer in enumerate(holders) if own in of_peer]
+            self._senders = {loop.ranks.rank_of(workers.ids[peer]): peer for peer in senders}
         return self.point is not None and self.point.serial[:-1] == members
 
-    def settle_meeting(self, *, has_all: bool) -> None:
-        """`has_all`: every rank could leave its values."""
-        if has_all:
-            self.commit()
-        self._pending = None
+    def settle_meeting(self, rows: Sequence[Row]) -> bool:
+        """Collective; raises PeerLost. Returns whether the meeting is a safe point, as all could leave their values."""
+        if not all(rows):
+            self._pending = None
+            return False
+        self.receive(rows)
+        if not all(type(row) is str for row in rows):
+            self._loop.workers.group.barrier()  # `settle` can pass on only the notes in rows
+        self.commit()
+        return True
 
     def commit(self) -> None:
         """All ranks have come to the meeting, and have left their values."""
         pending = self._pending
         self._pending = None
-        if pending is None:
+        if pending is None or not pending.rows:
             return
         self.point = pending.point
+        self._rows = pending.rows
         self._before_update = None
         self.results = []
         self._results_bytes = 0
         self.schedules.note()
-        own_paths = self._own.commit(pending.capture, pending.data)
-        self._held = {rank: self._held.get(rank) or RankValues() for rank in pending.notes}
-        for rank, note in pending.notes.items():
+        self._own.commit(pending.capture)
+        self._held = {rank: self._held.get(rank) or RankValues() for rank in pending.senders}
+        for rank, peer in pending.senders.items():
+            note = _decoded(row) if isinstance(row := pending.rows[peer], str) else pending.large_notes[peer]
             stop = SIZE_BYTES + int.from_bytes(note[:SIZE_BYTES])
-            paths = own_paths.union(*map(self._held[rank].apply, filter(None, (note[SIZE_BYTES:stop], note[stop:]))))
-            self.differing |= self._own.committed.differing(self._held[rank], paths)
+            paths = {*pending.capture.changes}
+            paths.update(*map(self._held[rank].apply, filter(None, (note[SIZE_BYTES:stop], note[stop:]))))
+            self.differing |= self._own.committed.differing(self._held[rank], paths - self.differing)
         if untold := sorted({*self._own.too_large} - self._told):
             self._told.update(untold)
             if self._loop.is_main:
@@ -183,8 +227,16 @@ class RankSnapshots:
     # -- after a failure ---------------------------------------------------------------------------------------
 
     def settle(self, serials: Sequence[Any]) -> None:
-        """A survivor that was interrupted in a meeting takes its values, if another one has passed it."""
-        if self._pending is not None and self._pending.point.serial in serials:
+        """Collective. A survivor that was interrupted in a meeting takes its values, if another one has passed it."""
+        newest = max(serials, key=lambda serial: serial or [])
+        if serials.count(newest) == len(serials):
+            return
+        group = self._loop.workers.group
+        source = serials.index(newest)
+        rows = states.broadcast(group, [*self._rows] if group.rank == source else None, source)
+        pending = self._pending
+        if pending is not None and pending.point.serial == newest:
+            self._pending = pending._replace(rows=rows)
             self.commit()
 
     def _encoded(self) -> dict[int, bytes]:
@@ -236,11 +288,9 @@ class RankSnapshots:
         self._members = []
         self._note_members()
         self._members = []
-        receivers, senders = self._neighbours
-        workers = self._loop.workers
-        notes = workers.group.exchange_notes(self._own.committed.encode(), receivers, senders)
-        ranks = (self._loop.ranks.rank_of(workers.ids[sender]) for sender in senders)
-        self._held = {rank: values_of(note) for rank, note in zip(ranks, notes, strict=True)}
+        group = self._loop.workers.group
+        notes = group.exchange_notes(self._own.committed.encode(), self._receivers, [*self._senders.values()])
+        self._held = {rank: values_of(note) for rank, note in zip(self._senders, notes, strict=True)}
 
     # -- checkpoints -------------------------------------------------------------------------------------------
 
@@ -250,9 +300,13 @@ class RankSnapshots:
         workers = loop.workers
         missing = loop.ranks.missing
         known = self._encoded()
-        own_data = known[loop.ranks.own] if at_safe_point else self._present_values(self.capture()).encode()
+        own_data = (
+            known[loop.ranks.own] if at_safe_point else self._present_values(self.capture(is_limited=False)).encode()
+        )
         of_ranks = {rank: known[rank] for rank in missing if rank in known} | {loop.ranks.own: own_data}
         self.for_checkpoint = {}
+        if at_safe_point and workers.is_first and missing:
+            self._name_compared_in_part(missing, self._own.compared_in_part())
         for peer in range(workers.group.size):
             if workers.is_first or peer == workers.group.rank:
                 own_part = {rank: as_tensor(data) for rank, data in of_ranks.items()}
@@ -262,9 +316,27 @@ class RankSnapshots:
     def restore_stored(self) -> None:
         """Go on with this rank's values of the checkpoint that the run resumes from."""
         if (stored := self.for_checkpoint.get(self._loop.ranks.own)) is not None:
-            self.restore(values_of(as_bytes(stored)))
+            values = values_of(as_bytes(stored))
+            self._restore(values)
+            self._name_compared_in_part([self._loop.ranks.own], self._overlooked_arrays(values))
 
     def restore(self, values: RankValues, paths: Collection[str] | None = None) -> None:
+        """Without `paths`, they are those that this rank has left at a safe point."""
+        self._restore(values, paths)
+        if paths is None:
+            doubtful = [*self._own.compared_in_part(), *self._overlooked_arrays(values)]
+            self._name_compared_in_part([self._loop.ranks.own], doubtful)
+
+    def _overlooked_arrays(self, values: RankValues) -> list[str]:
+        """Another rank has changed them, perhaps through `.data`, and the values say nothing of them."""
+        changed = self._loop.script.changes.changed_elsewhere - {*values.paths, *values.left_out}
+        return [path for path in self._own.arrays_compared_in_part() if path in changed]
+
+    def _name_compared_in_part(self, ranks: Sequence[int], paths: Sequence[str]) -> None:
+        if paths:
+            worker_log.warning(COMPARED_IN_PART.format(rank=", ".join(map(str, ranks)), paths=format_paths(paths)))
+
+    def _restore(self, values: RankValues, paths: Collection[str] | None = None) -> None:
         loop = self._loop
         with loop.replay.unrecorded():
             if failed := self._own.restore(values, loop.member.device, paths):
@@ -275,8 +347,15 @@ class RankSnapshots:
 
 
 def copied(result: Any) -> Any:
-    """Scripts change the results of collectives in place."""
-    return tree_map(lambda leaf: leaf.detach().clone() if isinstance(leaf, torch.Tensor) else copy.copy(leaf), result)
+    """Collectives write into the tensors that they are given, and scripts into those that they get."""
+    return states.copy_state(result, torch.clone)
+
+
+def _decoded(row: str) -> bytes:
+    try:
+        return base64.b64decode(row)
+    except ValueError:
+        raise ProtocolError("a member sent variables that can't be read") from None
 
 
 def values_of(*parts: bytes) -> RankValues:

@@ -88,12 +88,14 @@ class Changes:
     Attributes:
         skipped_paths: those that have changed in steps which a replay skips. They are always sent and stored: one that
             has returned to its first value, such as a patience of 0, is another after the replay of the first step.
+        changed_elsewhere: those that have changed in the workers, or the run, from which this one has got its values.
     """
 
     def __init__(self, setting: ScriptState) -> None:
         self._setting = setting
         self._baseline: Baseline | None = None
         self.skipped_paths = set[str]()
+        self.changed_elsewhere = set[str]()
 
     def begin(self, roots: Roots, kept: Collection[int]) -> None:
         """A loop begins; `kept`: ids of the objects whose contents new workers get with the state."""
@@ -133,6 +135,8 @@ class Changes:
         changes, skipped_paths = states.broadcast(group, message, survivors[0], device)
         if group.rank in newcomers:
             self.skipped_paths.update(skipped_paths)
+            of_survivors = {number for rank in survivors for number in changed[rank]}
+            self.changed_elsewhere = {paths[number] for number in of_survivors & paths.keys()}
             shared = [Change(*change) for change in without_paths(changes, own_paths)]
             if own_paths:  # the others may be further in the script, where a model is in another mode
                 shared = [change for change in shared if type(change.value) is not bool or change.path in skipped_paths]
@@ -164,6 +168,7 @@ class Changes:
         """Go on with what `stored` has returned, after the replay of a resumed run; one worker has a `recorder`."""
         if stored and self._baseline is not None:
             present = Values(roots, kept, self._baseline)
+            self.changed_elsewhere = {change[0] for change in stored}
             self._apply(present, [Change(*change) for change in stored], "the resumed run", recorder, witnesses=1)
 
     def take_over(self, stored: Sequence[Any] | None, roots: Roots, kept: Collection[int], recorder: Recorder) -> None:

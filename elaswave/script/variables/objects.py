@@ -30,13 +30,15 @@ SCRIPT_VARIABLES = Patch(
     reads=("sys:_getframe", "types:FrameType.f_locals", "ctypes:pythonapi"),
     reason=(
         "What the script holds outside of `job.keep` is compared, stored and sent to new workers, and put back after "
-        "a batch that ran twice. This reads and sets the variables of running functions."
+        "a batch that ran twice. This reads and sets the variables of running functions, and compares the "
+        "memory of long lists."
     ),
     tested="python",
     switch="`elasticity.script_state=explicit`. With `off`, they are read but never set.",
 )
 
 PRODUCT = __name__.partition(".")[0]
+PRODUCT_PREFIX = f"{PRODUCT}."
 LONG_CONTAINER = 64  # a longer container probably holds samples, so its entries are looked at last
 SIMPLE_TYPES = frozenset({type(None), bool, int, float, str, bytes, complex})
 CONTAINERS = (dict, list, tuple, deque, set, frozenset)
@@ -58,7 +60,7 @@ def is_of_script(module: str) -> bool:
 
 
 def is_of_product(module: Any) -> bool:
-    return type(module) is str and module.partition(".")[0] == PRODUCT
+    return type(module) is str and (module.startswith(PRODUCT_PREFIX) or module == PRODUCT)
 
 
 def frames_above(depth: int) -> Iterator[types.FrameType]:

@@ -53,20 +53,24 @@ class OwnValues:
     def _scan(self, *, is_limited: bool = True) -> None:
         self._outbox.take(self._watch.scan(self._roots(), is_limited=is_limited))
 
-    def capture(self) -> Capture:
-        """Never waits for a device. The result may be dropped, or encoded much later."""
+    def compared_in_part(self) -> list[str]:
+        """Paths of the containers and arrays in which a limited capture may miss a change."""
+        return self._watch.compared_in_part()
+
+    def arrays_compared_in_part(self) -> list[str]:
+        """The same for changes that no tensor's version tells of."""
+        return self._watch.arrays_compared_in_part()
+
+    def capture(self, *, is_limited: bool = True) -> Capture:
+        """Never waits for a device. The result may be dropped, or encoded much later; see `Scan` for `is_limited`."""
         if self._watch.has_baseline:
-            self._scan()
+            self._scan(is_limited=is_limited)
         return self._outbox.capture()
 
-    def commit(self, capture: Capture, data: bytes) -> set[str]:
-        """All ranks have got a capture, and none that was made after it; `data` is what its `encode` has returned.
-
-        Returns the paths that it sets or removes.
-        """
-        paths = self.committed.apply(data)
+    def commit(self, capture: Capture) -> None:
+        """All ranks have got a capture, and none that was made after it."""
+        self.committed.update(capture.on_host(), capture.left_out)
         self._outbox.confirm(capture)
-        return paths
 
     def restore(self, values: RankValues, device: torch.device, paths: Collection[str] | None = None) -> list[str]:
         """Set the variables of this process, or only some paths; returns the paths that couldn't be set.

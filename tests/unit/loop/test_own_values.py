@@ -59,7 +59,7 @@ class Rank:
             capture = self.values.capture()
             data = capture.encode()
             self.held.apply(data)
-            self.values.commit(capture, data)
+            self.values.commit(capture)
         return data
 
     def replace(self, rank):
@@ -163,8 +163,8 @@ def test_after_any_changes_a_replacement_has_the_same_values(seed):
             while waiting and draw.random() < 0.5:  # captures are committed late, or never
                 capture = waiting.pop(0)
                 if draw.random() < 0.7:
-                    rank.held.apply(data := capture.encode())
-                    rank.values.commit(capture, data)
+                    rank.held.apply(capture.encode())
+                    rank.values.commit(capture)
         rank.send(times=16)  # of many arrays or objects in a container, some are read only now and then
         assert not rank.held.differing(rank.values.committed)
         replacement = drawn_rank(seed)
@@ -420,30 +420,104 @@ def test_beyond_the_limit_for_all_the_largest_value_goes(monkeypatch):
     assert ([*rank.values.too_large], [*rank.held.paths]) == (["rows"], ["losses"])
 
 
-def test_a_change_in_the_middle_of_a_long_list_is_found_in_turn():
-    rank = Rank(table=[0.0] * 5000, meters=[Meter() for _ in range(100)], huge=[0.0] * 50_000)
+def test_a_change_in_the_middle_of_a_long_list_is_found_at_once():
+    rank = Rank(table=[0] * 8000, losses=[])
+    rank.script.losses += [0.5] * 5000
+    rank.send(times=10)
+    for position, value in (3000, 0.0), (7, torch.ones(())), (7900, False):  # some are equal to the old one
+        rank.script.table[position] = value
+        rank.script.losses[position // 2] = 1.5
+        rank.script.losses.append(0.5)
+        rank.send()
+        replacement = Rank(table=[0] * 8000, losses=[])
+        assert described(replacement.replace(rank), {}) == described(rank.script, {})
+        assert replacement.values.compared_in_part() == []
+
+
+def test_a_change_in_a_longer_container_is_found_in_turn_and_frequent_ones_are_named():
+    def new_rank():
+        return Rank(table=dict.fromkeys(range(5000), 0.0), meters=[Meter() for _ in range(100)], huge=[0.0] * 50_000)
+
+    rank = new_rank()
     rank.script.table[2500] = 1.0
     rank.script.meters[50].sum = 1.0
     rank.send(times=110)
     rank.script.table[10] = 2.0
     rank.script.meters[10].sum = 2.0
     rank.send()
-    script = Rank(table=[0.0] * 5000, meters=[Meter() for _ in range(100)]).replace(rank)
-    assert (sum(script.table), sum(meter.sum for meter in script.meters)) == (3, 3)
+    script = new_rank().replace(rank)
+    assert (sum(script.table.values()), sum(meter.sum for meter in script.meters)) == (3, 3)
     for step in range(3):
         rank.script.huge[::100] = [step + 0.5] * 500
         rank.send()
     assert [*rank.values.too_large] == ["huge"]
 
 
-def test_a_layer_of_a_deep_model_is_followed_from_its_first_change_on():
-    rank = Rank(model=nn.Sequential(*(Block() for _ in range(60))))
-    rank.script.model[30].calls = 1
-    rank.send(times=4)
-    assert [*map(objects.readable, rank.held.paths)] == ["model.30.calls"]
-    for calls in range(2, 6):
-        rank.script.model[30].calls = calls
-        assert f'"value\\",{calls}]'.encode() in rank.send()
+def test_a_layer_of_a_deep_model_is_followed_at_once():
+    rank = Rank(model=nn.Sequential(*(Block() for _ in range(200))))
+    for layer in 30, 199, 0:
+        rank.send(times=50)
+        rank.script.model[layer].calls = 1
+        assert [*map(objects.readable, rank.values.capture().paths)] == [f"model.{layer}.calls"]
+
+
+def with_length(form, length):
+    """A value, and a function that changes its middle in place."""
+    middle = length // 2 + 1
+
+    def set_entry(value):
+        value[middle] = 7
+
+    def swap_member(members):
+        members.remove(middle)
+        members.add(-1)
+
+    return {
+        "list": ([0] * length, set_entry),
+        "deque": (deque([0] * length), set_entry),
+        "dict": (dict.fromkeys(range(length), 0), set_entry),
+        "set": ({*range(length)}, swap_member),
+        "array": (np.zeros(length), set_entry),
+        "tensor": (torch.zeros(length), set_entry),
+        "arrays": ([np.zeros(1) for _ in range(length)], lambda arrays: arrays[middle].fill(7)),
+        "attributes": (
+            SimpleNamespace(**{f"a{number}": np.zeros(1) for number in range(min(length, 50))}),
+            lambda holder: holder.a1.fill(7),
+        ),
+        "rows": ([{"loss": 0} for _ in range(length)], lambda rows: rows[middle].update(loss=7)),
+    }[form]
+
+
+@pytest.mark.parametrize("is_new", [False, True])
+@pytest.mark.parametrize("form", ["list", "deque", "dict", "set", "array", "tensor", "arrays", "attributes", "rows"])
+def test_a_replacement_has_the_last_change_or_the_variable_is_named(form, is_new):
+    has_parts = form in ("arrays", "rows", "attributes")
+    for length in (5, 30, 100, 1100) if has_parts else (5, 100, 1100, 9000, 70_000):
+        value, change = with_length(form, length)
+        rank = Rank() if is_new else Rank(value=value)
+        rank.script.value = value
+        rank.send(times=12)
+        change(value)
+        rank.send()
+        replacement = Rank() if is_new else Rank(value=with_length(form, length)[0])
+        script = replacement.replace(rank)
+        named = [*replacement.values.compared_in_part(), *rank.held.left_out]
+        assert length > 5 or not named
+        assert named or described(script, {}) == described(rank.script, {}), length
+        assert all(path.startswith("value") for path in named)
+
+
+def test_a_capture_for_a_checkpoint_compares_all_entries():
+    rank = Rank(table=dict.fromkeys(range(5000), 0), meters=[Meter() for _ in range(100)])
+    rank.script.table[2500] = 1
+    rank.script.meters[50].sum = 1.0
+    assert {*rank.values.capture(is_limited=False).paths} == {"table", "meters[50].sum"}
+
+
+def test_a_tensor_that_is_transposed_in_place_has_changed():
+    rank = Rank(table=torch.arange(4.0).view(2, 2))
+    rank.script.table.t_()
+    assert [*rank.values.capture().paths] == ["table"]
 
 
 def test_no_object_is_kept_alive():

@@ -6,13 +6,14 @@ from collections import OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cache, lru_cache
 from itertools import compress, islice, repeat
-from operator import is_not, ne
+from operator import ne
 from types import FrameType, FunctionType, ModuleType
 from typing import Any
 
 from torch import nn
 
 from elaswave.script.variables import objects
+from elaswave.script.variables.capture.lists import begins_with_ids
 from elaswave.script.variables.capture.nodes import BASELINE, MISSING, Node, Scan, name_of_class
 from elaswave.script.variables.capture.quiet import QuietBranch
 from elaswave.script.variables.capture.records import PART, VALUE_BYTES_MAX, Change, text_of, texts_of
@@ -21,6 +22,7 @@ from elaswave.state.states import is_immutable
 
 COMPARED_MAX = 1_024  # entries that each scan compares; of a longer container, its end and a moving window
 REWRITTEN_COMPARED_MAX = 8_192  # the same for one that is known to change in the middle
+LIST_COMPARED_MAX = 65_536  # the same for a list, whose memory is compared
 END = 8
 WINDOW = 64
 VISITED_MAX = 8  # objects in a long or growing container that each scan visits; of more, the last ones and one in turn
@@ -42,6 +44,7 @@ class Holder(Node):
     Attributes:
         base: the built-in type of a container.
         is_inner_watched: false for a library's module whose layers hold nothing but kept tensors.
+        short_max: a container with more entries probably holds samples; a module's table of layers doesn't.
         mask: which of `all_names` are watched, as `names`.
         reported: by step, the paths of the simple values that have records of their own.
         values: the entries, with `MISSING` for objects; the same for `keys`.
@@ -53,14 +56,16 @@ class Holder(Node):
     __slots__ = (
         *("all_names", "base", "branch", "children", "costly", "hides_changes", "identities", "is_inner_watched"),
         *("is_recorded", "is_rewritten", "key_identities", "keys", "kinds", "mask", "names", "patience", "quiet_from"),
-        *("reported", "simple_values", "value_identities", "value_kinds", "values", "has_grown"),
+        *("reported", "simple_values", "value_identities", "value_kinds", "values", "has_grown", "short_max"),
+        "has_unwatched_objects",
     )
 
     def begin(self, thing: Any, scan: Scan, *, is_inner_watched: bool = True) -> None:
         self.base: Any = base_of(self.kind)
         self.is_inner_watched = is_inner_watched
-        self.children = dict[Any, Node]()
-        self.costly = dict[Any, int]()
+        self.short_max = OBJECTS_MAX if self.step == "_modules" else LONG_CONTAINER
+        self.children: dict[Any, Node] = {}
+        self.costly: dict[Any, int] = {}
         self.hides_changes = False
         self.branch: QuietBranch | None = None
         self.patience = QUIET_SCANS
@@ -70,8 +75,8 @@ class Holder(Node):
         self.names: list[str] = NO_PARTS
         self.identities: list[int] = NO_PARTS
         self.kinds: list[type] = NO_PARTS
-        self.reported = dict[Any, str]()
-        self.simple_values = dict[str, Any]()
+        self.reported: dict[Any, str] = {}
+        self.simple_values: dict[str, Any] = {}
         self._clear_entries()
         if self.base is None and self.born != BASELINE:
             self._report_object(scan)
@@ -81,18 +86,19 @@ class Holder(Node):
             self._compare_entries(thing, scan, is_first=True)
 
     def _clear_entries(self) -> None:
-        self.values = list[Any]()
+        self.values: list[Any] = []
         self.value_identities = array("Q")
         self.value_kinds: list[type] = []  # of a short container
-        self.keys = list[Any]()
+        self.keys: list[Any] = []
         self.key_identities = array("Q")
         self.is_recorded = False
         self.is_rewritten = False
         self.has_grown = False
+        self.has_unwatched_objects = False
 
     @property
     def is_long(self) -> bool:
-        return len(self.values) > LONG_CONTAINER
+        return len(self.values) > self.short_max
 
     @property
     def is_flat(self) -> bool:
@@ -100,6 +106,14 @@ class Holder(Node):
         if self.base is None:
             return _has_only_dict(self.kind)
         return self.kind in (dict, list, tuple) and not (self.is_long or self.is_given_up)
+
+    @property
+    def is_compared_in_part(self) -> bool:
+        length = len(self.values)
+        is_history = self.base is list and self.is_recorded
+        has_many_objects = (self.is_long or is_history) and len(self.children) > VISITED_MAX
+        is_windowed = length > (LIST_COMPARED_MAX if self.base is list else COMPARED_MAX)
+        return has_many_objects or self.has_unwatched_objects or is_windowed
 
     def collects(self, scan: Scan) -> bool:
         """Whether its entries are meant to last."""
@@ -248,7 +262,16 @@ class Holder(Node):
 
     def _compare_entries(self, thing: Any, scan: Scan, *, is_first: bool) -> None:
         known = len(self.values)
-        start = self._first_compared(thing, scan) if known > LONG_CONTAINER and scan.is_limited else 0
+        if self._has_only_grown(thing):
+            values = list.__getitem__(thing, slice(known, None))
+            if values:
+                self._change_entries(
+                    thing, known, [*range(known, known + len(values))], [], values, scan, is_first=False
+                )
+            if self.children:
+                self._visit_entries(thing, values, scan)
+            return
+        start = self._first_compared(thing, scan) if known > self.short_max and scan.is_limited else 0
         keys, values = _entries_from(self.base, thing, start)
         changed = self._differing(start, keys, values) if known else [*range(len(values))]
         if start and changed and changed[0] == start:  # others may have moved, too
@@ -259,6 +282,11 @@ class Holder(Node):
             self._change_entries(thing, start, changed, keys, values, scan, is_first=is_first)
         if self.children:
             self._visit_entries(thing, values, scan)
+
+    def _has_only_grown(self, thing: Any) -> bool:
+        """The quickest comparison. A short list of objects needs that of their types, too."""
+        is_comparable = self.base is list and self.short_max < len(self.values) <= LIST_COMPARED_MAX
+        return is_comparable and begins_with_ids(thing, self.value_identities)
 
     def _change_entries(
         self,
@@ -289,9 +317,8 @@ class Holder(Node):
 
     def _first_compared(self, thing: Any, scan: Scan) -> int:
         known = min(len(self.values), self.base.__len__(thing))
-        is_data_set = self.born == BASELINE and not self.is_recorded and len(self.children) > LONG_CONTAINER
-        if known <= (REWRITTEN_COMPARED_MAX if self.is_rewritten else LONG_CONTAINER if is_data_set else COMPARED_MAX):
-            return known - END if known > LONG_CONTAINER and self._begins_as_before(thing) else 0
+        if known <= self._compared_max:
+            return 0
         start = scan.number * WINDOW % known
         window = slice(start, min(start + WINDOW, known))
         if self.base is dict:
@@ -302,14 +329,17 @@ class Holder(Node):
         is_same = entries is None or [*map(id, entries)] == self.value_identities[window].tolist()
         return known - END if is_same else 0
 
-    def _begins_as_before(self, thing: Any) -> bool:
-        """The quickest comparison, for a list of simple values."""
-        return self.kind is list and not any(map(is_not, thing, self.values))
+    @property
+    def _compared_max(self) -> int:
+        if self.base is list:
+            return LIST_COMPARED_MAX
+        is_data_set = self.born == BASELINE and not self.is_recorded and len(self.children) > self.short_max
+        return REWRITTEN_COMPARED_MAX if self.is_rewritten else self.short_max if is_data_set else COMPARED_MAX
 
     def _differing(self, start: int, keys: list[Any], values: list[Any]) -> list[int]:
         """Positions with another key or value, and new ones."""
         positions = range(start, start + len(values))
-        changed = list[int]()
+        changed: list[int] = []
         for entries, known in (values, self.value_identities), (keys, self.key_identities):
             if entries and (now := [*map(id, entries)])[: len(known) - start] != (before := known[start:].tolist()):
                 changed += compress(positions, map(ne, now, before))
@@ -322,7 +352,7 @@ class Holder(Node):
 
     def _is_rewritten_too_often(self, changed: list[int], known: int, length: int, scan: Scan) -> bool:
         """Whether it would cost each step too much to follow."""
-        if not changed or changed[0] >= known - END or length <= LONG_CONTAINER or not scan.is_limited:
+        if not changed or changed[0] >= known - END or length <= self.short_max or not scan.is_limited:
             return False
         self.is_rewritten = True
         if len(changed) <= WORK_MAX and length <= REWRITTEN_COMPARED_MAX and len(self.children) <= OBJECTS_MAX:
@@ -340,7 +370,7 @@ class Holder(Node):
         length = start + len(values)
         for position in [*changed, *range(length, len(self.values))] if self.children or self.reported else ():
             self.drop_part(position, scan)
-        self.value_kinds = [] if length > LONG_CONTAINER else [*map(type, values)]
+        self.value_kinds = [] if length > self.short_max else [*map(type, values)]
         unchanged = (changed[0] if changed else length) - start
         start += unchanged
         keys = keys[unchanged:]
@@ -353,6 +383,7 @@ class Holder(Node):
             self.key_identities[start:] = array("Q", map(id, keys))
         scan.work.amount += len(changed)
         is_data_set = is_first and length > OBJECTS_MAX and self.born == BASELINE
+        self.has_unwatched_objects |= is_data_set and slots is not values
         if slots is values or is_data_set:
             return
         for position in changed:

@@ -1,6 +1,7 @@
 """Nodes for the objects that are one value: tensors, arrays, generators and sets."""
 
 import array
+import ctypes
 import json
 import random
 import weakref
@@ -12,7 +13,14 @@ import torch
 from torch import nn
 
 from elaswave.script.variables.capture.nodes import BASELINE, Node, Scan, name_of_class
-from elaswave.script.variables.capture.records import VALUE_BYTES_MAX, Change, Staged, data_of, texts_of
+from elaswave.script.variables.capture.records import (
+    VALUE_BYTES_MAX,
+    Change,
+    Staged,
+    address_of_data,
+    data_of,
+    texts_of,
+)
 from elaswave.script.variables.undo import is_plain
 from elaswave.state import rng
 from elaswave.state.states import is_immutable
@@ -31,10 +39,28 @@ class Array(Node):
     Attributes:
         content: the bytes that it is known to have; of a large one, those of some elements.
         probe: the oldest read from a device whose result it hasn't seen.
+        memory: the address of `content`, if that is all of a tensor on the host, byte for byte.
         hides_changes: it has changed without a new version, so each scan reads it.
     """
 
-    __slots__ = ("content", "head", "hides_changes", "is_reported", "is_sampled", "probe", "reference", "version")
+    __slots__ = (
+        *("content", "head", "hides_changes", "is_reported", "is_sampled", "memory", "probe", "reference", "version"),
+    )
+
+    @property
+    def is_compared_in_part(self) -> bool:
+        """Of a tensor with a version, see `may_hide_changes`."""
+        return self.version is None and self._is_rarely_read
+
+    @property
+    def may_hide_changes(self) -> bool:
+        """Whether a change through `.data` may be found late, or never."""
+        may_be_in_quiet_branch = self.parent.parent is not None
+        return not self.is_given_up and (self._is_rarely_read or may_be_in_quiet_branch)
+
+    @property
+    def _is_rarely_read(self) -> bool:
+        return self.is_sampled or (self.parent.base is not None and len(self.parent.children) > READ_EVERY)
 
     def watches(self, thing: Any) -> bool:
         return self.reference() is thing
@@ -48,6 +74,7 @@ class Array(Node):
         self.probe: Staged | None = None
         self.content: bytes | Staged | None = None
         self.head = ""
+        self.memory = 0
         if self.born == BASELINE:
             self._compare(thing, scan)
         else:
@@ -84,13 +111,21 @@ class Array(Node):
             return False
         if self.parent.hides_changes or self.is_far or scan.is_in_turn or not scan.is_limited:
             return True
-        is_rarely_read = self.is_sampled or (self.parent.base is not None and len(self.parent.children) > READ_EVERY)
-        return not is_rarely_read or (scan.number + hash(self.step)) % READ_EVERY == 0
+        return not self._is_rarely_read or (scan.number + hash(self.step)) % READ_EVERY == 0
 
     def _compare(self, thing: Any, scan: Scan) -> bool:
         """Whether it has other bytes. Those on a device are known only later, so they go with the capture."""
-        if type(self.content) is bytes and not self.is_sampled and _has_data_on_host(thing):
-            return _data_of(thing) != self.content
+        content = self.content
+        if type(content) is bytes and not self.is_sampled:
+            if (
+                self.memory
+                and thing.data_ptr() == self.memory
+                and thing.nbytes == len(content)
+                and thing.is_contiguous()
+            ):
+                return ctypes.string_at(self.memory, len(content)) != content
+            if _has_data_on_host(thing):
+                return _data_of(thing) != content
         if not is_readable(thing):
             return False
         if self.probe is not None and self.probe.is_different:
@@ -101,7 +136,7 @@ class Array(Node):
         part = _sample_of(thing) if self.is_sampled else thing
         if self.content is None:
             self.head = head
-            self.content = _read(part, scan)
+            self._read(part, scan)
             return False
         if isinstance(self.content, bytes):
             return _data_of(part) != self.content
@@ -122,12 +157,23 @@ class Array(Node):
         if not self.is_sampled and is_readable(thing):
             scan.work.amount += thing.nbytes // BYTES_PER_WORK
             self.head = _head_of_array(thing)
-            self.content = _read(thing, scan)
-            self.report(scan, Change(self.address, self.is_lasting, self.head, data=self.content))
+            self.report(scan, Change(self.address, self.is_lasting, self.head, data=self._read(thing, scan)))
         elif self.is_sampled and self.is_lasting and self.has_outlasted_step(scan):
             self.give_up(scan)
         else:
             self.leave_out(scan)
+
+    def _read(self, part: Any, scan: Scan) -> bytes | Staged:
+        self.memory = 0
+        if type(part) is np.ndarray:
+            self.content = part.tobytes()
+        elif not part.is_cpu:
+            self.content = Staged(part.nbytes)
+            scan.on_device.append((part, self.content))
+        else:
+            self.memory = address_of_data(part)
+            self.content = ctypes.string_at(self.memory, part.nbytes) if self.memory else data_of(part)
+        return self.content
 
 
 def is_readable(array: Any) -> bool:
@@ -148,13 +194,6 @@ def _is_on_host(array: Any) -> bool:
 def _has_data_on_host(array: Any) -> bool:
     """Of one that was readable: libraries free the memory of gathered weights."""
     return type(array) is np.ndarray or (array.is_cpu and array.untyped_storage().nbytes() > 0)
-
-
-def _read(array: Any, scan: Scan) -> bytes | Staged:
-    if _is_on_host(array):
-        return _data_of(array)
-    scan.on_device.append((array, staged := Staged(array.nbytes)))
-    return staged
 
 
 def _sample_of(array: Any) -> Any:
@@ -217,9 +256,13 @@ class Members(Node):
 
     __slots__ = ("is_recorded", "members")
 
+    @property
+    def is_compared_in_part(self) -> bool:
+        return len(self.members) >= MEMBERS_PER_SCAN
+
     def begin(self, thing: Any, scan: Scan) -> None:
         self.is_recorded = False
-        self.members = set[Any]()
+        self.members: set[Any] = set()
         if self.born != BASELINE:
             self._report(thing, scan)
         elif all(map(is_immutable, members := set(thing))):

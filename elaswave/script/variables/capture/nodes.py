@@ -48,19 +48,19 @@ class Scan:
         self.owners = owners
         self.is_limited = is_limited
         self.splits_dicts = splits_dicts
-        self.changes = dict[str, Change | None]()
-        self.nodes = dict[str, Node]()  # of the changes
-        self.too_large = dict[str, bool]()
-        self.on_device = list[tuple[torch.Tensor, Staged]]()
+        self.changes: dict[str, Change | None] = {}
+        self.nodes: dict[str, Node] = {}  # of the changes
+        self.too_large: dict[str, bool] = {}
+        self.on_device: list[tuple[torch.Tensor, Staged]] = []
         self.activity = 0
         self.is_in_quiet_branch = False
         self.is_in_turn = False  # arrays that are read only now and then are due
         self.work = Work()
-        self.root_variables = dict[Node, Mapping[str, Any]]()
-        self.new_parts = deque[NewPart]()
-        self.orphans = list[Alias]()  # their objects have lost their first path
-        self.released = dict[str, str]()  # by path, the addresses of orphans that have nodes of their own now
-        self.dropped_lasting = dict[str, int]()  # by path, the ids of their objects
+        self.root_variables: dict[Node, Mapping[str, Any]] = {}
+        self.new_parts: deque[NewPart] = deque()
+        self.orphans: list[Alias] = []  # their objects have lost their first path
+        self.released: dict[str, str] = {}  # by path, the addresses of orphans that have nodes of their own now
+        self.dropped_lasting: dict[str, int] = {}  # by path, the ids of their objects
 
     def add_part(self, holder: "Node", step: str | int, thing: Any, *, is_first: bool) -> None:
         self.activity += 1
@@ -111,6 +111,11 @@ class Node:
 
     def watches(self, thing: Any) -> bool:
         return id(thing) == self.identity and type(thing) is self.kind
+
+    @property
+    def is_compared_in_part(self) -> bool:
+        """Whether a limited scan may miss a change; also of the node for an equal object in another process."""
+        return False
 
     def begin(self, thing: Any, scan: Scan) -> None:
         """Note what the object holds; that is a change unless it belongs to the baseline."""

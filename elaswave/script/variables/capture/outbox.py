@@ -29,12 +29,12 @@ class Outbox:
 
     def __init__(self) -> None:
         self.committed = RankValues()
-        self.pending = dict[str, Change | None]()
-        self.left_out = dict[str, bool]()
-        self._copies = list[DeviceCopy]()
+        self.pending: dict[str, Change | None] = {}
+        self.left_out: dict[str, bool] = {}
+        self._copies: list[DeviceCopy] = []
         self._growth_max = 0  # by which the pending changes can enlarge the committed values
         self._commits = 0
-        self._confirmed = dict[str, Change | None]()  # what was pending before the last commit
+        self._confirmed: dict[str, Change | None] = {}  # what was pending before the last commit
 
     def take(self, scan: Scan) -> None:
         """Add the changes of a scan; beyond the limits, the largest are left out."""
@@ -143,7 +143,7 @@ def _outermost_long(node: Node) -> Node:
 
 def copy_on_devices(scan: Scan) -> list[DeviceCopy]:
     """Copy the tensors whose bytes a scan wants, with one operation for each device and type."""
-    groups = defaultdict[object, list[tuple[torch.Tensor, Staged]]](list)
+    groups: dict[object, list[tuple[torch.Tensor, Staged]]] = defaultdict(list)
     for tensor, staged in scan.on_device:
         if staged.is_wanted:
             groups[tensor.device, tensor.dtype].append((tensor.detach().reshape(-1), staged))

@@ -1,7 +1,7 @@
 """Compares a branch that has long been unchanged, such as a model, with a few calls in C for each of its levels."""
 
 from collections.abc import Sequence
-from itertools import accumulate, chain, compress
+from itertools import chain, compress
 from operator import attrgetter, call
 from typing import Any, NamedTuple
 
@@ -9,7 +9,6 @@ from elaswave.script.variables.capture.leaves import Array
 from elaswave.script.variables.capture.nodes import MISSING, Alias, Node, Scan
 
 ARRAYS_IN_TURN = 4  # arrays of a branch whose bytes one scan reads
-PARTS_PER_SCAN = 800  # of a branch with more, the deeper levels are compared only in every few scans
 _version = attrgetter("_version")
 
 
@@ -36,28 +35,23 @@ class Level(NamedTuple):
 class QuietBranch:
     """What the nodes below a holder know. It is void as soon as one of them gets other children."""
 
-    __slots__ = ("_arrays", "_levels", "_period", "_references", "_upper_levels", "_versioned", "_versions")
+    __slots__ = ("_arrays", "_levels", "_references", "_versions")
 
     def __init__(self, top: Any) -> None:
-        self._levels = list[Level]()
-        self._arrays = list[Array]()
+        self._levels: list[Level] = []
+        self._arrays: list[Array] = []
         holders = [top]
         while holders:
             holders = self._add_level(holders)
-        sizes = [*accumulate(len(level.mask) for level in self._levels)]
-        depths = [depth for depth, level in enumerate(self._levels) if level.others or sizes[depth] <= PARTS_PER_SCAN]
-        self._upper_levels = self._levels[: 1 + max(depths, default=0)]
-        self._period = 1 + sizes[-1] // PARTS_PER_SCAN
         self._references = [node.reference for node in self._arrays]
-        self._versioned = [node.version is not None for node in self._arrays]
-        self._versions = [node.version for node in self._arrays if node.version is not None]
+        self._versions = [node.version for node in self._arrays]
 
     def _add_level(self, holders: Sequence[Any]) -> list[Any]:
         """Returns the holders of the next one."""
-        lengths = list[int]()
-        mask = list[bool]()
-        identities = list[int]()
-        parts = list[tuple[int, type, Any]]()  # position, type and node of each object
+        lengths: list[int] = []
+        mask: list[bool] = []
+        identities: list[int] = []
+        parts: list[tuple[int, type, Any]] = []  # position, type and node of each object
         for holder in holders:
             holder.branch = None
             if holder.base is None:
@@ -95,9 +89,8 @@ class QuietBranch:
     def is_unchanged(self, top: Any, scan: Scan) -> bool:
         """If not, its holders have to compare their parts one by one."""
         things = [top]
-        others = list[tuple[Node, Any]]()
-        levels = self._upper_levels if scan.number % self._period else self._levels
-        for num_objects, num_tables, lengths, mask, identities, picks, kinds, num_holders, nodes in levels:
+        others: list[tuple[Node, Any]] = []
+        for num_objects, num_tables, lengths, mask, identities, picks, kinds, num_holders, nodes in self._levels:
             dicts = things[num_objects:num_tables]
             tables = [*map(vars, things[:num_objects]), *dicts]
             sequences = things[num_tables:]
@@ -122,7 +115,7 @@ class QuietBranch:
     def _has_other_arrays(self, scan: Scan) -> bool:
         """An array that lives is the one at its id."""
         arrays = [*map(call, self._references)]
-        if type(None) in map(type, arrays) or [*map(_version, compress(arrays, self._versioned))] != self._versions:
+        if type(None) in map(type, arrays) or [*map(_version, arrays)] != self._versions:
             return True
         activity = scan.activity
         scan.is_in_turn = True
@@ -137,7 +130,8 @@ OBJECT, DICT, SEQUENCE, OTHER, QUIET_ARRAY, UNWATCHED = range(6)
 
 
 def _is_quiet_array(node: Any) -> bool:
-    return type(node) is Array and not (node.hides_changes or node.is_given_up)
+    """Whether its version is expected to tell of its changes."""
+    return type(node) is Array and node.version is not None and not (node.hides_changes or node.is_given_up)
 
 
 def _rank_of(node: Any) -> int:

@@ -63,9 +63,14 @@ def value_of(text: str) -> Any:
     return int(value[1], 16) if value[0] == "int" else states.unpack(value, [])
 
 
+def address_of_data(tensor: torch.Tensor) -> int:
+    """0 if its memory isn't its elements, one after another."""
+    return tensor.data_ptr() if tensor.is_contiguous() and not (tensor.is_conj() or tensor.is_neg()) else 0
+
+
 def data_of(tensor: torch.Tensor) -> bytes:
     """Of one on the host. What `numpy` returns would be noted for replays, like the numbers that the script reads."""
-    if not (tensor.is_contiguous() and tensor.data_ptr()) or tensor.is_conj() or tensor.is_neg():
+    if not address_of_data(tensor):
         tensor = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu").copy_(tensor.detach())
     return ctypes.string_at(tensor.data_ptr(), tensor.nbytes)
 
@@ -145,21 +150,21 @@ class Change(NamedTuple):
         return isinstance(self.data, Staged) and self.data.earlier is not None
 
 
-def _message(changes: Mapping[str, Change | None], left_out: Collection[str], *, is_whole: bool) -> bytes:
-    rows = list[Any]()
-    blocks = list[bytes]()
+def _message(changes: Mapping[str, Change | None], left_out: Collection[str]) -> bytes:
+    rows: list[Any] = []
+    blocks: list[Any] = []
+    dropped: list[str] = []
     for path, change in changes.items():
         if change is None:
+            dropped.append(path)
             continue
         address, is_lasting, head, length, entries, data = change
-        data = data.data if isinstance(data, Staged) else data
-        assert data is not None, "the reads of a capture are finished before it is encoded"
+        assert type(data) is bytes
         positions = None if len(entries) == length else [*entries]
         texts = [*entries.values()] if positions else [*map(entries.__getitem__, range(len(entries)))]
         rows.append((path, address, is_lasting, head, length, positions, texts, len(data)))
         blocks.append(data)
-    dropped = [path for path, change in changes.items() if change is None]
-    return _framed([is_whole, dropped, [*left_out], rows], blocks)
+    return _framed([False, dropped, [*left_out], rows], blocks)
 
 
 def _framed(skeleton: Any, blocks: Iterable[bytes]) -> bytes:
@@ -196,8 +201,18 @@ class Capture:
 
     def encode(self) -> bytes:
         """After the reads are finished."""
-        changes = {path: None if _is_unchanged(change) else change for path, change in self.changes.items()}
-        return _message(changes, self.left_out, is_whole=False)
+        return _message(self.on_host(), self.left_out)
+
+    def on_host(self) -> Mapping[str, Change | None]:
+        """The changes with the bytes that the reads have brought."""
+        return {path: _on_host(change) for path, change in self.changes.items()}
+
+
+def _on_host(change: Change | None) -> Change | None:
+    if change is None or type(change.data) is not Staged:
+        return change
+    assert change.data.data is not None, "the reads of a capture are finished before it is encoded"
+    return None if _is_unchanged(change) else change._replace(data=change.data.data)
 
 
 def _is_unchanged(change: Change | None) -> bool:
@@ -218,13 +233,10 @@ class Record:
     data: bytes = b""
     entries: list[str] = field(default_factory=list)
     entries_bytes: int = 0
+    size: int = 0
     _page_digests: dict[int, int] = field(default_factory=dict)
     _pages_digest: int = 0  # their sum
     _changed_pages: set[int] = field(default_factory=set)
-
-    @property
-    def size(self) -> int:
-        return 2 * len(self.address) + len(self.head) + len(self.data) + self.entries_bytes + RECORD_BYTES
 
     @property
     def is_alias(self) -> bool:
@@ -252,22 +264,26 @@ class Record:
         replaced = known[change.length :] + [known[position] for position in change.entries if position < len(known)]
         return change.size - (self.size - self.entries_bytes) - sum(map(len, replaced)) - len(replaced)
 
-    def apply(self, change: Change, growth: int) -> None:
-        """New positions come in rising order."""
-        assert isinstance(change.data, bytes)
-        size = self.size + growth
-        self.address, self.is_lasting, self.head, length, entries, self.data = *change[:5], change.data
-        if length < len(self.entries):
-            self._changed_pages.update(range(length // PAGE, len(self.entries) // PAGE + 1))
-            del self.entries[length:]
-        if len(entries) == length:
-            self.entries = [*entries.values()]
-            self._changed_pages.update(range((length + PAGE - 1) // PAGE))
-        else:
-            for position, text in entries.items():
-                self.entries[position : position + 1] = [text]
-                self._changed_pages.add(position // PAGE)
-        self.entries_bytes += size - self.size
+    def apply(self, change: Change) -> None:
+        address, is_lasting, head, length, entries, data = change
+        assert type(data) is bytes
+        self.address, self.is_lasting, self.head, self.data = address, is_lasting, head, data
+        if length or self.entries:
+            self._set_entries(length, entries)
+        self.size = 2 * len(address) + len(head) + len(data) + self.entries_bytes + RECORD_BYTES
+
+    def _set_entries(self, length: int, entries: Mapping[int, str]) -> None:
+        known = self.entries
+        if length < len(known):
+            self._changed_pages.update(range(length // PAGE, len(known) // PAGE + 1))
+            self.entries_bytes -= sum(map(len, known[length:])) + len(known) - length
+            del known[length:]
+        self.entries_bytes += length - len(known)
+        known += [""] * (length - len(known))
+        for position, text in entries.items():
+            self.entries_bytes += len(text) - len(known[position])
+            known[position] = text
+            self._changed_pages.add(position // PAGE)
 
     def as_change(self) -> Change:
         entries = dict(enumerate(self.entries))
@@ -285,7 +301,7 @@ class RankValues:
     """One rank's values at one moment, on the host, by path."""
 
     def __init__(self) -> None:
-        self.records = dict[str, Record]()
+        self.records: dict[str, Record] = {}
         self._left_out: Collection[str] = ()
         self.size = 0
 
@@ -304,31 +320,32 @@ class RankValues:
         Returns the paths that the message sets or removes.
         """
         try:
-            is_whole, dropped, left_out, changes = _parse(data)
+            is_whole, left_out, changes = _parse(data, self.records)
         except (ValueError, TypeError, RecursionError) as error:
             raise ProtocolError(f"a member sent variables that can't be read: {error}") from None
-        records = {} if is_whole else self.records
-        size = 0 if is_whole else self.size - sum(records[path].size for path in dropped if path in records)
-        growths = list[int]()
+        if not is_whole and self.size > 2 * TOTAL_BYTES_MAX:
+            raise ProtocolError(f"a member sent variables of more than {self.size} bytes in all")
+        if is_whole:
+            self.records = {}
+            self.size = 0
+        self.update(changes, left_out)
+        return {*changes}
+
+    def update(self, changes: Mapping[str, Change | None], left_out: Collection[str]) -> None:
+        """With changes that are known to fit."""
+        records = self.records
         for path, change in changes.items():
-            record = records.get(path, NO_RECORD)
-            if not all(map(change.entries.__contains__, range(len(record.entries), change.length))):
-                raise ProtocolError(f"a member sent the variable {path[:200]!r} without all of its new entries")
-            growths.append(change.size if record is NO_RECORD else record.growth_by(change))
-        size += sum(growths)
-        if size > 2 * TOTAL_BYTES_MAX:
-            raise ProtocolError(f"a member sent variables of {size} bytes in all")
-        for path in dropped:
-            records.pop(path, None)
-        for (path, change), growth in zip(changes.items(), growths, strict=True):
-            if (record := records.get(path)) is None:
+            record = records.get(path)
+            if record is not None:
+                self.size -= record.size
+            if change is None:
+                records.pop(path, None)
+                continue
+            if record is None:
                 record = records[path] = Record()
-                growth -= record.size
-            record.apply(change, growth)
-        self.records = records
-        self.size = size
+            record.apply(change)
+            self.size += record.size
         self._left_out = left_out
-        return dropped | changes.keys()
 
     def encode(self) -> bytes:
         """Everything; applying it replaces all that a `RankValues` held."""
@@ -347,37 +364,43 @@ class RankValues:
         return {path for path in paths if not own.get(path, NO_RECORD).has_value_of(others.get(path, NO_RECORD))}
 
 
-def _parse(data: bytes) -> tuple[bool, set[str], list[str], dict[str, Change]]:
-    """Whether a message is whole, and its dropped paths, those that are left out, and its changes."""
+def _parse(data: bytes, records: Mapping[str, Record]) -> tuple[bool, list[str], dict[str, Change | None]]:
+    """Whether a message is whole, the paths that are left out, and its changes to these records."""
     start = 4 + int.from_bytes(data[:4])
-    _require(start <= len(data) <= MESSAGE_BYTES_MAX, "a wrong size")
-    is_whole, dropped, left_out, rows = json.loads(data[4:start])
-    _require(type(is_whole) is bool and _are(str, dropped) and _are(str, left_out), "wrong paths")
-    _require(len(left_out) <= LEFT_OUT_MAX, "too many paths")
-    changes = dict[str, Change]()
+    if not start <= len(data) <= MESSAGE_BYTES_MAX:
+        raise ValueError("a wrong size")
+    is_whole, dropped, left_out, rows = json.loads(data[4:start].decode())
+    if not (type(is_whole) is bool and _are(str, dropped) and _are(str, left_out) and len(left_out) <= LEFT_OUT_MAX):
+        raise ValueError("wrong paths")
+    changes: dict[str, Change | None] = dict.fromkeys(dropped)
     for path, address, is_lasting, head, length, positions, texts, data_bytes in rows:
-        _require(type(path) is type(address) is type(head) is str and type(is_lasting) is bool, "a wrong record")
-        _require(type(length) is type(data_bytes) is int and length >= 0 and data_bytes >= 0, "wrong sizes")
-        _require(len(path) <= 8 * len(address) + PATH_BYTES_MAX, "a long path")
-        entries = _parse_entries(length, positions, texts) if texts or length else {}
+        if not (type(path) is type(address) is type(head) is str and type(is_lasting) is bool) or path in changes:
+            raise ValueError("a wrong record")
+        if not (type(length) is type(data_bytes) is int and length >= 0 and data_bytes >= 0):
+            raise ValueError("wrong sizes")
+        if len(path) > 8 * len(address) + PATH_BYTES_MAX:
+            raise ValueError("a long path")
+        entries: Mapping[int, str] = {}
+        if texts or length:
+            num_known = 0 if is_whole else len(records.get(path, NO_RECORD).entries)
+            entries = _parse_entries(num_known, length, positions, texts)
         changes[path] = Change(address, is_lasting, head, length, entries, data[start : start + data_bytes])
         start += data_bytes
-    _require(start == len(data) and changes.keys().isdisjoint(dropped), "wrong sizes")
-    return is_whole, {*dropped}, left_out, changes
+    if start != len(data):
+        raise ValueError("wrong sizes")
+    return is_whole, left_out, changes
 
 
-def _parse_entries(length: int, positions: Any, texts: Any) -> dict[int, str]:
-    _require(_are(str, texts) and "".join(texts).isascii() and len(texts) <= length, "wrong entries")
-    if positions is None:
-        return dict(enumerate(texts))
-    _require(_are(int, positions) and min(positions, default=0) >= 0 and max(positions, default=0) < length, "no entry")
-    return dict(sorted(zip(positions, texts, strict=True)))
+def _parse_entries(num_known: int, length: int, positions: Any, texts: Any) -> dict[int, str]:
+    if not (type(texts) is list and "".join(texts).isascii() and len(texts) <= length):
+        raise ValueError("wrong entries")
+    if positions and not (_are(int, positions) and min(positions) >= 0 and max(positions) < length):
+        raise ValueError("no such entry")
+    entries = dict(enumerate(texts) if positions is None else zip(positions, texts, strict=True))
+    if not all(map(entries.__contains__, range(num_known, length))):
+        raise ValueError("a container without all of its new entries")
+    return entries
 
 
 def _are(kind: type, values: Any) -> bool:
-    return type(values) is list and {*map(type, values)} <= {kind}
-
-
-def _require(condition: bool, problem: str) -> None:
-    if not condition:
-        raise ValueError(problem)
+    return type(values) is list and (not values or {*map(type, values)} == {kind})

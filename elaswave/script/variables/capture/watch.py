@@ -56,9 +56,10 @@ class Watch:
         self.kept: Collection[int] = ()
         self._is_selective = is_selective
         self._scans = 0
-        self._roots = dict[str, Holder]()
+        self._roots: dict[str, Holder] = {}
         self._root_things: Roots = {}  # during a scan
-        self.owners = dict[int, Node]()  # by id, the node of an object's first path
+        self.owners: dict[int, Node] = {}  # by id, the node of an object's first path
+        self._beyond_limits: dict[str, None] = {}  # variables of which some parts have no nodes
         self._kept_memory = weakref.WeakValueDictionary[int, torch.Tensor]()
         self._library_modules = weakref.WeakValueDictionary[int, nn.Module]()  # those without values to watch
 
@@ -98,9 +99,26 @@ class Watch:
         owner = self.owners.get(id(thing))
         return owner if owner is not None and owner.watches(thing) else None
 
+    def compared_in_part(self) -> list[str]:
+        """The outermost paths within which a limited scan may miss a change."""
+        paths: list[str] = []
+        nodes: deque[Node] = deque(self._roots.values())
+        while nodes:
+            node = nodes.popleft()
+            if node.is_given_up:
+                continue
+            if node.is_compared_in_part:
+                paths.append(node.path)
+            elif isinstance(node, Holder):
+                nodes += node.children.values()
+        return [*paths, *self._beyond_limits]
+
+    def arrays_compared_in_part(self) -> list[str]:
+        return [node.path for node in self.owners.values() if isinstance(node, Array) and node.may_hide_changes]
+
     def take_charge_of(self, records: Mapping[str, Record]) -> set[str]:
         """Of another process's records, returns the paths that fit this tree; they then end with its nodes."""
-        paths = set[str]()
+        paths: set[str] = set()
         nodes: list[Node] = [*self._roots.values()]
         while nodes:
             node = nodes.pop()
@@ -126,8 +144,8 @@ class Watch:
 
     def _adopt_new_parts(self, scan: Scan) -> None:
         """After all known paths, so that an object keeps its own. Tensors come last, as some are views of kept ones."""
-        arrays = deque[NewPart]()
-        costs = list[tuple[NewPart, Work]]()
+        arrays: deque[NewPart] = deque()
+        costs: list[tuple[NewPart, Work]] = []
         while scan.orphans or scan.new_parts or arrays:
             if scan.orphans:
                 self._release(scan.orphans.pop(), scan)
@@ -161,9 +179,12 @@ class Watch:
 
     def _adopt(self, part: NewPart, scan: Scan) -> None:
         holder, step, thing, is_baseline, _ = part
-        if holder.is_given_up or holder.depth >= DEPTH_MAX or self.is_kept(thing):
+        if holder.is_given_up or self.is_kept(thing):
             return
-        if is_baseline and len(self.owners) > BASELINE_NODES_MAX:
+        if holder.depth >= DEPTH_MAX or (is_baseline and len(self.owners) > BASELINE_NODES_MAX):
+            while holder.depth > 1:
+                holder = holder.parent
+            self._beyond_limits[holder.path if holder.depth else holder.locate(step)[0]] = None
             return
         born = BASELINE if is_baseline else scan.number
         owner = self.owner_of(thing, scan)
