@@ -203,7 +203,9 @@ class BatchwiseTraining:
     def _batches_before(self, step: Step) -> int:
         """How many batches of the epoch each worker has before the current one, if all workers are there."""
         loop = loop_of(self.job)
-        return step.batches[loop.assignment.current if loop.is_computing else 0] // launched.initial_workers()
+        return (
+            step.batches.start + (loop.assignment.current if loop.is_computing else 0)
+        ) // launched.initial_workers()
 
     def _epoch_batches(self, loader: DataLoader, number: int, skipped: int) -> Epoch:
         """This worker's batches of the next epoch, or of the rest of the epoch in which a checkpoint was saved."""
@@ -313,7 +315,7 @@ class BatchwiseTraining:
         loop = loop_of(self.job)
         yield batch
         role.pass_barrier()
-        if self._awaits_backward and loop.probe.has_called and self.accumulate == 1:
+        if self._awaits_backward and loop.collectives.has_called and self.accumulate == 1:
             self._skip_batch()
         loop.script.end_iteration()
         if self._awaits_backward:
@@ -372,7 +374,8 @@ class BatchwiseTraining:
         """Let `backward` compute the gradients of the batch's loss times a factor, and fetch the next batch."""
         if self._step is not None and self._awaits_backward:
             factor *= self._step._before_backward()
-        is_in_one_thread = self.is_training and loop_of(self.job).ranks.exchanges_gradients
+        loop = loop_of(self.job) if self.is_training else None
+        is_in_one_thread = loop is not None and loop.ranks.are_several and loop.collectives.has_called  # it may wait
         with torch.autograd.set_multithreading_enabled(False) if is_in_one_thread else nullcontext():
             backward(loss if factor == 1.0 else loss * factor)
         self._after_backward(loss)

@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+import torch.distributed.nn as dist_nn
 from torch.distributed import distributed_c10d
 
 from elaswave.base.patches import Patch
@@ -32,6 +33,8 @@ DEFAULT_GROUP = Patch(
         "torch.distributed:all_gather_object",
         "torch.distributed:broadcast",
         "torch.distributed:broadcast_object_list",
+        "torch.distributed.nn.functional:all_gather",
+        "torch.distributed.nn.functional:all_reduce",
     ),
     reads=("sys:_getframe",),
     reason=(
@@ -44,7 +47,7 @@ DEFAULT_GROUP = Patch(
         "Don't import `elaswave.integrations` or `elaswave.auto`; for an unedited script, `ELASWAVE_OWN_PROCESSES=1`."
     ),
 )
-FUNCTIONS = [target.partition(":")[2] for target in DEFAULT_GROUP.replaces[1:]]
+FUNCTIONS = [target.partition(":")[2] for target in DEFAULT_GROUP.replaces[1:] if ".nn." not in target]
 AFTER_EVALUATION = (
     "would count every sample several times, as each worker has all batches of an evaluation; use the framework's "
     "gather, or ask torch.distributed.is_initialized() first"
@@ -52,7 +55,7 @@ AFTER_EVALUATION = (
 
 
 class Distributed:
-    """Its methods have the arguments of torch's functions; `group` is always None."""
+    """Its methods have the arguments of torch's functions; `group` is always the default one."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -62,6 +65,11 @@ class Distributed:
         _replace(dist.is_initialized, self._is_initialized())
         for name in FUNCTIONS:
             _replace(getattr(dist, name), self._served(getattr(dist, name), getattr(self, name)))
+        for plain, answer in (
+            (dist_nn.all_gather, self._all_gather_with_gradients),
+            (dist_nn.all_reduce, self._all_reduce_with_gradients),
+        ):
+            _replace(plain, self._served(plain, answer, only_in_batches=True))
 
     def _is_initialized(self) -> Callable[[], bool]:
         def is_initialized() -> bool:
@@ -71,19 +79,23 @@ class Distributed:
 
         return is_initialized
 
-    def _served(self, plain: Callable[..., Any], answer: Callable[..., Any]) -> Callable[..., Any]:
+    def _served(
+        self, plain: Callable[..., Any], answer: Callable[..., Any], *, only_in_batches: bool = False
+    ) -> Callable[..., Any]:
         group_index = answer.__code__.co_varnames.index("group") - 1
-        tells_place = plain.__name__.startswith("get_")
 
         @wraps(plain, assigned=("__name__", "__qualname__", "__doc__"))
         def claim(*arguments: Any, **options: Any) -> Any:  # by this name, see `PASSING_ON`
             group = arguments[group_index] if len(arguments) > group_index else options.get("group")
-            if group is not None or self._world.is_in_child:
+            if (group is not None and group is not dist.group.WORLD) or self._world.is_in_child:
                 return plain(*arguments, **options)
-            if distributed_c10d.is_initialized():  # that of a sharded model, whose size changes with the workers
-                is_of_batch = tells_place and self._world.place is Place.BATCH
-                if not (is_of_batch and is_script_calling()):
-                    return plain(*arguments, **options)
+            has_group = (
+                distributed_c10d.is_initialized()
+            )  # that of a sharded model, whose size changes with the workers
+            if (has_group and not is_script_calling()) or (
+                (has_group or only_in_batches) and self._world.place is not Place.BATCH
+            ):
+                return plain(*arguments, **options)
             return answer(*arguments, **options)
 
         return claim
@@ -152,6 +164,14 @@ class Distributed:
     ) -> None:
         object_list[:] = self._world.broadcast("dist.broadcast_object_list", object_list, options.get("group_src", src))
 
+    def _all_gather_with_gradients(self, tensor: torch.Tensor, group: None = None) -> tuple[torch.Tensor, ...]:
+        return tuple(with_rows_of(tensor, part) for part in self._world.gather("dist.nn.all_gather", tensor))
+
+    def _all_reduce_with_gradients(
+        self, tensor: torch.Tensor, op: Any = dist.ReduceOp.SUM, group: None = None
+    ) -> torch.Tensor:
+        return self._world.reduce("dist.nn.all_reduce", tensor, reduction_of(op))
+
     def _gather(self, name: str, value: Any, count: int) -> list[Any]:
         values = self._world.gather(name, value)
         if count and len(values) != count:
@@ -161,7 +181,7 @@ class Distributed:
 
 def _replace(plain: Callable[..., Any], replacement: Callable[..., Any]) -> None:
     for name, module in list(sys.modules.items()):
-        is_inside_torch = name.startswith("torch.") and module is not dist
+        is_inside_torch = name.startswith("torch.") and module not in (dist, dist_nn, dist_nn.functional)
         if not is_inside_torch and getattr(module, "__dict__", {}).get(plain.__name__) is plain:
             setattr(module, plain.__name__, replacement)
 

@@ -13,9 +13,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from elaswave.errors import ConfigError, PeerLost
-from elaswave.integrations import passes
 from elaswave.integrations.launched import initial_workers, world
-from elaswave.integrations.passes import Attempt, Call, Knowledge, Report
 from elaswave.integrations.world import ImitatedRank
 from elaswave.job import Job, loop_of
 from elaswave.script.data.batches import Batches
@@ -23,6 +21,7 @@ from elaswave.script.data.epochs import BatchPosition
 from elaswave.script.data.seeds import DATA, EVALUATION, seed_all
 from elaswave.script.loop.evaluation import share_list
 from elaswave.script.loop.loop import Loop
+from elaswave.script.loop.passes import Attempt, Call, Knowledge, Report, after_pass
 from elaswave.state import rng, states
 
 UNSENDABLE = "can't send its value in an evaluation; use tensors, arrays, numbers, strings, and lists and dicts of them"
@@ -106,7 +105,7 @@ class Rounds:
                 reports = self._shared_pass(self._loop, work, knowledge)
                 if self._loop.step_is_abandoned:
                     return None
-            if reports and (knowledge := passes.after_pass(knowledge, reports)).is_final:
+            if reports and (knowledge := after_pass(reports)).is_final:
                 return [report.result for report in reports]
             undo()
 

@@ -121,12 +121,14 @@ class Runtime:
         """A JSON value of each batch of a step, by number. They are filled in before the first one is computed."""
         return step._count_first(count_of)
 
-    def revise_logs(self, step: Step, revise: Callable[[list[dict[str, float]]], list[dict[str, float]]]) -> None:
-        """`revise` gets what each batch of a step has logged, and returns what is averaged in place of that.
+    @property
+    def only_gathers_values(self) -> bool:
+        """Whether the present batch is computed only to find what it gives to its collectives, if it calls any."""
+        return self._loop.collectives.only_gathers_values
 
-        It must have no other effect: it runs on any one worker, and also in passes that don't count.
-        """
-        step._revise_logs = revise
+    def cut_batch_short(self) -> bool:
+        """Before the backward pass of such a batch; if this returns true, leave out the rest of it."""
+        return self._loop.collectives.cut_short()
 
     def skip_replayed_batch(self) -> bool:
         """In a replay, give the present batch gradients of zero and return true."""

@@ -3,7 +3,7 @@
 The size is that of the job's start. Real ranks see what they see under torchrun: see `Ranks`. So does a framework's
 evaluation in rounds. Where ranks are imitated, the rest depends on where the script is:
 
-- In a batch, the rank is the one that would have computed it. A collective can't reach the others: see `Probe`.
+- In a batch, the rank is the one that would have computed it, and collectives have all ranks: see `BatchCollectives`.
 - In a script's evaluation a worker has all batches, so it is the only process.
 - Elsewhere the main worker is rank 0, and collectives are served by the workers that are there.
 """
@@ -31,8 +31,9 @@ from elaswave.integrations.role import Role
 from elaswave.job import loop_of
 from elaswave.launch import arrival, successor
 from elaswave.launch.arrival import hidden_variables
-from elaswave.launch.exit_report import is_worker, this_worker
+from elaswave.launch.exit_report import is_worker
 from elaswave.script.data.streams import NO_BATCH
+from elaswave.script.loop import corrections
 from elaswave.script.loop.gathered_gradients import gather_with_gradients
 from elaswave.script.loop.loop import Loop
 from elaswave.script.loop.main_tasks import main_tasks
@@ -44,10 +45,7 @@ REDUCTIONS: dict[str, Callable[[torch.Tensor], torch.Tensor]] = {
     "max": lambda stacked: stacked.amax(0),
     "min": lambda stacked: stacked.amin(0),
 }
-IN_BATCH = (
-    "{call} doesn't change the gradients, so the job stays elastic. In a batch it returns the worker's own value for "
-    "every rank"
-)
+BETWEEN_BATCHES = "{call} comes between two batches while a rank has no worker, so it repeats this worker's value"
 HAS_ALL = "{call} follows an evaluation of which every worker has seen all batches, so it returns this worker's value"
 FILLED = "{call} lacks {ranks}, and repeats the values of other ranks in place"
 INCOMPLETE = "lacks {ranks}, and the script may have divided its work by rank; run that part again with all workers"
@@ -83,7 +81,6 @@ class World:
         self._has_all_batches = False  # the script's variables have all of the last one, and nothing has gathered them
         self._knows_rank = False  # the script has asked for it since the last batch or collective
         self._told = set[str]()
-        self._gathered: list[Any] | None = None
         self._imitated: ImitatedRank | None = None
 
     # -- where the script is -----------------------------------------------------------------------------------
@@ -150,6 +147,8 @@ class World:
         self._evaluations.clear()
         self._has_all_batches = False
         self._knows_rank = False
+        if (loop := self._loop) is not None:
+            loop.collectives.begin_work()
 
     @property
     def _loop(self) -> Loop | None:
@@ -273,18 +272,7 @@ class World:
 
     def gather(self, name: str, value: Any) -> list[Any]:
         """The values of all ranks; only this worker's if it has all the data."""
-        if self._gathered is not None:
-            self._gathered.append(value)
         return self._collect(name, value, source=None)
-
-    @contextmanager
-    def recording_gathers(self) -> Iterator[list[Any]]:
-        """Yields a list that gets this worker's value in each."""
-        self._gathered = []
-        try:
-            yield self._gathered
-        finally:
-            self._gathered = None
 
     def reduce(self, name: str, tensor: torch.Tensor, reduction: str) -> torch.Tensor:
         if reduction not in REDUCTIONS:
@@ -355,26 +343,27 @@ class World:
         return self._for_all_ranks(call, values or {rank: value})
 
     def _in_batch(self, call: str, value: Any, *, is_of_script: bool) -> list[Any]:
+        """A batch that leaves no trace, as in a replay, gets its own value for every rank."""
         loop = self._loop
         assert loop is not None
-        if loop.ranks.are_several and loop.is_computing and not loop.is_catching_up:
-            loop.probe.has_called = True
-            if (values := self._from_real_ranks(loop, call.partition(" ")[0], value)) is not None:
+        if loop.is_computing and not loop.is_catching_up:
+            if is_of_script:
+                loop.collectives.note_script_call()
+            if is_of_script and loop.collectives.were_imitated:
+                self.tell(corrections.REAL_COLLECTIVES)
+            if (values := self._from_all_ranks(loop, call, value)) is not None:
                 return values
-        is_altered = loop.is_computing and not loop.is_catching_up and loop.probe.alters(call)
-        if is_of_script and this_worker.knows_rank:
-            this_worker.unserved_call = call
-        if is_of_script and loop.probe.is_harmless(call):
-            self.tell(IN_BATCH.format(call=call))
-        other = tree_map(_altered if is_altered else _detached, value)
+            if is_of_script and not loop.script.will_put_back:
+                self.tell(BETWEEN_BATCHES.format(call=call))
+        other = tree_map(_detached, value)
         own_rank = self.rank
         return [value if rank == own_rank else other for rank in range(self.size)]
 
-    def _from_real_ranks(self, loop: Loop, name: str, value: Any) -> list[Any] | None:
+    def _from_all_ranks(self, loop: Loop, call: str, value: Any) -> list[Any] | None:
         if isinstance(value, torch.Tensor) and value.requires_grad and torch.is_grad_enabled():
-            return gather_with_gradients(loop, name, value)
-        exchange.check_storable(name, value)
-        return loop.ranks.gather_in_batch(name, tree_map(_detached, value))
+            return gather_with_gradients(loop, call, value, self.rank, self.size)
+        exchange.check_storable(call, value)
+        return loop.collectives.gather(call, tree_map(_detached, value), self.size)
 
     def _exchange(self, call: str, rank: int, value: Any, source: int | None) -> exchange.Values | None:
         if main_tasks.is_alone or threading.current_thread() is not threading.main_thread():
@@ -452,16 +441,6 @@ def _stand_in(present: list[Any], rank: int) -> Any:
 
 def _detached(leaf: Any) -> Any:
     return leaf.detach() if isinstance(leaf, torch.Tensor) else leaf
-
-
-def _altered(leaf: Any) -> Any:
-    """Another value that is still valid: an integer may be a label or a size."""
-    if isinstance(leaf, torch.Tensor):
-        leaf = leaf.detach()
-        return leaf.abs() * 2 + 1 if leaf.is_floating_point() else (leaf == 0).to(leaf.dtype)
-    if isinstance(leaf, float):
-        return abs(leaf) * 2 + 1
-    return type(leaf)(leaf == 0) if type(leaf) in (int, bool) else leaf
 
 
 def _barrier() -> None:

@@ -62,8 +62,7 @@ class WorkerStatus:
     has_joined_late: bool = False  # others had trained before, for any number of steps
     is_unedited: bool = False  # its script doesn't import elaswave
     knows_rank: bool = False  # its script is unedited, and may divide its data by rank
-    probed_call: str = ""  # a collective that has just given the script other values, to see whether it needs them
-    unserved_call: str = ""  # the last one of an unedited script that has got this worker's value for all ranks
+    guessed_call: str = ""  # a collective of the present pass that has returned a guess for the other ranks
 
     @property
     def has_earlier_work(self) -> bool:
@@ -139,10 +138,10 @@ def _blamed_on_sums(error: BaseException) -> BaseException:
 
 def _blamed_on_collective(error: BaseException) -> BaseException:
     """If the error is the script's own after all, it shows again when the script has fallen back."""
-    call = this_worker.probed_call or (this_worker.unserved_call if this_worker.may_fall_back else "")
+    call = this_worker.guessed_call
     if not call or not isinstance(error, Exception) or isinstance(error, errors.ElasWaveError):
         return error
-    why = f"can't return the values of other ranks in a batch, and the script has then raised {error!r}"
+    why = f"has returned a guess for a rank without a worker, and the script has then raised {error!r}"
     return errors.ConfigError("a collective", call, why)
 
 

@@ -1,4 +1,4 @@
-"""A collective of an unedited script has the values of all ranks, or changes no gradient, or the script falls back."""
+"""A collective of an unedited script has the values of all ranks, or the script falls back."""
 
 import re
 
@@ -43,14 +43,6 @@ def test_those_for_metrics_and_a_kill_change_no_bit(kind, job: TrainJob):
     run(job, kind)
     wounded, without_collectives = results(job)
     assert wounded == without_collectives
-
-
-def test_a_trainers_loss_that_uses_one_falls_back_and_the_line_names_the_call(job: TrainJob):
-    kind, loss = "trainer", "loss / summed(loss.detach())"
-    assert re.search(rf"dist.all_reduce at around_training_script.py:\d+.*{FALLS_BACK}", run(job, kind, LOSS=loss))
-    run(job, kind, LOSS=loss, ELASWAVE_OWN_PROCESSES="1")
-    fallen_back, stock = results(job)
-    assert fallen_back == stock
 
 
 @pytest.mark.slow

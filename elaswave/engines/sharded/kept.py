@@ -38,17 +38,24 @@ class RoundAssignment(BatchAssignment):
 
     adds_gradients = True
     is_recheck = False
+    _is_idle = False
 
     def own_batches(self) -> Iterator[bool]:
-        own_numbers = self.even_share(len(self.all_batches))
+        size = len(self.all_batches)
+        own_numbers = self.even_share(size + self.num_fillers)
         num_teams = len(self._workers.ids) // self.partners
-        rounds = math.ceil(len(self.all_batches) / num_teams)
+        rounds = math.ceil((size + self.num_fillers) / num_teams)
         self.is_recheck = False
         for number in range(rounds):
-            self.adds_gradients = number < len(own_numbers)
+            self._is_idle = number >= len(own_numbers)
+            self.current = max(own_numbers, default=0) if self._is_idle else own_numbers[number]
+            self.adds_gradients = not self._is_idle and self.current < size
             self.counts = self.adds_gradients and self._own_index() % self.partners == 0
-            self.current = own_numbers[number] if self.adds_gradients else max(own_numbers, default=0)
             yield number + 1 == rounds
+
+    @property
+    def is_own(self) -> bool:
+        return not (self._is_idle or self.is_recheck)
 
     def repeat(self, number: int) -> None:
         super().repeat(number)

@@ -1,19 +1,11 @@
 """The numbers that TRL's trainers collect in each batch, as numbers of the whole step."""
 
-import math
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext
 from typing import Any
 
-from elaswave.integrations.launched import world
-from elaswave.integrations.trainer import gathered
-from elaswave.integrations.trainer.gathered import Numbers
 from elaswave.script.loop.step import Step
 
 TOKEN_COUNT = "_total_train_tokens"  # attribute in which TRL's trainers count
 COUNTERS = ("_tokens", "_flos", "_items", "_num_tokens")  # what else a batch logs under a name like a metric's
-NO_FORMULA = "_no formula:"  # logged before the name of a metric that is only averaged
-AVERAGED = "{} is logged as its mean over batches; under torchrun it may be rank 0's value, or be combined otherwise"
 
 
 def is_trl_trainer(trainer: Any) -> bool:
@@ -32,16 +24,10 @@ def _is_metric(name: str) -> bool:
     return name.startswith("_") and name not in COUNTERS
 
 
-def _varies(name: str, batches: Sequence[Numbers]) -> bool:
-    return len({batch[name] for batch in batches if math.isfinite(batch.get(name, math.nan))}) > 1
-
-
 class StepMetrics:
-    """Numbers that TRL's trainers collect in each batch and log later; here they become those of the whole step."""
+    """Numbers that TRL's trainers collect in each batch and log later: on every worker, those that rank 0 has."""
 
-    def __init__(self, trainer: Any, step: Step, ranks: int) -> None:
-        self._ranks = ranks
-        self._combines = ranks > 1 and is_trl_trainer(trainer)
+    def __init__(self, trainer: Any, step: Step) -> None:
         self._trainer = trainer
         self._step = step
         self._lists = metric_lists(trainer)
@@ -49,39 +35,20 @@ class StepMetrics:
         self._tokens_before = getattr(trainer, TOKEN_COUNT, None)
         self._lists.clear()
 
-    @contextmanager
-    def for_batch(self) -> Iterator[None]:
-        """In this context a batch gathers its own values from every rank."""
-        with world.recording_gathers() if self._combines else nullcontext([]) as values:
-            yield
-        self._step.log(**gathered.summaries_of(values))
+    def end_batch(self, *, is_of_rank_0: bool) -> None:
         self._lists.pop("num_tokens", None)
-        means = {name: sum(values) / len(values) for name, values in self._lists.items() if values}
-        self._step.log(**{f"_{name}": value for name, value in means.items()})
+        numbers = {f"_{name}": sum(values) / len(values) for name, values in self._lists.items() if values}
         self._lists.clear()
         if self._tokens_before is not None:
-            self._step.log(_num_tokens=(getattr(self._trainer, TOKEN_COUNT) - self._tokens_before) // self._ranks)
+            numbers["_num_tokens"] = getattr(self._trainer, TOKEN_COUNT) - self._tokens_before
             setattr(self._trainer, TOKEN_COUNT, self._tokens_before)
-
-    def by_rounds(self, batches: list[dict[str, float]]) -> list[dict[str, float]]:
-        """Give each batch the metrics of its round."""
-        if not self._combines:
-            return batches
-        revised = [{name: batch[name] for name in batch if not name.startswith(gathered.SUMMARY)} for batch in batches]
-        for name in filter(_is_metric, batches[0]):
-            if values := gathered.by_round(name, batches, self._ranks):
-                for number, batch in enumerate(revised):
-                    batch[name] = values[number // self._ranks]
-            elif _varies(name, batches):
-                revised[0][NO_FORMULA + name[1:]] = 1
-        return revised
+        if is_of_rank_0:
+            self._step.log(**numbers)
 
     def end_step(self) -> None:
         self._lists.update(self._earlier_lists)
         for name, value in self._step.means.items():
-            if name.startswith(NO_FORMULA):
-                world.tell(AVERAGED.format(name.removeprefix(NO_FORMULA)))
-            elif _is_metric(name):
+            if _is_metric(name):
                 self._lists.setdefault(name[1:], []).append(value)
         if self._tokens_before is not None:
             setattr(self._trainer, TOKEN_COUNT, self._tokens_before + int(self._step.total("_num_tokens")))

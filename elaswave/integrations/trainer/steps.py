@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +11,7 @@ import torch
 from elaswave.errors import ConfigError
 from elaswave.integrations.launched import world
 from elaswave.integrations.runtime import Runtime
+from elaswave.integrations.trainer.attributes import replaced
 from elaswave.integrations.trainer.metrics import StepMetrics
 from elaswave.integrations.wrapped_models import offer_module
 from elaswave.job import Job
@@ -19,6 +20,10 @@ from elaswave.script.loop.step import Step
 
 class StepAbandoned(Exception):
     """A worker of a sharded model has failed: the rest of the step is left out, and the job offers it again."""
+
+
+class _CutShort(BaseException):
+    """Ends a batch before its backward pass; no handler of the script may take it for an error."""
 
 
 def leave_if_abandoned(job: Job) -> None:
@@ -80,8 +85,7 @@ class TrainerSteps:
 
     def _compute_batches(self, model: Any, step: Step) -> None:
         trainer = self._trainer
-        self._metrics = StepMetrics(trainer, step, self._workers)
-        self._runtime.revise_logs(step, self._metrics.by_rounds)
+        self._metrics = StepMetrics(trainer, step)
         self._counts = self._runtime.count_first(step, self._count_items)
         rounds = self._rounds_of(step)
         trainer.current_gradient_accumulation_steps = int(rounds) if rounds.is_integer() else rounds
@@ -90,8 +94,27 @@ class TrainerSteps:
             inputs, own_items = self._as_sampled(inputs)
             number = self._runtime.batch_in_step
             step.log(_items=float(own_items or 0))
-            with self._metrics.for_batch():
+            with self._without_futile_backward():
                 self._train_on(model, step, inputs, self._items_for(number, own_items), loss_factor=rounds)
+            self._metrics.end_batch(is_of_rank_0=number % self._workers == 0)
+
+    @contextmanager
+    def _without_futile_backward(self) -> Iterator[None]:
+        """TRL gathers metrics in every batch, so a job that lacks a rank would compute each step twice."""
+        runtime = self._runtime
+        if not runtime.only_gathers_values:
+            yield
+            return
+        accelerator = self._trainer.accelerator
+        plain_backward = accelerator.backward
+
+        def backward(*arguments: Any, **options: Any) -> None:
+            if runtime.cut_batch_short():
+                raise _CutShort
+            plain_backward(*arguments, **options)
+
+        with suppress(_CutShort), replaced(accelerator, backward=backward):
+            yield
 
     def substeps_in(self, step: Step) -> int:
         """Calls of `training_step` that a process would have made."""
@@ -116,7 +139,7 @@ class TrainerSteps:
             counts = {other: count for other, count in counts.items() if (other - number) % self._workers == 0}
             if len(counts) == 1:
                 return torch.as_tensor(own_items).clamp(min=1)
-            if counts[number] != float(own_items):
+            if counts.get(number, float(own_items)) != float(own_items):  # a filler has none
                 why = "can't be combined with accumulation and a get_batch_samples that changes labels; set it to True"
                 raise ConfigError("TrainingArguments.average_tokens_across_devices", False, why)
         return torch.full((), _total_of(counts), device=args.device)

@@ -350,10 +350,9 @@ class Admission:
         self._pass_state(joining)
         self._pass_checks(joins=joins, is_late=compares_data)
         snapshots = loop.ranks.snapshots
-        if loop.ranks.size:
-            ranks_state = states.broadcast(world, loop.ranks.state() if workers.is_first else None, self._source())
-            if joins:
-                loop.ranks.load(ranks_state)
+        ranks_state = states.broadcast(world, loop.ranks.state() if workers.is_first else None, self._source())
+        if joins:
+            loop.ranks.load(ranks_state)
         if compares_scripts:
             survivors = [world.members.index(worker_id) for worker_id in workers.ids]
             is_resumed = joins and not compares_data

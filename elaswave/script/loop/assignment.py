@@ -15,6 +15,7 @@ class BatchAssignment:
 
     Attributes:
         all_batches: numbers of all batches of the pass.
+        num_fillers: of those that follow in the last round, where ranks need each other; they count as nothing.
         done: this worker's results by number.
         current: number of the batch that the script computes.
         counts: that batch is this worker's own.
@@ -26,25 +27,51 @@ class BatchAssignment:
     def __init__(self, workers: "ActiveWorkers") -> None:
         self._workers = workers
         self.all_batches = range(0)
+        self.num_fillers = 0
         self.current = 0
         self.counts = True
         self.done: dict[int, dict[str, Any]] = {}
+        self._filled = set[int]()
         self._redistributed: tuple[int, Computed] = -1, ()
 
     def begin(self, batches: int) -> None:
         self.all_batches = range(batches)
+        self.num_fillers = 0
         self.counts = True
+        self.begin_anew()
+
+    def begin_anew(self) -> None:
         self.done = {}
+        self._filled = set()
+
+    def fill_last_round(self, ranks: int) -> None:
+        """As under torchrun, each of so many ranks gets a batch in it; 0: it stays as it is."""
+        self.num_fillers = ranks and -len(self.all_batches) % ranks
 
     def end(self) -> None:
         self.begin(0)
 
     def own_batches(self) -> Iterator[bool]:
-        """Go through this worker's batches: sets `current`, and yields whether it is the last."""
+        """Go through this worker's batches: sets `current`, and yields whether it is the last that counts."""
         while missing := self.missing():
             self.current = missing[0]
             self.counts = True
             yield len(missing) == 1
+        for number in self.missing_fillers():
+            self.current = number
+            self.counts = False
+            yield False
+            self._filled.add(number)
+
+    def missing_fillers(self) -> list[int]:
+        size = len(self.all_batches)
+        planned = self.even_share(size + self.num_fillers) if self.num_fillers else ()
+        return [number for number in planned if number >= size and number not in self._filled]
+
+    @property
+    def is_own(self) -> bool:
+        """Whether the other ranks rely on this computation of the current batch."""
+        return self.counts or self.current >= len(self.all_batches)
 
     def repeat(self, number: int) -> None:
         """A batch follows that counts as nothing, as another worker has it."""

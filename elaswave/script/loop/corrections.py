@@ -21,7 +21,8 @@ ZERO = 3  # the one that follows DeepSpeed's rules for ZeRO
 SET_EPOCH = 4  # the one that calls a data set's `set_epoch` as the frameworks do
 EVALUATIONS = 5  # the one that gives each rank its own batches in a framework's evaluation
 RANKS = 6  # the one in which a rank of Accelerate or Fabric adds up its own gradients as floats
-NEWEST = RANKS
+COLLECTIVES = 7  # the one in which those in a batch have the values of all ranks, with every framework and engine
+NEWEST = COLLECTIVES
 UNKNOWN_SIZE = (
     "the checkpoint is of a release that showed scripts a world size of 1, and its batch size {doubt}. The run goes "
     "on with {size}. If the script divides a batch size by the world size, samples may be repeated or lost: stop, "
@@ -33,6 +34,10 @@ ZERO_CHANGES = (
 )
 CALLS_SET_EPOCH = "the data set's set_epoch is called, beginning with the next whole epoch"
 LEAVES_SET_EPOCH = "the stream's set_epoch is left to the script, beginning with the next whole epoch"
+REAL_COLLECTIVES = (
+    "the checkpoint is of an earlier release; from here on, as under torchrun, a collective in a batch returns the "
+    "values of all ranks. If the loss uses them, later steps differ from what that release would have trained"
+)
 EVALUATES_BY_RANKS = (
     "an evaluation has the batches and the world size of all ranks, so its numbers may not be comparable with the best "
     "one so far"
@@ -81,6 +86,10 @@ class Corrections:
         if not changes:
             return ""
         return f"the checkpoint is of an earlier release; from here on, as under torchrun, {'; '.join(changes)}"
+
+    def had_imitated_collectives(self, saved: Mapping[str, Any]) -> bool:
+        """Whether those in the batches of the run that has saved this returned one rank's value for all."""
+        return bool(saved.get("step")) and revision_of(saved) < (RANKS if self.ranks else COLLECTIVES)
 
     def _changes_of_set_epoch(self) -> list[str]:
         """Earlier releases called that of streams, and no other."""

@@ -7,26 +7,26 @@ import torch
 from elaswave.script.loop.loop import Loop
 
 
-def gather_with_gradients(loop: Loop, name: str, tensor: torch.Tensor) -> list[Any] | None:
-    """None if ranks were given up."""
-    if (parts := loop.ranks.gather_in_batch(name, tensor.detach())) is None:
+def gather_with_gradients(loop: Loop, call: str, tensor: torch.Tensor, rank: int, size: int) -> list[Any] | None:
+    """See `BatchCollectives.gather`."""
+    if (parts := loop.collectives.gather(call, tensor.detach(), size)) is None:
         return None
-    loop.gradients.open().discard_overlapped()  # the backward pass needs the workers' group itself
-    loop.ranks.exchanges_gradients = True
-    return [*_Gathered.apply(tensor, loop, name, parts)]
+    if loop.engine.computes_alone:
+        loop.gradients.open().discard_overlapped()  # the backward pass needs the workers' group itself
+    return [*_Gathered.apply(tensor, loop, call, rank, parts)]
 
 
 class _Gathered(torch.autograd.Function):
     @staticmethod
-    def forward(ctx: Any, _tensor: torch.Tensor, loop: Loop, name: str, parts: list[torch.Tensor]) -> Any:
+    def forward(ctx: Any, _tensor: torch.Tensor, loop: Loop, call: str, rank: int, parts: list[torch.Tensor]) -> Any:
         ctx.loop = loop
-        ctx.call = f"{name}.backward"
+        ctx.call = f"backward:{call}"
+        ctx.rank = rank
         return tuple(parts)
 
     @staticmethod
     def backward(ctx: Any, *gradients: torch.Tensor) -> Any:
-        loop: Loop = ctx.loop
-        own = loop.ranks.own
-        counted = [*gradients] if loop.assignment.counts else [*map(torch.zeros_like, gradients)]
-        of_ranks = loop.ranks.gather_in_batch(ctx.call, counted) or [counted]
-        return torch.stack([of_rank[own] for of_rank in of_ranks]).sum(0), None, None, None
+        collectives = ctx.loop.collectives
+        counted = [*gradients] if collectives.counts else [*map(torch.zeros_like, gradients)]
+        of_ranks = collectives.gather(ctx.call, counted, len(gradients)) or [counted]
+        return torch.stack([of_rank[ctx.rank] for of_rank in of_ranks]).sum(0), None, None, None, None

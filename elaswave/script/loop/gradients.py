@@ -95,6 +95,11 @@ class Gradients:
             self._sums = self._make_sums(wanted, exponents)
         return self._sums
 
+    @property
+    def have_begun_overlap(self) -> bool:
+        """Whether the backward pass has begun to reduce some."""
+        return self._sums is not None and self._sums.has_begun_overlap
+
     def _make_sums(self, parameters: Sequence[nn.Parameter], exponents: Sequence[int]) -> Sums:
         return make_sums(self._numerics, parameters, exponents)
 

@@ -33,6 +33,7 @@ from elaswave.script.loop import state
 from elaswave.script.loop.accumulation import UnusedGradients
 from elaswave.script.loop.admission import Admission
 from elaswave.script.loop.assignment import BatchAssignment
+from elaswave.script.loop.batch_collectives import BatchCollectives
 from elaswave.script.loop.boundaries import BetweenTrainings, Boundaries
 from elaswave.script.loop.buffers import Buffers
 from elaswave.script.loop.checkpoints import StateSaver
@@ -45,7 +46,6 @@ from elaswave.script.loop.main_tasks import main_tasks
 from elaswave.script.loop.once import Once
 from elaswave.script.loop.optimizer_hooks import OptimizerHooks
 from elaswave.script.loop.position import Cursor, Position, position_for_script
-from elaswave.script.loop.probe import Probe
 from elaswave.script.loop.ranks import Ranks
 from elaswave.script.loop.rechecks import Rechecks
 from elaswave.script.loop.refusals import LateRefusal
@@ -133,7 +133,7 @@ class Loop:
         self.boundaries = Boundaries(self)
         self.comparison = StateComparison(self)
         self.rechecks = Rechecks(self)
-        self.probe = Probe()
+        self.collectives = BatchCollectives(self)
         self.ranks = Ranks(self)
         self.replayed = ReplayedSteps(self)
         self.inspector = Inspector(self)
@@ -642,7 +642,7 @@ class Loop:
     def opening(self, number: int) -> Iterator[None]:
         """The script has this batch of the step."""
         self.open_batch = number
-        self.probe.has_called = False
+        self.collectives.has_called = False
         try:
             yield
         finally:

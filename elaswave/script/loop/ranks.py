@@ -14,7 +14,7 @@ from elaswave.base.log import worker_log
 from elaswave.core.ending import exit_status, let_leave
 from elaswave.errors import ConfigError, LaunchError, PeerLost
 from elaswave.script.loop.main_tasks import main_tasks
-from elaswave.script.loop.rank_snapshots import RankSnapshots, copied
+from elaswave.script.loop.rank_snapshots import RankSnapshots
 from elaswave.script.loop.succession import leader, wait_a_moment
 from elaswave.script.replay.rank_catch_up import RankCatchUp
 from elaswave.state import states
@@ -46,8 +46,6 @@ class Ranks:
     """Attributes:
     size: the world size of the script; 0 in a loop whose batches belong to no ranks.
     obstacle: why the script's loop can't compute the batches of other ranks, if it can't.
-    calls_in_batches: a batch has made a collective.
-    exchanges_gradients: so does its backward pass.
     has_evaluated: by shares, since the last step began.
     owes_checkpoint: one was due while a rank was missing.
     is_waiting: for replacements, which this worker admits where it is.
@@ -61,14 +59,10 @@ class Ranks:
         self.size = 0
         self.mode = Mode()
         self.obstacle: ConfigError | None = None
-        self.calls_in_batches = False
-        self.exchanges_gradients = False
         self.has_evaluated = False
         self.owes_checkpoint = False
         self.is_waiting = False
         self.is_pass_void = False
-        self.log: list[list[Any]] = []  # the results of the collectives in the present pass
-        self._num_called = 0  # of these, by this worker
         self._why_imitated = ""
         self._stands_in = False  # for the main worker, whose replacement is late
         self._has_left_task = False  # to that replacement
@@ -116,7 +110,7 @@ class Ranks:
 
     def admissible(self, worker_ids: Sequence[str]) -> list[str]:
         """Further workers than ranks would make the job imitate them, which not every script allows."""
-        if not (self.are_real and (self.is_waiting or self.obstacle or self.calls_in_batches)):
+        if not (self.are_real and (self.is_waiting or self.obstacle or self._loop.collectives.size)):
             return [*worker_ids]
         with_state = self._loop.workers.ids
         wanted = {*range(self.size)} - {*map(self.rank_of, with_state)}
@@ -156,12 +150,13 @@ class Ranks:
 
     def state(self) -> list[Any]:
         """For a new worker."""
-        flags = self.calls_in_batches, self.has_evaluated, self.owes_checkpoint
+        flags = self._loop.collectives.state(), self.has_evaluated, self.owes_checkpoint
         return [*self.mode, *flags, self.snapshots.for_checkpoint]
 
     def load(self, state: Sequence[Any]) -> None:
         version, main_rank, *flags, self.snapshots.for_checkpoint = state
-        self.calls_in_batches, self.has_evaluated, self.owes_checkpoint = flags
+        of_collectives, self.has_evaluated, self.owes_checkpoint = flags
+        self._loop.collectives.load(of_collectives)
         self.mode = Mode(version, main_rank)
 
     def follow_journal(self, main_rank: int | None) -> None:
@@ -181,34 +176,6 @@ class Ranks:
         self.catch_up.before_evaluation()
 
     # -- collectives -------------------------------------------------------------------------------------------
-
-    def forget_collectives(self) -> None:
-        """The pass has ended, or begins anew."""
-        self.is_pass_void = False
-        self._num_called = 0
-        self.log = []
-
-    def gather_in_batch(self, name: str, value: Any) -> list[Any] | None:
-        """The values of all ranks; None if some were given up.
-
-        It needs no agreement: whoever is interrupted, or comes later, takes the result from the log of another.
-        """
-        workers = self._loop.workers
-        self.calls_in_batches = True
-        while self._num_called >= len(self.log):
-            if not self.are_real:
-                return None
-            if self.missing:
-                self.wait()
-                continue
-            try:
-                with self._loop.replay.unrecorded():
-                    self.log.append([value for _, value in workers.gather_by_rank(f"calls {name}", self.own, value)])
-            except PeerLost:
-                workers.recover()
-        values = [*map(copied, self.log[self._num_called])]
-        self._num_called += 1
-        return values
 
     def meet(self, work: Callable[[], Any]) -> Any:
         """Run a collective outside of batches with all ranks; None if some were given up."""
@@ -231,22 +198,30 @@ class Ranks:
     def report(self) -> dict[str, Any]:
         """For the other members, in a recovery."""
         point = self.snapshots.point
-        return {"ranks": [*self.mode], "safe_point": point and point.serial, "collectives": len(self.log)}
+        collectives = self._loop.collectives
+        return {
+            "ranks": [*self.mode],
+            "safe_point": point and point.serial,
+            "collectives": collectives.state(),
+            "results": len(collectives.log()),
+        }
 
     def recover(self, reports: Sequence[Mapping[str, Any]]) -> None:
         """Let all survivors have what one of them has got before the failure; raises PeerLost."""
         loop = self._loop
+        loop.collectives.recover([report["collectives"] for report in reports])
         if not self.are_several:
             return
         if loop.is_computing and loop.open_batch is not None:
             loop.gradients.open().discard_overlapped()
         self.snapshots.settle([report["safe_point"] for report in reports])
         newest = max(report["agreements"] for report in reports)
-        lengths = [report["collectives"] if report["agreements"] == newest else 0 for report in reports]
+        lengths = [report["results"] if report["agreements"] == newest else 0 for report in reports]
         if min(lengths) < max(lengths):
             group = loop.workers.group
             source = lengths.index(max(lengths))
-            self.log = states.broadcast(group, self.log if group.rank == source else None, source, loop.member.device)
+            own_log = loop.collectives.log() if group.rank == source else None
+            loop.collectives.adopt_log(states.broadcast(group, own_log, source, loop.member.device))
 
     def wait(self, *, is_in_collective: bool = False) -> None:
         """Until all ranks are there, or the missing ones are given up.
@@ -317,7 +292,7 @@ class Ranks:
         self.snapshots.collect(at_safe_point=True)
         if self._has_left_task:
             worker_log.warning(LEFT_OUT.format(step=loop.member.step + loop.is_in_step))
-        if is_stopped and loop.is_computing and (any(obstacles) or self.calls_in_batches):
+        if is_stopped and loop.is_computing and any(obstacles):
             self._stop()
         if any(obstacles):
             self._save_and_end(f"{lacking}, and {next(filter(None, obstacles))}")

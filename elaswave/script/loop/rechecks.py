@@ -87,10 +87,12 @@ class Rechecks:
 
     @property
     def _may_repeat_batches(self) -> bool:
-        """With real ranks only on request, and once a step has shown that a batch needs no other rank."""
+        """With real ranks only on request; and never where a script's own loop calls collectives in its batches."""
         loop = self._loop
         ranks = loop.ranks
-        is_repeatable = loop.member.has_committed_step and not (ranks.calls_in_batches or ranks.obstacle)
+        is_repeatable = loop.member.has_committed_step and not ranks.obstacle
+        if loop.collectives.size and loop.script.visible_every:
+            return False
         return not ranks.are_real or (self.referee.is_asked_for and is_repeatable)
 
     def _chance_of_check(self) -> float:
@@ -204,11 +206,11 @@ class Rechecks:
         self._disputing_ids = workers.ids
         return self.referee.set_inquiry(workers, max(number or 0 for number in failed_proofs))
 
-    def review_batches(self, reports: Sequence[Mapping[str, Any]]) -> Ruling | None:
+    def review_batches(self, reports: Sequence[Mapping[str, Any]], *, had_results: bool) -> Ruling | None:
+        """`had_results`: of their collectives. Guesses do unless the gradients depend on them."""
         loop = self._loop
         referee = self.referee
-        is_void = referee.docket.is_stopped or (loop.ranks.are_real and loop.ranks.calls_in_batches)
-        if referee.docket.inquiry is None and (is_void or not any(reports)):
+        if referee.docket.inquiry is None and (referee.docket.is_stopped or not any(reports)):
             return None
         partners = loop.assignment.partners
         results = _results_of_teams(reports, partners)
@@ -224,6 +226,8 @@ class Rechecks:
         disputed = disputed_batch(results)
         if disputed is None:
             return None
+        if not had_results:
+            return referee.set_inquiry(loop.workers, None)
         self._disputed_results = results[own_team].get(str(disputed), ())
         self._disputing_ids = loop.workers.ids
         return referee.set_inquiry(loop.workers, disputed)

@@ -1,7 +1,7 @@
 """What steps and evaluations have in common: each worker computes some batches, and all get the results."""
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
@@ -14,8 +14,6 @@ from elaswave.state import states
 
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
-
-ReviseLogs = Callable[[list[dict[str, float]]], list[dict[str, float]]]
 
 
 class BatchTotals(NamedTuple):
@@ -51,7 +49,6 @@ class SharedBatches:
         self.totals: dict[str, float] = {}
         self._own_collected: dict[int, Any] = {}
         self.collected: list[Any] = []
-        self._revise_logs: ReviseLogs = list
 
     def weigh(self, count: float | torch.Tensor) -> None:
         """Set the weight of the current batch in the mean of gradients and logged numbers; 1 by default.
@@ -161,7 +158,7 @@ class SharedBatches:
         """One worker gets the results of all batches, and the others only their `BatchTotals`."""
         done = self._loop.assignment.done
         own_results = [[number, result["weight"], result["logged"]] for number, result in done.items()]
-        summary = concatenation(own_results, lambda results: add_up(results, num_batches, self._revise_logs))
+        summary = concatenation(own_results, lambda results: add_up(results, num_batches))
         return summary._replace(decode=BatchTotals._make)
 
     def _adopt_totals(self, of_batches: BatchTotals) -> None:
@@ -181,13 +178,13 @@ def pending_logs(done: Mapping[int, dict[str, Any]]) -> list[PendingRead]:
     return [(torch.stack([logged[name].reshape(()).double() for logged, name in on_device]), take)] if on_device else []
 
 
-def add_up(results: Sequence[Sequence[Any]], num_batches: int, revise: ReviseLogs = list) -> BatchTotals:
+def add_up(results: Sequence[Sequence[Any]], num_batches: int) -> BatchTotals:
     """Means and sums of logged numbers, in order of batch; each result has a batch's number, weight and log."""
     in_order = sorted(results, key=lambda result: result[0])
     if (numbers := [number for number, _, _ in in_order]) != [*range(num_batches)]:
         return BatchTotals(0.0, {}, {}, miscounted=numbers)
     weights = [weight for _, weight, _ in in_order]
-    logs = revise([log for _, _, log in in_order])
+    logs = [log for _, _, log in in_order]
     means = dict[str, float]()
     totals = dict[str, float]()
     for name in sorted({name for log in logs for name in log}):

@@ -55,6 +55,7 @@ def adopt_position(loop: "Loop", state: Mapping[str, Any]) -> None:
 def adopt_corrections(loop: "Loop", saved: Mapping[str, Any]) -> None:
     """`saved`: a state or a position."""
     loop.gradients.adopt_marks(saved)
+    loop.collectives.were_imitated = loop.corrections.had_imitated_collectives(saved)
     loop.move_to(
         loop.member.step,
         first_corrected_epoch=corrections.first_corrected_epoch(saved),

@@ -4,7 +4,6 @@ import copy
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from itertools import chain
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
@@ -19,8 +18,9 @@ from elaswave.run.event_fields import Error
 from elaswave.run.events import StepPart
 from elaswave.script.data.epochs import BatchPosition
 from elaswave.script.data.seeds import AFTER_BATCHES
+from elaswave.script.loop.batch_collectives import Place, have_all_results
 from elaswave.script.loop.buffers import FirstBatch
-from elaswave.script.loop.probe import outcome_of
+from elaswave.script.loop.passes import Knowledge
 from elaswave.script.loop.rank_gradients import RankGradients
 from elaswave.script.loop.rank_snapshots import Meeting
 from elaswave.script.loop.shared_batches import (
@@ -78,7 +78,6 @@ class Step(SharedBatches):
         self.whole = False
         self.has_finite_gradients = True
         self._has_handed_out = False
-        self._has_filled = False
         self._rank_gradients = RankGradients(())
         self._proved_batch = 0
         self._once_samples = dict[str, Any]()
@@ -102,7 +101,7 @@ class Step(SharedBatches):
                 optimizer.step()
         """
         loop = self._loop
-        return 0 if loop.replay.is_on else self.batches[loop.assignment.current]  # a stand-in is the first
+        return 0 if loop.replay.is_on else self.batches.start + loop.assignment.current  # a stand-in is the first
 
     def once(self, work: Callable[[], Any]) -> Any:
         """Call `work` once for the current batch, if its result can't be reproduced, such as the answer of a server.
@@ -168,6 +167,7 @@ class Step(SharedBatches):
             yield from loop.replayed.probed(self._compute_and_reduce(sums), caller)
         finally:
             loop.is_computing = False
+            loop.collectives.end_pass()
         if loop.step_is_abandoned:
             if not self._has_handed_out:
                 yield from self._any_batch()
@@ -194,14 +194,13 @@ class Step(SharedBatches):
         if not self.passes:
             loop.unused_gradients.check()
             loop.kept.discard_gradients()
-            loop.probe.begin_step(self.number)
         if self.number.bit_count() == 1:  # what is carried from batch to batch may show only later, or in a later pass
             loop.gradients.is_proven = False
         sums = loop.gradients.open()
         self.passes += 1
         self.whole = False
         self._has_handed_out = False
-        loop.script.begin_pass()
+        loop.script.begin_pass(loop.collectives.row_size)
         loop.assignment.begin(len(self.batches))
         loop.buffers.begin()
         loop.comparison.begin()
@@ -216,10 +215,10 @@ class Step(SharedBatches):
         while True:
             try:
                 self._loop.engine.before_batches()
+                self._fill_last_round()
                 self._exchange_counts()
                 yield from self._compute_batches_of_others()
                 yield from self._compute_own_batches(sums)
-                yield from self._fill_last_round()
                 self._loop.ranks.wait()
                 if self._loop.ranks.is_pass_void:
                     self._begin_anew(sums)
@@ -230,18 +229,21 @@ class Step(SharedBatches):
                     return
                 sums = self._loop.gradients.open()
 
-    def _begin_anew(self, sums: Sums) -> None:
-        """Forget all batches that were computed."""
+    def _begin_anew(self, sums: Sums, knowledge: Mapping[Place, Knowledge] | None = None) -> None:
+        """Forget all batches that were computed; see `BatchCollectives.begin_anew`."""
+        loop = self._loop
         sums.begin(len(self.batches))
-        self._loop.buffers.discard_batches()
-        self._loop.assignment.done = {}
-        if self._loop.ranks.is_pass_void:
-            self._loop.assignment.redistribute({})
-        self._loop.ranks.forget_collectives()
-        self._has_filled = False
+        loop.buffers.discard_batches()
+        loop.assignment.begin_anew()
+        if loop.ranks.is_pass_void:
+            loop.assignment.redistribute({})
+        loop.ranks.is_pass_void = False
         self._rank_gradients = RankGradients(sums.parameters)
-        self._loop.script.repeat_pass()
-        self._loop.rechecks.begin_anew(self.number, len(self.batches))
+        if loop.collectives.has_guessed:
+            loop.script.undo_pass(loop.collectives.row_size)
+        loop.script.repeat_pass()
+        loop.collectives.begin_anew(knowledge)
+        loop.rechecks.begin_anew(self.number, len(self.batches))
 
     # -- computing ---------------------------------------------------------------------------------------------
 
@@ -273,7 +275,7 @@ class Step(SharedBatches):
             if is_proof or is_hidden:
                 loop.script.snapshot_before_batch()
             self._begin_batch()
-            if is_last and loop.engine.computes_alone and not self._lacks_last_batch:
+            if is_last and loop.engine.computes_alone and not loop.assignment.missing_fillers():
                 sums.overlap_last_batch(self._collectives(sums), self._weight_of_gradients)
             watcher = loop.gradients.record_flow(loop.rechecks.place_in_script) if is_proof else None
             yield from self._compute(number, batch, is_compared=loop.rechecks.is_compared(number), watcher=watcher)
@@ -317,31 +319,16 @@ class Step(SharedBatches):
     def _weight_of_gradients(self) -> float:
         return self._rank_gradients.weight or self._weight
 
-    @property
-    def _lacks_last_batch(self) -> bool:
-        ranks = self._loop.ranks
-        return ranks.are_several and 0 < len(self.batches) % ranks.size <= ranks.own
-
-    def _fill_last_round(self) -> Iterator[Any]:
-        """As under torchrun, a rank without a batch in the last round gets an early one. It counts as nothing."""
+    def _fill_last_round(self) -> None:
         loop = self._loop
-        if self._has_filled or not self._lacks_last_batch:
-            return
-        last = len(self.batches) - 1
-        if loop.batches.stream is None:
-            early = (loop.ranks.own - len(self.batches) % loop.ranks.size) % self.batches.stop
-            batch = loop.batches.get_without_processes((self.epoch, early))
-        else:
-            batch = copy.deepcopy(self._load(last))
-        loop.assignment.repeat(last)
-        if loop.script.hides(last):
-            loop.script.snapshot_before_batch()
-        self._begin_batch()
-        yield from self._hand_out(last, batch, None)
-        self._has_filled = True
-        loop.gradients.discard()
-        loop.buffers.end_batch(None)
-        loop.script.put_back()
+        loop.assignment.fill_last_round(loop.ranks.size if loop.ranks.are_several else loop.collectives.size)
+
+    def _load_filler(self, number: int) -> Any:
+        """As under torchrun, it is an early batch of the epoch."""
+        batches = self._loop.batches
+        if batches.stream is None:
+            return batches.get_without_processes((self.epoch, (number - len(self.batches)) % self.batches.stop))
+        return copy.deepcopy(self._load(len(self.batches) - 1))
 
     def _compute_batches_of_others(self) -> Iterator[Any]:
         """Only the digests of their gradients stay. They come first, while the sums are empty and take no memory."""
@@ -372,6 +359,8 @@ class Step(SharedBatches):
 
     def _load(self, number: int) -> Any:
         """Before each batch: write what a device has finished, and hear of lost members."""
+        if number >= len(self.batches):
+            return self._load_filler(number)
         loop = self._loop
         member = loop.member
         if loop.weight_digests.are_known:
@@ -401,14 +390,16 @@ class Step(SharedBatches):
     def _hand_out(self, number: int, batch: Any, watcher: Watcher) -> Iterator[Any]:
         """Let the script compute a batch."""
         loop = self._loop
-        loop.seed_generators(self.number, self.passes, number)
+        drawn_as = min(number, len(self.batches) - 1)  # a filler draws what the last batch does
+        loop.seed_generators(self.number, self.passes, drawn_as)
         loop.member.liveness.note_batch_shape(tuple(getattr(leaf, "shape", ()) for leaf in tree_leaves(batch)))
         self._has_handed_out = True
         with (
-            loop.member.part(StepPart.FORWARD, micro_batch=number),
-            loop.generators.seeded(loop.cursor.seed, self.number, self.passes, number),
+            loop.member.part(StepPart.FORWARD, micro_batch=drawn_as),
+            loop.generators.seeded(loop.cursor.seed, self.number, self.passes, drawn_as),
             loop.once.computing(self.number, self.passes, number, batch),
             loop.opening(number),
+            loop.collectives.computing(number, is_own=loop.assignment.is_own),
             watcher or nullcontext(),
         ):
             yield batch
@@ -446,7 +437,7 @@ class Step(SharedBatches):
             return False
 
         loop.ranks.snapshots.commit()
-        loop.ranks.forget_collectives()
+        loop.ranks.is_pass_void = False
         sums.set_gradients(summaries["touched"], largest)
         self._sparse.make_sparse(used_rows)
         self.has_finite_gradients = math.inf not in largest
@@ -485,7 +476,7 @@ class Step(SharedBatches):
             "is_noisy": loop.gradients.is_noisy,
             "collects": bool(self._own_collected),
             "once": loop.once.report(),
-            "probe": loop.probe.report(),
+            "collectives": loop.collectives.report(),
             "side": [side_report.make() for side_report in side_reports],
         }
         loop.member.reach(StepPart.REDUCE)
@@ -536,14 +527,13 @@ class Step(SharedBatches):
             return True
         if self._is_overruled(sums, loop.rechecks.review_proofs([report["failed_proof"] for report in reports])):
             return True
-        if loop.probe.is_needed(probes := [report["probe"] for report in reports]):
-            done = loop.workers.gather("probes its collectives", [*loop.assignment.done.items()])
-            outcome = outcome_of(dict(sorted(dict(chain(*done)).items())), largest)
+        of_collectives = [report["collectives"] for report in reports]
+        if (knowledge := loop.collectives.review(of_collectives)) is not None:
             if loop.workers.agree():
-                loop.probe.review(probes, outcome, is_exact=loop.member.is_exact and not loop.gradients.is_noisy)
-                self._begin_anew(sums)
+                self._begin_anew(sums, knowledge)
             return True
-        if self._is_overruled(sums, loop.rechecks.review_batches(rechecks)):
+        ruling = loop.rechecks.review_batches(rechecks, had_results=have_all_results(of_collectives))
+        if self._is_overruled(sums, ruling):
             return True
         is_stale = any(report["overlapped_divisor"] == STALE for report in reports)
         if not (is_stale or sums.needs_rescaling(largest)):

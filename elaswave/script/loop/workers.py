@@ -201,6 +201,7 @@ class ActiveWorkers:
 
         Tensors on the model's device travel as its gradients do. An aborted collective of a device leaves arbitrary
         bytes, so neither the value nor the result may come from one that is not confirmed.
+        Once a worker has begun to reduce gradients, they pass through the host: NCCL needs the same order on all.
         """
         group = self.group
         device = self._member.device
@@ -212,8 +213,12 @@ class ActiveWorkers:
 
         self.carrier.confirm(group)
         tensors = list[torch.Tensor]()
-        skeletons = self.gather(activity, states.pack([rank, value], tensors))
-        is_carried = device != CPU and self._loop.engine.is_on_device
+        engine = self._loop.engine
+        is_reducing = engine.computes_alone and self._loop.gradients.have_begun_overlap
+        skeletons, reducing = zip(
+            *self.gather(activity, [states.pack([rank, value], tensors), is_reducing]), strict=True
+        )
+        is_carried = device != CPU and engine.is_on_device and not any(reducing)
         pairs = states.gather_packed(group, skeletons, tensors, device, on_device if is_carried else None)
         return sorted(pairs, key=itemgetter(0))
 

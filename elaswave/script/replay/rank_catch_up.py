@@ -65,11 +65,10 @@ class RankCatchUp:
     def place_of_wait(self) -> dict[str, Any]:
         """What a replacement needs there beside the state."""
         loop = self._loop
-        ranks = loop.ranks
         is_in_tail = loop.present_step is not None and not loop.is_computing
         return {
             "is_in_pass": loop.is_computing,
-            "log": ranks.log if loop.is_computing else [],
+            "log": loop.collectives.log() if loop.is_computing else [],
             "buffers": loop.buffers.start_values() if loop.is_computing else None,
             "gradients": [parameter.grad for parameter in loop.kept.parameters()] if is_in_tail else None,
             "trackers": loop.trackers.run_ids,
@@ -204,7 +203,7 @@ class RankCatchUp:
         self._take_gradients(place)
         if place["is_in_pass"]:
             self.is_behind = True
-            loop.ranks.log = [*place["log"]]
+            loop.collectives.adopt_log(place["log"])
             loop.buffers.adopt(place["buffers"])
         loop.replay.continue_unfinished()
         as_successor.note_joined()

@@ -48,6 +48,8 @@ class Script:
         self._repeated_batches = set[
             int
         ]()  # batches of this pass that the script has seen, and that are computed again
+        self._row_size = 1  # the same for a loop that gets all batches of a step
+        self._before_pass: Undo | None = None
         self._before_batch: Undo | None = None
         self._before_iteration: Undo | None = None
         self._before_step: Undo | None = None
@@ -111,15 +113,37 @@ class Script:
 
     def hides(self, number: int) -> bool:
         """Whether the script is not to see that it computes this batch of the step."""
-        row = number // (self.visible_every or 1)
+        row = number // (self.visible_every or self._row_size)
         was_shown = row in self.shown_rows
         self.shown_rows.add(row)
-        return was_shown if self.visible_every else number in self._repeated_batches
+        return was_shown if self.visible_every or self._row_size > 1 else number in self._repeated_batches
 
-    def begin_pass(self) -> None:
+    def begin_pass(self, row_size: int) -> None:
+        """`row_size`: of so many batches in a row, which share the results of collectives, the script sees one."""
         self.main_values.begin_step()
+        self._show_anew(row_size)
+
+    def _show_anew(self, row_size: int) -> None:
+        self._row_size = row_size
         self.shown_rows.clear()
         self._repeated_batches.clear()
+
+    def snapshot_before_pass(self) -> None:
+        self._before_pass = self._snapshot()
+
+    def undo_pass(self, row_size: int) -> None:
+        """Its batches have got wrong values: if there is a snapshot, the script sees those of the next pass instead."""
+        if self._before_pass is None:
+            return
+        self._before_batch = None
+        self._show_anew(row_size)
+        if self.visible_every:
+            self._before_iteration = self._before_pass
+        else:
+            self._put_back(self._before_pass)
+
+    def forget_pass(self) -> None:
+        self._before_pass = None
 
     def repeat_pass(self) -> None:
         """The batches that the script has seen in this pass are computed again, such as with other scales."""

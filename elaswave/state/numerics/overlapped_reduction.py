@@ -113,6 +113,10 @@ class OverlappedReduction:
             self._thread.start()
 
     @property
+    def has_begun(self) -> bool:
+        return self._num_started > 0
+
+    @property
     def has_other_members(self) -> bool:
         """Whether members are others now, so that there will be no results."""
         return self.workers.mesh.edit_count != self._mesh_edits

@@ -232,6 +232,10 @@ class Sums(Scaled):
         return overlapped.divisor
 
     @property
+    def has_begun_overlap(self) -> bool:
+        return self._overlapped is not None and self._overlapped.has_begun
+
+    @property
     def has_stale_overlap(self) -> bool:
         """Whether the script has changed gradients unseen after their reduction began: the step must be repeated."""
         is_stale = self._overlapped is not None and bool(self._overlapped.has_unseen_change)

@@ -1,6 +1,5 @@
 """Habits whose result would differ from torchrun's get stock's result, or are named."""
 
-import random
 import warnings
 from contextlib import nullcontext
 
@@ -12,19 +11,11 @@ from torch.utils.data import DataLoader
 
 from elaswave.errors import ConfigError
 from elaswave.integrations import launched
-from elaswave.integrations.trainer import gathered
 from elaswave.launch.exit_report import WorkerStatus
 
 lightning = Lazy("lightning")
 elastic_lightning = Lazy("elaswave.integrations.lightning")
 elastic_accelerate = Lazy("elaswave.integrations.accelerate")
-METRICS = {
-    "mean": lambda rewards, right, tokens: rewards.mean(),
-    "least": lambda rewards, right, tokens: rewards.min(),
-    "most": lambda rewards, right, tokens: rewards.max(),
-    "accuracy": lambda rewards, right, tokens: right.sum() / tokens.sum().clamp(min=1),
-    "deviation": lambda rewards, right, tokens: rewards.std(),
-}
 
 
 @pytest.fixture
@@ -34,22 +25,6 @@ def differences(monkeypatch):
     monkeypatch.setattr(launched, "fall_back_or_warn", lambda error, **_: named.append(str(error)))
     with warnings.catch_warnings(action="ignore"):
         yield named
-
-
-@pytest.mark.parametrize("seed", range(20))
-def test_a_metric_has_the_value_that_the_gathers_of_all_ranks_give(seed):
-    draw = random.Random(seed)
-    torch.manual_seed(seed)
-    ranks = draw.randint(2, 4)
-    parts = []
-    for _ in range(2 * ranks):
-        tokens = draw.choice([0, 7, 30, 100])
-        parts.append([torch.randn(draw.randint(2, 5)), torch.tensor(draw.randint(0, tokens)), torch.tensor(tokens)])
-    rounds = [[*map(torch.hstack, zip(*parts[first : first + ranks], strict=True))] for first in (0, ranks)]
-    for name, metric in METRICS.items():
-        batches = [gathered.summaries_of(part) | {name: float(metric(*part))} for part in parts]
-        expected = pytest.approx([float(metric(*whole)) for whole in rounds], abs=1e-6)
-        assert gathered.by_round(name, batches, ranks) == (None if name == "deviation" else expected)
 
 
 @pytest.mark.parametrize(

@@ -10,8 +10,8 @@ from support.lazy import Lazy
 from torch.utils.data import DataLoader, DistributedSampler
 
 from elaswave.errors import ConfigError
-from elaswave.integrations import passes
 from elaswave.integrations.trainer.attributes import mark_attributes
+from elaswave.script.loop import passes
 
 transformers, data_loader = Lazy("transformers"), Lazy("accelerate.data_loader")
 elastic, evaluation_data = (
@@ -27,7 +27,7 @@ def in_passes(compute):
     for count in range(1, 10):
         attempts = [passes.Attempt(rank, RANKS, knowledge) for rank in range(RANKS)]
         reports = [attempt.run(partial(compute, rank, attempt)) for rank, attempt in enumerate(attempts)]
-        if (knowledge := passes.after_pass(knowledge, reports)).is_final:
+        if (knowledge := passes.after_pass(reports)).is_final:
             return [report.result for report in reports], count
     raise AssertionError("no pass has counted")
 

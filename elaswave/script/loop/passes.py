@@ -17,7 +17,8 @@ from torch.utils._pytree import tree_leaves
 from elaswave.errors import ConfigError
 from elaswave.state import states
 
-UNEQUAL_CALLS = "is called in an evaluation by rank {}, but not at that place by rank {}; every rank must call it"
+CERTAIN = "certain"  # in place of the digest of an answer that was no guess
+UNEQUAL_CALLS = "is called by rank {}, but not at that place by rank {}; every rank must call it"
 
 
 class Call(NamedTuple):
@@ -36,12 +37,23 @@ class Report(NamedTuple):
     result: Any = None
 
 
-class Knowledge(NamedTuple):
-    """The reports of the last pass, by rank. The values of their first `settled` calls are certain."""
+class Result(NamedTuple):
+    """Of a collective: its name, and the values by rank."""
 
-    reports: Sequence[Report] = ()
+    name: str
+    values: Sequence[Any]
+
+
+class Knowledge(NamedTuple):
+    """The results of a round's collectives. The first `settled` are certain, and the others serve as guesses."""
+
+    results: Sequence[Result] = ()
     settled: int = 0
     is_final: bool = False
+
+    def with_result(self, result: Result) -> "Knowledge":
+        """That of the first collective that was not settled."""
+        return Knowledge([*self.results[: self.settled], result, *self.results[self.settled + 1 :]], self.settled + 1)
 
 
 def copy_of(value: Any) -> Any:
@@ -57,18 +69,17 @@ def _layout_of(value: Any) -> list[Any]:
     return [(leaf.shape, leaf.dtype) for leaf in tree_leaves(value) if isinstance(leaf, torch.Tensor)]
 
 
-def after_pass(before: Knowledge, reports: Sequence[Report]) -> Knowledge:
+def after_pass(reports: Sequence[Report]) -> Knowledge:
     """A call is settled if all calls before it were answered rightly on every rank."""
-    settled = 0
-    while all(settled < len(report.calls) for report in reports):
-        calls = [report.calls[settled] for report in reports]
-        _check_same_call(reports, settled)
-        settled += 1
-        truth = _digest_of([call.value for call in calls])
-        if settled > before.settled and any(call.answer != truth for call in calls):
-            return Knowledge(reports, settled)
-    _check_same_call(reports, settled)
-    return Knowledge(reports, settled, is_final=all(report.finished for report in reports))
+    by_call = [*zip(*(report.calls for report in reports), strict=False)]
+    results = [Result(calls[0].name, [call.value for call in calls]) for calls in by_call]
+    for index, calls in enumerate(by_call):
+        _check_same_call(reports, index)
+        guesses = {call.answer for call in calls} - {CERTAIN}
+        if guesses and guesses != {_digest_of(results[index].values)}:
+            return Knowledge(results, index + 1)
+    _check_same_call(reports, len(results))
+    return Knowledge(results, len(results), is_final=all(report.finished for report in reports))
 
 
 def _check_same_call(reports: Sequence[Report], index: int) -> None:
@@ -89,19 +100,19 @@ class Attempt:
     def __init__(self, rank: int, ranks: int, knowledge: Knowledge) -> None:
         self._rank = rank
         self._ranks = ranks
-        self._knowledge = knowledge
-        self._calls = list[Call]()
+        self.knowledge = knowledge
+        self.calls = list[Call]()
         self._may_guess = True
 
     def run(self, compute: Callable[[], Any]) -> Report:
         try:
-            return Report(self._calls, True, compute())
+            return Report(self.calls, True, compute())
         except _Unanswered:
             pass
         except Exception:
-            if len(self._calls) <= self._knowledge.settled:  # else a guess may be the cause, which the next pass shows
+            if len(self.calls) <= self.knowledge.settled:  # else a guess may be the cause, which the next pass shows
                 raise
-        return Report(self._calls, False)
+        return Report(self.calls, False)
 
     @contextmanager
     def without_guesses(self) -> Iterator[None]:
@@ -113,20 +124,24 @@ class Attempt:
             self._may_guess = True
 
     def gather(self, name: str, value: Any) -> list[Any]:
-        index = len(self._calls)
-        call = Call(name, copy_of(value), "")
-        if index >= self._knowledge.settled and not self._may_guess:
-            self._calls.append(call)
+        index = len(self.calls)
+        results = self.knowledge.results
+        known = results[index] if index < len(results) and results[index].name == name else None
+        if known is not None and index < self.knowledge.settled:
+            values = known.values
+            self.calls.append(Call(name, values[self._rank], CERTAIN))
+        elif self._may_guess:
+            values = self._guess(copy_of(value), known)
+            self.calls.append(Call(name, values[self._rank], _digest_of(values)))
+        else:
+            self.calls.append(Call(name, copy_of(value), ""))
             raise _Unanswered
-        values = [self._value_of(rank, index, call) for rank in range(self._ranks)]
-        self._calls.append(call._replace(answer=_digest_of(values)))
         return [value if rank == self._rank else copy_of(other) for rank, other in enumerate(values)]
 
-    def _value_of(self, rank: int, index: int, own: Call) -> Any:
-        """A guess must fit this rank's value, which stands in for it otherwise."""
-        reports = self._knowledge.reports
-        if rank == self._rank or not reports or index >= len(reports[rank].calls):
-            return own.value
-        earlier = reports[rank].calls[index]
-        fits = earlier.name == own.name and _layout_of(earlier.value) == _layout_of(own.value)
-        return earlier.value if fits or index < self._knowledge.settled else own.value
+    def _guess(self, own: Any, known: Result | None) -> list[Any]:
+        """An earlier value must fit this rank's, which stands in for it otherwise."""
+        earlier = [own] * self._ranks if known is None else known.values
+        layout = _layout_of(own)
+        return [
+            own if rank == self._rank or _layout_of(value) != layout else value for rank, value in enumerate(earlier)
+        ]

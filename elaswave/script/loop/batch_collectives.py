@@ -1,0 +1,291 @@
+"""The collectives that a framework's script calls in the batches of a step. They return the values of all ranks.
+
+A round has one batch for each rank. While each rank has a worker, these exchange the values as they come. Otherwise a
+worker computes the batches of several ranks one after another, and the step takes further `passes`.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from elaswave.errors import PeerLost
+from elaswave.launch.exit_report import this_worker
+from elaswave.script.loop.passes import CERTAIN, Attempt, Call, Knowledge, Report, Result, after_pass, copy_of
+from elaswave.state import states
+
+if TYPE_CHECKING:
+    from elaswave.script.loop.loop import Loop
+
+
+class Place(NamedTuple):
+    """`precedes_batch`: behind the backward pass of the batch before, or in a hook that runs once in a step."""
+
+    round: int
+    precedes_batch: bool = False
+
+
+@dataclass(slots=True)
+class OpenBatch:
+    """Attributes:
+    is_own: the other ranks need its values. Otherwise it repeats a batch, as for a check.
+    has_begun: the script has come to its work.
+    is_cut_short: it has left out its backward pass.
+    """
+
+    number: int
+    is_own: bool
+    has_begun: bool = False
+    is_cut_short: bool = False
+    attempts: dict[Place, Attempt] = field(default_factory=dict)
+
+
+class BatchCollectives:
+    """Attributes:
+    size: the world size, once all workers know that batches call collectives; 0 before.
+    were_imitated: in the release that has written the checkpoint of this run.
+    has_called: the present batch has.
+    has_guessed: a batch of the present pass has got a guess.
+    """
+
+    def __init__(self, loop: "Loop") -> None:
+        self._loop = loop
+        self.size = 0
+        self.were_imitated = False
+        self.has_called = False
+        self.has_guessed = False
+        self._are_of_script = False  # its own code calls some, and may keep what they return
+        self._own_size = 0  # these two as the calls of this worker have shown them
+        self._has_script_called = False
+        self._batch: OpenBatch | None = None
+        self._knowledge = dict[Place, Knowledge]()
+        self._reports = dict[int, Report]()  # of this worker's own batches, by number
+        self._has_guessed_wrong = False  # in any pass
+        self._is_repeated = False
+        self._has_results = False  # the knowledge is of this step, and of all its rounds
+        self._has_worked = False
+        self._has_passed = False
+        self._failed_at = -1  # the number of agreements
+
+    # -- the course of a pass ----------------------------------------------------------------------------------
+
+    @property
+    def row_size(self) -> int:
+        """See `Script.begin_pass`."""
+        return self.size if self._are_of_script else 1
+
+    @contextmanager
+    def computing(self, number: int, *, is_own: bool) -> Iterator[None]:
+        self._batch = batch = OpenBatch(number, is_own)
+        try:
+            yield
+        finally:
+            self._batch = None
+        if is_own:
+            of_work = (attempt for place, attempt in batch.attempts.items() if not place.precedes_batch)
+            self._reports[number] = Report(
+                [call for attempt in of_work for call in attempt.calls], not batch.is_cut_short
+            )
+
+    def begin_work(self) -> None:
+        """The script comes to what it does for each batch. What it makes of guesses is to leave no trace."""
+        if self._batch is None:
+            return
+        self._batch.has_begun = True
+        may_guess = self._are_of_script or not self._has_passed
+        if may_guess and not (self._has_worked or self._loop.ranks.are_real):
+            self._loop.script.snapshot_before_pass()
+        self._has_worked = True
+
+    @property
+    def only_gathers_values(self) -> bool:
+        """Whether the present pass is unlikely to count, so that its batches may be `cut_short`.
+
+        All workers find the same, as those of a sharded model need each other for a backward pass.
+        """
+        loop = self._loop
+        is_first = not self._is_repeated and self._failed_at != loop.workers.agreements
+        lacks_workers = len(loop.workers.ids) != self.size
+        return (
+            self._has_guessed_wrong and self._batch is not None and is_first and lacks_workers and not loop.must_prove
+        )
+
+    def cut_short(self) -> bool:
+        """Leave out the present batch's backward pass, unless it has called no collective."""
+        assert self._batch is not None
+        self._batch.is_cut_short = self.has_called
+        return self.has_called
+
+    def begin_anew(self, knowledge: Mapping[Place, Knowledge] | None = None) -> None:
+        """The batches are computed again; with what `review` has returned, if that is the reason."""
+        self._forget_calls()
+        self._is_repeated = True
+        if knowledge is None:
+            self._doubt_results()
+        else:
+            self._knowledge |= knowledge
+
+    def end_pass(self) -> None:
+        """Its results are the guesses of the next."""
+        self._forget_calls()
+        self._doubt_results()
+        self._is_repeated = False
+        self._has_results = False
+        self._has_worked = False
+        self._has_passed = True
+        self._loop.script.forget_pass()
+
+    def _forget_calls(self) -> None:
+        self._reports = {}
+        self.has_guessed = False
+        this_worker.guessed_call = ""
+
+    def _doubt_results(self) -> None:
+        self._knowledge = {place: Knowledge(known.results) for place, known in self._knowledge.items()}
+
+    # -- a call ------------------------------------------------------------------------------------------------
+
+    def note_script_call(self) -> None:
+        self._has_script_called = True
+
+    def gather(self, call: str, value: Any, size: int) -> list[Any] | None:
+        """The values of all ranks. None if the call is no part of a batch's work, and the others can't answer it."""
+        batch = self._batch
+        if batch is None:
+            return None
+        name = call.partition(" ")[0]
+        place = Place(batch.number // size, not batch.has_begun)
+        attempt = batch.attempts.setdefault(place, Attempt(batch.number % size, size, Knowledge()))
+        self._own_size = size
+        self.has_called |= batch.has_begun
+        while len(attempt.calls) == self._known(place).settled and self._can_exchange(batch, size):
+            self._exchange(place, name, value)
+        known = self._known(place)
+        is_repetition = self._has_results and batch.has_begun and not batch.is_own
+        attempt.knowledge = known._replace(settled=len(known.results)) if is_repetition else known
+        if len(attempt.calls) >= attempt.knowledge.settled:
+            if not batch.has_begun:
+                return None
+            self.has_guessed |= batch.is_own
+            this_worker.guessed_call = call
+        return attempt.gather(name, value)
+
+    @property
+    def counts(self) -> bool:
+        """Whether the present batch is a part of the step, and doesn't only fill its last round."""
+        return self._batch is not None and self._batch.number in self._loop.assignment.all_batches
+
+    def _known(self, place: Place) -> Knowledge:
+        return self._knowledge.get(place, Knowledge())
+
+    def _can_exchange(self, batch: OpenBatch, size: int) -> bool:
+        """Whether every rank has a worker that comes to the same call; real ranks wait for theirs."""
+        loop = self._loop
+        assignment = loop.assignment
+        if batch.has_begun and not batch.is_own:
+            return False
+        if loop.ranks.are_several:
+            return batch.has_begun or not loop.script.will_put_back
+        has_all = len(loop.workers.ids) == size and assignment.partners == 1 and not loop.ranks.is_pass_void
+        if not has_all or self._failed_at == loop.workers.agreements:
+            return False
+        num_batches = len(assignment.all_batches)
+        if num_batches % size and not assignment.num_fillers:
+            return batch.has_begun and batch.number // size < num_batches // size
+        if batch.has_begun:
+            return True
+        is_shown = not loop.script.will_put_back if loop.script.visible_every else not self._has_worked
+        return is_shown and not (self._is_repeated or loop.ranks.size)
+
+    def _exchange(self, place: Place, name: str, value: Any) -> None:
+        """It needs no agreement: a real rank that is interrupted, or comes later, gets the result from another one."""
+        loop = self._loop
+        if loop.ranks.missing:
+            loop.ranks.wait()
+            return
+        try:
+            with loop.replay.unrecorded():
+                pairs = loop.workers.gather_by_rank(f"calls {name}", loop.assignment.turn, value)
+        except PeerLost:
+            if loop.ranks.are_several:
+                loop.workers.recover()
+            else:
+                self._failed_at = loop.workers.agreements  # the job notices the failure after the batch
+        else:
+            self._knowledge[place] = self._known(place).with_result(Result(name, [part for _, part in pairs]))
+
+    # -- when all batches are computed -------------------------------------------------------------------------
+
+    def report(self) -> list[Any] | None:
+        has_guesses = any(call.answer != CERTAIN for report in self._reports.values() for call in report.calls)
+        size = self.size or self._own_size
+        return [size, self._has_script_called, has_guesses, self._has_results] if size else None
+
+    def review(self, reports: Sequence[Any]) -> dict[Place, Knowledge] | None:
+        """Collective; raises PeerLost. What the next pass knows, if a guess of this one was wrong."""
+        if not any(reports):
+            return None
+        sizes, of_script, guessed, _ = zip(*filter(None, reports), strict=True)
+        has_shown_too_much = any(of_script) and any(guessed) and not self._are_of_script
+        self._learn(max(sizes), any(of_script))
+        knowledge = self._settle_rounds() if any(guessed) else {}
+        self._has_results = True
+        is_wrong = not all(known.is_final for known in knowledge.values())
+        self._has_guessed_wrong |= is_wrong
+        if is_wrong or has_shown_too_much:
+            return knowledge
+        self._knowledge |= {place: Knowledge(known.results) for place, known in knowledge.items()}
+        return None
+
+    def _learn(self, size: int, are_of_script: bool) -> None:
+        self.size = max(self.size, size)
+        self._are_of_script |= are_of_script
+
+    def _settle_rounds(self) -> dict[Place, Knowledge]:
+        loop = self._loop
+        own = {
+            number: [[[*call] for call in calls], finished] for number, (calls, finished, _) in self._reports.items()
+        }
+        reports = dict[int, Report]()
+        for of_worker in states.all_gather(loop.workers.group, own, loop.member.device):
+            for number, (calls, finished) in of_worker.items():
+                reports[number] = Report([*map(Call._make, calls)], finished)
+        knowledge = dict[Place, Knowledge]()
+        for first in loop.assignment.all_batches[:: self.size]:
+            of_round = [reports.get(number, Report((), False)) for number in range(first, first + self.size)]
+            knowledge[Place(first // self.size)] = after_pass(of_round)
+        return knowledge
+
+    # -- members come and go -----------------------------------------------------------------------------------
+
+    def state(self) -> list[Any]:
+        """For the other members in a recovery, and for new ones."""
+        return [self.size, self._are_of_script, self._has_guessed_wrong, self._failed_at]
+
+    def load(self, state: Sequence[Any]) -> None:
+        self.size, self._are_of_script, self._has_guessed_wrong, self._failed_at = state
+
+    def recover(self, of_members: Sequence[Sequence[Any]]) -> None:
+        """Given their `state`. Unless ranks wait, they may be at any batches now, and know different results."""
+        for size, are_of_script, has_guessed_wrong, _ in of_members:
+            self._learn(size, are_of_script)
+            self._has_guessed_wrong |= has_guessed_wrong
+        self._failed_at = self._loop.workers.agreements
+        if not self._loop.ranks.are_several:
+            self._doubt_results()
+
+    def log(self) -> list[Any]:
+        """The results of the present pass, for a real rank that lacks some."""
+        settled = ((place, known.results[: known.settled]) for place, known in self._knowledge.items())
+        return [[*place, *result] for place, results in settled for result in results]
+
+    def adopt_log(self, log: Sequence[Any]) -> None:
+        self._knowledge = {}
+        for number, precedes_batch, name, values in log:
+            place = Place(number, precedes_batch)
+            self._knowledge[place] = self._known(place).with_result(Result(name, copy_of(values)))
+
+
+def have_all_results(reports: Sequence[Any]) -> bool:
+    """Whether batches that were repeated for a check have had the true values of other ranks, if they needed any."""
+    return all(report[-1] for report in reports if report)
