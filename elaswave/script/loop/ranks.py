@@ -292,7 +292,7 @@ class Ranks:
         self.snapshots.collect(at_safe_point=True)
         if self._has_left_task:
             worker_log.warning(LEFT_OUT.format(step=loop.member.step + loop.is_in_step))
-        if is_stopped and loop.is_computing and any(obstacles):
+        if is_stopped and loop.is_computing and (any(obstacles) or loop.collectives.size):
             self._stop()
         if any(obstacles):
             self._save_and_end(f"{lacking}, and {next(filter(None, obstacles))}")
