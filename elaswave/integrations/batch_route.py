@@ -24,9 +24,11 @@ from typing import Any
 from elaswave.base.heap import live_instances, with_subclasses
 from elaswave.errors import ConfigError
 from elaswave.integrations.generator_loops import why_it_counts
+from elaswave.script.variables.counters import count_of
 from elaswave.script.variables.iterators import is_native_iterator_type
 from elaswave.script.variables.objects import is_of_product
-from elaswave.script.variables.stack import SOURCES_MAX, Place, count_of, instruction_of, objects_around
+from elaswave.script.variables.operands import instruction_of
+from elaswave.script.variables.stack import SOURCES_MAX, Place, objects_around
 
 REMEDY = (
     "but an elastic job repeats some batches, and that would be counted. Write `for batch in loader:` within a loop "

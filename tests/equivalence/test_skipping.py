@@ -16,7 +16,9 @@ from elaswave.faults.checker import check, violations
 
 BITS = re.compile(r"^bits .*$", re.MULTILINE)
 LONG_SCRIPT = str(ROOT / "tests/support/long_script.py")
+NEXT_SCRIPT = str(ROOT / "tests/support/next_script.py")
 QUICK_CASES = ["back_to_start", "enumerate_frozen", "full_deque", "evaluation", "hook_replaced", "alias", "generator"]
+QUICK_CASES += ["next_in_ranges", "next_after_number"]
 QUICK_CASES += [name for name in CASES if name == "new_code"]
 TWO_BATCHES = {"BATCHES": "2"}
 slow = pytest.mark.slow
@@ -251,3 +253,28 @@ def test_each_front_end_replays_as_few_steps_late_as_early(front_end, new_job, t
     if not has_loop_for_each_epoch and not SEES_NEW_CODE:  # which may mark further steps
         assert early == early_worker == late_worker == late <= 64
     assert max(late, late_worker) <= 150
+
+
+@pytest.mark.parametrize(
+    ("form", "epoch_steps"), [("next", 48), pytest.param("next", 16, marks=slow), pytest.param("for", 48, marks=slow)]
+)
+def test_a_ranks_replacement_replays_as_few_steps_late_as_early(form, epoch_steps, new_job, tmp_path: Path):
+    """Also if the script takes its batches by `next`, within two loops over ranges."""
+
+    def run(name, **variables):
+        run = new_job(name)
+        variables |= {"FORM": form, "STEPS": "48", "EPOCH_STEPS": str(epoch_steps), "ACCUMULATION": "2"}
+        variables |= {"ELASWAVE_FORK_SERVER": "1", "ELASWAVE_SPARES": "0"}
+        agent = run.torchrun(2, command=[NEXT_SCRIPT], launcher=warm.TORCHRUN_FRAMEWORKS, environment=variables)
+        assert run.ended(agent, 120) == 0, run.story()
+        assert not re.search("must replay|from now on", run.output(agent)), run.output(agent)
+        num_kills = len([*(tmp_path / name).glob("died*")])
+        assert run.output(agent).count("rank 1 may lack a recent change within vocabulary") == num_kills
+        return bits(run.output(agent)), replayed_steps(run.run_folder)
+
+    expected, _ = run("healthy")
+    results, (early, late) = run("killed", DIE="10,46")
+    assert results == expected != set()
+    steps_of_past_epochs = 2 * (46 // epoch_steps)
+    assert SEES_NEW_CODE or late == early + steps_of_past_epochs
+    assert late <= 12 + steps_of_past_epochs

@@ -69,9 +69,28 @@ BY_NEXT = "f = 1 + next(c) / 100"
 BY_CALL = "f = 1 + up() / 100"
 SILENT_BAR = "from tqdm import tqdm\nsink = open(os.devnull, 'w')"
 TABLE = "import pandas\nc = pandas.DataFrame({'w': np.arange(50) / 999, 'name': [*map(str, range(50))]})"
+
+
+def by_next(replayed: int, loop: str) -> Case:
+    """`loop` yields a number and a step, 40 times."""
+    setup = f"def wrap(steps):\n{textwrap.indent(loop, ' ')}\n next(steps, None)"
+    return Case(replayed, BY_COUNT, setup, target="i, step", steps="wrap({})")
+
+
 CASES = {
     # -- values
     "plain": Case(FIRST),
+    "next_in_range": by_next(FIRST, "for k in range(80, 0, -2): step = next(steps); yield k, step"),
+    "next_in_ranges": by_next(
+        FIRST, "for j in range(8):\n for k in range(5): step = next(steps); yield 7 * j + k, step"
+    ),
+    "next_in_bar": by_next(
+        FIRST, f"{SILENT_BAR}\nfor j, k in enumerate(tqdm(range(40), file=sink)): step = next(steps); yield j + k, step"
+    ),
+    "next_in_count": by_next(
+        FIRST, "for k, _ in zip(itertools.count(5), range(40)): step = next(steps); yield k, step"
+    ),
+    "next_in_while": by_next(FIRST, "k = 0\nwhile k < 40: step = next(steps); yield k, step; k += 1"),
     "counter": Case(FIRST, "k += 1; f = 1 + k / 100", "k = 0"),
     "back_to_start": Case(FIRST, "k = (k + 1) % 14; f = 1 + k / 100", "k = 0"),
     "previous_step": Case(
@@ -189,13 +208,9 @@ CASES = {
     "default_argument": Case(ALL, BY_CALL, "def up(seen=[]):\n seen.append(1)\n return len(seen)"),
     "zip_range": Case(ALL, BY_COUNT, target="i, step", steps="zip(range(999), {})"),
     "zip_cycle": Case(ALL, "f = 1 + float(u.mean())", target="step, u", steps="zip({}, itertools.cycle(other))"),
-    "next_of_steps": Case(
-        ALL,
-        BY_COUNT,
-        "def wrap(steps):\n for k in range(40): yield k, next(steps)\n next(steps, None)",
-        target="i, step",
-        steps="wrap({})",
-    ),
+    "next_in_list": by_next(ALL, "for k in [*range(40)]: step = next(steps); yield k, step"),
+    "next_in_map": by_next(ALL, "yield from map(lambda k: (k, next(steps)), range(40))"),
+    "next_after_number": by_next(ALL, "k = 0\nwhile k < 40: yield k, next(steps); k += 1"),
     "count": Case(ALL, BY_NEXT, "c = itertools.count()"),
     "range_iterator": Case(ALL, BY_NEXT, "c = iter(range(999))"),
     "generator": Case(ALL, BY_NEXT, "c = (k for k in range(999))"),

@@ -33,6 +33,7 @@ PARTS = {
     "launch/unedited/safe_restarts.py": "atomic-save",
     "script/loop/main_tasks.py": "main-worker-questions",
     "script/variables/iterators.py": "script-loop",
+    "script/variables/operands.py": "loop-inspection",
     "script/variables/structure.py": "loop-inspection",
 }
 

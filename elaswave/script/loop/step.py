@@ -478,6 +478,7 @@ class Step(SharedBatches):
             "once": loop.once.report(),
             "collectives": loop.collectives.report(),
             "side": [side_report.make() for side_report in side_reports],
+            "variables": capture and loop.ranks.snapshots.offer(Meeting.REDUCTION, capture),
         }
         loop.member.reach(StepPart.REDUCE)
         activity = f"has computed its batches of step {self.number} (pass {self.passes})"
@@ -490,7 +491,7 @@ class Step(SharedBatches):
             rechecks=sparse_rows(loop.workers.group, loop.rechecks.report()),
         )
         if capture is not None:
-            loop.ranks.snapshots.leave(Meeting.REDUCTION, capture)
+            loop.ranks.snapshots.receive([report["variables"] for report in reports])
         if not loop.rechecks.doubts_processor([report["failed_proof"] for report in reports]):
             is_known = any(report["is_noisy"] for report in reports)
             if loop.member.device != CPU and (

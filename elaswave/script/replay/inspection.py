@@ -11,13 +11,14 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from elaswave.base.log import worker_log
 from elaswave.config import ScriptState
+from elaswave.errors import Differs
 from elaswave.script.loop.sized_steps import Steps
 from elaswave.script.replay import budget
 from elaswave.script.replay.budget import Budget
 from elaswave.script.replay.journal import Skip
-from elaswave.script.variables import new_code, stack
+from elaswave.script.variables import counters, new_code, stack
 from elaswave.script.variables.changes import format_paths
-from elaswave.script.variables.structure import Structure, differing_paths, structure_of
+from elaswave.script.variables.structure import Structure, differing_paths, forms_of_operands, structure_of
 from elaswave.script.variables.values import Values, short_digest
 
 if TYPE_CHECKING:
@@ -29,6 +30,8 @@ TELL_SHARE = 0.5  # of the inspected steps, that this path keeps from being skip
 CAUSES_MAX = 3  # paths that are remembered of one inspection, or named at once
 ALL_CAUSES_MAX = 100
 NEW_CODE = "code that ran for the first time"
+AROUND_NEXT = "the code around next()"
+Positions = Sequence[counters.Position]  # of the iterators of the loops around a call of `next`
 
 
 class Inspection(NamedTuple):
@@ -38,6 +41,17 @@ class Inspection(NamedTuple):
     step: int
     structure: Structure
     digests: Mapping[str, int]
+    positions: Positions
+
+
+class Report(NamedTuple):
+    """What a worker has found since its inspection before `line`; None for the first one of a loop."""
+
+    line: int | None
+    has_other_structure: bool
+    has_other_stacks: bool
+    changed: Sequence[int]
+    positions: Positions
 
 
 class SkippedSteps(NamedTuple):
@@ -47,6 +61,7 @@ class SkippedSteps(NamedTuple):
     next_batch: Sequence[int]
     paths: Sequence[str]
     values: Sequence[str]
+    positions: Positions = ()
 
 
 class Findings(NamedTuple):
@@ -71,6 +86,7 @@ class Inspector:
         self._wrappers: dict[stack.Place, list[type]] = {}
         self._last: Inspection | None = None
         self._only_here = Findings([], set())  # of the last inspection, what other workers have not found
+        self._counts_alike = False  # all workers had the same positions then
         self._num_inspected_steps = 0
         self._times_found = Counter[str]()
         self._has_told = False
@@ -148,25 +164,38 @@ class Inspector:
         began_s = self._clock.monotonic()
         present, inspection = self._inspect_script()
         findings = Findings([], set()) if last is None else self._compare(last, inspection, present)
-        report = last and [last.line, bool(findings.structure), [*map(short_digest, findings.values)]]
+        own_report = Report(
+            line=None if last is None else last.line,
+            has_other_structure=bool(findings.structure),
+            has_other_stacks=AROUND_NEXT in findings.structure,
+            changed=[*map(short_digest, findings.values)],
+            positions=inspection.positions,
+        )
         cost_s = self._clock.monotonic() - began_s
-        reports = loop.workers.gather("inspects its script", report)
+        reports = [Report(*row) for row in loop.workers.gather("inspects its script", own_report) if row]
         began_s = self._clock.monotonic() - cost_s  # without the wait for the others
         self._last = inspection
+        self._counts_alike = all(report.positions == inspection.positions for report in reports)
         if last is not None:
-            self._conclude(last, findings, [row for row in reports if row and row[0] == last.line], present)
+            reports = [report for report in reports if report.line == last.line]
+            self._conclude(last, inspection, findings, reports, present)
         self._budget = self._budget.after(began_s, self._clock.monotonic())
 
-    def _conclude(self, last: Inspection, findings: Findings, reports: Sequence[Any], present: Values) -> None:
+    def _conclude(
+        self, last: Inspection, inspection: Inspection, findings: Findings, reports: Sequence[Report], present: Values
+    ) -> None:
         num_steps = self._loop.member.step - last.step
         self._num_inspected_steps += num_steps
-        if all(has_other_structure for _, has_other_structure, _ in reports):
+        if all(report.has_other_structure for report in reports):
             self._note_causes(findings.structure, num_steps)
             return
-        changed_everywhere = set.intersection(*(set(digests) for _, _, digests in reports))
+        if not self._counts_alike or any(report.has_other_stacks for report in reports):  # a replay may be any rank
+            self._note_causes([AROUND_NEXT], num_steps)
+            return
+        changed_everywhere = set.intersection(*({*report.changed} for report in reports))
         paths = {path for path in findings.values if short_digest(path) in changed_everywhere}
         self._only_here = Findings(findings.structure, findings.values - paths)
-        self._loop.replay.journal.add_skip(self._skip_since(last, paths, present))
+        self._loop.replay.journal.add_skip(self._skip_since(last, inspection, paths, present))
 
     def _note_causes(self, paths: Sequence[str], num_steps: int) -> None:
         for path in [path for path in paths if path not in self._only_here.structure][:CAUSES_MAX]:
@@ -197,10 +226,11 @@ class Inspector:
             return None
         present, inspection = self._inspect_script()
         findings = self._compare(last, inspection, present)
-        if causes := [path for path in findings.structure if path not in self._only_here.structure]:
+        causes = [path for path in findings.structure if path not in self._only_here.structure]
+        if causes := causes or ([] if self._counts_alike else [AROUND_NEXT]):
             self.causes |= Counter(causes[:CAUSES_MAX] if len(self.causes) < ALL_CAUSES_MAX else ())
             return None
-        return self._skip_since(last, findings.values - self._only_here.values, present)
+        return self._skip_since(last, inspection, findings.values - self._only_here.values, present)
 
     # -- what is compared ----------------------------------------------------------------------------------------
 
@@ -209,9 +239,10 @@ class Inspector:
         with loop.replay.unrecorded():
             present = loop.script.small_values(VALUE_MAX)
             structure = structure_of(present, loop.kept.modules, has_framework=self.follows_framework)
-        structure |= self._structure_of_job() | (self._framework_structure or self._structure_of_stack)()
+            of_loop, positions = self._inspect_loop(present)
+        structure |= self._structure_of_job() | of_loop
         digests = {path: value.digest for path, value in present.by_path.items()}
-        return present, Inspection(loop.replay.journal.position, loop.member.step, structure, digests)
+        return present, Inspection(loop.replay.journal.position, loop.member.step, structure, digests, positions)
 
     def _compare(self, last: Inspection, inspection: Inspection, present: Values) -> Findings:
         changed_values = self._loop.script.changes.settable_changes(present, last.digests)
@@ -227,12 +258,20 @@ class Inspector:
             NEW_CODE: new_code.num_instructions(),
         }
 
-    def _structure_of_stack(self) -> Structure:
+    def _inspect_loop(self, present: Values) -> tuple[Structure, Positions]:
+        """Around a call of `next`, any loop of any running function may advance."""
+        if self._framework_structure is not None:
+            return self._framework_structure(), []
+        if stack.is_plain_for(place := stack.asking_place()):
+            return self._structure_of_for(place), []
+        if (stacks := stack.read_stacks()) is None:
+            return {AROUND_NEXT: self._loop.member.step}, []
+        structure = {AROUND_NEXT: (stacks.layout, forms_of_operands(stacks.others, present))}
+        return structure, [*map(counters.position_of, stacks.counters)]
+
+    def _structure_of_for(self, place: stack.Place) -> Structure:
         """An iterator around the steps advances in each; only the count of `enumerate` can be set."""
         step = self._loop.member.step
-        place = stack.asking_place()
-        if not stack.is_plain_for(place):
-            return {"next() of the steps": step}
         others = [kind for kind in self._wrappers_at(place) if kind is not enumerate]
         advancing = {f"{kind.__name__}() around the steps": step for kind in others}
         return {"the loop over the steps": (place, self._num_entries), **advancing}
@@ -244,7 +283,7 @@ class Inspector:
 
     # -- skips ---------------------------------------------------------------------------------------------------
 
-    def _skip_since(self, last: Inspection, paths: Collection[str], present: Values) -> Skip:
+    def _skip_since(self, last: Inspection, inspection: Inspection, paths: Collection[str], present: Values) -> Skip:
         loop = self._loop
         journal = loop.replay.journal
         assert loop.cursor.next_batch is not None
@@ -254,22 +293,37 @@ class Inspector:
             paths = {*paths, *SkippedSteps(*adjacent.content).paths}
         with loop.replay.unrecorded():
             values = loop.script.changes.note_skipped(present, paths, loop.replay.limit_of(VALUE_MAX))
-        content = SkippedSteps(loop.member.step, loop.cursor.next_batch, sorted(paths), values)
+        content = SkippedSteps(loop.member.step, loop.cursor.next_batch, sorted(paths), values, inspection.positions)
         return Skip.of(first, journal.position, content)
 
-    def apply(self, skipped: SkippedSteps) -> None:
-        """In a replay: let the script be where it would be after the skipped steps."""
+    def apply(self, skipped: SkippedSteps, *, has_own_start: bool) -> None:
+        """In a replay: let the script be where it would be after the skipped steps. Raises Differs.
+
+        `has_own_start`: it has loaded a checkpoint of its own, and may count from there.
+        """
         loop = self._loop
         num_steps = skipped.step - loop.member.step
         epoch, number = skipped.next_batch
         loop.move_to(skipped.step, next_batch=(epoch, number))
         present = loop.script.small_values(VALUE_MAX)
         loop.script.changes.take_skipped(present, skipped.paths, skipped.values, loop.member.device)
-        counts_steps = not self.follows_framework and not loop.script.visible_every
-        if counts_steps and enumerate in self._wrappers_at(stack.asking_place()):
+        if self.follows_framework:
+            return
+        place = stack.asking_place()
+        if skipped.positions or not stack.is_plain_for(place):
+            _move_counters(skipped, by_rest=has_own_start)
+        elif not loop.script.visible_every and enumerate in self._wrappers_at(place):
             for wrapper in stack.running_wrappers(Steps, _is_running_steps):
-                if type(wrapper) is enumerate and (count := stack.count_of(wrapper)) is not None:
+                if type(wrapper) is enumerate and (count := counters.count_of(wrapper)) is not None:
                     count.value += num_steps
+
+
+def _move_counters(skipped: SkippedSteps, *, by_rest: bool) -> None:
+    stacks = stack.read_stacks()
+    fits = stacks is not None and len(stacks.counters) == len(skipped.positions)
+    pairs = zip(stacks.counters if stacks else (), skipped.positions, strict=False)
+    if not (fits and all(counters.move(counter, position, by_rest=by_rest) for counter, position in pairs)):
+        raise Differs(f"has other loops around next() than the workers had after step {skipped.step}")
 
 
 def _is_running_steps(thing: Any) -> bool:

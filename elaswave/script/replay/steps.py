@@ -92,7 +92,7 @@ class ReplayedSteps:
         else:
             replay.take(ReplayKind.SKIP)
             replay.num_skipped += skipped.step - loop.member.step
-            loop.inspector.apply(skipped)
+            loop.inspector.apply(skipped, has_own_start=last_done > 0)
 
     def report(self) -> None:
         """The replay is over."""

@@ -1,6 +1,5 @@
 """What the script's loop over the steps holds on the interpreter's stack, where no variable leads to it."""
 
-import ctypes
 import dis
 import gc
 import inspect
@@ -8,11 +7,14 @@ import itertools
 import sys
 from collections.abc import Callable, Collection
 from types import CodeType, FrameType, GeneratorType
-from typing import Any
+from typing import Any, NamedTuple
 
 from elaswave.base.heap import live_instances
 from elaswave.base.patches import Patch
+from elaswave.script.variables.counters import is_counter, rest_of
+from elaswave.script.variables.iterators import is_iterator_type
 from elaswave.script.variables.objects import is_of_product
+from elaswave.script.variables.operands import instruction_of, operands_of
 
 LOOP_INSPECTION = Patch(
     name="loop-inspection",
@@ -29,6 +31,7 @@ WRAPPERS = frozenset({enumerate, zip, map, filter, *filter(inspect.isclass, vars
 """Iterators in C that take their items from other ones."""
 DEPTH_MAX = 4  # of wrappers around each other
 SOURCES_MAX = 8  # of one wrapper
+PROGRESS_BARS = ("tqdm.", "rich.")  # their generators pass items on, and only show what they count
 Place = tuple[tuple[CodeType, int], ...]  # the instructions that are asking for a step, the innermost first
 
 
@@ -47,17 +50,68 @@ def asking_place() -> Place:
     return tuple(place)
 
 
-def instruction_of(frame: FrameType) -> int:
-    """Once Python 3.12 has specialized a loop over a generator, its frame points into the caches of the instruction."""
-    offset = frame.f_lasti
-    while dis.opname[frame.f_code.co_code[offset]] == "CACHE":
-        offset -= 2
-    return offset
-
-
 def is_plain_for(place: Place) -> bool:
     """`for` and `yield from` hold nothing but their iterator. A `next()` may stand in a loop over anything."""
     return all(dis.opname[code.co_code[offset]] in ("FOR_ITER", "SEND") for code, offset in place)
+
+
+class Stacks(NamedTuple):
+    """What all running functions of the script and its libraries hold beside their variables, the outermost last.
+
+    Attributes:
+        layout: their instructions, and all about their counters but the positions.
+        others: what is no counter.
+    """
+
+    layout: list[Any]
+    counters: list[Any]
+    others: list[Any]
+
+
+def read_stacks() -> Stacks | None:
+    """None if something is hidden."""
+    LOOP_INSPECTION.check()
+    stacks = Stacks([], [], [])
+    main = vars(sys.modules["__main__"])
+    callee = sys._getframe()
+    while (frame := callee.f_back) is not None:
+        if not is_of_product(frame.f_globals.get("__name__")):
+            if (operands := operands_of(frame, callee)) is None:
+                return None
+            stacks.layout.append((frame.f_code, operands.offset))
+            for value in operands.values:
+                _add_operand(value, stacks, DEPTH_MAX)
+        if frame.f_globals is main and not frame.f_code.co_flags & inspect.CO_OPTIMIZED:
+            break  # what lies above has started the script
+        callee = frame
+    return stacks
+
+
+def _add_operand(value: Any, stacks: Stacks, depth: int) -> None:
+    sources = _sources_of(value) if depth else None
+    if sources is None:
+        stacks.others.append(value)
+        return
+    stacks.layout.append(type(value))
+    if is_counter(value) and not any(value is counter for counter in stacks.counters):
+        stacks.counters.append(value)
+        if (rest := rest_of(value)) is not None:
+            stacks.layout.append((rest.step, rest.start + len(rest) * rest.step))
+    for source in sources:
+        _add_operand(source, stacks, depth - 1)
+
+
+def _sources_of(value: Any) -> list[Any] | None:
+    """Of an iterator that keeps nothing but these and a count; None for other values."""
+    kind = type(value)
+    if is_counter(value):
+        return [value.__reduce__()[1][0]] if kind is enumerate else []
+    if kind is zip:
+        return [*value.__reduce__()[1]]
+    if kind is GeneratorType and value.gi_suspended:
+        is_progress_bar = str(value.gi_frame.f_globals.get("__name__")).startswith(PROGRESS_BARS)
+        return [part for part in gc.get_referents(value) if is_iterator_type(type(part))] if is_progress_bar else None
+    return None
 
 
 def running_wrappers(source_kind: type, is_source: Callable[[Any], bool]) -> list[Any]:
@@ -84,9 +138,3 @@ def objects_around(
         candidates = live_instances(source_kind, *wrappers)
         gc.freeze()
     return candidates
-
-
-def count_of(counter: Any) -> ctypes.c_ssize_t | None:
-    """Python has no call that sets the count of an `enumerate`. It is the object's first field; None if it isn't."""
-    field = ctypes.c_ssize_t.from_address(id(counter) + object.__basicsize__)
-    return field if field.value == counter.__reduce__()[1][1] else None

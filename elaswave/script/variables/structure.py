@@ -125,6 +125,26 @@ def structure_of(present: Values, models: Iterable[torch.nn.Module], *, has_fram
     return structure | {METHODS: _methods_of(kinds), MODULES: [*map(_modules_of, models)]}
 
 
+def forms_of_operands(operands: Iterable[Any], present: Values) -> list[Any]:
+    """The same for what running functions hold beside their variables. An object counts by its path, if it has one.
+
+    A skip may bind the path of a number, an array or an entry anew, and the function would go on with the old one.
+    """
+    by_path = reversed(present.by_path.items())
+    paths = {id(value.thing): path for path, value in by_path if type(value.name) is not objects.Key}
+    seen: Seen = {}
+
+    def form_of(thing: Any) -> Any:
+        if type(thing) is types.MethodType:  # such as the end of a `with`
+            return id(thing.__func__), form_of(thing.__self__)
+        if type(thing) is types.BuiltinMethodType:
+            return thing.__qualname__, form_of(thing.__self__)
+        is_set_in_place = id(thing) in paths and not (is_immutable(thing) or issubclass(type(thing), (tuple, *ARRAYS)))
+        return paths[id(thing)] if is_set_in_place else (type(thing), _inner_state(thing, seen))
+
+    return [*map(form_of, operands)]
+
+
 def differing_paths(before: Structure, now: Structure) -> list[str]:
     paths = [path for path in before | now if before.get(path, ...) != now.get(path, ...)]
     return [path for path in paths if path not in (METHODS, MODULES)] or paths  # the others say more

@@ -1,0 +1,64 @@
+"""The iterators that only count, and so can be set to where they are in another process."""
+
+import ctypes
+import itertools
+from collections.abc import Sequence
+from typing import Any
+
+RangeIterator: type = type(iter(range(0)))
+Position = Sequence[int]  # the next number; of a range, also how many are left
+
+
+def count_of(counter: Any) -> ctypes.c_ssize_t | None:
+    """Python has no call that sets an `enumerate` or a `count`. It is the object's first field; None if it isn't."""
+    field = ctypes.c_ssize_t.from_address(id(counter) + object.__basicsize__)
+    if type(counter) is itertools.count:
+        return field if repr(counter) == f"count({field.value})" else None
+    return field if field.value == counter.__reduce__()[1][1] else None
+
+
+def is_counter(thing: Any) -> bool:
+    kind = type(thing)
+    return kind is RangeIterator or (kind in (enumerate, itertools.count) and count_of(thing) is not None)
+
+
+def rest_of(counter: Any) -> range | None:
+    """The numbers that are left; None if it has no end."""
+    if type(counter) is not RangeIterator:
+        return None
+    _, (numbers,), index = counter.__reduce__()
+    return numbers[index:]
+
+
+def position_of(counter: Any) -> Position:
+    if (rest := rest_of(counter)) is not None:
+        return [rest.start, len(rest)]
+    count = count_of(counter)
+    assert count is not None
+    return [count.value]
+
+
+def move(counter: Any, position: Position, *, by_rest: bool) -> bool:
+    """False if it never has that position. `by_rest`: a range is to have as many numbers left, whichever they are."""
+    if len(position) != len(position_of(counter)):
+        return False
+    if (rest := rest_of(counter)) is None:
+        count = count_of(counter)
+        assert count is not None
+        count.value = position[0]
+        return True
+    distance, remainder = (len(rest) - position[1], 0) if by_rest else divmod(position[0] - rest.start, rest.step)
+    return not remainder and distance <= len(rest) and _advance(counter, rest, distance)
+
+
+def _advance(iterator: Any, rest: range, distance: int) -> bool:
+    """Also backward, for an inner loop. From Python 3.12 on, an iterator has forgotten the numbers behind it."""
+    index = iterator.__reduce__()[2]
+    if index is not None:
+        iterator.__setstate__(index + distance)
+        return index + distance >= 0
+    fields = (ctypes.c_long * 3).from_address(id(iterator) + object.__basicsize__)
+    if fields[:] != [rest.start, rest.step, len(rest)]:
+        return False
+    fields[:] = rest.start + distance * rest.step, rest.step, len(rest) - distance
+    return True

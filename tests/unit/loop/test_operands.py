@@ -1,0 +1,124 @@
+"""The iterators of running loops are found on the interpreter's stack, and set to where another process has them."""
+
+import argparse
+import contextlib
+import dis
+import functools
+import itertools
+import sys
+import threading
+from types import CodeType
+
+import pytest
+
+from elaswave.script.variables import counters, operands
+
+pytestmark = pytest.mark.skipif(sys.version_info[:2] not in operands.KNOWN_RELEASES, reason="nothing is read there")
+OFTEN = 300  # so that Python specializes the instructions
+
+
+def of_caller(*_, **__):
+    own_frame = sys._getframe()
+    return operands.operands_of(own_frame.f_back, own_frame)
+
+
+def endless_operands():
+    while True:
+        own_frame = sys._getframe()
+        yield operands.operands_of(own_frame.f_back, own_frame)
+
+
+class Source:
+    take = __call__ = of_caller
+
+
+def positions_in(found):
+    return [counters.position_of(value) for value in found.values if counters.is_counter(value)]
+
+
+def test_the_iterators_of_all_loops_around_a_call_are_found():
+    batches = endless_operands()
+    source = Source()
+    bound = source.take
+    with_option = functools.partial(of_caller, option=1)
+    offsets = set()
+    for outer in range(OFTEN):
+        try:
+            with contextlib.nullcontext(lambda: outer):  # noqa: B023
+                for inner in range(10, 16, 3):
+                    results = [None] * 6
+                    results[0] = next(batches)
+                    results[1] = of_caller(outer, option=inner)
+                    results[2] = source.take(inner)
+                    results[3] = source()
+                    results[4] = with_option()
+                    results[5] = bound(*[1], **{"option": 2})
+                    expected = [[outer + 1, OFTEN - outer - 1], [inner + 3, (13 - inner) // 3]]
+                    assert [*map(positions_in, results)] == [expected] * 6
+                    offsets.update(found.offset for found in results)
+        finally:
+            assert positions_in(next(batches)) == [[outer + 1, OFTEN - outer - 1]]
+    assert len(offsets) == 6
+
+
+def test_a_generator_holds_what_it_passes_on():
+    def passing(source):
+        for _ in itertools.count(5):
+            yield from source
+
+    def looping(source):
+        for item in source:  # noqa: UP028
+            yield item
+
+    for wrap, positions in (passing, [[6]]), (looping, []):
+        source = endless_operands()
+        for found in itertools.islice(wrap(source), OFTEN):
+            assert (positions_in(found), found.values[len(positions) :]) == (positions, [source])
+
+
+def test_a_call_that_loops_in_c_is_refused():
+    results = []
+    for _ in range(OFTEN):
+        results += list(map(of_caller, range(2)))
+        results.extend(map(of_caller, range(2)))
+        results += sorted(itertools.islice(endless_operands(), 1))
+    assert {*results} == {None}
+
+
+def test_the_depth_of_the_stack_is_known_at_every_call():
+    """It is only if all ways to an instruction agree."""
+
+    def codes_in(code):
+        return [code, *(inner for part in code.co_consts if type(part) is CodeType for inner in codes_in(part))]
+
+    for module in argparse, contextlib, threading:
+        for code in codes_in(module.__loader__.get_code(module.__name__)):
+            calls = {instruction.offset for instruction in dis.get_instructions(code) if instruction.opname == "CALL"}
+            assert calls <= operands._waiting_instructions(code).keys(), code
+
+
+@pytest.mark.parametrize("numbers", [range(10), range(3, 40, 4), range(5, -20, -3)])
+def test_a_range_is_set_forward_and_backward(numbers):
+    for here, there in itertools.product(range(len(numbers) + 1), repeat=2):
+        iterator, other = iter(numbers), iter(numbers)
+        [*itertools.islice(iterator, here), *itertools.islice(other, there)]
+        assert counters.move(iterator, counters.position_of(other), by_rest=False)
+        assert [*iterator] == [*other]
+
+
+def test_a_range_with_other_bounds_is_set_by_its_next_number_or_by_its_rest():
+    longer, from_checkpoint = iter(range(100)), iter(range(20))
+    assert counters.move(longer, [47, 3], by_rest=False)
+    assert counters.move(from_checkpoint, [47, 3], by_rest=True)
+    assert (next(longer), [*from_checkpoint]) == (47, [17, 18, 19])
+    assert not counters.move(iter(range(20)), [47, 3], by_rest=False)
+    assert not counters.move(iter(range(0, 100, 2)), [47, 3], by_rest=False)
+    assert not counters.move(itertools.count(), [47, 3], by_rest=False)
+
+
+def test_only_a_count_in_steps_of_one_is_a_counter():
+    count, numbered = itertools.count(), enumerate("ab")
+    assert all(counters.move(counter, [7], by_rest=False) for counter in (count, numbered))
+    assert (next(count), next(numbered)) == (7, (7, "a"))
+    others = itertools.count(0, 2), itertools.count(0.5), enumerate("ab", 1 << 80), iter(range(1 << 80)), iter([1])
+    assert not any(map(counters.is_counter, others))
