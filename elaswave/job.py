@@ -212,6 +212,7 @@ class Job(Handle, PipelineCalls, FormerNames):
             raise ConfigError("batches_per_step", batches_per_step, "give at least 1")
         if not isinstance(after, Mapping) and after < 0:
             raise ConfigError("after", after, "give the number of steps that are done")
+        loop.engine.free_gathered_weights()
         sizes = {"batches_per_step": batches_per_step, "epochs": epochs, "steps": steps}
         return loop.steps(loader, **sizes, after=after, epoch=epoch, limit=limit)
 

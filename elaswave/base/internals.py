@@ -173,6 +173,8 @@ ACCELERATOR_INTERNALS = Patch(
     reads=(
         "accelerate.state:GradientState.{_add_dataloader, _remove_dataloader}",
         "accelerate.accelerator:Accelerator.{_models, _optimizers, _schedulers}",
+        "accelerate.data_loader:DataLoaderDispatcher._drop_last",
+        "torch.utils.data.dataloader:DataLoader._iterator",
     ),
     rewrites={
         "accelerate.accelerator:Accelerator._do_sync": ("9bc80037",),
@@ -285,9 +287,14 @@ LIGHTNING_INTERNALS = Patch(
         "lightning.pytorch.loops.fit_loop:_FitLoop.{_combined_loader, _combined_loader_states_to_load, _data_fetcher}",
         "lightning.pytorch.loops.training_epoch_loop:_TrainingEpochLoop.{_results, _broadcast_sigterm_tensor}",
         "lightning.pytorch.loops.optimization.automatic:_AutomaticOptimization.{_optimizer_step, _optimizer_zero_grad}",
-        "lightning.pytorch.loops.evaluation_loop:_EvaluationLoop.{_results, _combined_loader, _max_batches}",
+        "lightning.pytorch.loops.evaluation_loop:_EvaluationLoop.{_results, _combined_loader, _max_batches, "
+        "_seen_batches_per_dataloader, _on_evaluation_model_eval, _on_evaluation_model_train, _on_evaluation_start, "
+        "_on_evaluation_end}",
+        "lightning.pytorch.trainer.connectors.logger_connector.logger_connector:_LoggerConnector.{_callback_metrics, "
+        "_logged_metrics, _progress_bar_metrics}",
         "lightning.pytorch.utilities.data:{_is_dataloader_shuffled, _update_dataloader}",
         "lightning.fabric.utilities.data:{_set_sampler_epoch, _update_dataloader}",
+        "torch.utils.data.dataloader:DataLoader._iterator",
         "lightning.fabric.fabric:Fabric._get_distributed_sampler",
         "lightning.pytorch.loggers.csv_logs:CSVLogger._save_dir",
         "lightning.fabric.loggers.csv_logs:CSVLogger.{_root_dir, _version, _experiment}",

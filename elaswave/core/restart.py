@@ -111,8 +111,11 @@ class Restart:
             raise error
         self.go_back("the failed workers held all snapshots of some state", error)
 
-    def go_back(self, why: str, error: Exception) -> NoReturn:
-        """Restart from the newest checkpoint; raises the error if that is impossible, or was tried too often."""
+    def go_back(self, why: str, error: Exception, *, num_coming: int = 0) -> NoReturn:
+        """Restart from the newest checkpoint; raises the error if that is impossible, or was tried too often.
+
+        `num_coming`: replacements that are no members yet, and without which the new workers must not begin.
+        """
         member = self._member
         if self._folder is None or member.view is None:
             raise error
@@ -132,7 +135,8 @@ class Restart:
                     f"elaswave: the job has gone back to step {step} {earlier_tries} times (elasticity.tries)"
                 )
                 raise error
-            self.ask(Request(checkpoint=str(origin or ""), training=training, old_workers=[*ids], num_workers=len(ids)))
+            size = len(ids) + num_coming
+            self.ask(Request(checkpoint=str(origin or ""), training=training, old_workers=[*ids], num_workers=size))
         except OSError:
             raise error from None
         if is_first:

@@ -25,7 +25,7 @@ from torch.utils.hooks import RemovableHandle
 from elaswave.base.internals import ACCELERATOR_INTERNALS
 from elaswave.errors import ConfigError
 from elaswave.integrations import accelerate_checkpoints, data_parallel, launched
-from elaswave.integrations.accelerate_shares import RankShare
+from elaswave.integrations.accelerate_shares import share_of
 from elaswave.integrations.batchwise import (
     POSITION_FILE,
     BatchwiseTraining,
@@ -95,6 +95,7 @@ class Accelerator(accelerate.Accelerator):
             if getattr(config, name):
                 text = "a step has whole batches of the loader; leave it out"
                 raise ConfigError(f"DataLoaderConfiguration.{name}", True, text)
+        places_batches = self.device_placement
         if self.__sharded is not None:
             self.__sharded.configure(self)
         self.__job = launched.hold_job(job, seed)
@@ -117,7 +118,7 @@ class Accelerator(accelerate.Accelerator):
         self.__training.sets_epoch = partial(
             data_parallel.accelerate_sets_epoch, is_seedable=config.use_seedable_sampler
         )
-        self.__training.share_of = partial(RankShare, config)
+        self.__training.share_of = partial(share_of, config, places_batches)
         self.__asks_to_accumulate = False
         self.__tracker_arguments: tuple[Any, Any] | None = None
         role.follow_job(self.__job, self.__take_over)

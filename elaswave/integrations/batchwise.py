@@ -233,13 +233,16 @@ class BatchwiseTraining:
         loader_epoch = self.loader_epochs.begin_training(number, epoch, skips_batches=skipped > 0)
         dealt = self.dealt_out(loader, workers)
         is_rounded_otherwise = loop.engine.computes_alone and (self.accumulate > 1 or dealt is not None)
+        others = [other for other in self.loaders if other.loader is not loader]
         loop.corrections = corrections.Corrections(
             loader=loader,
             dataset_epoch=(lambda _: loader_epoch) if self.sets_epoch(loader, workers) else None,
             changes=self._changes_for(loader, limit),
             world_changes=[*data_parallel.world_changes(workers), *self._size.changes],
             workers=workers,
-            evaluates=loop.engine.computes_alone and any(other.loader is not loader for other in self.loaders),
+            evaluates=loop.engine.computes_alone and bool(others),
+            divides_more=bool(launched.unedited_script)
+            and any(other.is_stream or not loop.engine.computes_alone for other in others),
             rank_changes=[OWN_GRADIENTS] if is_rounded_otherwise else (),
             reordered=None if dealt is None else lambda _: dealt,
             ranks=workers if loop.engine.computes_alone else 0,

@@ -89,12 +89,9 @@ class Distributed:
             group = arguments[group_index] if len(arguments) > group_index else options.get("group")
             if (group is not None and group is not dist.group.WORLD) or self._world.is_in_child:
                 return plain(*arguments, **options)
-            has_group = (
-                distributed_c10d.is_initialized()
-            )  # that of a sharded model, whose size changes with the workers
-            if (has_group and not is_script_calling()) or (
-                (has_group or only_in_batches) and self._world.place is not Place.BATCH
-            ):
+            has_group = distributed_c10d.is_initialized()  # a sharded model's, whose size changes with the workers
+            has_ranks = self._world.place is Place.BATCH or (self._world.has_shares and not only_in_batches)
+            if (has_group and not is_script_calling()) or ((has_group or only_in_batches) and not has_ranks):
                 return plain(*arguments, **options)
             return answer(*arguments, **options)
 

@@ -10,7 +10,8 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
-from contextlib import suppress
+from contextlib import nullcontext, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +20,7 @@ import torch
 from elaswave.base.clock import Deadline
 from elaswave.base.files import write_file
 from elaswave.core.joining import wait_for_local_rank
-from elaswave.core.stay import Stay
+from elaswave.core.stay import Stay, current_stay
 from elaswave.errors import ConfigError, DeadlineExceeded, PeerLost
 from elaswave.job import Job
 from elaswave.launch import arrival
@@ -30,7 +31,7 @@ from elaswave.links.tree_gather import VALUE_BYTES_MAX
 from elaswave.run.run_folder import EVENTS_FOLDER, has_begun
 from elaswave.script.loop.loop import Loop
 from elaswave.script.loop.main_tasks import main_tasks
-from elaswave.script.replay.replay import VALUE_MAX, ReplayKind
+from elaswave.script.replay.replay import Replay, ReplayKind
 from elaswave.state import states
 
 Values = dict[int, Any]
@@ -38,6 +39,14 @@ Values = dict[int, Any]
 FOLDER = "collectives"  # in the run folder
 FILES_MAX = 1000  # collectives outside of trainings whose values stay there, for workers that come later
 FILE_BYTES_MAX = 16 << 20
+SHARE_FILES_MAX = 100_000  # the same, once the ranks have divided an evaluation
+SHARE_BYTES_MAX = 256 << 20  # of all these files of a rank
+FIRST_POLL_S = 1e-3
+DIVIDED = "divided"  # in the journal, the key of the values of a collective in or behind an evaluation by shares
+LACKS_SHARE = (
+    "lacks the share of a rank that has failed after the training; evaluate before `end_training`, where the job waits "
+    "for a replacement"
+)
 OF_EVALUATION_MAX = 1 << 16  # bytes in the journal for one of its many collectives; of more, it has the shapes
 
 
@@ -75,6 +84,12 @@ def _device() -> torch.device:
     return torch.accelerator.current_accelerator(check_available=True) or torch.device("cpu")
 
 
+def were_others_divided(replay: Replay) -> bool:
+    """In a replay: whether their ranks had shares of the evaluation that follows. It matters only to a collective."""
+    event = replay.peek(takes_pending=True)
+    return event is not None and event.kind == ReplayKind.COLLECTIVE and isinstance(event.values, dict)
+
+
 def in_training(loop: Loop, call: str, rank: Callable[[], int], value: Any) -> Values | None:
     """Survivors repeat it if a worker fails meanwhile. A replay takes the values from the journal."""
     replay = loop.replay
@@ -82,7 +97,8 @@ def in_training(loop: Loop, call: str, rank: Callable[[], int], value: Any) -> V
     loop.close_left_step()
     ranks = loop.ranks
     if replay.is_following and not (ranks.are_several and ranks.catch_up.join_here()):
-        recorded = replay.decode(replay.take(ReplayKind.COLLECTIVE))
+        entry = replay.take(ReplayKind.COLLECTIVE)
+        recorded = replay.decode(entry[DIVIDED] if isinstance(entry, dict) else entry)
         if recorded and len(recorded) < ranks.size:
             ranks.follow_journal(None)
         if ranks.catch_up.is_for_real:
@@ -97,15 +113,34 @@ def in_training(loop: Loop, call: str, rank: Callable[[], int], value: Any) -> V
         return workers.gather_by_rank(f"calls {call.partition(' ')[0]}", rank(), value)
 
     try:
-        with replay.unrecorded():
+        needs_shares = loop.engine.needing_ranks(arrival.initial_workers()) if ranks.has_evaluated else nullcontext()
+        with replay.unrecorded(), needs_shares:
             pairs = ranks.meet(attempt) if ranks.are_several else None
             pairs = pairs or workers.run_together(attempt)
     except PeerLost:  # the step will be offered again
         return None
-    bytes_max = OF_EVALUATION_MAX if ranks.has_evaluated else VALUE_MAX
-    replay.record(ReplayKind.COLLECTIVE, lambda: replay.encode(pairs, bytes_max))
+    if ranks.has_evaluated:
+        replay.record(ReplayKind.COLLECTIVE, lambda: {DIVIDED: replay.encode(pairs, OF_EVALUATION_MAX)})
+    else:
+        replay.record(ReplayKind.COLLECTIVE, lambda: replay.encode(pairs))
     replay.resume()
     return dict(pairs)
+
+
+def await_files(run: Path, paths: Collection[Path], call: str) -> None:
+    """Before the training: until other workers have written them, or have gone on without."""
+    deadline = Deadline(elasticity_of({}, os.environ).start_timeout_s)
+    pause_s = FIRST_POLL_S
+    while not _are_over(run, paths):
+        if deadline.passed():
+            why = "every worker must call it; if one needs longer, raise elasticity.start_timeout_s"
+            raise DeadlineExceeded(f"{call} before the training has waited {deadline.timeout_s:g} s: {why}")
+        time.sleep(pause_s)
+        pause_s = min(2 * pause_s, arrival.POLL_S)
+
+
+def _are_over(run: Path, paths: Collection[Path]) -> bool:
+    return all(path.exists() for path in paths) or has_begun(run)
 
 
 class BeforeTraining:
@@ -114,6 +149,12 @@ class BeforeTraining:
     def __init__(self) -> None:
         self._numbers = itertools.count(1)
         self._num_exchanges = 0
+        self._share_bytes_left: int | None = None
+
+    def begin_share(self) -> None:
+        """Of an evaluation, which may gather in every batch."""
+        if self._share_bytes_left is None:
+            self._share_bytes_left = SHARE_BYTES_MAX
 
     def exchange(self, call: str, value: Any, job: Job | None, *, source: int | None) -> Values | None:
         """`source`: the only rank whose value is needed, if there is one."""
@@ -121,13 +162,24 @@ class BeforeTraining:
         self._num_exchanges += 1
         if folder is None:
             return None
-        if self._num_exchanges > FILES_MAX:
-            raise ConfigError("a collective", call, f"more than {FILES_MAX} of them come before the first training")
+        files_max = FILES_MAX if self._share_bytes_left is None else SHARE_FILES_MAX
+        if self._num_exchanges > files_max:
+            raise ConfigError("a collective", call, f"more than {files_max} of them come before the first training")
         if not (arrival.has_one_node() or (source == 0 and shares_folder_with_main(folder))):
             raise ConfigError("a collective", call, "comes before the training, where several nodes have no links yet")
         ranks = self._ranks_of_node() if source is None else [source]
-        files = self._meet(folder, call, _text_of(call, value, FILE_BYTES_MAX), ranks, job)
+        files = self._meet(folder, call, self._text_of(call, value), ranks, job)
         return {rank: states.from_text(path.read_text(), _device()) for rank, path in files.items()} or None
+
+    def _text_of(self, call: str, value: Any) -> str:
+        if self._share_bytes_left is None:
+            return _text_of(call, value, FILE_BYTES_MAX)
+        check_storable(call, value)
+        if (text := states.as_text(value, self._share_bytes_left)) is None:
+            why = f"before the first training, a rank's evaluations send at most {SHARE_BYTES_MAX >> 20} MB in all"
+            raise ConfigError("a collective", call, why)
+        self._share_bytes_left -= len(text)
+        return text
 
     def barrier(self, job: Job | None) -> None:
         """For the workers of this node, and for the main one if its files are seen here."""
@@ -142,22 +194,14 @@ class BeforeTraining:
     def _meet(self, run: Path, call: str, text: str, ranks: Collection[int], job: Job | None) -> Mapping[int, Path]:
         folder = run / FOLDER / str(next(self._numbers))
         paths = {rank: folder / str(rank) for rank in ranks}
-
-        def is_over() -> bool:
-            return all(path.exists() for path in paths.values()) or has_begun(run)
-
+        is_over = partial(_are_over, run, paths.values())
         if arrival.is_spare() and not is_over():  # it may yet have to come for a failed worker
             wait_for_rank(job, until=is_over)
         own_path = folder / str(launched_rank())
         if not (has_begun(run) or own_path.exists() or (arrival.is_spare() and is_over())):
             folder.mkdir(parents=True, exist_ok=True)
             write_file(own_path, text)
-        deadline = Deadline(elasticity_of({}, os.environ).start_timeout_s)
-        while not is_over():
-            if deadline.passed():
-                why = "every worker must call it; if one needs longer, raise elasticity.start_timeout_s"
-                raise DeadlineExceeded(f"{call} before the training has waited {deadline.timeout_s:g} s: {why}")
-            time.sleep(arrival.POLL_S)
+        await_files(run, paths.values(), call)
         return {rank: path for rank, path in paths.items() if path.exists()}
 
 
@@ -166,6 +210,10 @@ class AfterTraining:
 
     def __init__(self) -> None:
         self._counts = Counter[int]()  # by the training that follows
+        self._divided_before = 0  # that training, if the ranks have divided an evaluation since the last one
+
+    def begin_share(self, stay: Stay) -> None:
+        self._divided_before = stay.training_index
 
     def exchange(self, stay: Stay, call: str, rank: int, value: Any) -> Values | None:
         self._counts[stay.training_index] += 1
@@ -176,11 +224,24 @@ class AfterTraining:
             return dict(states.from_text(path.read_text(), _device())) if path and path.exists() else None
         texts = main_tasks.meetings(stay).gather(call, _text_of(call, [rank, value], VALUE_BYTES_MAX).encode())
         pairs = [states.from_text(text.decode(), _device()) for text in texts]
+        if len(pairs) < len(stay.worker_ids) and self._divided_before == stay.training_index:
+            raise ConfigError("a collective", call, LACKS_SHARE)
         if path and rank == 0 and number <= FILES_MAX and (text := states.as_text(pairs, FILE_BYTES_MAX // 16)):
             with suppress(OSError):
                 path.parent.mkdir(exist_ok=True)
                 write_file(path, text)
         return dict(pairs)
+
+
+def check_none_has_failed() -> None:
+    """Behind a rank's share of an evaluation after the training. It waits for nobody, as one may evaluate alone."""
+    stay = current_stay()
+    if stay is None or not stay.has_state:
+        return
+    with suppress(PeerLost):
+        stay.mesh.poll()
+    if stay.gone().difference(stay.client.newest_view.departed):
+        raise ConfigError("an evaluation", "incomplete", LACKS_SHARE)
 
 
 def are_equal(values: Collection[Any]) -> bool:

@@ -1,5 +1,6 @@
 """Elastic training for Lightning Fabric, through its strategy: the script's loop sees one batch at a time."""
 
+import copy
 from collections.abc import Iterator
 from typing import Any
 from weakref import WeakSet
@@ -9,7 +10,7 @@ from lightning.fabric import Fabric
 from lightning.fabric.strategies import SingleDeviceStrategy
 from lightning.fabric.utilities.data import _set_sampler_epoch, _update_dataloader
 from lightning_utilities.core.rank_zero import rank_zero_only
-from torch.utils.data import DataLoader, DistributedSampler
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from elaswave.base.patches import Patch
 from elaswave.integrations import data_parallel, launched
@@ -37,7 +38,11 @@ class RankShare:
 
     def __init__(self, loader: DataLoader, rank: int, ranks: int) -> None:
         self._loader = loader
-        if ranks > 1:
+        self._rank = rank
+        if isinstance(loader.dataset, IterableDataset):  # it may divide itself, also in processes that persist
+            self._loader = copy.copy(loader)
+            vars(self._loader)["_iterator"] = None
+        elif ranks > 1:
             self._loader = _update_dataloader(
                 loader, Fabric._get_distributed_sampler(loader, num_replicas=ranks, rank=rank)
             )
@@ -47,7 +52,8 @@ class RankShare:
 
     def batches(self, epoch: int) -> Iterator[Any]:
         _set_sampler_epoch(self._loader, epoch)
-        return iter(self._loader)
+        is_stream = isinstance(self._loader.dataset, IterableDataset)
+        return world.load_as_rank(self._loader, self._rank) if is_stream else iter(self._loader)
 
 
 class FabricStrategy(InWorld, SingleDeviceStrategy):

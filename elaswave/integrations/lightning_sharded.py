@@ -131,6 +131,11 @@ class ShardedTrainerStrategy(TrainerStrategy):
         self.trainer.num_sanity_val_steps = 0  # a new worker would do that check alone
         super().setup_environment()
 
+    @property
+    def can_validate_by_ranks(self) -> bool:
+        """Every forward pass needs all workers, so none can run the validation of a missing rank."""
+        return False
+
     def tensor_init_context(self, empty_init: bool | None = None) -> Any:
         return _init_context(self.precision_plugin.tensor_init_context(), is_empty=bool(empty_init))
 

@@ -38,6 +38,7 @@ from elaswave.integrations.lightning_logging import (
     update_role,
 )
 from elaswave.integrations.lightning_progress import Progress
+from elaswave.integrations.lightning_ranks import ValidationByRanks
 from elaswave.integrations.lightning_validation import GATHERS_ALONE, RoundLog, limiting_rounds, with_batches_of_ranks
 from elaswave.integrations.lightning_world import DividedPrediction, InWorld
 from elaswave.integrations.runtime import Runtime
@@ -54,7 +55,8 @@ LIGHTNING_LOOPS = Patch(
     replaces=("lightning.fabric.utilities.rank_zero:rank_zero_only.rank",),
     reason=(
         "The worker that logs changes after a failure, and loggers write each row at once. Copies of validation "
-        "loaders have the batches of all ranks, and a subclass that shares them out."
+        "loaders have the batches of all ranks, and a subclass that shares them out. The evaluation loops get a `run` "
+        "that begins again with each rank's batches if the module gathers."
     ),
     tested="lightning",
     switch=(
@@ -130,6 +132,7 @@ class TrainerStrategy(InWorld, SingleDeviceStrategy):
         self.__log: Any = None
         self.__rows: Any = None  # `DirectRows`, once a Trainer runs
         self.__evaluation = ExitStack()
+        self.by_ranks = ValidationByRanks(self, self.__evaluation.close)
         self.__prediction: DividedPrediction | None = None
         role.pass_barrier()
         update_role()
@@ -159,10 +162,21 @@ class TrainerStrategy(InWorld, SingleDeviceStrategy):
     @property
     def is_global_zero(self) -> bool:
         """A running Trainer doesn't wait for the main worker: it asks at every batch, and writes no files itself."""
+        if self.by_ranks.is_in_round:
+            return world.rank == 0 and role.is_main()
         is_running = self.lightning_module is not None and self.trainer.state.status == TrainerStatus.RUNNING
         if is_running and not role.is_script_asking():
             return role.is_main()
         return role.claim_main_task(do_all_wait=not is_running)
+
+    @property
+    def is_distributed(self) -> bool:
+        """Lightning asks whether `self.log` is to reduce. Elsewhere the job does that, and shares out the batches."""
+        return self.by_ranks.is_in_rank
+
+    @property
+    def can_validate_by_ranks(self) -> bool:
+        return self.__evaluates_by_ranks
 
     @property
     def root_device(self) -> torch.device:
@@ -216,12 +230,15 @@ class TrainerStrategy(InWorld, SingleDeviceStrategy):
 
     def all_gather(self, tensor: torch.Tensor, *args: Any, **more: Any) -> torch.Tensor:
         if self.__evaluates_by_ranks and self.lightning_module is not None and world.size == 1:
+            self.by_ranks.note_gather()
             difference = ConfigError("self.all_gather", "in a validation or test", GATHERS_ALONE)
             launched.fall_back_or_warn(difference, is_resumed=self.trainer.ckpt_path is not None)
         return super().all_gather(tensor, *args, **more)
 
     def on_validation_start(self) -> None:
         """Every worker has all batches, up to the hooks at their end."""
+        if self.by_ranks.is_on:
+            return
         self.__evaluation.enter_context(world.alone())
         if self.__evaluates_by_ranks:
             self.__evaluation.enter_context(RoundLog(self.trainer).installed())
@@ -265,6 +282,8 @@ class TrainerStrategy(InWorld, SingleDeviceStrategy):
                 take_over_logs(trainer.loggers if role.is_main() else (), runs)
         self.__limits.enter_context(limiting_rounds(trainer))
         self.__limits.enter_context(evaluating_for_all(trainer, self.workers))
+        if self.can_validate_by_ranks:
+            self.__limits.enter_context(self.by_ranks.installed(trainer))
         offer_module(self.lightning_module, replaces_model=False)  # as `trainer.model`
         super().setup(trainer)
 
@@ -414,7 +433,8 @@ class TrainerStrategy(InWorld, SingleDeviceStrategy):
         return self.__outputs.iterate(batches)
 
     def validation_step(self, batch: Any, *args: Any, **more: Any) -> Any:
-        with nullcontext() if self.__outputs is None else self.__outputs.for_batch(batch):
+        outputs = None if self.by_ranks.is_on else self.__outputs
+        with nullcontext() if outputs is None else outputs.for_batch(batch):
             return super().validation_step(batch, *args, **more)
 
     def training_step(self, *args: Any, **more: Any) -> Any:
@@ -453,6 +473,8 @@ class TrainerStrategy(InWorld, SingleDeviceStrategy):
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
         """The main worker's value, such as whether a file exists, or time is up."""
+        if self.by_ranks.is_in_round:
+            return world.broadcast("strategy.broadcast", obj, src)
         is_between_batches = self.job is not None and self.runtime.is_between_batches
         if is_between_batches and isinstance(obj, PLAIN) and src == 0:
             return self.job.on_main(lambda: obj)
@@ -463,7 +485,8 @@ class TrainerStrategy(InWorld, SingleDeviceStrategy):
 
     def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
         """Lightning itself reduces the lengths of loaders, which are the same on all workers."""
-        return self.all_reduce(tensor, group, reduce_op) if is_script_calling() else tensor
+        is_reduced = self.by_ranks.is_in_rank or is_script_calling()
+        return self.all_reduce(tensor, group, reduce_op) if is_reduced else tensor
 
     def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:
         return self.broadcast(decision)
@@ -484,7 +507,10 @@ class TrainerStrategy(InWorld, SingleDeviceStrategy):
                 self.runtime.confirm_owner()
             write()
 
-        if self.job is not None and self.runtime.is_between_batches:
+        if self.by_ranks.is_in_round:
+            if self.is_global_zero:
+                write_as_owner()
+        elif self.job is not None and self.runtime.is_between_batches:
             self.job.on_main(write_as_owner)
         elif role.claim_main_task():
             write_as_owner()

@@ -73,6 +73,10 @@ def ranks_of(loader: Any) -> int:
     return len(batch_sampler.loaders) if isinstance(batch_sampler, RanksInTurn) else 1
 
 
+def loader_of_rank(loader: Any, rank: int) -> Any:
+    return loader.batch_sampler.loaders[rank] if ranks_of(loader) > 1 else loader
+
+
 @contextmanager
 def limiting_rounds(trainer: Any) -> Iterator[None]:
     """A limit, also a fraction, counts the batches of one rank."""

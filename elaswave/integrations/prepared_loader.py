@@ -11,14 +11,14 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from elaswave.engines.selection import loop_for_kept_models
 from elaswave.errors import ConfigError
-from elaswave.integrations import launched
+from elaswave.integrations import exchange, launched, shares
 from elaswave.integrations.batchwise import BatchwiseTraining, Share
 from elaswave.integrations.launched import role, world
 from elaswave.integrations.script_loop import formats_result
 from elaswave.integrations.shared_outputs import SharedOutputs
+from elaswave.integrations.shares import Stage
 from elaswave.integrations.world import calling_frame
 from elaswave.job import loop_of
-from elaswave.launch.arrival import hidden_variables
 from elaswave.script.data.batch_sizes import batch_size_of
 from elaswave.script.variables.objects import is_of_script
 
@@ -64,7 +64,7 @@ class Loader:
         self._evaluates = False  # in its last loop
         self._has_trained = False
         self._outputs: SharedOutputs | None = None  # while it evaluates
-        self._share: tuple[int, Share | None] | None = None  # a rank, and its part of an evaluation
+        self._share: tuple[int, Share] | None = None  # a rank, and its part of an evaluation
         self.early_lengths = dict[int, str]()  # that the script has got before the first loop, and where
         training.loaders.add(self)
         training.unused_loaders.add(self)
@@ -78,29 +78,46 @@ class Loader:
         """Equals the batches that a loop gets, once the script has shown what it uses this loader for."""
         evaluates = self._evaluates or (not torch.is_grad_enabled() and not self._has_trained)
         length = self._length(evaluates=evaluates)
-        if self in self._training.unused_loaders and (place := _place_that_uses_length()):
+        is_of_share = evaluates and self._stage is not None
+        if self in self._training.unused_loaders and not is_of_share and (place := _place_that_uses_length()):
             self.early_lengths.setdefault(length, place)
         return length
 
     def _length(self, *, evaluates: bool) -> int:
-        if evaluates and self._has_real_ranks and (share := self._share_of_rank()) is not None:
-            return max(0, len(share) - self._skipped)
-        if evaluates:
-            return max(0, len(self.loader) - self._skipped * launched.initial_workers())
-        return max(0, self._training.rounds_of(self.loader) - self._skipped)
+        if evaluates and (stage := self._stage) is not None:
+            return max(0, len(self._share_of(shares.rank_in(stage, self._training))) - self._skipped)
+        if evaluates and self._replays_share:
+            return max(0, len(self._share_of(0)) - self._skipped)
+        return self._imitated_length if evaluates else max(0, self._training.rounds_of(self.loader) - self._skipped)
+
+    @property
+    def _imitated_length(self) -> int:
+        return max(0, len(self.loader) - self._skipped * launched.initial_workers())
+
+    @property
+    def _replays_share(self) -> bool:
+        """Behind an evaluation's last collective, the journal no longer tells that it was divided."""
+        job = self._training.job
+        return world.has_shares and job._has_begun and loop_of(job).is_catching_up
 
     @property
     def _has_real_ranks(self) -> bool:
         job = self._training.job
         return job._has_begun and not job.member.has_finished and loop_of(job).ranks.are_several
 
-    def _share_of_rank(self) -> Share | None:
-        """None for a stream, whose batches the frameworks don't divide by a sampler."""
-        if isinstance(self.loader.dataset, IterableDataset):
-            return None
-        rank = loop_of(self._training.job).ranks.own if self._has_real_ranks else 0
+    @property
+    def is_stream(self) -> bool:
+        return isinstance(self.loader.dataset, IterableDataset)
+
+    @property
+    def _stage(self) -> Stage | None:
+        return shares.stage_of(self._training, is_stream=self.is_stream)
+
+    def _share_of(self, rank: int) -> Share:
         if self._share is None or self._share[0] != rank:
-            self._share = rank, self._training.share_of(self.loader, rank, launched.initial_workers())
+            share = self._training.share_of(self.loader, rank, launched.initial_workers())
+            assert share is not None
+            self._share = rank, share
         return self._share[1]
 
     @property
@@ -108,8 +125,7 @@ class Loader:
         """Accelerate's name for the samples of the last round that are no repetitions; 0 if all count."""
         if self._evaluates or not self._has_real_ranks or self.loader.drop_last or not self.loader.batch_size:
             return 0
-        is_stream = isinstance(self.loader.dataset, IterableDataset)
-        return 0 if is_stream else len(self.loader.sampler) % self.total_batch_size  # type: ignore[arg-type]
+        return 0 if self.is_stream else len(self.loader.sampler) % self.total_batch_size  # type: ignore[arg-type]
 
     @property
     def end_of_dataloader(self) -> bool:
@@ -122,7 +138,8 @@ class Loader:
     def check_early_lengths(self, *, evaluates: bool) -> None:
         """A script that divides an evaluation's sum by one worker's share gets too large a mean."""
         for told, place in self.early_lengths.items():
-            lengths = {"rounds": self._length(evaluates=False), "batches": self._length(evaluates=True)}
+            batches = self._length(evaluates=True) if self._training.job._has_begun else self._imitated_length
+            lengths = {"rounds": self._length(evaluates=False), "batches": batches}
             if told != lengths["batches" if evaluates else "rounds"]:
                 difference = ConfigError("len(loader)", place, EARLY_LENGTH.format(told=told, **lengths))
                 if self._will_be_divided(told):
@@ -134,12 +151,11 @@ class Loader:
     def _will_be_divided(self, length: int) -> bool:
         """Whether an evaluation gives each rank so many batches, as long as all are there."""
         loop = loop_for_kept_models(self._training.job)
-        has_all = hidden_variables.get("WORLD_SIZE") == str(launched.initial_workers())
-        if not (has_all and loop.engine.computes_alone and loop.replay.is_recorded) or (
-            self._evaluates and loop.index < 0
-        ):
+        is_imitated_now = self._evaluates and loop.index < 0 and self._stage is None
+        if is_imitated_now or (self.is_stream and not launched.unedited_script):
             return False
-        return (share := self._share_of_rank()) is not None and len(share) == length
+        rank = loop.ranks.own if self._has_real_ranks else 0
+        return shares.will_have_real_ranks(self._training) and len(self._share_of(rank)) == length
 
     def _begin_first_loop(self) -> None:
         """The other loaders probably evaluate. When that is certain, it is too late to fall back."""
@@ -181,8 +197,8 @@ class Loader:
         self._has_trained |= not self._evaluates
         try:
             with training.around_loop(self):
-                if self._evaluates and self._has_real_ranks and (share := self._share_of_rank()) is not None:
-                    yield from self._batches_of_rank(share)
+                if self._evaluates and (stage := self._stage) is not None:
+                    yield from self._batches_of_rank(stage)
                 elif self._evaluates:
                     yield from self._all_batches()
                 else:
@@ -191,17 +207,21 @@ class Loader:
         finally:
             self._outputs = None
 
-    def _batches_of_rank(self, share: Share) -> Iterator[Any]:
+    def _batches_of_rank(self, stage: Stage) -> Iterator[Any]:
         """The evaluation is code of the script like any other: the ranks meet only in its collectives."""
         training = self._training
         loop = loop_of(training.job)
-        loop.ranks.begin_evaluation()
-        world.begin_batch()
-        for batch in islice(share.batches(training.loader_epochs.epoch_of(self._number)), self._skipped, None):
-            role.pass_barrier()
-            yield self._to_device(batch)
-            if loop.replay.has_replayed and not loop.replay.is_following:
-                return  # a script that skips the loops before a checkpoint needs no more than a batch
+        shares.begin(stage, training)
+        share = self._share_of(shares.rank_in(stage, training))
+        batches = share.batches(training.loader_epochs.epoch_of(self._number))
+        with loop.engine.needing_ranks(launched.initial_workers()):
+            for batch in islice(batches, self._skipped, None):
+                role.pass_barrier()
+                yield self._to_device(batch)
+                if loop.replay.has_replayed and not loop.replay.is_following and stage is not Stage.AFTER_TRAINING:
+                    return  # a script that skips the loops before a checkpoint needs no more than a batch
+        if stage is Stage.AFTER_TRAINING:
+            exchange.check_none_has_failed()
 
     def _unskipped(self) -> Iterator[Any]:
         yield from islice(self.loader, self._skipped * launched.initial_workers(), None)

@@ -67,11 +67,13 @@ class Place(Enum):
 class World:
     """Attributes:
     resumed_size: that of the run which a training continues, if its checkpoint names one.
+    has_shares: the ranks have divided an evaluation since the last batch of a training.
     """
 
     def __init__(self, role: Role) -> None:
         self._role = role
         self.resumed_size = 0
+        self.has_shares = False
         self._before = exchange.BeforeTraining()
         self._after = exchange.AfterTraining()
         self._pid = os.getpid()
@@ -111,6 +113,7 @@ class World:
         """The script has data that the ranks would have divided. It may reduce its results later."""
         mark = object()
         self._evaluations.add(mark)
+        self.has_shares = False
         self._has_gathered = False
         try:
             yield
@@ -134,6 +137,18 @@ class World:
                 yield batch
                 has_gathered = self._has_gathered
 
+    def load_as_rank(self, stream: Iterable[Any], rank: int) -> Iterator[Any]:
+        """Its code sees this rank and the world size, also in the processes of a loader."""
+        reader = ImitatedRank(rank, lambda _, value: [value] * self._job_size)
+        with self.as_rank(reader):
+            iterator = iter(stream)
+        while True:
+            with self.as_rank(reader):
+                batch = next(iterator, NO_BATCH)
+            if batch is NO_BATCH:
+                return
+            yield batch
+
     def divides_work(self) -> bool:
         """Whether each rank is to do its own part of what follows, outside of batches. If so, all are needed for it."""
         loop = self._loop
@@ -142,8 +157,18 @@ class World:
         loop.ranks.begin_evaluation()
         return True
 
+    def begin_share(self) -> None:
+        """Each rank goes through its own part of an evaluation."""
+        self.begin_batch()
+        self.has_shares = True
+        if self._loop is None and (stay := self._stay) is not None:
+            self._after.begin_share(stay)
+        elif self._loop is None:
+            self._before.begin_share()
+
     def begin_batch(self) -> None:
         """Of a training. An iterator over an evaluation's batches may have been left open."""
+        self.has_shares = False
         self._evaluations.clear()
         self._has_all_batches = False
         self._knows_rank = False
@@ -162,8 +187,16 @@ class World:
         return current_stay() if job is None else job.member.stay
 
     @property
+    def are_all_after_training(self) -> bool:
+        """Whether the workers of all ranks have ended one together, and no further one has begun."""
+        stay = current_stay()
+        return stay is not None and stay.has_state and len(stay.worker_ids) == self._job_size
+
+    @property
     def is_in_child(self) -> bool:
-        """Such as the process of a loader."""
+        """Such as the process of a loader, unless that was started to load a rank's stream."""
+        if self._imitated is not None:
+            return False
         return not is_worker() if hidden_variables else os.getpid() != self._pid
 
     @property
@@ -287,7 +320,9 @@ class World:
     def barrier(self) -> None:
         """In a training, workers may have different numbers of batches, so they wait only for the main one."""
         loop = self._loop
-        if loop is None:
+        if self._imitated is not None:
+            self._imitated.gather("barrier", None)
+        elif loop is None:
             if (stay := self._stay) is None:
                 self.pass_barrier()
             elif stay.has_state:
@@ -302,6 +337,9 @@ class World:
 
     def pass_barrier(self) -> None:
         """A framework's. Once a training has begun, workers have waited already where they asked for the main one."""
+        if self._imitated is not None:
+            self._imitated.gather("barrier", None)
+            return
         self._role.pass_barrier()
         self._meets_real_ranks()
         is_before = self._loop is None and self._stay is None

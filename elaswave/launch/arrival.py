@@ -30,6 +30,11 @@ def initial_workers() -> int:
     return int(os.environ.get(WORKERS) or hidden_variables.get("WORLD_SIZE") or os.environ.get("WORLD_SIZE", "1"))
 
 
+def launched_workers() -> int:
+    """In a worker whose launcher is hidden. They are fewer than the script's ranks if it has asked for more."""
+    return int(hidden_variables.get("WORLD_SIZE", "0"))
+
+
 def has_one_node() -> bool:
     """In a worker whose launcher is hidden."""
     return RANKS_PENDING not in os.environ and hidden_variables.get("GROUP_WORLD_SIZE", "1") == "1"

@@ -95,7 +95,8 @@ def check_survivors(script: Script, outcome: Outcome, marker: Path) -> None:
     views = [event["members"] for event in outcome.events if event["kind"] == "view"]
     first_pids = next({rank: pid for rank, _, pid in members} for members in views if len(members) == script.workers)
     survivors = set(first_pids.values()) - {int(marker.read_text())}
-    assert len(survivors) == script.workers - 1, f"the kill hit no worker: {outcome.story}"
+    is_member = not script.kill.is_before_training  # its replacement is one of the first workers otherwise
+    assert len(survivors) == script.workers - is_member, f"the kill hit no worker: {outcome.story}"
     finished = {int(pid) for pid in re.findall(r"FINISHED (\d+);", outcome.output)}
     assert survivors <= finished, f"a survivor lost its process: {outcome.story}"
 

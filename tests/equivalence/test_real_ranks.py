@@ -4,6 +4,7 @@ import json
 import random
 import re
 import signal
+from collections import Counter
 from contextlib import closing
 from pathlib import Path
 
@@ -137,6 +138,37 @@ def test_without_a_replacement_a_plain_loop_shrinks_with_the_same_bits(tmp_path)
     shrunk = run(tmp_path / "shrunk", restarts=0, DIE="batch:1:2")
     assert "the job goes on without rank 1" in shrunk
     assert results_in(shrunk)["digest"] == results_in(alone)["digest"]
+
+
+def run_with_further_node(folder: Path, **variables: str) -> tuple[str, list[int]]:
+    """Returns the output, and the number of workers in each step."""
+    variables = {"ELASWAVE_FORK_SERVER": "1", "ELASWAVE_SPARES": "0", "AWAITS_NODE": "1", **variables}
+    with closing(TrainJob(folder)) as job:
+        variables["ELASWAVE_WORKERS"] = "3"  # the further node is smaller
+        options = {"command": [SCRIPT], "launcher": warm.TORCHRUN_FRAMEWORKS, "environment": variables}
+        agents = [job.torchrun(3, "1:2", **options)]
+        job.wait("ballot")
+        agents.append(job.torchrun(1, "1:2", **options))
+        assert [job.ended(agent, 120) for agent in reversed(agents)] == [0, 0], job.story()
+        job.poll()
+        ballots = Counter(event["step"] for event in job.events if event["kind"] == "ballot")
+        return "".join(map(job.output, agents)), [*ballots.values()]
+
+
+@pytest.mark.parametrize(
+    ("form", "kill"), [("next", "between:1:6"), pytest.param("for", "", marks=pytest.mark.slow)], ids=["next", "for"]
+)
+def test_a_worker_beyond_the_world_size_stays_out_of_a_script_that_needs_real_ranks(form, kill, healthy, tmp_path):
+    output, _ = run_with_further_node(tmp_path, NEGATIVES="1", FORM=form, DIE=kill)
+    assert results_in(output) == healthy, output
+    assert (WAITS in output) == bool(kill)
+
+
+@pytest.mark.slow
+def test_it_joins_a_plain_loop_which_keeps_its_bits(tmp_path):
+    output, workers = run_with_further_node(tmp_path / "grown")
+    assert workers[-1] == 4, output
+    assert results_in(output)["digest"] == results_in(run(tmp_path / "plain"))["digest"]
 
 
 GATHERS_GRADIENTS = """

@@ -9,9 +9,10 @@ its training data fills every round. Its main process prints lines `RESULT key =
 
 import math
 import random
+import re
 import sys
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from string import Template
 from textwrap import indent
 
@@ -71,6 +72,8 @@ HABITS = (
     "evaluates_in_function",
     "no_grad_per_batch",
 )
+FIRST_MOMENT = 1000
+"""Names the evaluation before the training."""
 KILL_PLACES = ("forward", "backward", "update", "evaluation batch", "evaluation end", "epoch end", "script end")
 EPOCHS = 2
 """That a script begins; only its early stop keeps it from a third."""
@@ -120,6 +123,16 @@ def make_loader(rows, seed):
     return DataLoader(TensorDataset(x, x[:, :OUTPUTS].sin() + x[:, -OUTPUTS:]), batch_size=BATCH_SIZE)
 
 """
+STREAM = """
+class Stream(IterableDataset):
+    def __init__(self, rows):
+        self.rows = rows
+
+    def __iter__(self):
+        return iter(self.rows)
+
+"""
+STREAM_LENGTH = "    def __len__(self):\n        return len(self.rows)\n\n"
 ENDLESS = """
 def endless(loader):
     while True:
@@ -148,6 +161,10 @@ class Kill:
     condition: str
     """Picks the iteration."""
 
+    @property
+    def is_before_training(self) -> bool:
+        return f"moment == {FIRST_MOMENT}" in self.condition
+
 
 @dataclass(frozen=True)
 class Script:
@@ -171,6 +188,13 @@ class Script:
     evaluation: str
     evaluation_interval: int
     evaluation_rows: int
+    evaluates_first: bool
+    """Also before the training."""
+    evaluates_last: bool
+    """Also after it, where Accelerate has no collectives any more, and each rank prints its own result."""
+    evaluates_stream: bool
+    is_seeded_by_rank: bool
+    """Its model, whose weights come from rank 0."""
     metrics: tuple[str, ...]
     variables: tuple[str, ...]
     habits: tuple[str, ...]
@@ -210,7 +234,7 @@ def draw_script(seed: int) -> Script:
         conditions["evaluation end"] = in_evaluation
     place = draw.choices(list(conditions), [1 if place.endswith("end") else 2 for place in conditions])[0]
 
-    return Script(
+    script = Script(
         seed=seed,
         framework=framework,
         workers=workers,
@@ -228,11 +252,32 @@ def draw_script(seed: int) -> Script:
         evaluation=evaluation,
         evaluation_interval=interval,
         evaluation_rows=full_rounds * round_rows + draw.randint(1, round_rows - 1),
+        evaluates_first=False,
+        evaluates_last=False,
+        evaluates_stream=False,
+        is_seeded_by_rank=False,
         metrics=metrics if evaluation != "never" else (),
         variables=subset(VARIABLES, 0.5),
         habits=habits,
         kill=Kill(draw.randrange(workers), place, draw.random(), conditions[place]),
     )
+    return script if evaluation == "never" else _with_further_evaluations(script, draw)
+
+
+def _with_further_evaluations(script: Script, draw: random.Random) -> Script:
+    is_stream = draw.random() < 0.4
+    is_dispatched = is_stream and script.framework == "accelerate"  # which takes collectives
+    script = replace(
+        script,
+        evaluates_first=draw.random() < 0.5,
+        evaluates_last=draw.random() < 0.4 and not is_dispatched,
+        evaluates_stream=is_stream,
+        is_seeded_by_rank=draw.random() < 0.4 and "averages" not in script.habits,
+    )
+    if script.evaluates_first and script.kill.place.startswith("evaluation") and draw.random() < 0.5:
+        condition = re.sub(r"moment == \d+", f"moment == {FIRST_MOMENT}", script.kill.condition)
+        return replace(script, kill=replace(script.kill, condition=condition))
+    return script
 
 
 def text_of(script: Script) -> str:
@@ -308,20 +353,22 @@ def _header(script: Script) -> str:
     lines = [f'"""Seed {script.seed}, for {script.workers} workers."""', ""]
     lines += [f"import {module}" for module in ("copy", "hashlib", "json", "os", "signal")]
     lines += ["", "import torch", "import torch.distributed as dist", IMPORTS[script.framework]]
-    lines += ["from torch.utils.data import DataLoader, TensorDataset"]
+    lines += ["from torch.utils.data import DataLoader, IterableDataset, TensorDataset"]
     lines += ["from tqdm import tqdm"] * (script.loop == "tqdm")
     lines += ["", "INPUTS = 5", "OUTPUTS = 3", f"BATCH_SIZE = {script.batch_size}", f"BATCHES = {script.batches}"]
     lines += [f"EPOCHS = {EPOCHS + ('stops_early' in script.habits)}"]
     lines += ["SHIFTS = [0.1 * index for index in range(BATCHES)]"] * (script.loop == "zip with list")
     lines += ["", HELPERS]
     lines += [ENDLESS] * (script.loop == "range with next")
+    lines += [STREAM + STREAM_LENGTH * ("mean by length" in script.metrics)] * script.evaluates_stream
     lines += [METER] * ("meter" in script.variables)
     return "\n".join(lines)
 
 
 def _program(script: Script) -> list[str]:
     setup = _setup(script)
-    training = [*_epochs(script), *_ending(script)]
+    first = _evaluate(script, str(FIRST_MOMENT)) if script.evaluates_first else []
+    training = [*first, *_epochs(script), *_ending(script)]
     functions = []
     if script.evaluation != "never" and "evaluates_in_function" in script.habits:
         head = "def evaluate(self, moment):" if script.scope == "method" else "def evaluate(moment):"
@@ -344,7 +391,7 @@ def _setup(script: Script) -> list[str]:
     if "greets" in habits:
         statements.append(_report(script, "world size", "$world_size"))
     statements += [
-        f"torch.manual_seed({script.seed})",
+        f"torch.manual_seed({script.seed}{' + $rank' * script.is_seeded_by_rank})",
         "$model = torch.nn.Sequential(torch.nn.Linear(INPUTS, 6), torch.nn.Tanh(), torch.nn.Linear(6, OUTPUTS))",
     ]
     if "averages" in habits:
@@ -360,6 +407,7 @@ def _setup(script: Script) -> list[str]:
     loaders = "$loader"
     if script.evaluation != "never":
         statements.append(f"$validation = make_loader({script.evaluation_rows}, seed=2)")
+        statements += ["$validation = DataLoader(Stream($validation.dataset), BATCH_SIZE)"] * script.evaluates_stream
         loaders += ", $validation"
     trained = "$model, $optimizer" + ", $scheduler" * schedules
     if script.framework == "accelerate":
@@ -496,6 +544,12 @@ def _ending(script: Script) -> list[str]:
     ]
     statements = _with_kill(script, "script end", statements)
     statements += ["$accelerator.end_training()"] * (script.framework == "accelerate")
+    if script.evaluates_last:
+        statements += [
+            "$model.eval()",
+            "last = [$model(inputs).sum().item() for inputs, _ in $validation]",
+            'print(result(f"last of {$rank}", last), flush=True)',
+        ]
     keep = "globals().update(kept=locals())"  # stock torch may hang when it frees the wrapper of a model
     return [*statements, keep, 'print(f"FINISHED {os.getpid()};", flush=True)']
 

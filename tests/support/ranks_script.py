@@ -2,7 +2,8 @@
 
 DIE=place:rank:body,... kills each of these ranks once, up to DELAY_S later.
  FORM=next takes batches by `next`; NEGATIVES=1 makes the loss
-depend on other ranks' samples; STAYS_AWAY=1 keeps replacements from joining.
+depend on other ranks' samples; STAYS_AWAY=1 keeps replacements from joining; AWAITS_NODE=1 waits in the first step
+until a further worker is ready.
 """
 
 import hashlib
@@ -58,6 +59,10 @@ def train_on(x):
         optimizer.step()
         optimizer.zero_grad()
     die("tail")
+    if os.environ.get("AWAITS_NODE") and bodies == 2:
+        from support.replaced import await_members
+
+        await_members(accelerator.job, accelerator.num_processes + 1)
     own_sum += x.sum()
     losses.append(loss.item())
 

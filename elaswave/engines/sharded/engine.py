@@ -6,8 +6,8 @@ nothing. Then the others restore the state after the last step, cut for one work
 """
 
 import gc
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import astuple
 from functools import partial
 from itertools import compress
@@ -330,6 +330,7 @@ class ShardedEngine(LoopEngine):
 
     def before_step(self, step: Step) -> None:
         self.has_begun = True  # also in a replay, where torch's process group answers alone
+        self.rows.needs_all_ranks = False  # the script may keep an evaluation's iterator
         if not self.loop.replay.is_on:
             self.loop.script.snapshot_before_step()
             self.swap.begin_step()
@@ -388,6 +389,9 @@ class ShardedEngine(LoopEngine):
 
     def compute_together(self, work: Callable[[], Result]) -> Result:
         return self.whole_tensors.gather(work)
+
+    def free_gathered_weights(self) -> None:
+        self.kept.reshard()
 
     def after_evaluation(self) -> None:
         self.kept.reshard()
@@ -547,6 +551,18 @@ class ShardedEngine(LoopEngine):
             raise ConfigError("a sharded model", what, why)
 
     # -- members come and go -----------------------------------------------------------------------------------
+
+    @contextmanager
+    def needing_ranks(self, size: int) -> Iterator[None]:
+        """A step is repeated after a failure. Outside of steps, all restart from the last one."""
+        if self.is_live and not self.loop.is_in_step and len(self.loop.workers.ids) < size:
+            self.rows.restart_for_evaluation()
+        before = self.rows.needs_all_ranks
+        self.rows.needs_all_ranks = self.is_live
+        try:
+            yield
+        finally:
+            self.rows.needs_all_ranks = before
 
     def note_loss(self) -> None:
         """A member was lost while the script computes; raises LaunchError if that can't be repeated."""

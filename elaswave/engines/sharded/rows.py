@@ -54,6 +54,7 @@ if TYPE_CHECKING:
 
 
 ERROR_MAX = 300  # characters of a script's error in a message
+LACKS_SHARE = "a worker has failed with its share of an evaluation, outside of the steps of a sharded model"
 LACKS_FIRST_SHARD = (
     "a worker has failed before its initial shard had a snapshot, so all start the script again; earlier trainings "
     "resume from their checkpoints, or are repeated"
@@ -113,6 +114,7 @@ class CommittedRows:
         is_restored: it could not, and has recovered already when the abandoned step ends.
         script_error: that has ended the script in a step that a failure had interrupted.
         is_stranded: a member was lost in something that can't be repeated.
+        needs_all_ranks: the script is in its share of an evaluation, or in a collective behind it.
     """
 
     def __init__(self, engine: "ShardedEngine") -> None:
@@ -124,6 +126,7 @@ class CommittedRows:
         self.is_within_batches = False
         self.is_restored = False
         self.is_stranded = False
+        self.needs_all_ranks = False
         self.script_error = ""
         self._begins_later_training = engine.loop.workers.has_state
         self.snapshots = Snapshots(engine)
@@ -326,6 +329,8 @@ class CommittedRows:
             own_state = self.present_state()
         if script_errors := [report["error"] for report in reports if report["error"]]:
             self._restart_from_snapshot(script_errors[0])
+        if any(report["needs_all_ranks"] for report in reports):
+            self.restart_for_evaluation()
         if any(report["stranded"] for report in reports):
             raise self.save_stranded()
 
@@ -459,6 +464,7 @@ class CommittedRows:
         own_report = {
             **self._engine.swap.report(),
             "stranded": is_outside_steps and (self.is_stranded or has_lost_receiver or self.has_changed(own_state)),
+            "needs_all_ranks": is_outside_steps and self.needs_all_ranks,
             **self.snapshots.report(),
             "error": self.script_error[:ERROR_MAX],
             "commits_next": self._commits_next,
@@ -510,15 +516,25 @@ class CommittedRows:
 
     def _restart_from_snapshot(self, script_error: str) -> NoReturn:
         """No script can go on after an error has left its loop; but no step is lost."""
-        checkpoints = self._member.checkpoints
-        why = f"the script has failed on the invalid values of an interrupted step ({script_error})"
         self._loop.script.return_to_step()
+        self._save_and_restart(f"the script has failed on the invalid values of an interrupted step ({script_error})")
+
+    def restart_for_evaluation(self) -> NoReturn:
+        """No survivor can run a failed rank's part of it, and a replacement can't compute without the others."""
+        client = self._member.client
+        view = self._member.view
+        assert view is not None
+        coming = {*client.coming_ranks, *client.newest_view.ranks()} - {*view.ranks()}
+        self._save_and_restart(LACKS_SHARE, num_coming=len(coming))
+
+    def _save_and_restart(self, why: str, num_coming: int = 0) -> NoReturn:
+        checkpoints = self._member.checkpoints
         self.save_before_end()
         error = LaunchError(f"{why}. {checkpoints.advice()}")
         saved = checkpoints.newest() or checkpoints.origin
         if (folders.step_of(saved) if saved else 0) != self._member.step:
             raise error
-        self._member.restart.go_back(why, error)
+        self._member.restart.go_back(why, error, num_coming=num_coming)
 
     def save_stranded(self) -> LaunchError:
         """The script can't go on from the last step: save that, and return the error; all members call this."""

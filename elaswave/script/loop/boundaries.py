@@ -12,7 +12,7 @@ from elaswave.core.joining import take_rank
 from elaswave.core.stay import Stay, begin_stay
 from elaswave.core.step import change_members, exchange_reports
 from elaswave.errors import Dismissed, Interrupted, LaunchError, PeerLost, WorkersDiffer
-from elaswave.launch.arrival import hidden_variables
+from elaswave.launch.arrival import launched_workers
 from elaswave.launch.node_client import NodeClient
 from elaswave.links.inbox import PendingMessage
 from elaswave.script.loop import checkpoints, state
@@ -234,13 +234,16 @@ class Boundaries:
 
     @property
     def _has_new_members(self) -> bool:
-        return len(self._workers.ids) < len(self._loop.engine.able_to_compute(self._member.world().members))
+        admissible = self._loop.ranks.admissible(self._member.world().members)
+        return len(self._workers.ids) < len(self._loop.engine.able_to_compute(admissible))
 
     def _change_members(self, are_new_members_ready: bool) -> bool:
         """Make one change; true if none was to be made, and all agree on that."""
         member = self._member
         workers = self._workers
         engine = self._loop.engine
+        if are_new_members_ready and workers.is_first and len(workers.ids) < member.world().size:
+            member.mesh.announce_progress()  # workers beyond the script's ranks may wait for as long as it trains
         staying = tuple(worker_id for worker_id in workers.ids if worker_id not in member.leavers)
         if staying and (complete_handover := engine.hand_over(staying)) is not None:
             if workers.agree():
@@ -280,7 +283,7 @@ class Boundaries:
     @property
     def _lacks_ranks(self) -> bool:
         """Of the script's world size, unless the job was started with fewer workers."""
-        return len(self._workers.ids) < self._loop.corrections.workers <= int(hidden_variables.get("WORLD_SIZE", "0"))
+        return len(self._workers.ids) < self._loop.corrections.workers <= launched_workers()
 
     def _end_script(self) -> NoReturn:
         """This worker has left. If Ctrl-C has stopped the job, its script may still save the model, which is whole."""

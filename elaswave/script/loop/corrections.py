@@ -57,6 +57,7 @@ class Corrections:
         rank_changes: the same since `RANKS`.
         workers: the world size that the script sees since then.
         evaluates: the framework evaluates during this loop.
+        divides_more: it evaluates a stream or a sharded model, whose ranks have had shares since `COLLECTIVES`.
         ranks: each batch belongs to one of so many ranks, which adds up its own gradients as floats; 0: to none.
         reordered: given a seed, a loader whose sampler replaces that of the script's; only its order is used.
     """
@@ -68,6 +69,7 @@ class Corrections:
     rank_changes: Sequence[str] = ()
     workers: int = 1
     evaluates: bool = False
+    divides_more: bool = False
     ranks: int = 0
     reordered: Callable[[int], DataLoader] | None = None
 
@@ -79,7 +81,10 @@ class Corrections:
             changes.append(ZERO_CHANGES)
         if revision < SET_EPOCH:
             changes += self._changes_of_set_epoch()
-        if revision < EVALUATIONS and self.evaluates and self.workers > 1:
+        has_other_batches = (revision < EVALUATIONS and self.evaluates) or (
+            revision < COLLECTIVES and self.divides_more
+        )
+        if has_other_batches and self.workers > 1:
             changes.append(EVALUATES_BY_RANKS)
         if revision < RANKS:
             changes += self.rank_changes

@@ -193,6 +193,9 @@ class LoopEngine(Engine):
         """Run a forward pass that all workers do alike, and that has no other effect; it survives a failure."""
         return work()
 
+    def free_gathered_weights(self) -> None:
+        """A loop begins, and the script may have used its model since the last one."""
+
     def after_evaluation(self) -> None:
         """All workers have the results of an evaluation."""
 
@@ -246,6 +249,10 @@ class LoopEngine(Engine):
     def subgroups(self, worker_ids: tuple[str, ...]) -> dict[str, GroupSpec]:
         """Further groups that the members with the state need."""
         return {}
+
+    def needing_ranks(self, size: int) -> AbstractContextManager[None]:
+        """For code of a script that needs the evaluation shares of all its ranks. Real ranks wait by themselves."""
+        return nullcontext()
 
     def carried_groups(self) -> list[Group]:
         """Those for which the carrier forms process groups."""

@@ -11,6 +11,8 @@ FOLDER = Path(runtime.__file__).parent
 INTERFACE = ("runtime.py", "launched.py", "role.py", "world.py", "exchange.py", "distributed.py", "batchwise.py")
 INTERFACE += (
     "prepared_loader.py",
+    "shares.py",
+    "early_weights.py",
     "script_loop.py",
     "batch_route.py",
     "shared_outputs.py",

@@ -1,0 +1,192 @@
+"""Each rank of a sharded script, and of a Lightning module that gathers, evaluates its own share as under torchrun."""
+
+import json
+import re
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from support import warm
+from support.torchrun_job import ROOT, TrainJob
+from torch.utils._pytree import tree_leaves
+
+SCRIPT = str(ROOT / "tests/support/shares_script.py")
+LIGHTNING = str(ROOT / "tests/support/gathering_module_script.py")
+WORKERS = 3
+RESTARTS = "has failed with its share of an evaluation"
+slow = pytest.mark.slow
+
+
+def run(folder: Path, script: str = SCRIPT, restarts: int = 100, **variables: str) -> str:
+    variables = {"ELASWAVE_FORK_SERVER": "1", "ELASWAVE_SPARES": "0", **variables}
+    with closing(TrainJob(folder)) as job:
+        options = {"launcher": warm.TORCHRUN_FRAMEWORKS, "restarts": restarts, "environment": variables}
+        agent = job.torchrun(WORKERS, command=[script], **options)
+        assert job.ended(agent, 120) == 0, job.story()
+        assert "as under torchrun" not in job.output(agent), job.output(agent)
+        assert (folder / "died").exists() == ("DIE" in variables), job.output(agent)
+        return job.output(agent)
+
+
+def results_in(output: str) -> dict[str, list[float]]:
+    """The last of each, as an interrupted step prints worthless ones."""
+    return {key: tree_leaves(json.loads(text)) for key, text in re.findall(r"RESULT ([\w ]+) = ([^;\n]*);", output)}
+
+
+def check(output: str, stock: dict[str, list[float]]) -> None:
+    results = results_in(output)
+    for key, numbers in stock.items():
+        assert results.get(key) == pytest.approx(numbers, rel=2e-5), f"{key}\n{output}"
+
+
+def run_stock(folder: Path, script: str, **variables: str) -> dict[str, list[float]]:
+    with closing(TrainJob(folder)) as job:
+        options = [f"--nproc-per-node={WORKERS}", "--master-addr=127.0.0.1", f"--master-port={job.port}"]
+        words = [warm.TORCHRUN_FRAMEWORKS, *options, "--start-method=fork", "--run-path", script]
+        agent = job.start(words, {"GLOO_SOCKET_IFNAME": "lo", **variables})
+        assert job.ended(agent, 120) == 0, job.story()
+        return results_in(job.output(agent))
+
+
+@pytest.fixture(scope="module")
+def stock(tmp_path_factory) -> dict[str, list[float]]:
+    results = run_stock(tmp_path_factory.mktemp("stock"), SCRIPT)
+    assert len(results) == 4 * (WORKERS + 1)
+    return results
+
+
+@pytest.mark.parametrize(
+    ("sharding", "kill"),
+    [
+        ("fsdp", "evaluation:1:6"),
+        pytest.param("fsdp", "sums:0:9", marks=slow),
+        pytest.param("zero2", "sums:2:3", marks=slow),
+    ],
+)
+def test_after_a_kill_in_an_evaluation_between_loops_all_repeat_it_and_lose_no_step(sharding, kill, stock, tmp_path):
+    output = run(tmp_path, SHARDING=sharding, DIE=kill)
+    step = kill.rpartition(":")[2]
+    assert (
+        f"{RESTARTS}, outside of the steps of a sharded model; the job goes back to the checkpoint of step {step}"
+        in output
+    )
+    check(output, stock)
+
+
+@slow
+@pytest.mark.parametrize("sharding", ["fsdp", "zero2"])
+def test_a_healthy_job_has_the_numbers_of_torchrun(sharding, stock, tmp_path):
+    check(run(tmp_path, SHARDING=sharding), stock)
+
+
+@slow
+@pytest.mark.parametrize("kill", ["evaluation:1:4", "batch:2:4"])
+def test_a_kill_within_a_step_restarts_nobody(kill, stock, tmp_path):
+    """While a rank is missing, every worker has all rows, and no repeated ones."""
+    output = run(tmp_path, SHARDING="fsdp", DIE=kill)
+    assert RESTARTS not in output
+    assert "diverged" not in output
+    for step in (4, 6, 9):
+        key = f"evaluation {step}"
+        assert results_in(output)[key][:17] == pytest.approx(stock[key][:17], rel=2e-5), output
+
+
+@pytest.mark.parametrize(
+    "variables",
+    [
+        {"DIE": "evaluation:1:1", "IN_BATCHES": "1"},
+        pytest.param({"DIE": "end:0:0", "SANITY_STEPS": "0"}, marks=slow),
+        pytest.param({"DIE": "batch:2:1", "ELASWAVE_SPARES": "1"}, marks=slow),
+        pytest.param({}, marks=slow),
+    ],
+    ids=["in a batch", "at the end", "in the training", "healthy"],
+)
+def test_a_module_that_gathers_has_the_numbers_of_ddp_through_a_kill(variables, tmp_path):
+    stock = run_stock(tmp_path / "stock", LIGHTNING, **variables | {"DIE": ""})
+    assert {"validate 2", "logged 2", "test 3", "tested"} <= stock.keys()
+    check(run(tmp_path / "elastic", LIGHTNING, **variables), stock)
+
+
+@slow
+def test_so_it_has_after_a_resume_and_without_a_replacement(tmp_path):
+    stock = run_stock(tmp_path / "stock", LIGHTNING)
+    shrunk = run(tmp_path / "shrunk", LIGHTNING, restarts=0, DIE="evaluation:2:0")
+    check(shrunk, {key: numbers for key, numbers in stock.items() if not key.startswith("test")})
+    resumed = run(tmp_path / "resumed", LIGHTNING, RESUME=str(tmp_path / "shrunk/saved/epoch=1.ckpt"))
+    check(resumed, {key: stock[key] for key in ("validate 2", "logged 2", "test 3", "tested")})
+
+
+STREAM = """
+import os, random, signal, sys, torch
+from accelerate import Accelerator
+from torch.utils.data import DataLoader, IterableDataset
+
+class Shuffled(IterableDataset):
+    def __iter__(self):
+        return iter(torch.tensor(random.SystemRandom().sample(range(29), 29)))
+
+def evaluate(key, kill=""):
+    rows = []
+    with torch.no_grad():
+        for batch in validation:
+            if kill == str(accelerator.process_index):
+                os.kill(os.getpid(), signal.SIGKILL)
+            rows += accelerator.gather_for_metrics(batch).tolist()
+    accelerator.print(f"RESULT {key} = {sorted(rows)};", flush=True)
+
+accelerator = Accelerator(cpu=True)
+torch.manual_seed(0)
+model = torch.nn.Linear(4, 1)
+loaders = DataLoader(torch.randn(24, 4), 4), DataLoader(Shuffled(), 4, num_workers=1)
+model, optimizer, loader, validation = accelerator.prepare(model, torch.optim.SGD(model.parameters(), 0.1), *loaders)
+evaluate("first")
+for epoch in range(3):
+    for x in loader:
+        accelerator.backward(model(x).square().mean())
+        optimizer.step()
+        optimizer.zero_grad()
+    evaluate(f"epoch {epoch}")
+accelerator.end_training()
+evaluate("last", os.environ.get("KILL_LAST", ""))
+"""
+EVERY_ROW_ONCE = {key: [*range(29)] for key in ("first", "epoch 0", "epoch 1", "epoch 2", "last")}
+
+
+@pytest.fixture
+def stream_script(tmp_path) -> str:
+    (script := tmp_path / "train.py").write_text(STREAM)
+    return str(script)
+
+
+@slow
+def test_a_stream_whose_order_differs_between_ranks_has_every_row_once_also_after_a_resume(stream_script, tmp_path):
+    settings = "--checkpoint.every_steps=3 --checkpoint.keep=9"
+    assert results_in(run(tmp_path / "first", stream_script, ELASWAVE_SETTINGS=settings)) == EVERY_ROW_ONCE
+    (checkpoint,) = tmp_path.glob("first/runs/latest/checkpoints/step-*3")
+    resumed = results_in(run(tmp_path / "again", stream_script, ELASWAVE_SETTINGS=f"--checkpoint.resume={checkpoint}"))
+    assert resumed | {"epoch 0": EVERY_ROW_ONCE["epoch 0"]} == EVERY_ROW_ONCE
+
+
+@slow
+def test_so_it_has_with_fewer_workers_than_ranks(stream_script, tmp_path):
+    assert results_in(run(tmp_path / "job", stream_script, ELASWAVE_WORKERS="4")) == EVERY_ROW_ONCE
+
+
+@slow
+def test_so_it_has_on_two_nodes(stream_script, tmp_path):
+    with closing(TrainJob(tmp_path / "job", {"ELASWAVE_FORK_SERVER": "1", "ELASWAVE_SPARES": "0"})) as job:
+        agents = [job.torchrun(1, "2", command=[stream_script], launcher=warm.TORCHRUN_FRAMEWORKS) for _ in range(2)]
+        assert [job.ended(agent, 120) for agent in agents] == [0, 0], job.story()
+        output = "".join(map(job.output, agents))
+    assert "as under torchrun" not in output
+    assert results_in(output) == EVERY_ROW_ONCE
+
+
+@slow
+def test_a_share_that_is_lost_after_the_training_is_an_error(stream_script, tmp_path):
+    variables = {"ELASWAVE_FORK_SERVER": "1", "ELASWAVE_SPARES": "0", "KILL_LAST": "1"}
+    with closing(TrainJob(tmp_path / "job", variables)) as job:
+        agent = job.torchrun(WORKERS, command=[stream_script], launcher=warm.TORCHRUN_FRAMEWORKS)
+        assert job.ended(agent, 120) != 0, job.story()
+        assert "lacks the share of a rank that has failed after the training" in job.output(agent)
+        assert "last" not in results_in(job.output(agent))
