@@ -21,7 +21,8 @@ LOOP_INSPECTION = Patch(
     reads=("types:FrameType.f_lasti", "gc:get_objects", "gc:get_referents"),
     reason=(
         "Steps can be skipped only if no iterator has advanced in them. This reads the memory of iterators, finds "
-        "those around `job.steps`, and sets the count of an `enumerate` after a skip."
+        "those around `job.steps`, and sets the count of an `enumerate` after a skip. If the script calls `next`, it "
+        "reads the stacks of the running functions, and also sets the iterators of `range` and `itertools.count` there."
     ),
     tested="python",
     switch="Any `elasticity.script_state` but `share`.",
