@@ -93,11 +93,12 @@ class Net(torch.nn.Module):
 
 
 class Work:
-    """What it keeps is the same on all ranks."""
+    """What it keeps is the same on all ranks, except for `own_sum`."""
 
     def __init__(self):
         self.rows = 0
         self.losses = []
+        self.own_sum = 0.0
 
     def loss(self, model, step, gather):
         seed = 100 * step + dist.get_rank()
@@ -111,6 +112,7 @@ class Work:
         rows = torch.tensor(len(x))
         dist.all_reduce(rows)
         self.rows += int(rows)
+        self.own_sum += loss.item()
         self.losses.append(gather(loss.detach()).flatten().tolist())
         die_once(step, len(CASE.losses) + 1)
         return loss

@@ -25,7 +25,7 @@ FILLED_BY_SCRIPTS = (*CONTAINERS, nn.Module, Dataset, Sampler, DataLoader, types
 """Other objects of libraries are left alone: their code is in the middle of its work, and relies on what it has set."""
 
 
-def _is_undone(thing: Any) -> bool:
+def belongs_to_script(thing: Any) -> bool:
     kind = type(thing)
     if kind is types.FrameType:
         return is_of_script(thing.f_globals.get("__name__", ""))
@@ -53,7 +53,7 @@ class Undo:
                     self._copies.append((reached, rng.state_of(reached.thing)))
             elif issubclass(type(reached.thing), ARRAYS):
                 self._copy(reached)
-            elif _is_undone(reached.thing):
+            elif belongs_to_script(reached.thing):
                 self._objects.append(reached)
 
     def _copy(self, reached: Reached) -> None:
@@ -94,7 +94,7 @@ class Undo:
         """For `moved_iterators`. One whose class is the script's is put back like its other objects."""
         holders = (reached for reached in self._objects if _is_entered(reached) and _holds_iterator(reached))
         parts = [(path, part) for reached in holders for path, _, part in reached.parts()]
-        foreign = [(path, part) for path, part in parts if is_iterator_type(type(part)) and not _is_undone(part)]
+        foreign = [(path, part) for path, part in parts if is_iterator_type(type(part)) and not belongs_to_script(part)]
         self._iterators = [(path, iterator, position_of(iterator)) for path, iterator in foreign]
 
     def moved_iterators(self) -> dict[int, str]:
@@ -112,7 +112,7 @@ class Undo:
 def objects_of_script(roots: Roots, left_out: Collection[int]) -> Iterator[Reached]:
     """Those that `Undo` puts back, without tensors and generators."""
     reached = objects.walk(roots, PARTS_MAX, left_out, is_entered=_is_entered)
-    return (candidate for candidate in reached if _is_undone(candidate.thing))
+    return (candidate for candidate in reached if belongs_to_script(candidate.thing))
 
 
 def is_plain(array: Any) -> bool:
@@ -126,7 +126,7 @@ def is_plain(array: Any) -> bool:
 
 
 def _is_entered(reached: Reached) -> bool:
-    return len(reached.entries or ()) <= LONG_CONTAINER and _is_undone(reached.thing)
+    return len(reached.entries or ()) <= LONG_CONTAINER and belongs_to_script(reached.thing)
 
 
 def _holds_iterator(reached: Reached) -> bool:
