@@ -10,7 +10,8 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from support import warm
+import test_real_ranks as real_ranks
+from support import pretended, warm
 from support.torchrun_job import ROOT, TrainJob
 from test_generated_scripts import is_close, results_in
 
@@ -94,3 +95,13 @@ def test_they_give_what_torchrun_gives_and_neither_a_kill_nor_fewer_workers_chan
     if case["framework"] == "trainer" or (case["framework"] == "accelerate" and seed not in CI_SEEDS):
         fewer = case["workers"] - 1
         assert run(case, tmp_path / "fewer", fewer, ELASWAVE_WORKERS=str(case["workers"])) == killed, case
+
+
+@pytest.mark.slow
+def test_one_in_a_backward_pass_does_not_cross_the_gradients_that_nccl_is_reducing(tmp_path):
+    script = str(ROOT / "tests/support/late_gather_script.py")
+    options = {"script": script, "workers": 2, "GLOO_FOR_NCCL": "apart", **pretended.environment()}
+    by_nccl = real_ranks.run(tmp_path / "nccl", **options)
+    by_links = real_ranks.run(tmp_path / "links", ELASWAVE_SETTINGS="--elasticity.collectives=links", **options)
+    assert "falls back" not in by_nccl
+    assert real_ranks.results_in(by_nccl) == real_ranks.results_in(by_links) != {}

@@ -57,13 +57,13 @@ class BatchAssignment:
             self.current = missing[0]
             self.counts = True
             yield len(missing) == 1
-        for number in self.missing_fillers():
+        for number in self._missing_fillers():
             self.current = number
             self.counts = False
             yield False
             self._filled.add(number)
 
-    def missing_fillers(self) -> list[int]:
+    def _missing_fillers(self) -> list[int]:
         size = len(self.all_batches)
         planned = self.even_share(size + self.num_fillers) if self.num_fillers else ()
         return [number for number in planned if number >= size and number not in self._filled]

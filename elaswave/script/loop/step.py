@@ -275,7 +275,8 @@ class Step(SharedBatches):
             if is_proof or is_hidden:
                 loop.script.snapshot_before_batch()
             self._begin_batch()
-            if is_last and loop.engine.computes_alone and not loop.assignment.missing_fillers():
+            # A rank with a filler may wait in a collective for this one, and reduces nothing until then.
+            if is_last and loop.engine.computes_alone and not loop.assignment.num_fillers:
                 sums.overlap_last_batch(self._collectives(sums), self._weight_of_gradients)
             watcher = loop.gradients.record_flow(loop.rechecks.place_in_script) if is_proof else None
             yield from self._compute(number, batch, is_compared=loop.rechecks.is_compared(number), watcher=watcher)

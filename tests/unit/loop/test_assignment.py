@@ -35,6 +35,22 @@ def compute(assignment: BatchAssignment) -> list[tuple[int, bool]]:
     return computed
 
 
+@given(workers=st.integers(1, 5), ranks=st.integers(2, 5), num_batches=st.integers(1, 12))
+def test_any_number_of_workers_fills_the_last_round_once(workers, ranks, num_batches):
+    fillers = []
+    for assignment in assignments("abcde"[:workers], num_batches).values():
+        assignment.fill_last_round(ranks)
+        for _ in range(2):  # as after a failure
+            for _ in assignment.own_batches():
+                assert assignment.is_own
+                assert assignment.counts is (assignment.current < num_batches)
+                if assignment.counts:
+                    assignment.done[assignment.current] = {}
+                else:
+                    fillers.append(assignment.current)
+    assert sorted(fillers) == [*range(num_batches, -(-num_batches // ranks) * ranks)]
+
+
 def test_workers_take_turns_and_know_their_last_batch():
     assert [compute(assignment) for assignment in assignments("abc", 7).values()] == [
         [(0, False), (3, False), (6, True)],
