@@ -399,11 +399,12 @@ class BatchwiseTraining:
         self._check_loop()
         self._advance()
         self._check_iterators()
-        if self._script_loop is not None and loop_of(self.job).script.will_put_back:
-            if loop_of(self.job).ranks.are_real and (refusal := self._script_loop.refusal()) is not None:
+        loop = loop_of(self.job)
+        if self._script_loop is not None and (loop.script.will_put_back or loop.step_is_abandoned):
+            if loop.ranks.are_real and (refusal := self._script_loop.refusal()) is not None:
                 raise refusal
             # The script counts the step as done and may leave its loop, but this worker has a further batch in the
-            # step. There the count is put back, and the script will leave its loop again.
+            # step, or repeats it. There the count is put back, and the script will leave its loop again.
             self._script_loop.trap_exit(ConfigError("return", f"step {self._step.number}", LEFT_TOO_SOON))
 
     def _check_loop(self) -> None:

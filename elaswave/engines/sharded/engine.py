@@ -580,12 +580,13 @@ class ShardedEngine(LoopEngine):
 
         The step is abandoned if the script has changed the rows since the last step, as in a second pass; if it holds
         further rows, which it may have made for this step; or if others have passed its batches.
+        So it is in the loop of a framework's script, which keeps what it has made of the interrupted batch.
         """
         loop = self.loop
         self.whole_weights.adopt_changes()
         state = self.rows.present_state()
         awaits_main = self.member.client.newest_view.successor is not None  # who is to take part in this step
-        if awaits_main or self.rows.has_changed(state) or self.unkept.find(state.tensors):
+        if awaits_main or loop.ranks.sharded.size or self.rows.has_changed(state) or self.unkept.find(state.tensors):
             return not self.abandon_step()
         assert loop.present_step is not None
         loop.buffers.end_batch(None)  # undoes what the interrupted batch has changed

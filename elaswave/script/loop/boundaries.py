@@ -28,6 +28,10 @@ if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
 
 NAMED_MAX = 3
+SUMS_LACK = (
+    "the job goes on without rank {ranks}, as {why}. Sums that the script keeps for each rank lack its batches; see "
+    "docs/ranks.md"
+)
 ENDS_WITHOUT = "the training ends without the worker of rank {ranks}, so the rest of the script runs without it, too"
 
 
@@ -198,7 +202,7 @@ class Boundaries:
             own_note = snapshots.offer(Meeting.BETWEEN_STEPS, may_read=may_read)
         changed_values = loop.script.main_values.report()
         awaits_main = main_tasks.awaits_successor(loop)
-        is_hurried = loop.engine.is_repeating_step and not awaits_main
+        is_hurried = loop.engine.is_repeating_step and not (awaits_main or loop.ranks.sharded.size)
         are_ready = not is_hurried and loop.admission.are_all_ready()
         own_report = [
             is_hurried,
@@ -207,11 +211,12 @@ class Boundaries:
             awaits_main,
             loop.admission.lacks_values,
             own_note,
+            loop.ranks.sharded.report() if self.is_between_steps else None,
             snapshots is not None and loop.ranks.has_evaluated,
             loop.main_id == workers.own_id and changed_values,
         ]
         reports = exchange_reports(self._member, workers.group, own_report, partial(workers.exchange, activity)).rows
-        hurried, ready, due, awaiting, lacking, notes, evaluated, values = zip(*reports, strict=True)
+        hurried, ready, due, awaiting, lacking, notes, of_sharded, evaluated, values = zip(*reports, strict=True)
         is_safe_point = snapshots is not None and snapshots.settle_meeting(notes)
         self._awaits_main = any(awaiting)
         values_of_main = values[workers.ids.index(loop.main_id)]
@@ -219,6 +224,8 @@ class Boundaries:
         if any(lacking):
             loop.admission.pass_values(lacking)
             loop.admission.lacks_values = False
+        if self.is_between_steps:
+            loop.ranks.sharded.review(of_sharded)
         loop.rechecks.is_hurried = any(hurried)
         if any(hurried):
             self._member.agreed_epoch = self._member.entered_epoch
@@ -257,7 +264,7 @@ class Boundaries:
             if self._loop.is_main:
                 leader.invite(self._loop)
             wait_a_moment(self._loop)
-        elif engine.must_wait_for_workers() or self._awaits_ranks_for_last_step():
+        elif engine.must_wait_for_workers() or self._awaits_ranks():
             wait_a_moment(self._loop)
         elif self._had_news:
             return engine.agree()
@@ -266,19 +273,31 @@ class Boundaries:
             return True
         return False
 
-    def _awaits_ranks_for_last_step(self) -> bool:
-        """A framework's survivors take over at once; but the script may count on all ranks after it. Collective."""
+    def _awaits_ranks(self) -> bool:
+        """Collective."""
         loop = self._loop
-        member = self._member
-        is_due = loop.inspector.follows_framework and member.step + 1 == loop.epochs.last_step
-        if is_due and self._lacks_ranks and not loop.engine.is_repeating_step and loop.assignment.partners == 1:
-            has_joined = len(member.client.newest_view.members) > len(self._workers.ids)
-            is_coming = has_joined or bool(member.client.coming_ranks)
-            if not loop.waiting.review("the training is to end with all ranks", is_coming=is_coming).why_over:
+        client = self._member.client
+        if reason := self._why_ranks_are_needed():
+            is_coming = len(client.newest_view.members) > len(self._workers.ids) or bool(client.coming_ranks)
+            review = loop.waiting.review(reason, is_coming=is_coming)
+            if not review.why_over or review.is_stopped:  # the next exchange lets all leave, without a further step
                 return True
-        if is_due:
-            loop.waiting.end()
+            if loop.ranks.sharded.are_awaited and self._workers.is_first:
+                ranks = ", ".join(map(str, self._missing_ranks()))
+                worker_log.warning(SUMS_LACK.format(ranks=ranks, why=review.why_over))
+        loop.waiting.end()
         return False
+
+    def _why_ranks_are_needed(self) -> str:
+        """A framework's survivors take over at once; but the script may count on all ranks after its last step."""
+        loop = self._loop
+        if not self._lacks_ranks:
+            return ""
+        if self.is_between_steps and loop.ranks.sharded.are_awaited:
+            return "the script's loop needs all ranks"
+        is_last = loop.inspector.follows_framework and self._member.step + 1 == loop.epochs.last_step
+        can_wait = not loop.engine.is_repeating_step and loop.assignment.partners == 1
+        return "the training is to end with all ranks" if is_last and can_wait else ""
 
     @property
     def _lacks_ranks(self) -> bool:

@@ -248,6 +248,16 @@ class RankSnapshots:
             finish_reads(capture.pending_reads(), self._loop.member.mesh.read)
             return values_of(self._own.committed.encode(), capture.encode())
 
+    def known_values(self, own_rank: int, wanted: Collection[int]) -> dict[int, torch.Tensor]:
+        """Of these ranks at the safe point, as far as this worker has them; it was `own_rank` there."""
+        known = self._held | {own_rank: self._own.committed}
+        return {rank: as_tensor(values.encode()) for rank, values in known.items() if rank in wanted}
+
+    def changed_paths(self) -> set[str]:
+        """Those that have other values than at the safe point."""
+        capture = self.capture()
+        return self._present_values(capture).differing(self._own.committed, capture.paths)
+
     def for_replacements(self, ranks: Sequence[int]) -> dict[str, Any]:
         """Collective. What the replacements of these ranks need beside the state; see `RankCatchUp`."""
         loop = self._loop

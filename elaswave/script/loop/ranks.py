@@ -15,6 +15,7 @@ from elaswave.core.ending import exit_status, let_leave
 from elaswave.errors import ConfigError, LaunchError, PeerLost
 from elaswave.script.loop.main_tasks import main_tasks
 from elaswave.script.loop.rank_snapshots import RankSnapshots
+from elaswave.script.loop.sharded_ranks import ShardedRanks
 from elaswave.script.loop.succession import leader, wait_a_moment
 from elaswave.script.replay.rank_catch_up import RankCatchUp
 from elaswave.state import states
@@ -56,6 +57,7 @@ class Ranks:
         self._loop = loop
         self.snapshots = RankSnapshots(loop)
         self.catch_up = RankCatchUp(loop)
+        self.sharded = ShardedRanks(loop)
         self.size = 0
         self.mode = Mode()
         self.obstacle: ConfigError | None = None
@@ -83,6 +85,8 @@ class Ranks:
         return self.rank_of(self._loop.workers.own_id)
 
     def rank_of(self, worker_id: str) -> int:
+        if self.sharded.size:
+            return self._loop.workers.ids.index(worker_id)
         view = self._loop.member.view
         return self._swapped((view and view.rank_of(worker_id)) or 0) if self.size > 1 else 0
 
@@ -120,9 +124,9 @@ class Ranks:
 
     def begin_loop(self, size: int) -> None:
         self.size = size
-        if size > 1:
+        if size > 1 or self.sharded.size:
             self.snapshots.begin_loop()
-        elif not size:
+        if not size:
             self._switch(None)
 
     def choose_mode(self) -> None:

@@ -87,13 +87,14 @@ class Rechecks:
 
     @property
     def _may_repeat_batches(self) -> bool:
-        """With real ranks only on request; and never where a script's own loop calls collectives in its batches."""
+        """While a script's own loop has all ranks, only on request; and never if its batches call collectives."""
         loop = self._loop
         ranks = loop.ranks
-        is_repeatable = loop.member.has_committed_step and not ranks.obstacle
         if loop.collectives.size and loop.script.visible_every:
             return False
-        return not ranks.are_real or (self.referee.is_asked_for and is_repeatable)
+        if ranks.are_real:
+            return self.referee.is_asked_for and loop.member.has_committed_step and not ranks.obstacle
+        return self.referee.is_asked_for or not ranks.sharded.are_complete
 
     def _chance_of_check(self) -> float:
         return chance_of_check(self.referee.share, self._num_batches, self._num_teams)

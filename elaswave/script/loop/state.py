@@ -93,7 +93,7 @@ def script_state_of(loop: "Loop") -> dict[str, Any]:
         "skipped_paths": sorted(loop.script.changes.skipped_paths),
         "causes": dict(loop.inspector.causes),
         "values": values,
-        "ranks": [ranks.size, ranks.snapshots.for_checkpoint],
+        "ranks": [ranks.size or ranks.sharded.size, ranks.snapshots.for_checkpoint],
     }
 
 
@@ -120,6 +120,6 @@ def restore_script_state(loop: "Loop") -> None:
     if inherited:
         loop.ranks.follow_journal(None)  # the others have still to get the state
     size, of_ranks = inherited.get("ranks") or (0, {})
-    if of_ranks and size == loop.ranks.size:
+    if of_ranks and (size == loop.ranks.size or (size == loop.ranks.sharded.size and loop.ranks.sharded.are_complete)):
         loop.ranks.snapshots.for_checkpoint = of_ranks
         loop.ranks.snapshots.restore_stored()
