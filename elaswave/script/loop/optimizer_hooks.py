@@ -1,12 +1,13 @@
 """What a loop does before and after each `optimizer.step()` of its script."""
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 
 from elaswave.errors import ConfigError
+from elaswave.script.kept import is_sharded
 from elaswave.script.loop.main_tasks import main_tasks
 from elaswave.script.loop.succession import as_successor
 
@@ -55,6 +56,8 @@ class OptimizerHooks:
             raise ConfigError("optimizer.step()", f"step {loop.member.step + 1}", why)
         if self._is_kept(optimizer):
             loop.before_update()
+            if not loop.is_catching_up:
+                _check_squares(optimizer, loop.member.step + 1)
         self._was_noting_numbers.append(loop.replay.numbers.is_active)
         loop.replay.numbers.is_active = False  # optimizers ask for the step count of each parameter
         if not loop.replay.is_on:
@@ -77,3 +80,18 @@ class OptimizerHooks:
 
     def _is_kept(self, optimizer: torch.optim.Optimizer) -> bool:
         return any(optimizer is kept for kept in self._loop.kept.optimizers)
+
+
+def _check_squares(optimizer: torch.optim.Optimizer, step: int) -> None:
+    """Only a pipeline squares gradients for an optimizer that `measures`; here the script must have done so."""
+    measures: Any = getattr(optimizer, "measures", None)
+    if not callable(measures) or not measures(step):
+        return
+    gradients: list[Any] = [parameter.grad for group in optimizer.param_groups for parameter in group["params"]]
+    for gradient in (gradient for gradient in gradients if gradient is not None):
+        if (gradient.to_local() if is_sharded(gradient) else gradient).lt(0).any():
+            why = (
+                f"needs squared gradients per sample in step {step}, which only a pipeline gives it: "
+                "see docs/continual.md for EWC in other jobs"
+            )
+            raise ConfigError("optimizer", type(optimizer).__name__, why)

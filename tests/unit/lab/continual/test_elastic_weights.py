@@ -3,6 +3,7 @@
 import copy
 import gc
 import math
+from contextlib import nullcontext
 from functools import partial
 
 import pytest
@@ -16,8 +17,8 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import elaswave as ew
 from elaswave.errors import ConfigError
-from elaswave.lab.continual.ewc import ElasticWeights, mean_squares
-from elaswave.lab.continual.fisher import Fisher
+from elaswave.lab.continual.ewc import ElasticSGD, ElasticWeights, mean_squares
+from elaswave.lab.continual.fisher import Fisher, backward_squared
 
 RANDOM = torch.Generator().manual_seed(0)
 TASKS = [TensorDataset(*torch.randint(7, (2, 11), generator=RANDOM)) for _ in range(3)]
@@ -171,6 +172,21 @@ def test_a_measurement_that_would_be_wrong_is_refused(samples, loss, message):
         job.keep(model)
         Fisher(model).measure(job, samples, partial(loss, model))
     assert model.training
+
+
+@pytest.mark.parametrize("gives_squares", [False, True])
+def test_an_optimizer_that_expects_squares_from_a_pipeline_refuses_plain_gradients(gives_squares):
+    model = Tied()
+    optimizer = ElasticSGD(model.parameters(), task_ends=[2], fisher_steps=1, per_sample=True)
+    refusal = nullcontext() if gives_squares else pytest.raises(ConfigError, match="per sample in step 2")
+    with refusal, ew.join() as job:
+        job.keep(model, optimizer)
+        for step in job.steps(DataLoader(TASKS[0], 1), steps=3):
+            for batch in step:
+                loss = loss_of(model, batch)
+                backward_squared(job, loss) if gives_squares and optimizer.measures(step.number) else loss.backward()
+            optimizer.step()
+    assert bool(optimizer.state[model.words.weight]["importance"].any()) is gives_squares
 
 
 def test_wrong_arguments_and_states_are_refused(job):
