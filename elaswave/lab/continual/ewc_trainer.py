@@ -18,6 +18,7 @@ from torch import Tensor
 from transformers import PrinterCallback, TrainerCallback
 
 from elaswave.errors import ConfigError
+from elaswave.integrations.trainer.attributes import mark_attributes
 from elaswave.integrations.transformers import Trainer
 from elaswave.job import loop_of
 from elaswave.lab.continual.fisher import Penalty, backward_squared, count_samples, resting_optimizer
@@ -188,11 +189,16 @@ class _Measurement(_KeepingImportances):
         """All workers of a sharded model call it equally often: a short batch repeats a sample, times zero."""
         model.eval()
         samples = inputs["samples"]
+        total = torch.zeros((), device=self.args.device)
+        undo = mark_attributes(self._trainer)  # `compute_loss` may count tokens or collect metrics, as TRL's does
         for number in range(self.args.per_device_train_batch_size):
             with self.compute_loss_context_manager():
                 loss: Any = self._trainer.compute_loss(model, self._prepare_inputs(samples[number % len(samples)]))
-            backward_squared(self.job, loss * (number < len(samples)))
-        return torch.zeros((), device=self.args.device)
+            loss = loss * (number < len(samples))
+            backward_squared(self.job, loss)
+            total += loss.detach()
+        undo()
+        return total / len(samples) / self.current_gradient_accumulation_steps
 
     def _clip_grad_norm(self, model: Any) -> None:
         """Squares are never clipped."""

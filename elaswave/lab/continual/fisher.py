@@ -103,11 +103,14 @@ class Fisher:
         for step in job.steps(loader, batches_per_step=samples_per_step):
             with self.measuring():  # between steps, snapshots and checkpoints find frozen weights frozen
                 for batch in step:
-                    backward_squared(job, loss(batch))
+                    of_sample = loss(batch)
+                    backward_squared(job, of_sample)
+                    step.log(loss=of_sample)
                 self.absorb(job, len(step.batches) / num_samples)
 
     def _keep_in(self, job: Job) -> None:
         """A job sums the gradients only of parameters that its optimizers have."""
+        loop_of(job).close_left_step()  # the state of the step before a `break` must not have what is kept only now
         kept = loop_of(job).kept
         names = kept.names_by_id()
         parameters = self.parameters()

@@ -90,6 +90,35 @@ def test_it_trains_what_the_penalty_in_the_loss_trains_and_its_checkpoints_have_
     torch.testing.assert_close(resumed.state_dict(), model.state_dict(), rtol=0, atol=0)
 
 
+@pytest.mark.slow
+def test_a_trainer_of_trl_measures_by_its_own_loss_and_counts_no_tokens_for_that(tmp_path):
+    trl = pytest.importorskip("trl")
+    from datasets import Dataset
+    from tokenizers import Tokenizer, models
+    from transformers import PreTrainedTokenizerFast
+
+    from elaswave.lab.continual.ewc_trainer import EWCTrainer
+
+    class Mine(EWCTrainer, trl.SFTTrainer):
+        pass
+
+    model, (old, _, _) = language_model()
+    expected = by_autograd(model, old[:7])
+    words = Tokenizer(models.WordLevel({str(number): number for number in range(31)}, unk_token="0"))
+    trainer = Mine(
+        model,
+        trl.SFTConfig(str(tmp_path), per_device_train_batch_size=2, max_steps=2, bf16=False, use_cpu=True),
+        train_dataset=Dataset.from_list([{"input_ids": sample["input_ids"].tolist()} for sample in old[:7]]),
+        processing_class=PreTrainedTokenizerFast(tokenizer_object=words, eos_token="0", pad_token="0"),
+        ewc=ElasticWeights(model, STRENGTH),
+    )
+    trainer.measure(trainer.train_dataset)
+    torch.testing.assert_close(trainer.ewc.importances, expected, rtol=1e-4, atol=1e-8)
+    assert not any(values for metrics in trainer._metrics.values() for values in metrics.values())
+    trainer.train()
+    assert trainer.ewc.penalty() > 0
+
+
 def test_the_springs_of_another_model_are_refused(tmp_path):
     model, (data, _, _) = language_model()
     with pytest.raises(ConfigError, match="another model"):
