@@ -61,9 +61,12 @@ def await_replacements(job):
 
 def die_once(mark):
     """The first worker that comes here dies; a scenario reaches only the first of a script's trainings."""
-    if "REPLACED" in os.environ:
+    if "REPLACED" not in os.environ:
+        return
+    path = Path(os.environ["REPLACED"], mark)
+    if not path.exists():  # the write sandbox of a replay would let it be made again
         with suppress(FileExistsError):
-            Path(os.environ["REPLACED"], mark).touch(exist_ok=False)
+            path.touch(exist_ok=False)
             os.kill(os.getpid(), signal.SIGKILL)
 
 
@@ -89,14 +92,17 @@ def own_loop(job, kind, method):
     def loss_of(batch):
         return cross_entropy(model(batch[0]), batch[1])
 
+    epochs = 9 if method == "frozen" else 1  # there the script itself decides when a task ends
     for task in tasks:
-        for step in job.steps(DataLoader(task, 4, shuffle=True), batches_per_step=4):
+        for step in job.steps(DataLoader(task, 4, shuffle=True), batches_per_step=4, epochs=epochs):
             for batch in step:
                 loss_of(batch).backward()
             if ewc:
                 ewc.pull()
             optimizer.step()
             await_replacements(job)
+            if step.ends_epoch and epochs > 1:
+                break
         if ewc and task is not tasks[-1]:
             ewc.measure(job, [task[index] for index in range(MEASURED)], loss_of, samples_per_step=6)
     return result(model, ewc)
