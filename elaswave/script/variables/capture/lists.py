@@ -27,7 +27,7 @@ def _has_ids(entries: list[Any], ids: "array[int]") -> bool:
 
 
 def _is_layout_known() -> bool:
-    has_gil = getattr(sys, "_is_gil_enabled", lambda: True)()
+    has_gil = "t" not in getattr(sys, "abiflags", "")
     has_three_fields = list.__basicsize__ == _ENTRIES_OFFSET + 2 * ID_BYTES
     return has_gil and has_three_fields and _has_ids_in_memory([sys, array], array("Q", [id(sys), id(array)]))
 
