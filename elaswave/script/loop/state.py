@@ -14,7 +14,8 @@ from elaswave.state.numerics.digests import Digests
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
 
-INHERITED = ("journal", "journal_index", "skipped_paths", "causes", "values", "changes", "next_step", "ranks")
+INHERITED = ("journal", "journal_index", "skipped_paths", "causes", "values", "changes", "next_step")
+INHERITED += ("ranks", "of_first_rank")
 """What a checkpoint says of the script; older ones lack some. `next_step` is a file of its own, see `verification`."""
 
 
@@ -94,6 +95,7 @@ def script_state_of(loop: "Loop") -> dict[str, Any]:
         "causes": dict(loop.inspector.causes),
         "values": values,
         "ranks": [ranks.size or ranks.sharded.size, ranks.snapshots.for_checkpoint],
+        "of_first_rank": [] if ranks.snapshots.for_checkpoint else sorted(ranks.snapshots.differing),
     }
 
 
@@ -119,6 +121,8 @@ def restore_script_state(loop: "Loop") -> None:
     loop.script.restore_older(inherited.get("changes"), tells=loop.is_main)
     if inherited:
         loop.ranks.follow_journal(None)  # the others have still to get the state
+    if (paths := inherited.get("of_first_rank")) and loop.is_main:
+        worker_log.warning(f"the checkpoint has only one rank's {format_paths(paths)}, so every rank goes on with that")
     size, of_ranks = inherited.get("ranks") or (0, {})
     if of_ranks and (size == loop.ranks.size or (size == loop.ranks.sharded.size and loop.ranks.sharded.are_complete)):
         loop.ranks.snapshots.for_checkpoint = of_ranks
