@@ -17,6 +17,7 @@ from torch.utils._pytree import tree_leaves
 from elaswave.base.device import PendingRead, finish_reads
 from elaswave.base.log import worker_log
 from elaswave.errors import ProtocolError
+from elaswave.script.loop.passes import copy_of
 from elaswave.script.loop.schedules import Schedules
 from elaswave.script.variables.changes import format_paths
 from elaswave.script.variables.own_values import Capture, RankValues
@@ -154,11 +155,6 @@ class RankSnapshots:
             large_notes = dict(zip(senders, group.exchange_notes(pending.note, receivers, senders), strict=True))
         self._pending = pending._replace(rows=rows, large_notes=large_notes)
 
-    def leave(self, meeting: Meeting, capture: Capture) -> None:
-        """Collective; raises PeerLost."""
-        self.offer(meeting, capture)
-        self.receive([True] * len(self._loop.workers.ids))
-
     def _note_members(self) -> bool:
         """Whether the neighbours have this rank's committed values: after a recovery they may lack some."""
         loop = self._loop
@@ -217,7 +213,7 @@ class RankSnapshots:
         if self._results_bytes > RESULTS_BYTES_MAX:
             self.results = None
         if self.results is not None:
-            self.results.append(copied(result))
+            self.results.append(copy_of(result))
 
     def note_update(self) -> None:
         """The gradients and the old weights are about to be gone: keep what the script has made of them."""
@@ -354,11 +350,6 @@ class RankSnapshots:
 
     def stored_paths(self) -> set[str]:
         return {path for stored in self.for_checkpoint.values() for path in values_of(as_bytes(stored)).paths}
-
-
-def copied(result: Any) -> Any:
-    """Collectives write into the tensors that they are given, and scripts into those that they get."""
-    return states.copy_state(result, torch.clone)
 
 
 def _decoded(row: str) -> bytes:

@@ -15,7 +15,8 @@ import torch
 
 from elaswave.base.log import worker_log
 from elaswave.launch import seal, successor
-from elaswave.script.loop.rank_snapshots import Meeting, SafePoint, as_bytes, copied, values_of
+from elaswave.script.loop.passes import copy_of
+from elaswave.script.loop.rank_snapshots import Meeting, SafePoint, as_bytes, values_of
 from elaswave.script.loop.succession import as_successor
 from elaswave.script.variables.changes import format_paths
 from elaswave.state import states
@@ -116,7 +117,7 @@ class RankCatchUp:
     def take_result(self, call: str, value: Any) -> Any:
         """Of a collective that all have passed since the safe point; `value`: what this process would give to it."""
         loop = self._loop
-        pairs = copied(self._results.popleft())
+        pairs = copy_of(self._results.popleft())
         texts = {states.as_text(given, sys.maxsize) for given in (value, dict(pairs)[loop.ranks.own])}
         if len(texts) > 1 and loop.member.is_exact:
             worker_log.warning(OTHER_VALUE.format(rank=loop.ranks.own, call=call))
