@@ -4,7 +4,6 @@ It stands for CLIP and StyleGAN2, whose weights cannot be had everywhere. No los
 """
 
 import copy
-import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -22,7 +21,17 @@ from elaswave.errors import ConfigError
 from elaswave.lab.bench.continual import Experiment
 from elaswave.lab.bench.perceptrons import descend
 from elaswave.lab.bench.result import at_least, at_most, gathered, paired_ratios, summary
-from elaswave.lab.continual.ewc import EWC, mean_squares
+from elaswave.lab.continual.generator import (
+    NUDGE,
+    Objective,
+    Restyling,
+    Wording,
+    embed_images,
+    embed_texts,
+    least_variation_loss,
+    semantic_variations,
+    trainable_copy,
+)
 from elaswave.lab.continual.tasks import scikit_learn
 
 SIDE = 8
@@ -77,18 +86,19 @@ class SmallEncoders(nn.Module):
         self.digit = nn.Embedding(DIGITS + 1, 32)
         self.text = nn.Sequential(nn.Linear(64, 128), nn.ReLU(), nn.Linear(128, WIDTH))
 
-    def images(self, images: Tensor) -> Tensor:
-        return functional.normalize(self.image(images), dim=1)
+    def get_image_features(self, pixel_values: Tensor) -> Tensor:
+        return self.image(pixel_values)
 
-    def texts(self, texts: Sequence[str]) -> Tensor:
-        words = [text.split() for text in texts]
-        styles = torch.tensor([STYLES.index(style) for style, _ in words])
-        digits = torch.tensor([DIGITS if digit == ANY else int(digit) for _, digit in words])
-        return self.words(styles, digits)
+    def get_text_features(self, input_ids: Tensor) -> Tensor:
+        """Of (texts, 2) numbers of a style and a digit; behind the last style and digit stands any."""
+        styles, digits = input_ids.unbind(1)
+        return self.text(torch.cat([self.digit(digits), self.style(styles)], 1))
 
-    def words(self, styles: Tensor, digits: Tensor) -> Tensor:
-        """Numbers of words to directions; behind the last style and digit stands any."""
-        return functional.normalize(self.text(torch.cat([self.digit(digits), self.style(styles)], 1)), dim=1)
+
+def tokenize(texts: Sequence[str]) -> dict[str, Tensor]:
+    words = [text.split() for text in texts]
+    numbers = [(STYLES.index(style), DIGITS if digit == ANY else int(digit)) for style, digit in words]
+    return {"input_ids": torch.tensor(numbers)}
 
 
 class SmallGenerator(nn.Module):
@@ -109,149 +119,34 @@ class SmallGenerator(nn.Module):
         return self.synthesis(latents)
 
 
-# Moves a generator to a style that is known by words alone, and keeps its images different from one another.
-# Paper: https://arxiv.org/abs/2308.10554.
-#
-# The losses look at embeddings only. Moments and relations couple the samples of a batch: the mean of several ranks'
-# losses is another objective.
+@dataclass(frozen=True, slots=True, kw_only=True)
+class World:
+    encoders: SmallEncoders
+    source: SmallGenerator
+    style_judge: nn.Module  # (samples, pixels) -> logits of styles
+    digit_judge: nn.Module
 
 
-def variations(target: Tensor, offsets: Tensor) -> Tensor:
-    """(variations, width) points around a text's embedding, (width,), as far from it as it is long."""
-    return target + target.norm() * functional.normalize(offsets, dim=1)
-
-
-def variation_loss(target: Tensor, offsets: Tensor, diversity: float = 1.0) -> Tensor:
-    """() variations should mean what the text means, and differ from one another; needs at least two.
-
-    `diversity`: weight of the mean absolute cosine between offsets. `least_variation_loss` is the least value.
-    """
-    directions = functional.normalize(offsets, dim=1)
-    first, second = torch.triu_indices(len(offsets), len(offsets), 1)
-    overlap = (directions @ directions.T)[first, second].abs().mean()
-    distance = 1 - functional.cosine_similarity(variations(target, offsets), target[None], dim=1)
-    return distance.mean() + diversity * overlap
-
-
-def least_variation_loss(count: int) -> float:
-    """1 - sqrt((1 + 1 / sqrt K) / 2), for any text whose embedding is wider than K."""
-    return 1 - math.sqrt((1 + 1 / math.sqrt(count)) / 2)
-
-
-def direction_loss(images: Tensor, text: Tensor) -> Tensor:
-    """() each image's change, (samples, width), should go the way of the text's, (width,): the paper's comparison."""
-    return (1 - functional.cosine_similarity(images, text[None], dim=1)).mean()
-
-
-def moment_loss(images: Tensor, texts: Tensor, covariance: float, *, centred: bool = True) -> Tensor:
-    """() changes of images should have the mean direction of changes of texts, and spread as they do.
-
-    As printed in the paper, second moments are neither centred nor divided by the numbers of samples: a batch's mean
-    then outweighs its spread, and small models collapse. That is `centred=False`; the default departs from the paper.
-
-    `images` are (samples, width), `texts` (variations + 1, width). `covariance`: weight of the second moments.
-    """
-    mean = 1 - functional.cosine_similarity(images.mean(0), texts.mean(0), dim=0)
-    return mean + covariance * (_second_moment(images, centred) - _second_moment(texts, centred)).norm()
-
-
-def _second_moment(rows: Tensor, centred: bool) -> Tensor:
-    if not centred:
-        return rows.T @ rows
-    rows = rows - rows.mean(0)
-    return rows.T @ rows / len(rows)
-
-
-def relation_loss(source: Tensor, adapted: Tensor) -> Tensor:
-    """() images that are alike before should be alike after: mean KL divergence of each image's likeness to all others.
-
-    Both are (samples, width) embeddings of images from the same latents.
-    """
-    before, after = ((rows @ rows.T).log_softmax(1) for rows in (source, adapted))
-    return functional.kl_div(after, before, log_target=True, reduction="batchmean")
-
-
-NUDGE = 1e-3
-"""An adapted generator begins a little beside its source: where they are equal, no direction has a gradient."""
+BATCH = 32
+PRINTED_BATCH = 4  # the paper's, for its moments, which grow with the batch
 CLIP_NORM = 1.0
 FISHER_SAMPLES = 200
 DECAY_SHARE = 0.25
 """Of the steps, in which the rate falls to 0. At the full rate, a few batches can spoil a fifth of the images."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Objective:
-    """What is minimised."""
-
-    moments: bool = True  # without, each change alone counts, to which the paper compares
-    centred: bool = True
-    covariance: float = 1.0
-    elastic: float = 1e3  # weight of the springs to the source's weights
-    relation: float = 1.0
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Wording:
-    """What the words say of a style: the paper's first stage."""
-
-    before: Tensor  # (width,) embedding of what images are
-    changes: Tensor  # (variations + 1, width) from there to what they are to be, and to its variations
-    loss: float  # what the variations came to, without the part that keeps them apart
-
-
-class Restyling:
-    """The loss of an adapted generator."""
-
-    def __init__(
-        self,
-        source: SmallGenerator,
-        encoders: SmallEncoders,
-        wording: Wording,
-        objective: Objective,
-        generator: torch.Generator,
-    ) -> None:
-        """`generator` draws latents at which it is measured how much each weight matters."""
-        self._source = source
-        self._encoders = encoders
-        self._objective = objective
-        self._texts = wording.changes
-        self._springs = EWC(2 * objective.elastic)  # the paper's penalty has no half
-        if objective.elastic:
-            latents = (source.latents(1, generator) for _ in range(FISHER_SAMPLES))
-            fits = ((encoders.images(source(each)) @ wording.before).sum() for each in latents)
-            self._springs.consolidate(mean_squares(_weights(source), fits), _weights(source))
-
-    def loss(self, adapted: SmallGenerator, latents: Tensor) -> Tensor:
-        """() of a batch of latents, (samples, ...)."""
-        loss = self.loss_of(adapted(latents), latents)
-        return loss + self._springs.penalty(_weights(adapted)) if self._objective.elastic else loss
-
-    def loss_of(self, images: Tensor, latents: Tensor) -> Tensor:
-        """() the same without the springs, of images that have been made already."""
-        wanted = self._objective
-        with torch.no_grad():
-            before = self._encoders.images(self._source(latents))
-        after = self._encoders.images(images)
-        if wanted.moments:
-            loss = moment_loss(after - before, self._texts, wanted.covariance, centred=wanted.centred)
-        else:
-            loss = direction_loss(after - before, self._texts[0])
-        return loss + wanted.relation * relation_loss(before, after) if wanted.relation else loss
-
-
-def adapt(
-    restyling: Restyling, source: SmallGenerator, steps: int, generator: torch.Generator, lr: float = 2e-3
-) -> SmallGenerator:
-    adapted = copy.deepcopy(source)
-    weights = list(_weights(adapted).values())
-    with torch.no_grad():
-        for weight in weights:
-            weight.add_(torch.randn(weight.shape, generator=generator), alpha=NUDGE)
-    optimizer = torch.optim.Adam(weights, lr, betas=(0.0, 0.99))
+def adapt(world: World, wording: Wording, objective: Objective, steps: int, generator: torch.Generator) -> nn.Module:
+    source = world.source
+    fisher_latents = (source.latents(1, generator) for _ in range(FISHER_SAMPLES))
+    restyling = Restyling(source, world.encoders, wording, objective, fisher_latents=fisher_latents)
+    adapted = trainable_copy(source, generator)
+    weights = [weight for weight in adapted.parameters() if weight.requires_grad]
+    optimizer = torch.optim.Adam(weights, 2e-3, betas=(0.0, 0.99))
     schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: min(1.0, (1 - step / steps) / DECAY_SHARE))
+    batch = BATCH if objective.centred else PRINTED_BATCH
     for _ in range(steps):
         optimizer.zero_grad()
-        restyling.loss(adapted, source.latents(4, generator)).backward()
+        restyling.loss(adapted, source.latents(batch, generator)).backward()
         nn.utils.clip_grad_norm_(weights, CLIP_NORM)
         optimizer.step()
         schedule.step()
@@ -261,30 +156,7 @@ def adapt(
 def find_wording(
     encoders: SmallEncoders, before: str, after: str, generator: torch.Generator, *, count: int = 6, steps: int = 2000
 ) -> Wording:
-    with torch.no_grad():
-        text, target = encoders.texts([before, after])
-    offsets = torch.randn((count, len(target)), generator=generator).requires_grad_()
-    optimizer = torch.optim.Adam([offsets], 2e-3, betas=(0.0, 0.99))
-    for _ in range(steps):
-        descend(optimizer, variation_loss(target, offsets))
-    learned = offsets.detach()
-    return Wording(
-        before=text,
-        changes=torch.cat([target[None], variations(target, learned)]) - text,
-        loss=float(variation_loss(target, learned, diversity=0.0)),
-    )
-
-
-def _weights(generator: SmallGenerator) -> dict[str, Tensor]:
-    return {name: p for name, p in generator.named_parameters() if p.requires_grad}
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class World:
-    encoders: SmallEncoders
-    source: SmallGenerator
-    style_judge: nn.Module  # (samples, pixels) -> logits of styles
-    digit_judge: nn.Module
+    return semantic_variations(encoders, tokenize([before, after]), count=count, steps=steps, generator=generator)
 
 
 def make_world(seed: int, scale: Scale) -> World:
@@ -336,7 +208,8 @@ def _learn_words(encoders: SmallEncoders, pictures: Pictures, steps: int, genera
         said_style = torch.where((silent[1] < 0.15) & (said_digit < DIGITS), len(STYLES), style)
         said = said_digit * (len(STYLES) + 1) + said_style
         alike = (said[:, None] == said).float()
-        near = warmth.exp().clamp(max=60) * encoders.images(images) @ encoders.words(said_style, said_digit).T
+        scaled = warmth.exp().clamp(max=60) * embed_images(encoders, images)
+        near = scaled @ embed_texts(encoders, {"input_ids": torch.stack([said_style, said_digit], 1)}).T
         wanted = alike / alike.sum(1, keepdim=True)
         descend(optimizer, -(wanted * (near.log_softmax(1) + near.T.log_softmax(1))).sum(1).mean())
 
@@ -386,11 +259,12 @@ DIRECTION = "direction alone"
 FULL = "moments, springs and relations"
 LITERAL = "moments as printed"
 OBJECTIVES: Mapping[str, Objective] = {
-    DIRECTION: Objective(moments=False, elastic=0.0, relation=0.0),
-    LITERAL: Objective(centred=False, covariance=0.1, elastic=0.0, relation=0.0),
+    DIRECTION: Objective(moments=False, elastic=0.0, relation=0.0, reach=0.0),
+    LITERAL: Objective(centred=False, covariance=0.1, elastic=0.0, relation=0.0, reach=0.0),
     "moments, centred": Objective(elastic=0.0, relation=0.0),
     "moments and springs": Objective(relation=0.0),
     "moments and relations": Objective(elastic=0.0),
+    "all but the reach": Objective(reach=0.0),
     FULL: Objective(),
 }
 
@@ -410,15 +284,14 @@ def run(
     looks = {"source": look(world, world.source, STYLES[0])}
     for name, objective in OBJECTIVES.items():
         generator.manual_seed(seed)
-        restyling = Restyling(world.source, world.encoders, wording, objective, generator)
-        looks[name] = look(world, adapt(restyling, world.source, steps, generator), STYLE)
+        looks[name] = look(world, adapt(world, wording, objective, steps, generator), STYLE)
     return looks, wording.loss
 
 
 @torch.no_grad()
-def look(world: World, generator: SmallGenerator, style: str) -> dict[str, float]:
+def look(world: World, generator: nn.Module, style: str) -> dict[str, float]:
     images = generator(world.source.latents(JUDGED, torch.Generator().manual_seed(9)))
-    embedded = world.encoders.images(images)
+    embedded = embed_images(world.encoders, images)
     digits = world.digit_judge(images).softmax(1).mean(0)
     return {
         # share of images that the judge takes for the wanted style
@@ -447,7 +320,8 @@ def part(seeds: Sequence[int], scale: Scale, keep: Path | None = None) -> Experi
         ],
         notes=[
             "generator: digits and a joint embedding trained from scratch stand for StyleGAN2 and CLIP;"
-            f" '{LITERAL}' neither centres moments nor divides them by the number of samples, the others do"
+            f" '{LITERAL}' neither centres moments nor divides them by the number of samples, the others do;"
+            " centred moments come with a loss on how far images change, the reach, which is not in the paper"
         ],
         config={"seeds": list(seeds), "steps": STEPS, "objectives": {n: asdict(o) for n, o in OBJECTIVES.items()}},
     )
@@ -464,8 +338,9 @@ class Thickener:
 
     def __init__(self, config: Model) -> None:
         encoders, self._source, wording = load(config.base)
-        objective = Objective(elastic=0.0)  # no worker has the weights of all layers, which springs would need
-        self._restyling = Restyling(self._source, encoders, wording, objective, torch.Generator())
+        # For micro-batches of 4. No worker has the weights of all layers, which springs would need.
+        objective = Objective(covariance=1.0, elastic=0.0, relation=1.0, reach=0.0)
+        self._restyling = Restyling(self._source, encoders, wording, objective)
 
     def layers(self) -> list[LayerSpec]:
         """(samples, 64) latents -> (samples, pixels)."""
