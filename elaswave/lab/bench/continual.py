@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor, as_completed
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -115,6 +116,7 @@ FIRST_SEED = 100
 SEEDS_MIN = 3  # for an interval
 TWO_DOMAINS = "two domains"
 PERMUTED = "permuted digits"
+FACTS = "facts"
 GEM = "gem"
 GEM_PARTS = ("gem, permuted", "gem, rotated")
 GOALS = {TWO_DOMAINS: (0.80, {perceptrons.SGD: 6}), PERMUTED: (0.65, {perceptrons.SGD: 10, perceptrons.ADAM: 8})}
@@ -124,8 +126,9 @@ Make = Callable[[argparse.Namespace], Experiment]
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
-    usual = [name for name in PARTS if name not in GEM_PARTS]
-    names = f"{'; '.join(PARTS)}; {GEM} for the last two, which need mlxtend (default: all but these)"
+    usual = [name for name in PARTS if name not in (FACTS, *GEM_PARTS)]
+    needs = f"{FACTS} downloads a model; {GEM} stands for the last two, which need mlxtend"
+    names = f"{'; '.join(PARTS)}. {needs} (default: all but these three)"
     add("--parts", nargs="+", default=usual, metavar="NAME", help=names)
     add("--seeds", type=int_at_least(SEEDS_MIN), default=10, help=f"judged seeds, from {FIRST_SEED} on (default 10)")
     add("--model-seeds", type=int_at_least(1), default=3, help="of language models and generators (default 3)")
@@ -135,7 +138,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def duration_s(arguments: argparse.Namespace) -> float:
-    return sum(780 if name in (GEM, *GEM_PARTS) else 90 for name in arguments.parts) * arguments.seeds / 10
+    others = [780 if name in (GEM, *GEM_PARTS) else 90 for name in arguments.parts if name != FACTS]
+    return sum(others) * arguments.seeds / 10 + (FACTS in arguments.parts) * (50 + 150 * arguments.model_seeds)
 
 
 def run(arguments: argparse.Namespace) -> Result:
@@ -246,7 +250,7 @@ def _seeds(arguments: argparse.Namespace) -> Sequence[int]:
 
 def _part(name: str, arguments: argparse.Namespace) -> Experiment:
     # these import this module
-    from elaswave.lab.bench import binary_nets, gem_protocol, language, styles
+    from elaswave.lab.bench import binary_nets, facts, gem_protocol, language, styles
 
     match name:
         case "two teachers":
@@ -257,12 +261,14 @@ def _part(name: str, arguments: argparse.Namespace) -> Experiment:
             return styles.part(range(1, 1 + arguments.model_seeds), styles.Scale(), arguments.keep)
         case "language":
             return language.part(range(arguments.model_seeds), language.Scale())
+        case "facts":
+            return facts.part(range(arguments.model_seeds), facts.Scale())
     if name in GEM_PARTS:
         return gem_protocol.part(name, _seeds(arguments), arguments.draws)
     return part_on_stream(name, tasks.STREAMS[name], _seeds(arguments), arguments.draws)
 
 
-_OTHERS = ("two teachers", "binary weights", "generator", "language", *GEM_PARTS)
+_OTHERS = ("two teachers", "binary weights", "generator", "language", FACTS, *GEM_PARTS)
 PARTS: Mapping[str, Make] = {name: partial(_part, name) for name in (*tasks.STREAMS, *_OTHERS)}  # the longest are last
 
 
@@ -272,7 +278,9 @@ def _check(asked: Sequence[str], arguments: argparse.Namespace) -> None:
             raise ConfigError("--parts", name, f"use some of {'; '.join([*PARTS, GEM])}")
     if set(asked) & set(GEM_PARTS):
         mnist.images_file()
-    if set(asked) - {"two teachers", "language"}:
+    if FACTS in asked and find_spec("peft") is None:
+        raise ConfigError("--parts", FACTS, "needs PEFT and transformers (pip install '.[peft]' in your clone)")
+    if set(asked) - {"two teachers", "language", FACTS}:
         tasks.scikit_learn("datasets")
     for name in ("page", "keep"):
         path = getattr(arguments, name)
