@@ -29,7 +29,8 @@ SLOW = ("tasks.py", "tasks.py adamw")
 
 def test_every_example_is_run_and_listed():
     scripts = {path.name for path in EXAMPLES.glob("*.py")}
-    assert scripts == {name.split()[0] for name in SMALL} | {"rollouts.py", "rollout_server.py", "stages.py"}
+    tested_apart = {"facts.py", "rollouts.py", "rollout_server.py", "stages.py"}
+    assert scripts == {name.split()[0] for name in SMALL} | tested_apart
     listed = (EXAMPLES / "README.md").read_text()
     assert [name for name in sorted(scripts) if f"]({name})" not in listed] == []
 
