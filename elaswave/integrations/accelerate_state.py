@@ -10,7 +10,7 @@ from accelerate.state import AcceleratorState, DistributedType, PartialState
 from accelerate.utils import operations
 
 from elaswave.base.patches import Patch
-from elaswave.integrations.world import World
+from elaswave.integrations.world import World, with_rows_of
 from elaswave.launch.import_hooks import replace_everywhere
 
 OPERATIONS = ("gather", "gather_object", "reduce", "broadcast", "broadcast_object_list")
@@ -88,6 +88,8 @@ class Operations:
     def gather(self, tensor: Any) -> Any:
         def gather_one(part: torch.Tensor) -> torch.Tensor:
             parts = self._world.gather("accelerator.gather", part.detach())
+            if self._world.may_have_smaller_batch and part.numel():
+                parts = [with_rows_of(part, other) for other in parts]
             return part if len(parts) == 1 else torch.cat([torch.atleast_1d(one.to(part.device)) for one in parts])
 
         return operations.recursively_apply(gather_one, tensor, error_on_other_type=self._world.size > 1)

@@ -212,6 +212,13 @@ class World:
         return Place.BATCH if is_in_batch else Place.OUTSIDE
 
     @property
+    def may_have_smaller_batch(self) -> bool:
+        """Whether this is a batch of an epoch's last step, where the frameworks would have made all equally large."""
+        loop = self._loop
+        step = loop.present_step if loop is not None and loop.is_computing else None
+        return step is not None and step.ends_epoch and self._imitated is None
+
+    @property
     def has_other_ranks(self) -> bool:
         """Whether they have values that this worker lacks."""
         return self.place is not Place.ALONE and not self._has_all_batches
