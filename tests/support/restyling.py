@@ -1,13 +1,11 @@
 """A generator and a joint embedding of a few weights, for tests of what moves one to another style."""
 
-from collections.abc import Sequence
-
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
 WIDTH = 8
-WORDS = ("day", "night")
+TOKENS = {"input_ids": torch.tensor([0, 1])}  # of two texts
 
 
 class Painter(nn.Module):
@@ -33,10 +31,10 @@ class Reader:
     def __init__(self) -> None:
         generator = torch.Generator().manual_seed(2)
         self._eye = torch.randn((6, WIDTH), generator=generator)
-        self._words = torch.randn((len(WORDS), WIDTH), generator=generator)
+        self._words = torch.randn((2, WIDTH), generator=generator)
 
-    def images(self, images: Tensor) -> Tensor:
-        return functional.normalize(images @ self._eye + 0.1, dim=1)
+    def get_image_features(self, pixel_values: Tensor) -> Tensor:
+        return functional.normalize(pixel_values @ self._eye + 0.1, dim=1)
 
-    def texts(self, texts: Sequence[str]) -> Tensor:
-        return functional.normalize(self._words[[WORDS.index(text) for text in texts]], dim=1)
+    def get_text_features(self, input_ids: Tensor) -> Tensor:
+        return functional.normalize(self._words[input_ids], dim=1)

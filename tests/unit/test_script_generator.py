@@ -39,7 +39,8 @@ def test_every_script_compiles_has_one_kill_and_is_unedited():
     for script in SCRIPTS:
         text = text_of(script)
         compile(text, f"seed {script.seed}", "exec")
-        assert text.count("die_once(") == 2, text  # with its definition
+        kills = {line.strip() for line in text.splitlines() if line.strip().startswith("die_once(")}
+        assert len(kills) == 1, text  # every copy of an evaluation has the same, whose condition picks one
         assert "elaswave" not in text.lower()
 
 

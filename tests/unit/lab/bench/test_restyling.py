@@ -4,28 +4,35 @@ from dataclasses import replace
 
 import pytest
 import torch
-from support.restyling import WORDS, Painter, Reader
+from support.restyling import TOKENS, Painter, Reader
 
-from elaswave.lab.bench.styles import Objective, Restyling, adapt, find_wording
+from elaswave.lab.continual.generator import Objective, Restyling, semantic_variations, trainable_copy
 
 
 def draws(seed: int = 0) -> torch.Generator:
     return torch.Generator().manual_seed(seed)
 
 
-def restyling(objective: Objective) -> Restyling:
-    wording = find_wording(Reader(), *WORDS, draws(), count=3, steps=200)
-    return Restyling(Painter(), Reader(), wording, objective, draws())
+def adapt(source: Painter, objective: Objective, steps: int) -> Painter:
+    wording = semantic_variations(Reader(), TOKENS, count=3, steps=200, generator=draws())
+    restyling = Restyling(source, Reader(), wording, objective, fisher_latents=source.latents(50, draws()).split(1))
+    adapted = trainable_copy(source, draws(1))
+    optimizer = torch.optim.Adam([weight for weight in adapted.parameters() if weight.requires_grad], 0.01)
+    for step in range(steps):
+        optimizer.zero_grad()
+        restyling.loss(adapted, source.latents(32, draws(step))).backward()
+        optimizer.step()
+    return adapted
 
 
 def moved(objective: Objective) -> tuple[float, Painter]:
     """How much nearer images are to the wanted word, and the generator that makes them."""
     source, reader = Painter(), Reader()
-    adapted = adapt(restyling(objective), source, 150, draws(1), lr=0.01)
-    before, after = reader.texts(WORDS)
+    adapted = adapt(source, objective, 150)
+    before, after = reader.get_text_features(**TOKENS)
     with torch.no_grad():
         latents = source.latents(200, draws(2))
-        change = reader.images(adapted(latents)) - reader.images(source(latents))
+        change = reader.get_image_features(adapted(latents)) - reader.get_image_features(source(latents))
     return float((change @ (after - before)).mean()), adapted
 
 
@@ -41,5 +48,5 @@ def test_images_move_as_the_words_do_and_springs_hold_the_weights() -> None:
 
 def test_the_source_is_left_as_it_was() -> None:
     source = Painter()
-    adapt(restyling(Objective()), source, 2, draws())
+    assert not torch.equal(adapt(source, Objective(), 2).weight, source.weight)
     assert torch.equal(source.weight, Painter().weight)
