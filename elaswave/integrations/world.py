@@ -13,8 +13,9 @@ import os
 import sys
 import threading
 from collections.abc import Callable, Generator, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from enum import Enum, auto
+from functools import partial
 from types import FrameType
 from typing import Any, NamedTuple
 
@@ -125,13 +126,7 @@ class World:
     def evaluate(self, batches: Iterable[Any]) -> Generator[Any, None, None]:
         """Each in the context of `evaluating`: a script may keep its iterator, and train before the next."""
         has_gathered = False
-        with self.alone():
-            iterator = iter(batches)
-        while True:
-            with self.alone():
-                batch = next(iterator, NO_BATCH)
-            if batch is NO_BATCH:
-                return
+        for batch in _loaded_within(self.alone, batches):
             with self.evaluating():
                 self._has_gathered = has_gathered
                 yield batch
@@ -140,14 +135,7 @@ class World:
     def load_as_rank(self, stream: Iterable[Any], rank: int) -> Iterator[Any]:
         """Its code sees this rank and the world size, also in the processes of a loader."""
         reader = ImitatedRank(rank, lambda _, value: [value] * self._job_size)
-        with self.as_rank(reader):
-            iterator = iter(stream)
-        while True:
-            with self.as_rank(reader):
-                batch = next(iterator, NO_BATCH)
-            if batch is NO_BATCH:
-                return
-            yield batch
+        return _loaded_within(partial(self.as_rank, reader), stream)
 
     def divides_work(self) -> bool:
         """Whether each rank is to do its own part of what follows, outside of batches. If so, all are needed for it."""
@@ -442,6 +430,18 @@ class World:
         if text not in self._told and self._role.is_main():
             self._told.add(text)
             log.warning(text)
+
+
+def _loaded_within(context: Callable[[], AbstractContextManager[None]], batches: Iterable[Any]) -> Iterator[Any]:
+    """The code that takes them runs outside of the context."""
+    with context():
+        iterator = iter(batches)
+    while True:
+        with context():
+            batch = next(iterator, NO_BATCH)
+        if batch is NO_BATCH:
+            return
+        yield batch
 
 
 def with_rows_of(own: torch.Tensor, part: torch.Tensor) -> torch.Tensor:

@@ -49,10 +49,7 @@ def train(folder: Path, framework: str, workers: int, cases: dict[str, dict], ho
         (folder / "cases.json").write_text(json.dumps(cases))
         variables = {"ELASWAVE_FORK_SERVER": "1", "ELASWAVE_SPARES": "0"}
         if how == "stock":
-            options = [f"--nproc-per-node={workers}", "--master-addr=127.0.0.1", f"--master-port={job.port}"]
-            agent = job.start(
-                [LAUNCHER, *options, "--start-method=fork", "--run-path", *command], {"GLOO_SOCKET_IFNAME": "lo"}
-            )
+            agent = job.stock_torchrun(workers, command)
         elif how == "wounded":
             (folder / "faults.toml").write_text(fault([0], "forward", 2 if framework == "torchtitan" else 4))
             variables["ELASWAVE_FAULTS"] = str(folder / "faults.toml")

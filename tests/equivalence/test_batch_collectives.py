@@ -55,9 +55,7 @@ def run(case: dict, folder: Path, workers: int = 0, **variables: str) -> dict:
     variables |= {"CASE": json.dumps(case)}
     with closing(TrainJob(folder)) as job:
         if folder.name == "stock":
-            options = [f"--nproc-per-node={case['workers']}", "--master-addr=127.0.0.1", f"--master-port={job.port}"]
-            words = [warm.TORCHRUN_FRAMEWORKS, *options, "--start-method=fork", "--run-path", SCRIPT]
-            agent = job.start(words, variables | {"GLOO_SOCKET_IFNAME": "lo"})
+            agent = job.stock_torchrun(case["workers"], [SCRIPT], variables)
         else:
             variables |= {"ELASWAVE_FORK_SERVER": "1", "ELASWAVE_SPARES": "0"}
             variables |= {"SHARDING": case["sharding"]} if case["sharding"] else {}

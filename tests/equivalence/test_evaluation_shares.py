@@ -41,9 +41,7 @@ def check(output: str, stock: dict[str, list[float]]) -> None:
 
 def run_stock(folder: Path, script: str, **variables: str) -> dict[str, list[float]]:
     with closing(TrainJob(folder)) as job:
-        options = [f"--nproc-per-node={WORKERS}", "--master-addr=127.0.0.1", f"--master-port={job.port}"]
-        words = [warm.TORCHRUN_FRAMEWORKS, *options, "--start-method=fork", "--run-path", script]
-        agent = job.start(words, {"GLOO_SOCKET_IFNAME": "lo", **variables})
+        agent = job.stock_torchrun(WORKERS, [script], variables)
         assert job.ended(agent, 120) == 0, job.story()
         return results_in(job.output(agent))
 

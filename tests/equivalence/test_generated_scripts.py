@@ -49,9 +49,7 @@ def run(script: Script, path: Path, how: str) -> Outcome:
     folder = path.parent / how
     with closing(TrainJob(folder)) as job:
         if how == "stock":
-            options = [f"--nproc-per-node={script.workers}", "--master-addr=127.0.0.1", f"--master-port={job.port}"]
-            words = [LAUNCHER, *options, "--start-method=fork", "--run-path", str(path)]
-            agent = job.start(words, {"GLOO_SOCKET_IFNAME": "lo"})
+            agent = job.stock_torchrun(script.workers, [str(path)])
         else:
             variables = {"ELASWAVE_FORK_SERVER": "1", "ELASWAVE_SPARES": "0"}
             if how == "killed":

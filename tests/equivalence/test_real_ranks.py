@@ -193,8 +193,7 @@ def test_gradients_flow_through_a_gather_as_under_torchrun(tmp_path):
     (script := tmp_path / "train.py").write_text(GATHERS_GRADIENTS)
     ours = results_in(run(tmp_path / "ours", workers=2, script=str(script)))
     with closing(TrainJob(tmp_path / "stock")) as job:
-        options = ["--nproc-per-node=2", "--master-addr=127.0.0.1", f"--master-port={job.port}", "--start-method=fork"]
-        agent = job.start([warm.TORCHRUN_FRAMEWORKS, *options, "--run-path", str(script)], {"GLOO_SOCKET_IFNAME": "lo"})
+        agent = job.stock_torchrun(2, [str(script)])
         assert job.ended(agent) == 0, job.story()
         stock = results_in(job.output(agent))
     assert json.loads(ours["weights"]) == pytest.approx(json.loads(stock["weights"]), abs=1e-5)

@@ -66,6 +66,14 @@ class Agents:
         ]
         return self.start([launcher, *given, *(self.command() if command is None else command)], environment)
 
+    def stock_torchrun(
+        self, workers: int, command: Sequence[str], environment: Mapping[str, str] | None = None
+    ) -> Process:
+        """Run a script without elaswave, in forks of a process that has imported the frameworks."""
+        options = [f"--nproc-per-node={workers}", "--master-addr=127.0.0.1", f"--master-port={self.port}"]
+        words = [warm.TORCHRUN_FRAMEWORKS, *options, "--start-method=fork", "--run-path", *command]
+        return self.start(words, {"GLOO_SOCKET_IFNAME": "lo", **(environment or {})})
+
     def command(self) -> list[str]:
         """What every worker runs."""
         raise NotImplementedError

@@ -180,7 +180,7 @@ def _let_each_report_its_batches() -> None:
     """Otherwise those of the first one would be all, and gradients that were divided by more be reduced again."""
     add_up = shared_batches.add_up
 
-    def add_up_renumbered(results: Sequence[Sequence[Any]], *_: object) -> shared_batches.BatchTotals:
+    def add_up_renumbered(results: Sequence[Sequence[Any]], _num_batches: int) -> shared_batches.BatchTotals:
         return add_up([[number, *result[1:]] for number, result in enumerate(results)], len(results))
 
     replace(shared_batches, "add_up", add_up_renumbered)

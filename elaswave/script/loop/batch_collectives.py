@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from elaswave.errors import PeerLost
 from elaswave.launch.exit_report import this_worker
-from elaswave.script.loop.passes import CERTAIN, Attempt, Call, Knowledge, Report, Result, after_pass, copy_of
+from elaswave.script.loop.passes import CERTAIN, Attempt, Call, Knowledge, Report, Result, after_pass
 from elaswave.state import states
 
 if TYPE_CHECKING:
@@ -283,7 +283,7 @@ class BatchCollectives:
         self._knowledge = {}
         for number, precedes_batch, name, values in log:
             place = Place(number, precedes_batch)
-            self._knowledge[place] = self._known(place).with_result(Result(name, copy_of(values)))
+            self._knowledge[place] = self._known(place).with_result(Result(name, values))
 
 
 def have_all_results(reports: Sequence[Any]) -> bool:

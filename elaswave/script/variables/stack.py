@@ -18,7 +18,7 @@ from elaswave.script.variables.operands import instruction_of, operands_of
 
 LOOP_INSPECTION = Patch(
     name="loop-inspection",
-    reads=("types:FrameType.f_lasti", "gc:get_objects", "gc:get_referents"),
+    reads=("sys:_getframe", "types:FrameType.f_lasti", "gc:get_objects", "gc:get_referents"),
     reason=(
         "Steps can be skipped only if no iterator has advanced in them. This reads the memory of iterators, finds "
         "those around `job.steps`, and sets the count of an `enumerate` after a skip. If the script calls `next`, it "
