@@ -140,12 +140,25 @@ def test_fast_sums_survive_a_failure_within_rounding(job: TrainJob, tmp_path: Pa
     assert float.fromhex(fast.split()[1]) == pytest.approx(float.fromhex(exact.split()[1]), rel=0.01)
 
 
-def test_a_step_on_accelerators_keeps_within_its_budget(job: TrainJob):
-    """Of two workers on two nodes, which compute two batches each, with three units of four parameters."""
-    environment = {**pretended.environment(), "GLOO_FOR_NCCL": "apart", "ELASWAVE_SPARES": "0", "NODE_SIZE": "1"}
-    agent = job.torchrun(2, command=[str(ROOT / "tests/support/sharded_budget.py")], environment=environment)
+def costs_of_step(job: TrainJob, node_size: int) -> dict[str, int]:
+    """Of two workers, which compute two batches each, with three units of four parameters."""
+    environment = {"GLOO_FOR_NCCL": "apart", "ELASWAVE_SPARES": "0", "NODE_SIZE": str(node_size)}
+    command = [str(ROOT / "tests/support/sharded_budget.py")]
+    agent = job.torchrun(2, command=command, environment=pretended.environment() | environment)
     assert job.ended(agent) == 0, job.story()
     (costs,) = map(json.loads, re.findall(r"^costs (.*)", job.output(agent), re.MULTILINE))
+    return costs
+
+
+def test_within_a_node_gradients_travel_unrounded(job: TrainJob):
+    costs = costs_of_step(job, node_size=2)
+    batches, units, elements = 2, 3, 3 * (32 * 32 + 3 * 32)
+    assert "reductions" not in costs
+    assert costs["bytes of sends"] == batches * 4 * (elements // 2 + units), "the other's rows, and a weight"
+
+
+def test_a_step_on_accelerators_keeps_within_its_budget(job: TrainJob):
+    costs = costs_of_step(job, node_size=1)
     batches, units, elements = 2, 3, 3 * (32 * 32 + 3 * 32)
     assert (costs["gathers"], costs["reductions"]) == (2 * batches * units, batches * units), "as plain FSDP2"
     assert costs["bytes of gathers"] == 2 * batches * 4 * elements

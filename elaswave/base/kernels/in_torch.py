@@ -56,6 +56,26 @@ def _add_fixed(values: Tensors, before: Before, sums: Tensors, exponents: Sequen
     return torch.stack(largest)
 
 
+def add_stacks(
+    stacks: Tensors, weights: torch.Tensor, before: Before, sums: Tensors, exponents: Sequence[int]
+) -> torch.Tensor:
+    """As `add_all`, but each flat sum gets all rows of a matrix, each multiplied in float32 by one of the `weights`."""
+    return _kernels(weights.device).add_stacks(stacks, weights, before, sums, exponents)
+
+
+def _add_stacks(
+    stacks: Tensors, weights: torch.Tensor, before: Before, sums: Tensors, exponents: Sequence[int]
+) -> torch.Tensor:
+    largest = list[torch.Tensor]()
+    for stack, old, target, exponent in zip(stacks, before, sums, exponents, strict=True):
+        magnitudes = [
+            _write_fixed(values.float() * weight, target if line else old, target, exponent)
+            for line, (values, weight) in enumerate(zip(stack, weights, strict=True))
+        ]
+        largest.append(torch.stack(magnitudes).amax())
+    return torch.stack(largest)
+
+
 def _write_fixed(values: torch.Tensor, old: torch.Tensor | None, out: torch.Tensor, exponent: int) -> torch.Tensor:
     fixed = _fixed(wide := values.float(), magic(exponent))
     out.copy_(fixed if old is None else fixed.add_(old))
@@ -195,7 +215,9 @@ def _square_lanes_of(matrix: torch.Tensor) -> torch.Tensor:
 
 KINDS = ("cuda", "xpu")  # device types that Triton supports
 TRIED = 70_001  # elements in a comparison: not a multiple of a vector, and more than one block of positions
-PLAIN = SimpleNamespace(add_fixed=_add_fixed, to_float=_to_float, weigh=_weigh, square_lanes=_square_lanes)
+PLAIN = SimpleNamespace(
+    add_fixed=_add_fixed, add_stacks=_add_stacks, to_float=_to_float, weigh=_weigh, square_lanes=_square_lanes
+)
 
 
 def _kernels(device: torch.device) -> ModuleType | SimpleNamespace:
@@ -249,6 +271,18 @@ def differs(kernels: ModuleType | SimpleNamespace, device: torch.device) -> str:
             results += [implementation.add_fixed(columns, [sums[0][-1300:], None], targets, scales[:2], 1), fixed]
         return results
 
+    def stacked(implementation: ModuleType | SimpleNamespace) -> list[torch.Tensor]:
+        results = list[torch.Tensor]()
+        weights = torch.tensor([1.0, 0.3, 0.7], dtype=torch.float32).to(device)
+        for kind, dtype, scales in ((torch.bfloat16, torch.int64, [-5, 0, 0]), (torch.float32, torch.int32, [-30] * 3)):
+            matrix = values[-3 * 1500 :].to(kind).view(3, -1)
+            stacks = [matrix[:, 7:1307], matrix[:, :5], matrix[:, :0]]
+            fixed = torch.zeros(1400, dtype=dtype, device=device)
+            targets = [fixed[100:], fixed[1:6], fixed[:0]]
+            earlier = [(table[:1300] >> 40).to(dtype), None, None]
+            results += [implementation.add_stacks(stacks, weights, earlier, targets, scales), fixed]
+        return results
+
     def converted(implementation: ModuleType | SimpleNamespace) -> list[torch.Tensor]:
         out = [torch.zeros(len(tensor), dtype=torch.float32, device=device) for tensor in (table, blocks, table)]
         implementation.to_float([table, blocks], out[:2], exponents[:2])
@@ -266,7 +300,8 @@ def differs(kernels: ModuleType | SimpleNamespace, device: torch.device) -> str:
     def squared(implementation: ModuleType | SimpleNamespace) -> list[torch.Tensor]:
         return [implementation.square_lanes([values[-131 * 45 :].view(131, 45), values[-3:].view(3, 1)])]
 
-    for name, trial in (("sums", added), ("means", converted), ("digests", weighed), ("norms", squared)):
+    trials = {"sums": added, "received gradients": stacked, "means": converted, "digests": weighed, "norms": squared}
+    for name, trial in trials.items():
         if not all(map(torch.equal, trial(kernels), trial(PLAIN))):
             return f"Triton's kernel for {name} gives other results there than torch"
     return ""

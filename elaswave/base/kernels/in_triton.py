@@ -89,6 +89,45 @@ def add_fixed(values: Tensors, before: Before, sums: Tensors, exponents: Sequenc
 
 
 @triton.jit
+def _add_stacks(rows, owners, largest, weights, KIND: tl.constexpr, SUM: tl.constexpr, SIZE: tl.constexpr):
+    owner = tl.load(owners + 2 * tl.program_id(0)).to(tl.int64)
+    at = tl.load(owners + 2 * tl.program_id(0) + 1).to(tl.int64) * SIZE + tl.arange(0, SIZE)
+    row = rows + 8 * owner
+    inside = at < tl.load(row)
+    values = tl.load(row + 1).to(tl.pointer_type(KIND)) + at
+    bits = tl.load(row + 2)
+    before = tl.load(row + 3).to(tl.pointer_type(SUM))
+    fixed = tl.load(before + at, mask=at < tl.load(row + 4), other=0).to(tl.int64)
+    stride = tl.load(row + 6)
+    num_lines = tl.load(row + 7)  # as a constant, it would make each new number of workers wait for the compiler
+    magnitude = tl.zeros((SIZE,), tl.int32)
+    line = num_lines * 0
+    while line < num_lines:
+        value = tl.load(values + line * stride, mask=inside, other=0.0).to(tl.float32) * tl.load(weights + line)
+        fixed += (value.to(tl.float64) + bits.to(tl.float64, bitcast=True)).to(tl.int64, bitcast=True) - bits
+        magnitude = tl.maximum(magnitude, value.to(tl.int32, bitcast=True) & 0x7FFFFFFF)
+        line += 1
+    tl.store(tl.load(row + 5).to(tl.pointer_type(SUM)) + at, fixed.to(SUM), mask=inside)
+    tl.atomic_max(largest + owner, tl.max(magnitude, 0))
+
+
+def add_stacks(
+    stacks: Tensors, weights: torch.Tensor, before: Before, sums: Tensors, exponents: Sequence[int]
+) -> torch.Tensor:
+    largest = torch.zeros(len(stacks), dtype=torch.int32, device=weights.device)
+    rows = [
+        (
+            *(stack.size(1), stack.data_ptr(), _bits(magic(exponent)), *_address_and_size(old), target.data_ptr()),
+            *(stack.stride(0), stack.size(0)),
+        )
+        for stack, old, target, exponent in zip(stacks, before, sums, exponents, strict=True)
+    ]
+    kinds = {"KIND": KINDS[stacks[0].dtype], "SUM": WORDS[sums[0].itemsize]}
+    _run(_add_stacks, rows, [-(-stack.size(1) // SIZE) for stack in stacks], largest, weights, **kinds)
+    return largest.view(torch.float32)
+
+
+@triton.jit
 def _to_float(rows, owners, _, SUM: tl.constexpr, SIZE: tl.constexpr):
     at = tl.load(owners + 2 * tl.program_id(0) + 1).to(tl.int64) * SIZE + tl.arange(0, SIZE)
     row = rows + 4 * tl.load(owners + 2 * tl.program_id(0)).to(tl.int64)

@@ -15,6 +15,7 @@ from elaswave.engines.sharded.module_states import ModuleStates
 from elaswave.engines.sharded.optimizers import RowwiseSteps
 from elaswave.engines.sharded.sums import MixedSums, ShardedSums
 from elaswave.engines.sharded.torch_fsdp import Unit, leaf_of, own_rows, rows_of
+from elaswave.links.group import Group
 from elaswave.script.kept import Kept, is_sharded
 from elaswave.script.loop.assignment import BatchAssignment
 from elaswave.script.loop.gradients import Gradients
@@ -186,6 +187,25 @@ class ShardedGradients(Gradients):
         self._units = units
         self._compared = list[Digests]()  # of the sharded sums after each of two computations of a batch
         self.sharded_sums: ShardedSums | None = None
+        self._on_one_node = dict[tuple[str, ...], bool]()  # by the present members, as each reduction asks
+        engine.member.carrier.is_all_to_all = self._is_all_to_all
+
+    def _are_shards_on_one_node(self) -> bool:
+        """Those of this worker's replica."""
+        engine = self._engine
+        members = engine.loop.workers.ids
+        if members not in self._on_one_node:
+            nodes = engine.rows.snapshots.nodes()
+            of_shards = {nodes[rank] for rank in engine.grid.ranks_along("shards", engine.kept.rank)}
+            self._on_one_node = {members: len(of_shards) == 1}
+        return self._on_one_node[members]
+
+    def _is_all_to_all(self, group: Group) -> bool:
+        """Whether these are the workers among which the receiver rounds; see `sums`."""
+        engine = self._engine
+        if engine.grid.shards == 1 or not engine.member.is_exact:
+            return False
+        return group.members == engine.group_along("shards").members and self._are_shards_on_one_node()
 
     def _make_sums(self, parameters: Sequence[nn.Parameter], exponents: Sequence[int]) -> Sums:
         parts = {id(part.sharded_param): part for _, unit in self._units() for part in unit.fsdp_params}
@@ -201,6 +221,7 @@ class ShardedGradients(Gradients):
             lambda: engine.grid,
             engine.batch_weight,
             lambda: engine.loop.rechecks.wants_audit,
+            self._are_shards_on_one_node,
         )
         return cast(Sums, MixedSums(super()._make_sums(parameters[:size], exponents[:size]), self.sharded_sums))
 
