@@ -34,12 +34,13 @@ from elaswave.engines.sharded.neighbours import Neighbours
 from elaswave.engines.sharded.process_group import JobGroup
 from elaswave.engines.sharded.rows import CommittedRows
 from elaswave.engines.sharded.script_tensors import ScriptTensors
+from elaswave.engines.sharded.served_check import ServedCheck, ServedGather
 from elaswave.engines.sharded.shards import copy_routes, split_state
 from elaswave.engines.sharded.sums import Reduce
 from elaswave.engines.sharded.swap import Swap
 from elaswave.engines.sharded.torch_fsdp import Unit
 from elaswave.engines.sharded.whole_steps import WholeSteps
-from elaswave.engines.sharded.whole_tensors import Gather, WholeTensors
+from elaswave.engines.sharded.whole_tensors import WholeTensors
 from elaswave.engines.sharded.whole_weights import WholeWeights
 from elaswave.errors import ConfigError, ElasWaveError, PeerLost
 from elaswave.launch.exit_report import this_worker
@@ -89,6 +90,7 @@ class ShardedEngine(LoopEngine):
         self.rows = CommittedRows(self)
         self.neighbours = Neighbours(self)
         self.swap = Swap(self)
+        self.served_check = ServedCheck(self)
         self.headroom = Headroom(self)
         self.whole_tensors = WholeTensors(self, self.kept)
         self.whole_steps = WholeSteps(self)
@@ -300,7 +302,7 @@ class ShardedEngine(LoopEngine):
             torch_fsdp.accumulate_within_batch(unit)
         if unit.mesh_info.is_spmd_mesh and module in self.kept.modules:
             module.register_forward_hook(partial(refuse_global_batch, unit.mesh_info.dp_mesh_dims))
-        module.set_custom_all_gather(Gather(self, name))
+        module.set_custom_all_gather(ServedGather(self, module, name))
         module.set_custom_reduce_scatter(reduce)
         module.set_all_reduce_hook(reduce.alone)
         module.set_gradient_divide_factor(1.0)  # float16 would be divided before it is summed
@@ -343,6 +345,7 @@ class ShardedEngine(LoopEngine):
     def before_batches(self) -> None:
         self.whole_weights.before_batches()
         self.swap.before_batches()
+        self.served_check.before_batches()
 
     def _add_gradients(self, name: str, unit: Unit, rows: torch.Tensor) -> bool:
         """See `Reduce`."""
@@ -369,6 +372,7 @@ class ShardedEngine(LoopEngine):
             self.gradients.sharded_sums.batch_gradients.end_batch()
         if self.has_lost_member:
             raise PeerLost(self.member.newest_epoch())
+        self.served_check.after_batch()
 
     def confirm_results(self) -> None:
         if self.rounds.all_batches:
@@ -515,7 +519,7 @@ class ShardedEngine(LoopEngine):
     def communicate(self, work: Callable[[], Result]) -> Result | None:
         """Communicate on behalf of the script, which must not see a loss; None if the others can't answer."""
         self.swap.has_communicated |= not self.loop.is_computing
-        if self.is_live:
+        if self.is_live and not self.served_check.is_on:
             try:
                 return work()
             except PeerLost:
