@@ -137,7 +137,8 @@ class Files:
 
     def _save_value(self, path: Path, value: Any) -> None:
         position = position_for_script(self._loop)
-        kept_file.save(path, with_scales(value, position["step"] - position["before"], position["exponents"]))
+        steps_done = position["step"] - position["before"]
+        kept_file.save(path, with_scales(value, steps_done, position["exponents"], self._loop.kernels.attention))
 
     @property
     def has_saved(self) -> bool:

@@ -42,6 +42,7 @@ from elaswave.script.loop.corrections import SET_EPOCH_KEY, Corrections
 from elaswave.script.loop.files import Files
 from elaswave.script.loop.gradients import Gradients
 from elaswave.script.loop.hints import LOOP_PACKAGES, Hints
+from elaswave.script.loop.kernels import Kernels
 from elaswave.script.loop.main_tasks import main_tasks
 from elaswave.script.loop.once import Once
 from elaswave.script.loop.optimizer_hooks import OptimizerHooks
@@ -146,6 +147,7 @@ class Loop:
         self.trackers = Trackers(member.training_index)
         self.files = Files(self)
         self.hints = Hints(self)
+        self.kernels = Kernels(self)
         self.once = Once(self)
         self.late_refusal = LateRefusal(self)
         self.optimizer_hooks = OptimizerHooks(self)
@@ -270,6 +272,7 @@ class Loop:
         return epoch, numbers[:num_left]
 
     def open_step(self, epoch: int, batches: range, *, ends_epoch: bool) -> Step:
+        self.kernels.begin_step()
         self.present_step = Step(self, self.member.step + 1, epoch, batches, ends_epoch=ends_epoch)
         self._step_began_s = self.member.recorder.clock.monotonic()
         self.num_evaluations = 0
@@ -370,6 +373,7 @@ class Loop:
             why = "has ended with its first loop; write `with ew.join() as job:` around several loops"
             raise ConfigError("job.steps", "this job", why)
         self._loaded_scales = take_scales(self.kept.optimizers, request.after)
+        self.kernels.begin_loop()
         self.script.begin(loader)
         self.batches = Batches(
             loader,
@@ -482,6 +486,8 @@ class Loop:
         member = self.member
         if self.is_founder:
             choose_denormals(member, Denormals.FLUSH)
+        if self.is_founder and position is None:
+            self.kernels.begin_run(has_loaded_scales=self._loaded_scales is not None)
         last_trained = member.step
         self.move_to(last_trained, steps_before=last_trained, first_corrected_epoch=0, first_set_epoch=0)
         if self.workers.loop_index < self.index:
@@ -545,6 +551,7 @@ class Loop:
         main_tasks.end_training()
 
     def close(self) -> None:
+        self.kernels.close()
         if not self.optimizer_hooks.were_installed:
             return
         self._note_computed_step()

@@ -13,6 +13,7 @@ from elaswave.base.device import CPU, finish_reads
 from elaswave.core.recheck.referee import Ruling
 from elaswave.errors import PeerLost
 from elaswave.launch import successor
+from elaswave.launch.exit_report import this_worker
 from elaswave.links.reports import Reports, concatenation, maxima, sparse_rows
 from elaswave.run.event_fields import Error
 from elaswave.run.events import StepPart
@@ -593,6 +594,8 @@ def _side_reports(loop: "Loop") -> list[SideReport]:
         SideReport(lambda: loop.trackers.report() if loop.is_main else None, loop.trackers.learn),
         SideReport(loop.saver.report, lambda reports: loop.saver.learn(reports, informs_user=loop.workers.is_first)),
     ]
+    if this_worker.is_unedited:
+        side_reports.append(SideReport(loop.kernels.report, loop.kernels.learn))
     if stream := loop.batches.stream:
         side_reports.append(SideReport(lambda: stream.report(is_first=loop.workers.is_first), stream.learn))
     return side_reports
