@@ -18,7 +18,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from elaswave.base.device import PendingRead, Read, scratch
+from elaswave.base.device import CPU, PendingRead, Read, scratch
 from elaswave.base.kernels import in_torch
 from elaswave.config import Numerics
 from elaswave.engines.sharded import torch_fsdp
@@ -62,6 +62,10 @@ def _room_for_sums(gradients: torch.Tensor, columns: Sequence[Columns], dtype: t
     """Of the same shape; what lies between the columns is never written, and must not be arbitrary."""
     has_gaps = sum(stop - start for _, start, stop in columns) < gradients.shape[-1]
     return (torch.zeros_like if has_gaps else torch.empty_like)(gradients, dtype=dtype)
+
+
+def _unpadded(sums: torch.Tensor, shape: torch.Size) -> torch.Tensor:
+    return sums.as_strided(shape, torch_fsdp.contiguous_strides(shape))
 
 
 def _exchange_rows(
@@ -389,18 +393,26 @@ class ShardedSums(Scaled):
             converted = numbers[start : start + length]
             means = self._means_of({number: totals.pop(number) for number in converted})
             for number, mean in zip(converted, means, strict=True):
-                if math.isinf(largest[number]):
+                if largest[number] == math.inf:
                     mean.fill_(math.nan)
-                part = self._parts[number]
-                part.sharded_param.grad = torch_fsdp.gradient_of(part, mean.to(own_rows(part.sharded_param)))
+                self.parameters[number].grad = torch_fsdp.gradient_of(self._parts[number], mean)
 
     def _means_of(self, totals: dict[int, torch.Tensor]) -> list[torch.Tensor]:
-        means = [*totals.values()]
-        if self._is_exact:
-            means = [scratch(len(total), device=total.device) for total in means]
-            convert_all([*totals.values()], means, [*map(self._kernel_exponent, totals)])
-        if means and self._divisor != 1.0:
-            torch._foreach_div_(means, divisor_on(means[0].device, self._divisor))
+        """In the shapes of this worker's rows, without the padding behind them."""
+        sums = [*totals.values()]
+        device = sums[0].device
+        shapes = [self._parts[number].sharded_size for number in totals]
+        if not self._is_exact:
+            means = [*map(_unpadded, sums, shapes)]
+        elif device == CPU:
+            means = [scratch(shape.numel()).view(shape) for shape in shapes]
+            flat_sums = [total[: shape.numel()] for total, shape in zip(sums, shapes, strict=True)]
+            convert_all(flat_sums, [mean.view(-1) for mean in means], [*map(self._kernel_exponent, totals)])
+        else:
+            means = [torch.empty(shape, dtype=torch.float32, device=device) for shape in shapes]
+            convert_all(sums, means, [*map(self._kernel_exponent, totals)])
+        if self._divisor != 1.0:
+            torch._foreach_div_(means, divisor_on(device, self._divisor))
         return means
 
     def start_digests(self, read: Read) -> Digests:

@@ -27,7 +27,8 @@ largest = in_triton.add_stacks([stack, stack[:, :2]], torch.tensor([1.0, 0.5]), 
 assert largest[0].isnan() and largest[1] == 1.5
 for dtype in (torch.int8, torch.float64):
     some, table = torch.arange(100).to(dtype), torch.arange(1, 2049) * 3**30
-    how = [some, some], [2000, 7], table, [table[:2], table[5:6]]
+    spans = [(0, 100, 2000), (3, 90, 7)]
+    how = [some, some], in_torch.Weighing(dtype=dtype, spans=spans, table=table, blocks=[table[:2], table[5:6]])
     assert torch.equal(in_triton.weigh(*how), in_torch.weigh(*how))
 """
 COMPILED = """
@@ -49,7 +50,7 @@ for kernel, types, fixed in (
     (
         in_triton._weigh,
         {"totals": "*i64", "table": "*i64"},
-        {"WORD": tl.int32, "PER_WORD": 2, "BLOCK": 65536, "SIZE": 1024},
+        {"WORD": tl.int16, "WIDENING": 16, "PER_WORD": 2, "BLOCK": 65536, "SIZE": 1024},
     ),
 ):
     source = ASTSource(fn=kernel, signature={**rows, **types, **dict.fromkeys(fixed, "constexpr")}, constexprs=fixed)
