@@ -17,13 +17,13 @@ class _Entries:
 
     def __init__(self, modules: Sequence[nn.Module], table_name: str) -> None:
         tables: list[Any] = [*map(attrgetter(table_name), modules)]
-        self._sizes = [*map(len, tables)]
-        self._names = [*chain.from_iterable(map(methodcaller("keys"), tables))]
-        self._values = [*chain.from_iterable(map(methodcaller("values"), tables))]
+        self.sizes = [*map(len, tables)]
+        self.names = [*chain.from_iterable(map(methodcaller("keys"), tables))]
+        self.values = [*chain.from_iterable(map(methodcaller("values"), tables))]
 
     def are(self, other: "_Entries") -> bool:
-        has_same_names = (self._sizes, self._names) == (other._sizes, other._names)
-        return has_same_names and all(map(is_, self._values, other._values))
+        has_same_names = (self.sizes, self.names) == (other.sizes, other.names)
+        return has_same_names and all(map(is_, self.values, other.values))
 
 
 class ModuleTree:
