@@ -117,6 +117,7 @@ class ServedGather(Gather):
         served_check = self._engine.served_check
         if not (served_check.is_on and served_check.gather(self._module(), input_tensor, output_tensor)):
             super().__call__(output_tensor, input_tensor, group, async_op)
+            self._engine.ahead.after_collective()
 
 
 def _gather_to_checker(shards: Group, part: torch.Tensor, whole: torch.Tensor, *, is_checker: bool) -> None:

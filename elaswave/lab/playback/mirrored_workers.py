@@ -32,6 +32,7 @@ from elaswave.links.inbox import PendingMessage
 from elaswave.links.spans import Spans, equal_spans
 from elaswave.script.loop import shared_batches
 from elaswave.script.loop.engine import LoopEngine
+from elaswave.script.replay.inspection import Inspector
 from elaswave.state.zero import ring
 
 AGREEMENTS_MAX = 200  # in a row
@@ -166,6 +167,7 @@ def install(setup: Setup, recorder: KernelRecorder) -> None:
     replace(joining, "SoloClient", _client_of(setup))
     kernels = {name: _as_one_kernel(recorder, name, kernel) for name, kernel in vars(in_torch.PLAIN).items()}
     replace(in_torch, "_kernels", lambda _: SimpleNamespace(**kernels))
+    replace(Inspector, "has_iterators_around_steps", lambda _: False)  # the recording's `next` stands for a `for`
     _form_process_groups_at_once()
     _let_each_begin_with_its_state()
     _let_each_report_its_batches()

@@ -228,6 +228,10 @@ class Files:
                 own_path.unlink(missing_ok=True)
                 del self._links[own_path]
 
+    @property
+    def are_due(self) -> bool:
+        return bool(self._due_checkpoints)
+
     def write_due(self) -> None:
         """Write the states that the script has asked for, once the step's code has ended; raises as `_write` does."""
         due = self._due_checkpoints

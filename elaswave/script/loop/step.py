@@ -464,6 +464,7 @@ class Step(SharedBatches):
             *loop.gradients.pending_reads(),
             *loop.comparison.pending_reads(),
             *loop.rechecks.pending_reads(),
+            *loop.engine.pending_reads(),
         ]
         finish_reads(pending_reads, loop.member.mesh.read)  # the step's one wait for the device
         loop.engine.confirm_results()
@@ -593,6 +594,7 @@ def _side_reports(loop: "Loop") -> list[SideReport]:
     side_reports = [
         SideReport(lambda: loop.trackers.report() if loop.is_main else None, loop.trackers.learn),
         SideReport(loop.saver.report, lambda reports: loop.saver.learn(reports, informs_user=loop.workers.is_first)),
+        *loop.engine.side_reports(),
     ]
     if this_worker.is_unedited:
         side_reports.append(SideReport(loop.kernels.report, loop.kernels.learn))
