@@ -116,7 +116,9 @@ def _about_determinism(cost: Cost) -> str:
 
 
 def _about_waits(cost: Cost) -> str:
-    text = f"Sharded, each step waits {duration(cost.snapshot_s)} for its snapshots, however many tokens it has."
+    text = "Sharded, snapshots travel behind the next step's batches."
+    if cost.snapshot_s:
+        text += f" These are too short for that, so each step waits {duration(cost.snapshot_s)}."
     if (failure := cost.failure) is None:
         return text
     return (

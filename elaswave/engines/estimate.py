@@ -22,7 +22,7 @@ CONTENTION = 0.08  # share by which kernels are slower beside an exchange
 VOTE_S = 3 * AGREEMENT_S  # on a step of a whole model; the device works during the other rounds
 ABORT_S = 1.0  # until the survivors have aborted NCCL
 TAIL_S = 1e-3  # the last part of a reduction, behind the backward pass
-SHARDED_CALLS = 6_000  # of Python for each layer, for which the device waits in a step; counted by the playback
+SHARDED_CALLS = 2_500  # of Python for each layer, for which the device waits in a step; counted by the playback
 WHOLE_CALLS = 1_000
 
 
@@ -184,20 +184,22 @@ def fsdp(job: JobSize) -> Cost:
 
 
 def sharded(job: JobSize, *, nccl: bool) -> Cost:
-    """The same under ElasWave: a step waits until its shards are on the host, and then for copies from other nodes."""
+    """The same under ElasWave: snapshots go to the host and to other nodes; with NCCL, behind the next batches."""
     width = memory.sum_width(job.numerics)
     model = _model_size(job)
     shard_bytes = model.state_bytes / job.workers
     copied_bytes = _remote_copies(job) * shard_bytes
-    snapshot_s = shard_bytes / job.pcie + copied_bytes / (min(job.network, job.pcie) if nccl else _through_hosts(job))
+    travel_s = shard_bytes / job.pcie + copied_bytes / (min(job.network, job.pcie) if nccl else _through_hosts(job))
+    batches_s = _sharded_batches_s(job, width, nccl)
+    snapshot_s = max(0.0, travel_s - batches_s) if nccl else travel_s
     scan_s = _scan_s(job, width + 4 + 28 + 16) / job.workers  # sums become gradients; AdamW; digests
     idle_s = SHARDED_VOTES_S + SHARDED_CALLS * job.layers / job.python_calls
-    step_s = _sharded_batches_s(job, width, nccl) + scan_s + snapshot_s + idle_s
+    step_s = batches_s + scan_s + snapshot_s + idle_s
     failure = _sharded_failure(job, step_s, nccl) if job.copies and job.workers > 1 else None
     return Cost(
         device_bytes=memory.device_bytes(model, job.workers, job.numerics),
         host_bytes=memory.host_bytes(model, job.workers, _remote_copies(job)),
-        received_bytes=job.batches * _received(job, width + 4) + copied_bytes,
+        received_bytes=job.batches * _received(job, _sent_width(job, width, nccl) + 4) + copied_bytes,
         step_s=step_s,
         snapshot_s=snapshot_s,
         determinism_s=_determinism_s(job),
@@ -286,16 +288,22 @@ def expert_traffic(job: JobSize) -> ExpertTraffic:
     )
 
 
+def _sent_width(job: JobSize, width: int, nccl: bool) -> int:
+    """Bytes in which a gradient travels: within a node it stays in bfloat16, and its receiver rounds it."""
+    return 2 if nccl and job.workers <= job.per_node and job.numerics is not Numerics.FAST else width
+
+
 def _sharded_batches_s(job: JobSize, width: int, nccl: bool) -> float:
     """Computing, summing and exchanging the batches of a step, with sums of `width` bytes."""
     rounded_width = width if job.is_exact or job.is_compact else 0
-    scanned_width = rounded_width * job.batches + rounded_width * (job.batches - 1) / job.workers
+    sent_width = _sent_width(job, width, nccl)
+    scanned_width = min(rounded_width, sent_width) * job.batches + rounded_width * (job.batches - 1) / job.workers
     compute_s = _compute_s(job) + _determinism_s(job) + _scan_s(job, scanned_width)
     if not nccl:  # the host waits for each exchange
         return compute_s + job.batches * (2 * _exchange_s(job, 2, nccl) + _exchange_s(job, width, nccl, sums=True))
     rate = _between_devices(job)
-    beyond_fsdp_s = job.batches * _received(job, width - 4) / rate
-    return max(compute_s + CONTENTION * beyond_fsdp_s, job.batches * _received(job, width + 4) / rate)
+    beyond_fsdp_s = job.batches * _received(job, max(0, sent_width - 4)) / rate
+    return max(compute_s + CONTENTION * beyond_fsdp_s, job.batches * _received(job, sent_width + 4) / rate)
 
 
 def fits(job: JobSize, cost: Cost) -> bool:

@@ -28,14 +28,17 @@ def test_memory_of_a_whole_model():
 def test_a_node_shares_its_snapshots_and_other_nodes_get_copies():
     on_one = sharded(JobSize(model_parameters=7e9), nccl=True)
     assert on_one.host_bytes == 2 * 84e9 / 7
-    assert on_one.snapshot_s == pytest.approx(84 / 8 / 50)
+    assert on_one.snapshot_s == 0
+    assert on_one.received_bytes == 4 * 6 * 7e9 * 7 / 8, "the receiver rounds"
+    slow, slower = (sharded(JobSize(model_parameters=7e9, pcie=pcie), nccl=True) for pcie in (2e9, 1e9))
+    assert slower.snapshot_s - slow.snapshot_s == pytest.approx(84 / 8 / 2)
     job = JobSize(model_parameters=8e9, workers=64, copies=1)
     fewer = sharded(job, nccl=True)
     more = sharded(replace(job, copies=2), nccl=True)
     assert [fewer.host_bytes, more.host_bytes] == pytest.approx([4 * 96e9 / 63, 6 * 96e9 / 63])
     assert more.device_bytes == fewer.device_bytes
     assert more.received_bytes - fewer.received_bytes == pytest.approx(1.5e9)
-    assert more.step_s - fewer.step_s == pytest.approx(1.5e9 / job.network)
+    assert more.step_s == fewer.step_s
 
 
 def test_a_bitwise_job_pays_for_deterministic_attention_by_the_length_of_its_sequences():
