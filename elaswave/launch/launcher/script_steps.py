@@ -87,13 +87,14 @@ class ScriptSteps:
             return
         self._is_running = False
         posted = self._board.record()
+        steps_taken = self._board.steps()[0]
         self.learn([posted])
-        self.record = resumes.stopped(self.record, self._board.steps()[0])
+        self.record = resumes.stopped(self.record, steps_taken)
         if posted is not None:
             self._tell_step(posted)
             stored_record.store(self._script.words, self.record)
-        else:  # the node of rank 0 may have failed before its last announcement arrived
-            self.learn([stored_record.of_this_run(self._script.words)])
+        elif stored := stored_record.of_this_run(self._script.words):  # rank 0's last announcement may not have come
+            self.learn([resumes.with_steps_of_other_rank(stored, steps_taken)])
         for rank in self._ranks:
             for path, folder in self._board.saves(rank.local_rank):
                 self._clean_up_save(rank, path, folder)

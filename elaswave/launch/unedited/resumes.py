@@ -148,6 +148,11 @@ def stopped(record: ResumeRecord, steps_taken: int) -> ResumeRecord:
     return replace(record, revision=record.revision + 1, reached_step=record.step_after(steps_taken))
 
 
+def with_steps_of_other_rank(stored: ResumeRecord, steps_taken: int) -> ResumeRecord:
+    """Rank 0's node stores a stopped record only when it changes, so a survivor has counted more steps since."""
+    return replace(stored, reached_step=max(stored.reached_step, stored.step_after(steps_taken)))
+
+
 def for_next_start(record: ResumeRecord) -> ResumeRecord:
     return replace(record, start=record.start + 1, revision=0, verdict=Verdict.PENDING)
 

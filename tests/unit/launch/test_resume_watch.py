@@ -247,3 +247,9 @@ def test_a_wrong_setting_is_refused_at_the_start(name, value, told, monkeypatch)
     monkeypatch.setenv(f"ELASWAVE_{name}", value)
     with pytest.raises(ConfigError, match=told):
         StartedScript([])
+
+
+@pytest.mark.parametrize(("steps_taken", "reached"), [(3, 8), (0, 7)])
+def test_a_survivor_counts_the_steps_since_the_lost_first_node_has_stored_its_record(steps_taken, reached):
+    stored = resumes.stopped(ResumeRecord(verdict=Verdict.RESUMED, from_step=5), 2)
+    assert resumes.with_steps_of_other_rank(stored, steps_taken).reached_step == reached
