@@ -108,6 +108,7 @@ def in_training(loop: Loop, call: str, rank: Callable[[], int], value: Any) -> V
     if loop.is_catching_up:
         return None
     check_storable(call, value)
+    ranks.framework.note_collective()
 
     def attempt() -> list[Any]:
         return workers.gather_by_rank(f"calls {call.partition(' ')[0]}", rank(), value)

@@ -344,6 +344,7 @@ class TrainerStrategy(InWorld, SingleDeviceStrategy):
         self.runtime.follow_framework(
             loaders[0].epoch.corrections(self.step_size.changes),
             after_handover=partial(self.__after_handover, progress),
+            held=(self.lightning_module, *trainer.callbacks),
             structure=partial(logged_names, trainer),
             steps_by_closure=True,
         )

@@ -26,6 +26,7 @@ from elaswave.script.loop.step import Step
 from elaswave.script.loop.trackers import Trackers
 from elaswave.script.replay.replay import ReplayKind
 from elaswave.script.replay.shortcuts import give_zero_gradients
+from elaswave.script.variables.objects import class_of_script
 from elaswave.state.checkpoint import folders
 
 if TYPE_CHECKING:
@@ -64,6 +65,7 @@ class Runtime:
         corrections: Corrections,
         *,
         after_handover: Callable[[], None],
+        held: Sequence[Any] = (),
         structure: Callable[[], dict[str, Any]] = dict,
         steps_by_closure: bool = False,
         replays_batches: bool = True,
@@ -74,6 +76,7 @@ class Runtime:
         Args:
             corrections: what a run of an earlier release is told.
             after_handover: called in the main worker's successor, when it has loaded the state within a step.
+            held: objects that the framework calls, such as callbacks; those of the script's classes are its variables.
             structure: returns what is missing from that state, so that only a replay makes it.
             steps_by_closure: the optimizer's step computes the batches.
             replays_batches: false if a replayed step can do without any.
@@ -83,6 +86,7 @@ class Runtime:
         loop.corrections = corrections
         loop.after_handover = after_handover
         loop.may_run_ahead &= runs_ahead
+        loop.script.note_held([*filter(class_of_script, held)])
         loop.inspector.follow_framework(structure)
         loop.optimizer_hooks.steps_by_closure |= steps_by_closure
         loop.replayed.needs_batches &= replays_batches

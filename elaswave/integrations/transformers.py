@@ -276,6 +276,7 @@ class Elastic(_AnyTrainer):
         runtime.follow_framework(
             corrections,
             after_handover=self.__progress.resume,
+            held=(self, self.model, *self.callback_handler.callbacks),
             replays_batches=False,
             runs_ahead=type(self.__computation) is TrainerSteps,  # rollouts are made for several steps
         )

@@ -76,7 +76,7 @@ class ScriptTensors:
         if sum(tensors[path].nbytes for path in written) > COPIED_MAX:
             loop.hints.tell_any_script("too large", TOO_LARGE.format(names=format_paths(written[:NAMES_MAX])))
         changed = [path for path in (*written, *sorted(replaced)) if tensors[path].ndim]
-        if changed and loop.script.callbacks and self._engine.save_together is not None:
+        if changed and loop.inspector.follows_framework and self._engine.save_together is not None:
             loop.hints.tell_any_script("not saved", NOT_SAVED.format(names=format_paths(changed[:NAMES_MAX])))
 
     def _tensors(self) -> Iterator[tuple[str, torch.Tensor]]:

@@ -17,7 +17,6 @@ from elaswave.integrations.trainer.generation import prepare_generation
 from elaswave.integrations.trainer.progress import other_modules
 from elaswave.integrations.trainer.request import auto_values
 from elaswave.job import Job, loop_of
-from elaswave.script.variables.objects import is_of_script
 
 
 def shard_models(trainer: Any, job: Job, sharding: Sharding, max_steps: int) -> list[nn.Module]:
@@ -45,9 +44,7 @@ def shard_models(trainer: Any, job: Job, sharding: Sharding, max_steps: int) -> 
         shard_model(model, of_model, mesh, optimizers=[trainer.optimizer])
     for model in () if sharding.stays_whole else (trainer.model, *large):
         prepare_generation(model, job, reshards=sharding.reshard_after_forward or model is not trainer.model)
-    callbacks = [callback for callback in trainer.callback_handler.callbacks if is_of_script(type(callback).__module__)]
-    held = enumerate([*callbacks, *(model for model in others if model not in large)], 1)
-    loop_of(job).script.callbacks = {f"{type(thing).__name__}#{number}": thing for number, thing in held}
+    loop_of(job).script.note_held([model for model in others if model not in large])
     return large
 
 

@@ -14,7 +14,6 @@ import torch
 from torch.utils._pytree import tree_leaves
 
 from elaswave.base.clock import Deadline
-from elaswave.base.log import worker_log
 from elaswave.config import Denormals
 from elaswave.core.carrier import gather_json
 from elaswave.core.denormals import choose_denormals
@@ -25,7 +24,6 @@ from elaswave.links.inbox import PendingMessage
 from elaswave.run.events import Phase
 from elaswave.script.loop.succession import wait_a_moment
 from elaswave.script.loop.workers import DIFFERS
-from elaswave.script.variables.changes import format_paths
 from elaswave.state import states
 
 if TYPE_CHECKING:
@@ -33,10 +31,6 @@ if TYPE_CHECKING:
 
 PATIENCE_S = 0.5  # the members wait so long for new ones that are about to catch up; twice as long if it was in vain
 POLL_S = 0.02
-LACKS_OWN = (
-    "each rank has its own {paths}, and a new worker lacks those of a failed one. A sum over the ranks is wrong "
-    "until the script resets them; see docs/ranks.md"
-)
 READY_TAG = 0x5A06  # of the messages in which a new member tells that it has replayed all it knows
 MEET_TAG = 0x5A09  # of the answer, that the members are ready for it
 
@@ -367,8 +361,6 @@ class Admission:
             )
             if is_resumed:
                 snapshots.restore_stored()
-            if workers.is_first and loop.inspector.follows_framework and (paths := loop.script.changes.of_each_rank):
-                worker_log.warning(LACKS_OWN.format(paths=format_paths(paths)))
         self._regroup(joining, compares_data=compares_data)
 
     def _regroup(self, joining: Sequence[int], *, compares_data: bool) -> None:

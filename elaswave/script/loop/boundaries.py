@@ -215,9 +215,12 @@ class Boundaries:
             loop.ranks.sharded.report() if has_own_values else None,
             snapshots is not None and loop.ranks.has_evaluated,
             loop.main_id == workers.own_id and changed_values,
+            loop.ranks.framework.must_settle,
         ]
         reports = exchange_reports(self._member, workers.group, own_report, partial(workers.exchange, activity)).rows
-        hurried, ready, due, awaiting, lacking, notes, of_sharded, evaluated, values = zip(*reports, strict=True)
+        hurried, ready, due, awaiting, lacking, notes, of_sharded, evaluated, values, unsettled = zip(
+            *reports, strict=True
+        )
         is_safe_point = snapshots is not None and snapshots.settle_meeting(notes)
         self._awaits_main = any(awaiting)
         values_of_main = values[workers.ids.index(loop.main_id)]
@@ -227,11 +230,13 @@ class Boundaries:
             loop.admission.lacks_values = False
         if has_own_values:
             loop.ranks.sharded.review(of_sharded)
+        if any(unsettled):
+            loop.ranks.framework.settle()
         loop.rechecks.is_hurried = any(hurried)
         if any(hurried):
             self._member.agreed_epoch = self._member.entered_epoch
         must_inspect = any(due) or (all(ready) and self._has_new_members)  # they skip up to here
-        self._had_news = must_inspect or bool(values_of_main) or any(evaluated)
+        self._had_news = must_inspect or bool(values_of_main) or any(evaluated) or any(unsettled)
         if self._awaits_main or not self.is_between_steps:
             loop.engine.wait_for_pending_step()
         if any(evaluated):
@@ -285,9 +290,10 @@ class Boundaries:
             review = loop.waiting.review(reason, is_coming=is_coming)
             if not review.why_over or review.is_stopped:  # the next exchange lets all leave, without a further step
                 return True
-            if loop.ranks.sharded.are_awaited and self._workers.is_first:
+            if (loop.ranks.sharded.are_awaited or loop.ranks.framework.are_needed) and self._workers.is_first:
                 ranks = ", ".join(map(str, self._missing_ranks()))
                 worker_log.warning(SUMS_LACK.format(ranks=ranks, why=review.why_over))
+            loop.ranks.framework.give_up()
         loop.waiting.end()
         return False
 
@@ -298,9 +304,12 @@ class Boundaries:
             return ""
         if self.is_between_steps and loop.ranks.sharded.are_awaited:
             return "the script's loop needs all ranks"
-        is_last = loop.inspector.follows_framework and self._member.step + 1 == loop.epochs.last_step
-        can_wait = not loop.engine.is_repeating_step and loop.assignment.partners == 1
-        return "the training is to end with all ranks" if is_last and can_wait else ""
+        if loop.engine.is_repeating_step or loop.assignment.partners > 1:
+            return ""
+        if loop.inspector.follows_framework and self._member.step + 1 == loop.epochs.last_step:
+            return "the training is to end with all ranks"
+        is_needed = self._member.step < loop.epochs.last_step and loop.ranks.framework.are_needed
+        return "the script may sum the variables of all ranks next" if is_needed else ""
 
     @property
     def _lacks_ranks(self) -> bool:

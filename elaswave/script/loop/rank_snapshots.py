@@ -2,11 +2,8 @@
 
 The newest such place is the *safe point*: a rank's replacement goes on from there, with these variables, and with the
 logged results of the collectives since. A collective itself is none, as it lies in the midst of an expression.
-
-A small note travels in its rank's row of the reports that all exchange there anyway. A large one follows them.
 """
 
-import base64
 from collections.abc import Collection, Mapping, Sequence
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -16,18 +13,16 @@ from torch.utils._pytree import tree_leaves
 
 from elaswave.base.device import PendingRead, finish_reads
 from elaswave.base.log import worker_log
-from elaswave.errors import ProtocolError
+from elaswave.script.loop.neighbour_notes import Neighbours, Row, joined, neighbours_in, parts_of, row_for
 from elaswave.script.loop.passes import copy_of
 from elaswave.script.loop.schedules import Schedules
 from elaswave.script.variables.changes import format_paths
-from elaswave.script.variables.own_values import Capture, RankValues
+from elaswave.script.variables.own_values import Capture, RankValues, values_of
 from elaswave.state import states
 
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
 
-SIZE_BYTES = 8
-ROWS_BYTES_MAX = 16 << 10  # of the notes in all rows together
 RESULTS_BYTES_MAX = 256 << 20
 RESULT_BYTES = 64  # what a small value counts as
 NOT_SET = "rank {rank} goes on without its earlier {paths}, which can't be set"
@@ -39,7 +34,6 @@ COMPARED_IN_PART = (
     "the variables of rank {rank} may lack a recent change within {paths}: too large to be compared whole in every "
     "step. If the script only reads that, or appends to it, nothing is lost. See docs/ranks.md"
 )
-Row = str | bool  # a note in base64; or whether one follows, which none does if it would have to wait for a device
 
 
 class Meeting(StrEnum):
@@ -62,7 +56,7 @@ class Pending(NamedTuple):
     """What was sent and received at a meeting that not all may have come to.
 
     Attributes:
-        senders: by rank, the neighbours' places among the rows.
+        ranks: those of the senders among the neighbours.
         rows: of all members; empty until they have come.
         large_notes: by place.
     """
@@ -70,7 +64,8 @@ class Pending(NamedTuple):
     point: SafePoint
     capture: Capture
     note: bytes
-    senders: Mapping[int, int]
+    ring: Neighbours
+    ranks: Sequence[int]
     rows: Sequence[Row] = ()
     large_notes: Mapping[int, bytes] = {}
 
@@ -98,8 +93,8 @@ class RankSnapshots:
         self._members: list[int] = []  # the beginning of serials, as long as the members stay the same
         self._count = 0
         self._num_kept = -1
-        self._receivers: Sequence[int] = ()
-        self._senders: Mapping[int, int] = {}
+        self._ring = Neighbours()
+        self._sender_ranks: Sequence[int] = ()
         self._rows: Sequence[Row] = ()  # of the safe point
         self._before_update: Capture | None = None
         self._told = set[str]()
@@ -123,7 +118,10 @@ class RankSnapshots:
             return self._own.capture(is_limited=is_limited)
 
     def offer(self, meeting: Meeting, capture: Capture | None = None, *, may_read: bool = True) -> Row:
-        """This rank's part of an exchange, after which all call `receive` or `settle_meeting`."""
+        """This rank's part of an exchange, after which all call `receive` or `settle_meeting`.
+
+        It is False if it would have to wait for a device, and may not.
+        """
         loop = self._loop
         reads: Sequence[PendingRead] = ()
         if capture is None:
@@ -138,21 +136,16 @@ class RankSnapshots:
             with loop.replay.unrecorded():
                 finish_reads(reads, loop.member.mesh.read)
         base = b"" if has_base else self._own.committed.encode()
-        note = len(base).to_bytes(SIZE_BYTES) + base + capture.encode()
+        note = joined(base, capture.encode())
         point = SafePoint([*self._members, self._count], [*loop.replay.place], meeting)
-        self._pending = Pending(point, capture, note, self._senders)
-        return len(note) * len(loop.workers.ids) > ROWS_BYTES_MAX or base64.b64encode(note).decode()
+        self._pending = Pending(point, capture, note, self._ring, self._sender_ranks)
+        return row_for(note, len(loop.workers.ids))
 
     def receive(self, rows: Sequence[Row]) -> None:
         """Collective; raises PeerLost. All have offered notes; `commit` follows once all are known to have them."""
         pending = self._pending
         assert pending is not None
-        large_notes = {}
-        if not all(type(row) is str for row in rows):
-            group = self._loop.workers.group
-            receivers = () if type(rows[group.rank]) is str else self._receivers
-            senders = [peer for peer in pending.senders.values() if type(rows[peer]) is not str]
-            large_notes = dict(zip(senders, group.exchange_notes(pending.note, receivers, senders), strict=True))
+        large_notes = pending.ring.exchange_large_notes(self._loop.workers.group, pending.note, rows)
         self._pending = pending._replace(rows=rows, large_notes=large_notes)
 
     def _note_members(self) -> bool:
@@ -161,15 +154,10 @@ class RankSnapshots:
         workers = loop.workers
         members = [loop.member.entered_epoch, len(workers.ids)]
         if members != self._members:
-            from elaswave.state.zero import ring  # a loop of the script's own needs nothing of that package
-
             self._members = members
             self._count = 0
-            holders = ring.holders(workers.domains_of(workers.ids), max(1, loop.member.config.snapshot.copies))
-            own = workers.group.rank
-            self._receivers = holders[own]
-            senders = [peer for peer, of_peer in enumerate(holders) if own in of_peer]
-            self._senders = {loop.ranks.rank_of(workers.ids[peer]): peer for peer in senders}
+            self._ring = neighbours_in(loop)
+            self._sender_ranks = [loop.ranks.rank_of(workers.ids[peer]) for peer in self._ring.senders]
         return self.point is not None and self.point.serial[:-1] == members
 
     def settle_meeting(self, rows: Sequence[Row]) -> bool:
@@ -196,14 +184,17 @@ class RankSnapshots:
         self._results_bytes = 0
         self.schedules.note()
         self._own.commit(pending.capture)
-        self._held = {rank: self._held.get(rank) or RankValues() for rank in pending.senders}
-        for rank, peer in pending.senders.items():
-            note = _decoded(row) if isinstance(row := pending.rows[peer], str) else pending.large_notes[peer]
-            stop = SIZE_BYTES + int.from_bytes(note[:SIZE_BYTES])
+        self._held = {rank: self._held.get(rank) or RankValues() for rank in pending.ranks}
+        notes = pending.ring.notes_in(pending.rows, pending.large_notes)
+        for held, note in zip(self._held.values(), notes, strict=True):
             paths = {*pending.capture.changes}
-            paths.update(*map(self._held[rank].apply, filter(None, (note[SIZE_BYTES:stop], note[stop:]))))
-            self.differing |= self._own.committed.differing(self._held[rank], paths - self.differing)
-        if untold := sorted({*self._own.too_large} - self._told):
+            paths.update(*map(held.apply, filter(None, parts_of(note))))
+            self.differing |= self._own.committed.differing(held, paths - self.differing)
+        self.name_too_large(pending.capture.left_out)
+
+    def name_too_large(self, paths: Collection[str]) -> None:
+        """Those that last, once."""
+        if untold := sorted(self._own.too_large.intersection(paths) - self._told):
             self._told.update(untold)
             if self._loop.is_main:
                 worker_log.warning(TOO_LARGE.format(paths=format_paths(untold)))
@@ -295,8 +286,8 @@ class RankSnapshots:
         self._note_members()
         self._members = []
         group = self._loop.workers.group
-        notes = group.exchange_notes(self._own.committed.encode(), self._receivers, [*self._senders.values()])
-        self._held = {rank: values_of(note) for rank, note in zip(self._senders, notes, strict=True)}
+        notes = group.exchange_notes(self._own.committed.encode(), self._ring.receivers, self._ring.senders)
+        self._held = {rank: values_of(note) for rank, note in zip(self._sender_ranks, notes, strict=True)}
 
     # -- checkpoints -------------------------------------------------------------------------------------------
 
@@ -350,20 +341,6 @@ class RankSnapshots:
 
     def stored_paths(self) -> set[str]:
         return {path for stored in self.for_checkpoint.values() for path in values_of(as_bytes(stored)).paths}
-
-
-def _decoded(row: str) -> bytes:
-    try:
-        return base64.b64decode(row)
-    except ValueError:
-        raise ProtocolError("a member sent variables that can't be read") from None
-
-
-def values_of(*parts: bytes) -> RankValues:
-    values = RankValues()
-    for data in parts:
-        values.apply(data)
-    return values
 
 
 def as_tensor(data: bytes) -> torch.Tensor:

@@ -13,6 +13,7 @@ from elaswave.base.clock import Deadline
 from elaswave.base.log import worker_log
 from elaswave.core.ending import exit_status, let_leave
 from elaswave.errors import ConfigError, LaunchError, PeerLost
+from elaswave.script.loop.framework_ranks import FrameworkRanks
 from elaswave.script.loop.main_tasks import main_tasks
 from elaswave.script.loop.rank_snapshots import RankSnapshots
 from elaswave.script.loop.sharded_ranks import ShardedRanks
@@ -58,6 +59,7 @@ class Ranks:
         self.snapshots = RankSnapshots(loop)
         self.catch_up = RankCatchUp(loop)
         self.sharded = ShardedRanks(loop)
+        self.framework = FrameworkRanks(loop)
         self.size = 0
         self.mode = Mode()
         self.obstacle: ConfigError | None = None
@@ -126,6 +128,8 @@ class Ranks:
         self.size = size
         if size > 1 or self.sharded.size:
             self.snapshots.begin_loop()
+        elif self.framework.is_on:
+            self._loop.script.own_values.begin()
         if not size:
             self._switch(None)
 

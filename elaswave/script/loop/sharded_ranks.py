@@ -8,8 +8,10 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from elaswave.base.log import worker_log
-from elaswave.script.loop.rank_snapshots import Meeting, Row, as_bytes, values_of
+from elaswave.script.loop.neighbour_notes import Row
+from elaswave.script.loop.rank_snapshots import Meeting, as_bytes
 from elaswave.script.variables.changes import format_paths
+from elaswave.script.variables.own_values import values_of
 from elaswave.state import states
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
 
 INHERITED = ("journal", "journal_index", "skipped_paths", "causes", "values", "changes", "next_step")
-INHERITED += ("ranks", "of_first_rank")
+INHERITED += ("ranks", "of_first_rank", "framework_ranks")
 """What a checkpoint says of the script; older ones lack some. `next_step` is a file of its own, see `verification`."""
 
 
@@ -98,6 +98,7 @@ def script_state_of(loop: "Loop") -> dict[str, Any]:
         "values": values,
         "ranks": [ranks.size or ranks.sharded.size, ranks.snapshots.for_checkpoint],
         "of_first_rank": [] if ranks.snapshots.for_checkpoint else sorted(ranks.snapshots.differing),
+        "framework_ranks": ranks.framework.stored(),
     }
 
 
@@ -125,6 +126,7 @@ def restore_script_state(loop: "Loop") -> None:
         loop.ranks.follow_journal(None)  # the others have still to get the state
     if (paths := inherited.get("of_first_rank")) and loop.is_main:
         worker_log.warning(f"the checkpoint has only one rank's {format_paths(paths)}, so every rank goes on with that")
+    loop.ranks.framework.load(inherited.get("framework_ranks"))
     size, of_ranks = inherited.get("ranks") or (0, {})
     if of_ranks and (size == loop.ranks.size or (size == loop.ranks.sharded.size and loop.ranks.sharded.are_complete)):
         loop.ranks.snapshots.for_checkpoint = of_ranks

@@ -202,6 +202,7 @@ class Step(SharedBatches):
         self.whole = False
         self._has_handed_out = False
         loop.script.begin_pass(loop.collectives.row_size)
+        loop.ranks.framework.begin_pass()
         loop.assignment.begin(len(self.batches))
         loop.buffers.begin()
         loop.comparison.begin()
@@ -267,9 +268,10 @@ class Step(SharedBatches):
             if loop.ranks.is_pass_void:
                 return
             number = loop.assignment.current
+            loop.ranks.framework.before_batch()
             sums.prepare_batch()
             batch = self._load(number)
-            is_hidden = loop.script.hides(number)
+            is_hidden = loop.script.hides(number) or loop.ranks.framework.is_batch_counted_already
             is_proof = loop.must_prove and not self._rank_gradients.has_begun
             if is_proof:
                 yield from self._compute_for_proof(number, copy.deepcopy(batch))
@@ -439,6 +441,7 @@ class Step(SharedBatches):
             return False
 
         loop.ranks.snapshots.commit()
+        loop.ranks.framework.commit(self.number)
         loop.ranks.is_pass_void = False
         sums.set_gradients(summaries["touched"], largest)
         self._sparse.make_sparse(used_rows)
@@ -458,6 +461,7 @@ class Step(SharedBatches):
         capture = loop.ranks.snapshots.capture() if loop.ranks.are_several else None
         pending_reads = [
             *(capture.pending_reads() if capture else ()),
+            *loop.ranks.framework.pending_reads(),
             *pending_logs(loop.assignment.done),
             *sums.pending_reads(),
             *loop.buffers.pending_reads(),
@@ -598,6 +602,8 @@ def _side_reports(loop: "Loop") -> list[SideReport]:
     ]
     if this_worker.is_unedited:
         side_reports.append(SideReport(loop.kernels.report, loop.kernels.learn))
+    if loop.ranks.framework.is_on:
+        side_reports.append(SideReport(loop.ranks.framework.report, loop.ranks.framework.learn))
     if stream := loop.batches.stream:
         side_reports.append(SideReport(lambda: stream.report(is_first=loop.workers.is_first), stream.learn))
     return side_reports

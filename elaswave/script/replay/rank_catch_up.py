@@ -16,9 +16,10 @@ import torch
 from elaswave.base.log import worker_log
 from elaswave.launch import seal, successor
 from elaswave.script.loop.passes import copy_of
-from elaswave.script.loop.rank_snapshots import Meeting, SafePoint, as_bytes, values_of
+from elaswave.script.loop.rank_snapshots import Meeting, SafePoint, as_bytes
 from elaswave.script.loop.succession import as_successor
 from elaswave.script.variables.changes import format_paths
+from elaswave.script.variables.own_values import values_of
 from elaswave.state import states
 
 if TYPE_CHECKING:

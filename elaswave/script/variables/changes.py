@@ -23,7 +23,6 @@ from elaswave.run.event_fields import Variables
 from elaswave.run.events import Recorder
 from elaswave.script.variables import objects, values
 from elaswave.script.variables.objects import ARRAYS, Key, Roots
-from elaswave.script.variables.undo import belongs_to_script
 from elaswave.script.variables.values import UNKNOWN, UNSENDABLE, Baseline, Value, Values, short_digest
 from elaswave.state import rng, states
 
@@ -67,18 +66,12 @@ def differing_columns(survivors: Sequence[Sequence[int]], newcomers: Sequence[Se
     ]
 
 
-def uneven_columns(survivors: Sequence[Sequence[int]]) -> list[int]:
-    """Columns of digests that all survivors have, and no two alike."""
-    columns = enumerate(zip(*survivors, strict=True))
-    return [column for column, digests in columns if UNKNOWN not in digests and len({*digests}) == len(digests) > 1]
-
-
 def without_paths(changes: Sequence[Any], paths: Collection[str]) -> list[Any]:
     """Without the changes of these paths and their parts. A change begins with its path."""
-    return [change for change in changes if not any(holder in paths for holder in _holders_of(change[0]))]
+    return [change for change in changes if not any(holder in paths for holder in holders_of(change[0]))]
 
 
-def _holders_of(path: str) -> list[str]:
+def holders_of(path: str) -> list[str]:
     """A path, and all that it may lead through."""
     return [path, *(path[:stop] for stop, character in enumerate(path) if character in ".[")]
 
@@ -96,14 +89,12 @@ class Changes:
         skipped_paths: those that have changed in steps which a replay skips. They are always sent and stored: one that
             has returned to its first value, such as a patience of 0, is another after the replay of the first step.
         changed_elsewhere: those that have changed in the workers, or the run, from which this one has got its values.
-        of_each_rank: the script's own that had another value on each survivor, as the first one has last found them.
     """
 
     def __init__(self, setting: ScriptState) -> None:
         self._setting = setting
         self._baseline: Baseline | None = None
         self.skipped_paths = set[str]()
-        self.of_each_rank = list[str]()
         self.changed_elsewhere = set[str]()
 
     def begin(self, roots: Roots, kept: Collection[int]) -> None:
@@ -140,8 +131,6 @@ class Changes:
         if group.rank == survivors[0]:
             columns = differing_columns([table[rank] for rank in survivors], [table[rank] for rank in newcomers])
             differing = {paths[numbers[column]] for column in columns}
-            uneven = (paths[numbers[column]] for column in uneven_columns([table[rank] for rank in survivors]))
-            self.of_each_rank = sorted(path for path in uneven if _is_held_by_script(present, path))
             message = [_changes_of(present, differing | self._skipped_in(present)), sorted(self.skipped_paths)]
         changes, skipped_paths = states.broadcast(group, message, survivors[0], device)
         if group.rank in newcomers:
@@ -286,15 +275,6 @@ def _is_bookkeeping_of_library(change: Change, value: Value) -> bool:
     module = type(value.holder.thing).__module__
     is_of_library = module not in ("builtins", "types") and not objects.is_of_script(module)
     return is_of_library and not issubclass(type(value.thing), COMPUTED) and not isinstance(change.value, COMPUTED)
-
-
-def _is_held_by_script(present: Values, path: str) -> bool:
-    """Whether the way to it leads through nothing of a library, except for torch's modules, such as a metric."""
-    while (holder := present.by_path[path].holder) is not None:
-        if not belongs_to_script(holder.thing):
-            return False
-        path = holder.path
-    return True
 
 
 def _is_longer(value: Value, length: int) -> bool:

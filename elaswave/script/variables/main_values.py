@@ -59,6 +59,11 @@ class MainValues:
         self._is_report_taken = False
         self._must_send_all = False
 
+    @property
+    def paths(self) -> Collection[str]:
+        """Those of which the main worker has told."""
+        return self._outbox.committed.paths
+
     def note_question(self, *, is_main: bool) -> None:
         """The script asks whether this is the main worker."""
         if not self._is_asked:

@@ -59,6 +59,11 @@ def is_of_script(module: str) -> bool:
     return module == "__main__" or (path.startswith("/") and is_user_code(path))  # `torch.ops` makes up a file
 
 
+def class_of_script(thing: Any) -> type | None:
+    """Its own or the nearest base, as FSDP derives a class from that of a module."""
+    return next((kind for kind in type(thing).__mro__ if is_of_script(str(kind.__module__))), None)
+
+
 def is_of_product(module: Any) -> bool:
     return type(module) is str and (module.startswith(PRODUCT_PREFIX) or module == PRODUCT)
 

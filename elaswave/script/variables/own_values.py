@@ -5,24 +5,30 @@ from collections.abc import Callable, Collection
 import torch
 
 from elaswave.base.device import finish_reads
-from elaswave.script.variables import objects
 from elaswave.script.variables.capture.outbox import Outbox
-from elaswave.script.variables.capture.records import Capture, RankValues
+from elaswave.script.variables.capture.records import Capture, RankValues, message_of, values_of
 from elaswave.script.variables.capture.restore import Restoration
 from elaswave.script.variables.capture.watch import Watch, variables_among
 from elaswave.script.variables.objects import Roots
 
-__all__ = ["Capture", "OwnValues", "RankValues"]
+__all__ = ["Capture", "OwnValues", "RankValues", "message_of", "values_of"]
 
 
 class OwnValues:
     """Args:
     roots: modules and running functions; those of libraries don't count.
     left_out: ids of the objects whose contents new workers get with the state.
+    further_roots: objects of the script to which no variable leads.
     """
 
-    def __init__(self, roots: Callable[[], Roots], left_out: Callable[[], Collection[int]]) -> None:
+    def __init__(
+        self,
+        roots: Callable[[], Roots],
+        left_out: Callable[[], Collection[int]],
+        further_roots: Callable[[], Roots] = dict,
+    ) -> None:
         self._script_roots = roots
+        self._further_roots = further_roots
         self._kept_ids = left_out
         self._watch = Watch()
         self._outbox = Outbox()
@@ -33,12 +39,12 @@ class OwnValues:
         return self._outbox.committed
 
     @property
-    def too_large(self) -> Collection[str]:
-        """Readable paths of the lasting values that are left out."""
-        return [objects.readable(path) for path, is_lasting in self._outbox.left_out.items() if is_lasting]
+    def too_large(self) -> set[str]:
+        """Paths of the lasting values that are left out."""
+        return {path for path, is_lasting in self._outbox.left_out.items() if is_lasting}
 
     def _roots(self) -> Roots:
-        return variables_among(self._script_roots())
+        return variables_among(self._script_roots()) | {**self._further_roots()}
 
     def begin(self) -> None:
         """A loop begins; what never changes after the first one began is never captured."""

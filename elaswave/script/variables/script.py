@@ -15,7 +15,15 @@ from elaswave.script.variables import older_checkpoints
 from elaswave.script.variables.changes import Changes, format_paths
 from elaswave.script.variables.iterators import position_of
 from elaswave.script.variables.main_values import MainValues
-from elaswave.script.variables.objects import CONTAINERS, Reached, Roots, frames_above, is_of_script, roots_of_script
+from elaswave.script.variables.objects import (
+    CONTAINERS,
+    Reached,
+    Roots,
+    class_of_script,
+    frames_above,
+    is_of_script,
+    roots_of_script,
+)
 from elaswave.script.variables.own_values import OwnValues
 from elaswave.script.variables.undo import FILLED_BY_SCRIPTS, Undo, objects_of_script
 from elaswave.script.variables.values import Values
@@ -26,7 +34,6 @@ class Script:
     """Attributes:
     is_explicit: no frame of the script is read.
     loader: of the present loop.
-    callbacks: by name, objects of the script that a framework holds, and that a repeated step would change twice.
     visible_every: a script that gets a step's batches one by one sees only one of so many in a row, those that all
         workers had at the start: so it counts the same on each of them, also when others are lost. 0: it sees all.
     shown_rows: numbers of such rows of which it has seen a batch in this step.
@@ -40,9 +47,9 @@ class Script:
         self._kept = kept
         self._recorder = recorder
         self.loader: Any = None
-        self.callbacks = dict[str, Any]()
+        self._held_by_framework = dict[str, Any]()
         self.main_values = MainValues(self._roots, self._kept_ids, tells=recorder.identity.get("rank") == 1)
-        self.own_values = OwnValues(self._roots, self._kept_ids)
+        self.own_values = OwnValues(self._roots, self._kept_ids, lambda: self._held_by_framework)
         self.visible_every = 0
         self.shown_rows = set[int]()
         self.moved_iterators = dict[int, str]()
@@ -65,13 +72,24 @@ class Script:
         self.loader = loader
         self.changes.begin(self._roots(), self._kept_ids())
 
+    def note_held(self, things: Sequence[Any]) -> None:
+        """A framework holds them, such as callbacks. They count as variables, even if none leads to them."""
+        if self._is_off or not things:
+            return
+        reached = {id(reached.thing) for reached in self.reachable_objects()}
+        for thing in things:
+            if id(thing) not in reached:
+                reached.add(id(thing))
+                name = (class_of_script(thing) or type(thing)).__name__
+                self._held_by_framework[f"{name}#{len(self._held_by_framework) + 1}"] = thing
+
     def _roots(self) -> dict[str, Any]:
         if self._left_roots is not None:
             return dict(self._left_roots)
         return {} if self._is_off else roots_of_script() | {"job.steps(loader)": self.loader}
 
     def _undone_roots(self) -> dict[str, Any]:
-        return {} if self._is_off else self._roots() | self.callbacks
+        return {} if self._is_off else self._roots() | self._held_by_framework
 
     def frames(self) -> Iterator[FrameType]:
         """The caller of the function that asks, and then its callers; none if the script's state is explicit."""

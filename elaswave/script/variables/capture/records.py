@@ -150,7 +150,7 @@ class Change(NamedTuple):
         return isinstance(self.data, Staged) and self.data.earlier is not None
 
 
-def _message(changes: Mapping[str, Change | None], left_out: Collection[str]) -> bytes:
+def message_of(changes: Mapping[str, Change | None], left_out: Collection[str]) -> bytes:
     rows: list[Any] = []
     blocks: list[Any] = []
     dropped: list[str] = []
@@ -201,7 +201,7 @@ class Capture:
 
     def encode(self) -> bytes:
         """After the reads are finished."""
-        return _message(self.on_host(), self.left_out)
+        return message_of(self.on_host(), self.left_out)
 
     def on_host(self) -> Mapping[str, Change | None]:
         """The changes with the bytes that the reads have brought."""
@@ -362,6 +362,13 @@ class RankValues:
         paths = self.records.keys() | other.records.keys() if paths is None else paths
         own, others = self.records, other.records
         return {path for path in paths if not own.get(path, NO_RECORD).has_value_of(others.get(path, NO_RECORD))}
+
+
+def values_of(*messages: bytes) -> RankValues:
+    values = RankValues()
+    for message in messages:
+        values.apply(message)
+    return values
 
 
 def _parse(data: bytes, records: Mapping[str, Record]) -> tuple[bool, list[str], dict[str, Change | None]]:

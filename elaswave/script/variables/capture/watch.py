@@ -231,7 +231,7 @@ class Watch:
         answers = [*map(self.is_kept, tensors), *map(self._is_plain_library_module, layers)]
         # A metric has its sums or lists in attributes.
         is_layer = bool(tensors) or type(module).__module__.startswith("torch.") or not _has_data(attributes)
-        if not (is_plain := all(answers) and is_layer and not is_of_script(type(module).__module__)):
+        if not (is_plain := all(answers) and is_layer and not objects.class_of_script(module)):
             del self._library_modules[id(module)]
         return is_plain
 

@@ -1,0 +1,66 @@
+"""How a worker leaves a note with its neighbours.
+
+A small note travels in its worker's row of the reports that all exchange anyway. A large one follows them.
+"""
+
+import base64
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, NamedTuple
+
+from elaswave.errors import ProtocolError
+from elaswave.links.group import Group
+
+if TYPE_CHECKING:
+    from elaswave.script.loop.loop import Loop
+
+SIZE_BYTES = 8
+ROWS_BYTES_MAX = 16 << 10  # of the notes in all rows together
+Row = str | bool  # a note in base64; or whether one follows
+
+
+class Neighbours(NamedTuple):
+    """Numbers in the group of the workers: of those that hold this one's notes, and of those whose notes it holds."""
+
+    receivers: Sequence[int] = ()
+    senders: Sequence[int] = ()
+
+    def notes_in(self, rows: Sequence[Row], large_notes: Mapping[int, bytes]) -> list[bytes]:
+        """Those of the senders."""
+        return [_decoded(row) if isinstance(row := rows[peer], str) else large_notes[peer] for peer in self.senders]
+
+    def exchange_large_notes(self, group: Group, own_note: bytes, rows: Sequence[Row]) -> dict[int, bytes]:
+        """Collective; raises PeerLost."""
+        if all(type(row) is str for row in rows):
+            return {}
+        receivers = () if type(rows[group.rank]) is str else self.receivers
+        senders = [peer for peer in self.senders if type(rows[peer]) is not str]
+        return dict(zip(senders, group.exchange_notes(own_note, receivers, senders), strict=True))
+
+
+def neighbours_in(loop: "Loop") -> Neighbours:
+    from elaswave.state.zero import ring  # a loop of the script's own needs nothing of that package
+
+    workers = loop.workers
+    holders = ring.holders(workers.domains_of(workers.ids), max(1, loop.member.config.snapshot.copies))
+    own = workers.group.rank
+    return Neighbours(holders[own], [peer for peer, of_peer in enumerate(holders) if own in of_peer])
+
+
+def row_for(note: bytes, num_workers: int) -> Row:
+    return len(note) * num_workers > ROWS_BYTES_MAX or base64.b64encode(note).decode()
+
+
+def joined(first: bytes, second: bytes) -> bytes:
+    return len(first).to_bytes(SIZE_BYTES) + first + second if first or second else b""
+
+
+def parts_of(note: bytes) -> tuple[bytes, bytes]:
+    stop = SIZE_BYTES + int.from_bytes(note[:SIZE_BYTES])
+    return note[SIZE_BYTES:stop], note[stop:]
+
+
+def _decoded(row: str) -> bytes:
+    try:
+        return base64.b64decode(row)
+    except ValueError:
+        raise ProtocolError("a member sent variables that can't be read") from None
