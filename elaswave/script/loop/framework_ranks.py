@@ -112,8 +112,12 @@ class FrameworkRanks:
         self._offer = None
 
     def before_batch(self) -> None:
-        """While a rank is missing: what a further batch changes again is a count, even if all ranks have the same."""
-        is_further = self._loop.assignment.done and self._after_first_batch is None
+        """While a rank is missing: what a further batch changes again is a count, even if all ranks have the same.
+
+        A script that sees only one batch of each round counts the same as in a healthy job.
+        """
+        loop = self._loop
+        is_further = loop.assignment.done and self._after_first_batch is None and loop.collectives.row_size <= 1
         if is_further and self.is_on and (self._failed or self.must_settle):
             self._after_first_batch = self._capture()
 
