@@ -1,8 +1,6 @@
 """Sets of integers, as ascending ranges `(start, stop)` that exclude their stop."""
 
 from collections.abc import Iterable, Sequence
-from itertools import starmap
-from operator import sub
 
 Range = tuple[int, int]
 Ranges = tuple[Range, ...]
@@ -12,7 +10,7 @@ CHUNK = 256
 
 
 def count(ranges: Sequence[Range]) -> int:
-    return -sum(starmap(sub, ranges))
+    return sum(stop - start for start, stop in ranges)
 
 
 def join(ranges: Iterable[Range]) -> Ranges:

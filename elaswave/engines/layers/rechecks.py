@@ -113,7 +113,7 @@ class LayersRechecks:
             state = states.broadcast(world, referee.state() if world.rank == source else None, source)
             if self._version == NEWCOMER:
                 referee.join(state, is_late=True)
-            referee.force_next_step()
+            referee.note_newcomers()
         self._version = newest + 1
 
     # -- batches -----------------------------------------------------------------------------------------------
