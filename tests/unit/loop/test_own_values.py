@@ -620,3 +620,27 @@ def test_neither_the_data_set_nor_the_depth_of_the_model_counts():
         return cost_of_steps(rank, train)[0]
 
     assert max(lines_with(100, 60), lines_with(1000, 4), lines_with(20_000, 4)) < 1.5 * lines_with(100, 4)
+
+
+def test_a_key_that_is_an_id_stands_for_the_object_of_each_process():
+    def new_rank():
+        weight = nn.Parameter(torch.ones(2))
+        meter = Meter()
+        return Rank([weight], weight=weight, meter=meter, sums={id(weight): 0.0, id(meter): 0.0, 7: 0.0}, seen=set())
+
+    failed = new_rank()
+    failed.script.sums.update(zip(failed.script.sums, (1.0, 2.0, 3.0), strict=True))
+    failed.script.seen.add(id(failed.script.weight))
+    failed.send()
+    script = new_rank().replace(failed)
+    assert script.sums == {id(script.weight): 1.0, id(script.meter): 2.0, 7: 3.0}
+    assert id(failed.script.weight) not in script.seen
+
+
+def test_ranks_that_index_their_objects_by_id_have_the_same_values():
+    ranks = [Rank(meter=Meter(), names=None) for _ in range(2)]
+    for rank in ranks:
+        rank.script.names = {id(rank.script.meter): "meter"}
+        rank.send()
+    assert "names" in ranks[0].held.paths
+    assert not ranks[0].held.differing(ranks[1].held, {"names"})

@@ -379,7 +379,7 @@ class Holder(Node):
         self.values[start:] = slots
         self.value_identities[start:] = array("Q", map(id, values))
         if self.base is dict:
-            self.keys[start:] = _without_objects(keys)
+            self.keys[start:] = _without_ids(_without_objects(keys), scan)
             self.key_identities[start:] = array("Q", map(id, keys))
         scan.work.amount += len(changed)
         is_data_set = is_first and length > OBJECTS_MAX and self.born == BASELINE
@@ -458,6 +458,10 @@ def _without_objects(values: list[Any]) -> list[Any]:
     if SIMPLE_TYPES.issuperset(map(type, values)):
         return values
     return [value if is_immutable(value) else MISSING for value in values]
+
+
+def _without_ids(keys: list[Any], scan: Scan) -> list[Any]:
+    return [MISSING if scan.is_id(key) else key for key in keys] if int in map(type, keys) else keys
 
 
 def _texts_at(values: list[Any], positions: Sequence[int]) -> Iterable[str]:

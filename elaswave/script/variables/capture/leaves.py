@@ -290,7 +290,7 @@ class Members(Node):
         members = set(thing)
         known = self.members if self.is_recorded and self.members <= members else set()
         added = [*members - known]
-        if not all(map(is_immutable, added)):
+        if not all(map(is_immutable, added)) or any(map(scan.is_id, added)):
             self.is_given_up = True
             scan.set(self.path, None)
             return

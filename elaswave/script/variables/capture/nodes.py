@@ -1,7 +1,7 @@
 """The nodes of the tree that mirrors the script's variables, and one scan of it. No node keeps its object alive."""
 
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
 import torch
@@ -43,9 +43,12 @@ class Scan:
         activity: counts all that it finds.
     """
 
-    def __init__(self, number: int, owners: dict[int, "Node"], *, is_limited: bool, splits_dicts: bool) -> None:
+    def __init__(
+        self, number: int, owners: dict[int, "Node"], kept: Collection[int], *, is_limited: bool, splits_dicts: bool
+    ) -> None:
         self.number = number
         self.owners = owners
+        self._kept = kept
         self.is_limited = is_limited
         self.splits_dicts = splits_dicts
         self.changes: dict[str, Change | None] = {}
@@ -61,6 +64,10 @@ class Scan:
         self.orphans: list[Alias] = []  # their objects have lost their first path
         self.released: dict[str, str] = {}  # by path, the addresses of orphans that have nodes of their own now
         self.dropped_lasting: dict[str, int] = {}  # by path, the ids of their objects
+
+    def is_id(self, key: Any) -> bool:
+        """Whether a key is the `id` of an object. It then stands for that object, which has another id elsewhere."""
+        return type(key) is int and (key in self.owners or key in self._kept)
 
     def add_part(self, holder: "Node", step: str | int, thing: Any, *, is_first: bool) -> None:
         self.activity += 1

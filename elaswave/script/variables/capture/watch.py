@@ -69,7 +69,7 @@ class Watch:
 
     def scan(self, roots: Roots, *, is_limited: bool = True, old_roots: Collection[str] = ()) -> Scan:
         """Without `is_limited`, it compares everything. `old_roots`: names of new ones that belong to the baseline."""
-        scan = Scan(self._scans, self.owners, is_limited=is_limited, splits_dicts=self._is_selective)
+        scan = Scan(self._scans, self.owners, self.kept, is_limited=is_limited, splits_dicts=self._is_selective)
         self._scans += 1
         self._root_things = roots
         for name in [name for name, node in self._roots.items() if not node.watches(roots.get(name, MISSING))]:
