@@ -1,6 +1,8 @@
 """Sets of integers, as ascending ranges `(start, stop)` that exclude their stop."""
 
 from collections.abc import Iterable, Sequence
+from itertools import starmap
+from operator import sub
 
 Range = tuple[int, int]
 Ranges = tuple[Range, ...]
@@ -10,7 +12,7 @@ CHUNK = 256
 
 
 def count(ranges: Sequence[Range]) -> int:
-    return sum(stop - start for start, stop in ranges)
+    return -sum(starmap(sub, ranges))
 
 
 def join(ranges: Iterable[Range]) -> Ranges:

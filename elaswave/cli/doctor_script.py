@@ -14,7 +14,15 @@ from elaswave.base.formatting import text_table
 from elaswave.base.log import log
 from elaswave.base.releases import TESTED, installed
 from elaswave.cli.trial_runs import Trial, TrialRun
-from elaswave.cli.trial_table import Row, failure_rows, training_of, training_rows, why_not_elastic
+from elaswave.cli.trial_table import (
+    Row,
+    describe_failure,
+    failure_rows,
+    training_of,
+    training_rows,
+    why_not_elastic,
+    world_size_row,
+)
 from elaswave.core.identity import is_secret, redacted
 from elaswave.launch.command import short_path
 from elaswave.launch.launcher.started_script import StartedScript
@@ -62,18 +70,30 @@ def _examine(trial: Trial, runs: dict[str, TrialRun]) -> Iterator[Row]:
         log.info(f"{STEPS} steps under torchrun")
         runs["torchrun"] = trial.under_torchrun()
         if problem := runs["torchrun"].problem:
-            yield Row("runs", "no", "", f"it {problem}", is_problem=True)
+            yield Row("runs", "no", "", describe_failure(problem, runs["torchrun"].output), is_problem=True)
+        elif (stock := training_of(runs["torchrun"].measurements)) is None:
+            yield Row("runs", "no", "", "it has ended before its second step, so nothing is compared", is_problem=True)
         else:
-            stock = training_of(runs["torchrun"].measurements)
+            yield world_size_row(stock, trial.workers)
+            stock = stock if stock.world_size == trial.workers else None
     log.info(f"{STEPS} steps under elaswave")
     healthy = runs["elaswave"] = trial.under_elaswave()
     if healthy.problem:
-        yield Row("runs", "", "no", f"it {healthy.problem}", is_problem=True)
+        yield Row("runs", "", "no", describe_failure(healthy.problem, healthy.output), is_problem=True)
         return
     why = why_not_elastic(healthy)
     yield Row("elastic", "no", "no" if why else "yes", why, is_problem=bool(why))
+    fast = None
+    if not why and healthy.history.setting("training", "numerics") != "fast":
+        log.info(f"{STEPS} steps with --training.numerics=fast")
+        runs["fast"] = trial.with_fast_numerics()
+        fast = training_of(runs["fast"].measurements)
+        if problem := runs["fast"].problem:
+            yield Row(
+                "runs with fast numerics", "", "no", describe_failure(problem, runs["fast"].output), is_problem=True
+            )
     if (ours := training_of(healthy.measurements)) is not None:
-        yield from training_rows(stock, ours)
+        yield from training_rows(stock, ours, fast)
     if why:
         return
     steps = sorted({commit.step for commit in healthy.history.commits})

@@ -99,14 +99,26 @@ def show(arguments: argparse.Namespace, config: Config, workers: int, per_node: 
         if job.expert_parameters or not field.metadata["of_experts"]
     )
     summary = f"{advice(job)} {_about_experts(job)}" if job.expert_parameters else advice(job)
-    texts = summary, _about_waits(ways["sharded"]["nccl"]), assumptions
+    costs_in_words = _about_determinism(ways["sharded"]["nccl"]) + _about_waits(ways["sharded"]["nccl"])
+    texts = summary, costs_in_words, assumptions
     first, waits, last = (textwrap.fill(text, WIDTH, break_on_hyphens=False) for text in texts)
     print(first, TEXT_ABOVE_TABLE, text_table(HEADER, rows, left=(0, 1)), waits, TEXT_BELOW_TABLE, last, sep="\n\n")
     return 0
 
 
+def _about_determinism(cost: Cost) -> str:
+    if not cost.determinism_s:
+        return ""
+    return (
+        f"Deterministic attention adds {duration(cost.determinism_s)} to each step of ElasWave; next to nothing with "
+        "FlashAttention-3, and nothing with --training.numerics=fast. "
+    )
+
+
 def _about_waits(cost: Cost) -> str:
-    text = f"Sharded, each step waits {duration(cost.snapshot_s)} for its snapshots, however many tokens it has."
+    text = "Sharded, snapshots travel behind the next step's batches."
+    if cost.snapshot_s:
+        text += f" These are too short for that, so each step waits {duration(cost.snapshot_s)}."
     if (failure := cost.failure) is None:
         return text
     return (

@@ -9,6 +9,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
+import torch
+
 from elaswave.base.clock import Deadline
 from elaswave.base.process_watch import ProcessWatch
 from elaswave.base.processes import kill_session
@@ -54,7 +56,15 @@ class Trial:
         options = [f"--nproc-per-node={self.workers}", "--master-addr=127.0.0.1", f"--master-port={free_port()}"]
         options.append("--rdzv-backend=static")  # whatever PET_RDZV_BACKEND says
         command = [TORCHRUN_MODULE, *options, "-m", "--", started_script.__name__, *self.words]
-        return self._run("torchrun", command, without_own_settings(os.environ) | {UNPATCHED: "1"})
+        environment = without_own_settings(os.environ) | {UNPATCHED: "1"}
+        if not torch.accelerator.is_available():  # unless they are told, frameworks leave each process on a CPU alone
+            devices = str(self.workers)
+            environment = {"ACCELERATE_USE_CPU": "1", "PL_TRAINER_DEVICES": devices, **environment}
+        return self._run("torchrun", command, environment)
+
+    def with_fast_numerics(self) -> TrialRun:
+        command = self._elaswave_run("fast", "--spares=0", "--training.numerics=fast")
+        return self._run("fast", command, os.environ)
 
     def under_elaswave(self) -> TrialRun:
         return self._run("elaswave", self._elaswave_run("elaswave", "--spares=0"), os.environ)
@@ -64,8 +74,8 @@ class Trial:
         faults.write_text(KILL.format(rank=self.workers - 1, step=step))
         return self._run("killed", self._elaswave_run("killed", f"--faults={faults}"), os.environ, has_kill=True)
 
-    def _elaswave_run(self, name: str, option: str) -> list[str]:
-        return ["elaswave", "run", f"--workers={self.workers}", f"--runs={self.folder / name}", option, *self.words]
+    def _elaswave_run(self, name: str, *options: str) -> list[str]:
+        return ["elaswave", "run", f"--workers={self.workers}", f"--runs={self.folder / name}", *options, *self.words]
 
     def _run(
         self, name: str, command: Sequence[str], environment: Mapping[str, str], *, has_kill: bool = False

@@ -72,13 +72,19 @@ def _name_of(members: Sequence[str]) -> str:
 
 
 class Carrier:
-    """Chooses the collective backend of a job; `used` is that of the last step."""
+    """Chooses the collective backend of a job.
+
+    Attributes:
+        used: the backend of the last step.
+        is_all_to_all: set by the engine; tells of a group whether each member will send to every other one.
+    """
 
     def __init__(self, kind: Collectives, mesh: Mesh, recorder: Recorder) -> None:
         self._kind = kind
         self._mesh = mesh
         self._recorder = recorder
         self.used = Collectives.LINKS
+        self.is_all_to_all: Callable[[Group], bool] = lambda _: False
         self._groups: dict[tuple[str, ...], TorchGroup] | None = None
         self._ending: list[TorchGroup] = []
         self._is_blocked = False  # by too many of these
@@ -312,7 +318,10 @@ class Carrier:
         tcp = self._mesh.address.get("tcp")
         host = str(tcp[0]) if isinstance(tcp, list) else LOOPBACK
         wanted = {group.members: group for group in groups if group.size > 1}
-        return {members: TorchGroup(group, self._kind, device, host) for members, group in wanted.items()}
+        return {
+            members: TorchGroup(group, self._kind, device, host, self.is_all_to_all(group))
+            for members, group in wanted.items()
+        }
 
     def _fail(self, why: str) -> None:
         self.end()

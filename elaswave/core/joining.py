@@ -14,7 +14,7 @@ from elaswave.base.topology import View
 from elaswave.config import Config, Numerics
 from elaswave.control.protocol.secret import job_secret
 from elaswave.core.identity import public_command, versions
-from elaswave.core.member import Member, Probe
+from elaswave.core.member import Member, Probe, device_of
 from elaswave.core.recheck import entry
 from elaswave.core.stay import end_stay, next_training
 from elaswave.errors import ConfigError, DeadlineExceeded, Dismissed
@@ -27,6 +27,8 @@ from elaswave.links.mesh import Mesh
 from elaswave.run.event_fields import Joined, Run
 from elaswave.run.events import Recorder
 from elaswave.run.run_folder import has_begun, name_of
+from elaswave.state.numerics import attention
+from elaswave.state.numerics.exemptions import exemptions
 from elaswave.state.numerics.threads import pin_threads
 
 SIGNALLED = 128  # exit status of a process ended by a signal, minus the signal's number, as shells have it
@@ -121,6 +123,8 @@ def join(config: Config, *, recorder: Recorder | None = None, probe: Probe | Non
     config = with_launcher_settings(config, os.environ, next_training())
     late_compiler.install()
     pin_threads(config.training.threads, exactly=config.training.numerics is not Numerics.FAST)
+    if this_worker.is_unedited:
+        exemptions.install()
     if (stay := end_stay()) is None:
         connections = connect(config)
         if config.elasticity.recheck and isinstance(connections[0], NodeClient) and not this_worker.lacks_gpu:
@@ -182,6 +186,12 @@ def connect(config: Config) -> tuple[Client, Mesh]:
     return client, mesh
 
 
+def _attention_releases(member: Member) -> dict[str, str]:
+    if member.device_kind == "cpu" or not member.is_exact:
+        return {}
+    return attention.releases_for(device_of(member.config, member.client.wait_for_local_rank()[0]))
+
+
 def take_rank(member: Member) -> None:
     """Wait for a rank, and record it; in a later training the member has one.
 
@@ -195,7 +205,7 @@ def take_rank(member: Member) -> None:
     if is_new_member:
         unused_settings.check(config, informs_user=member.starts_as_main)
         config_digest, facts = member.prepare_offer()
-        facts = {**versions(member.device_kind), **facts}
+        facts = {**versions(member.device_kind), **_attention_releases(member), **facts}
         deadline = Deadline(patience_for_others_s(config))
         address = {**mesh.address, **entry.address_entries(member)}
         if member.ownership.has_folders:

@@ -22,6 +22,8 @@ CONTENTION = 0.08  # share by which kernels are slower beside an exchange
 VOTE_S = 3 * AGREEMENT_S  # on a step of a whole model; the device works during the other rounds
 ABORT_S = 1.0  # until the survivors have aborted NCCL
 TAIL_S = 1e-3  # the last part of a reduction, behind the backward pass
+SHARDED_CALLS = 2_500  # of Python for each layer, for which the device waits in a step; counted by the playback
+WHOLE_CALLS = 1_000
 
 
 def _assumed(value: float, about: str, *, of_experts: bool = False) -> Any:
@@ -46,6 +48,10 @@ class JobSize:
     tokens: float = _assumed(16_384, "tokens that a worker computes in a step")
     batches: float = _assumed(4, "batches in which it computes them")
     flops: float = _assumed(400e12, "operations per second that the model reaches on a device")
+    sequence_length: float = _assumed(4096, "tokens of a sequence")
+    attention_flops: float = _assumed(494e12, "operations per second in attention, here by cuDNN")
+    deterministic_flops: float = _assumed(191e12, "the same by the deterministic kernel, here FlashAttention-2")
+    python_calls: float = _assumed(3e6, "calls of functions per second in the host's Python")
     device_memory: float = _assumed(141e9, "bytes of a device")
     device_speed: float = _assumed(4.2e12, "bytes per second that a device reads or writes in its memory")
     nvlink: float = _assumed(360e9, "bytes per second between the devices of a host")
@@ -105,6 +111,7 @@ class Cost:
         host_bytes: for the state; processes need some for themselves.
         received_bytes: from other workers, in each step.
         snapshot_s: the part of a step that waits for snapshots.
+        determinism_s: the part by which deterministic attention is slower than the script's own.
         loss_s: the total of a `failure`; None if all must start again.
     """
 
@@ -113,6 +120,7 @@ class Cost:
     received_bytes: float
     step_s: float
     snapshot_s: float = 0.0
+    determinism_s: float = 0.0
     failure: Failure | None = None
     loss_s: float | None = None
 
@@ -129,11 +137,14 @@ def whole(job: JobSize, *, nccl: bool) -> Cost:
     bytes_to_add = 4 + 2 * width  # a gradient is read, and its sum read and written
     scan_s = _scan_s(job, bytes_to_add * job.batches - width + 8 + 28 + 4)  # sums, their check, AdamW, digest
     exchange_s = _exchange_s(job, width, nccl, sums=True) + _exchange_s(job, 4, nccl)
+    unhidden_s = _unhidden_s(job, exchange_s) if nccl else exchange_s
+    idle_s = VOTE_S + WHOLE_CALLS * job.layers / job.python_calls
     failure = _whole_failure(job, nccl) if job.workers > 1 else None
     return Cost(
         device_bytes=(16 + width + width / job.workers) * job.model_parameters,
         received_bytes=_received(job, width + 4),
-        step_s=_compute_s(job) + scan_s + (_unhidden_s(job, exchange_s) if nccl else exchange_s) + VOTE_S,
+        step_s=_compute_s(job) + _determinism_s(job) + scan_s + unhidden_s + idle_s,
+        determinism_s=_determinism_s(job),
         failure=failure,
         loss_s=failure.total_s if failure else None,
     )
@@ -173,21 +184,25 @@ def fsdp(job: JobSize) -> Cost:
 
 
 def sharded(job: JobSize, *, nccl: bool) -> Cost:
-    """The same under ElasWave: a step waits until its shards are on the host, and then for copies from other nodes."""
+    """The same under ElasWave: snapshots go to the host and to other nodes; with NCCL, behind the next batches."""
     width = memory.sum_width(job.numerics)
     model = _model_size(job)
     shard_bytes = model.state_bytes / job.workers
     copied_bytes = _remote_copies(job) * shard_bytes
-    snapshot_s = shard_bytes / job.pcie + copied_bytes / (min(job.network, job.pcie) if nccl else _through_hosts(job))
+    travel_s = shard_bytes / job.pcie + copied_bytes / (min(job.network, job.pcie) if nccl else _through_hosts(job))
+    batches_s = _sharded_batches_s(job, width, nccl)
+    snapshot_s = max(0.0, travel_s - batches_s) if nccl else travel_s
     scan_s = _scan_s(job, width + 4 + 28 + 16) / job.workers  # sums become gradients; AdamW; digests
-    step_s = _sharded_batches_s(job, width, nccl) + scan_s + snapshot_s + SHARDED_VOTES_S
+    idle_s = SHARDED_VOTES_S + SHARDED_CALLS * job.layers / job.python_calls
+    step_s = batches_s + scan_s + snapshot_s + idle_s
     failure = _sharded_failure(job, step_s, nccl) if job.copies and job.workers > 1 else None
     return Cost(
         device_bytes=memory.device_bytes(model, job.workers, job.numerics),
         host_bytes=memory.host_bytes(model, job.workers, _remote_copies(job)),
-        received_bytes=job.batches * _received(job, width + 4) + copied_bytes,
+        received_bytes=job.batches * _received(job, _sent_width(job, width, nccl) + 4) + copied_bytes,
         step_s=step_s,
         snapshot_s=snapshot_s,
+        determinism_s=_determinism_s(job),
         failure=failure,
         loss_s=failure.total_s if failure else None,
     )
@@ -273,16 +288,22 @@ def expert_traffic(job: JobSize) -> ExpertTraffic:
     )
 
 
+def _sent_width(job: JobSize, width: int, nccl: bool) -> int:
+    """Bytes in which a gradient travels: within a node it stays in bfloat16, and its receiver rounds it."""
+    return 2 if nccl and job.workers <= job.per_node and job.numerics is not Numerics.FAST else width
+
+
 def _sharded_batches_s(job: JobSize, width: int, nccl: bool) -> float:
     """Computing, summing and exchanging the batches of a step, with sums of `width` bytes."""
     rounded_width = width if job.is_exact or job.is_compact else 0
-    scanned_width = rounded_width * job.batches + rounded_width * (job.batches - 1) / job.workers
-    compute_s = _compute_s(job) + _scan_s(job, scanned_width)
+    sent_width = _sent_width(job, width, nccl)
+    scanned_width = min(rounded_width, sent_width) * job.batches + rounded_width * (job.batches - 1) / job.workers
+    compute_s = _compute_s(job) + _determinism_s(job) + _scan_s(job, scanned_width)
     if not nccl:  # the host waits for each exchange
         return compute_s + job.batches * (2 * _exchange_s(job, 2, nccl) + _exchange_s(job, width, nccl, sums=True))
     rate = _between_devices(job)
-    beyond_fsdp_s = job.batches * _received(job, width - 4) / rate
-    return max(compute_s + CONTENTION * beyond_fsdp_s, job.batches * _received(job, width + 4) / rate)
+    beyond_fsdp_s = job.batches * _received(job, max(0, sent_width - 4)) / rate
+    return max(compute_s + CONTENTION * beyond_fsdp_s, job.batches * _received(job, sent_width + 4) / rate)
 
 
 def fits(job: JobSize, cost: Cost) -> bool:
@@ -304,6 +325,15 @@ def workers_needed(job: JobSize) -> int | None:
 
 def _compute_s(job: JobSize) -> float:
     return 6 * job.active_parameters * job.tokens / job.flops
+
+
+def _determinism_s(job: JobSize) -> float:
+    """Causal attention has seven products of half a sequence for each token; a layer has 12 squares of its width."""
+    if job.numerics is Numerics.FAST:
+        return 0.0
+    width = (job.active_parameters / (12 * job.layers)) ** 0.5
+    operations = 7 * min(job.sequence_length, job.tokens / job.batches) * width * job.layers * job.tokens
+    return operations * max(0.0, 1 / job.deterministic_flops - 1 / job.attention_flops)
 
 
 def _unhidden_s(job: JobSize, exchange_s: float) -> float:

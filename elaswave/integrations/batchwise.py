@@ -229,6 +229,7 @@ class BatchwiseTraining:
             bookmark.resume(loader, start)
         self._epochs_begun = epoch + 1
         loop.script.visible_every = workers
+        loop.may_run_ahead = False  # the script's own loop can't go back by a step
         limit = self._epoch_limit(loader, workers)
         loader_epoch = self.loader_epochs.begin_training(number, epoch, skips_batches=skipped > 0)
         dealt = self.dealt_out(loader, workers)

@@ -75,7 +75,7 @@ class Role:
         """Whether this worker is the main one, as far as it knows."""
         if self.is_in_extra_batch:
             return False  # so that these lines print and write nothing
-        if (loop := self._loop()) is not None and loop.step_is_abandoned:
+        if (loop := self._loop()) is not None and (loop.step_is_abandoned or loop.is_silent):
             return False  # until the step is repeated; the main worker must not take over from itself then
         if (stay := current_stay()) is not None:
             self._set_is_main(main_tasks.is_main_after(stay))

@@ -69,6 +69,7 @@ class Runtime:
         structure: Callable[[], dict[str, Any]] = dict,
         steps_by_closure: bool = False,
         replays_batches: bool = True,
+        runs_ahead: bool = False,
     ) -> None:
         """The next loop is a framework's, and the job keeps all of that framework's state.
 
@@ -79,10 +80,12 @@ class Runtime:
             structure: returns what is missing from that state, so that only a replay makes it.
             steps_by_closure: the optimizer's step computes the batches.
             replays_batches: false if a replayed step can do without any.
+            runs_ahead: the step before an interrupted one may be offered again, too; see docs/snapshots.md.
         """
         loop = self._loop
         loop.corrections = corrections
         loop.after_handover = after_handover
+        loop.may_run_ahead &= runs_ahead
         loop.script.note_held([*filter(class_of_script, held)])
         loop.inspector.follow_framework(structure)
         loop.optimizer_hooks.steps_by_closure |= steps_by_closure
@@ -289,6 +292,10 @@ class ShardedRuntime(Runtime):
         if not self._engine.is_live:
             raise PeerLost(self._member.newest_epoch())
 
+    def note_last_step(self) -> None:
+        """The framework will stop after the present step, so that one waits for its snapshot."""
+        self._engine.ahead.must_wait = True
+
     def wait_for_saves(self) -> None:
         """Shards are written in the background."""
         self._loop.saver.wait()
@@ -296,6 +303,7 @@ class ShardedRuntime(Runtime):
     def replace_lost_save(self, step: Step, save: Callable[[], None]) -> None:
         """Call `save` if a failure has interrupted such a write. A new worker doesn't replay this."""
         if self._member.checkpoints.of_script.due_step == step.number and not self.is_catching_up:
+            self._loop.is_silent = False
             with self._loop.replay.unrecorded():
                 save()
 

@@ -40,7 +40,7 @@ from elaswave.integrations.trainer.progress import Progress, other_modules
 from elaswave.integrations.trainer.request import check_agreement, take_sharding
 from elaswave.integrations.trainer.scales import Scales, saved_scales
 from elaswave.integrations.trainer.step_size import keep_step_size
-from elaswave.integrations.trainer.steps import StepAbandoned, leave_if_abandoned
+from elaswave.integrations.trainer.steps import StepAbandoned, TrainerSteps, leave_if_abandoned
 from elaswave.integrations.training_arguments import TrainingArguments
 from elaswave.integrations.trl import rollouts
 from elaswave.integrations.trl.evaluation import generation_of
@@ -273,8 +273,13 @@ class Elastic(_AnyTrainer):
         loader = self.__data.loader
         self.__data.seed_sampler(self.args)
         corrections = self.__data.corrections(self.args, self.__scales.step_size)
-        held = self, self.model, *self.callback_handler.callbacks
-        runtime.follow_framework(corrections, after_handover=self.__progress.resume, held=held, replays_batches=False)
+        runtime.follow_framework(
+            corrections,
+            after_handover=self.__progress.resume,
+            held=(self, self.model, *self.callback_handler.callbacks),
+            replays_batches=False,
+            runs_ahead=type(self.__computation) is TrainerSteps,  # rollouts are made for several steps
+        )
         position = self.__scales.position
         if self.args.ignore_data_skip and self.state.global_step:
             position = position_without_skip(position, self.state.global_step, per_epoch, self.args.seed)
@@ -349,7 +354,8 @@ class Elastic(_AnyTrainer):
                     why = "an epoch can't be left before its end; set should_training_stop, or a smaller max_steps"
                     raise ConfigError("control.should_epoch_stop", True, why)
             if self.__is_offered_again(step):
-                self.__begin_again(step, trial, ignore_keys_for_eval)
+                assert self.__next_step is not None
+                self.__begin_again(self.__next_step, trial, ignore_keys_for_eval)
             elif self.__precedes_epoch(step) or self.control.should_training_stop:
                 return
         end_epoch()
@@ -377,8 +383,10 @@ class Elastic(_AnyTrainer):
         """With a sharded model, only the job's next step tells whether this one has counted."""
         if self.__sharding is None:
             return False
+        if self.control.should_training_stop:
+            ShardedRuntime(self.__job).note_last_step()
         self.__next_step = next(self.__steps, None)
-        return self.__next_step is not None and self.__next_step.number == step.number
+        return self.__next_step is not None and self.__next_step.number <= step.number
 
     def __precedes_epoch(self, step: Step) -> bool:
         """Whether callbacks see an epoch begin next. A replay may have skipped steps behind this one."""

@@ -64,6 +64,7 @@ class Measurement:
     peak_bytes: int
     device: str
     is_elastic: bool
+    world_size: int  # of torch's default process group; 1 without one, and in a job
     has_drawn: bool  # random numbers, or its order of samples
     seed: int
 
@@ -122,6 +123,8 @@ class Probe:
     def _record(self, call: _Call, weights: Any, elements: int) -> None:
         cuda = self._torch.cuda
         is_comparable = elements > 0 and weights.shape == call.weights.shape  # a failure changes shards
+        distributed = self._torch.distributed
+        has_group = this_worker.epoch < 0 and distributed.is_initialized()
         device_bytes = cuda.max_memory_allocated() if cuda.is_initialized() else 0
         measurement = Measurement(
             seconds=SYSTEM.monotonic() - call.began_s,
@@ -134,6 +137,7 @@ class Probe:
             peak_bytes=device_bytes or resource.getrusage(resource.RUSAGE_SELF).ru_maxrss << 10,
             device="GPU" if device_bytes else "host",
             is_elastic=this_worker.epoch >= 0,
+            world_size=distributed.get_world_size() if has_group else 1,
             has_drawn=self._shuffles or self._generators() != call.generators,
             seed=self._torch.initial_seed(),
         )

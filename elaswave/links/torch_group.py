@@ -150,6 +150,9 @@ class NoMemoryAccess:
 class TorchGroup(NoMemoryAccess):
     """Collectives for gradients and weights. With NCCL they are queued in the present stream, and the host goes on.
 
+    Args:
+        is_all_to_all: each member will send to every other one; all members must say the same.
+
     Attributes:
         state: empty while it forms, then `READY` or why it can't be used.
         ended: set before it is aborted; from then on, results of earlier operations may be worthless.
@@ -158,11 +161,14 @@ class TorchGroup(NoMemoryAccess):
 
     READY = "ready"
 
-    def __init__(self, group: Group, kind: Collectives, device: torch.device, host: str) -> None:
+    def __init__(
+        self, group: Group, kind: Collectives, device: torch.device, host: str, is_all_to_all: bool = False
+    ) -> None:
         self.mesh = group.mesh
         self.rank = group.rank
         self.size = group.size
         self._over_links = group
+        self._is_all_to_all = is_all_to_all
         self._mesh_edit_count = group.mesh.edit_count
         self.device = device if kind is Collectives.NCCL else CPU
         self._timeout_s = min(
@@ -221,13 +227,15 @@ class TorchGroup(NoMemoryAccess):
             self._backend._allgather_base(sums, part).wait()
             if self.device == CPU:
                 return sums.tolist()
-            shifted = torch.zeros_like(sums)
-            successor = (self.rank + 1) % self.size
-            predecessor = (self.rank - 1) % self.size
-            self._launch_shift([(successor, sums)], [(predecessor, shifted)]).wait()
+            # NCCL connects two members at their first message, and can't hear of a lost one meanwhile.
+            distances = range(1, self.size) if self._is_all_to_all else [1]
+            shifted = sums.new_zeros(len(distances), self.size)
+            sends = [((self.rank + distance) % self.size, sums) for distance in distances]
+            senders = [(self.rank - distance) % self.size for distance in distances]
+            self._launch_shift(sends, [*zip(senders, shifted, strict=True)]).wait()
             done = record_event(self.device)
             self._poll_until(done.query, FORM_TIMEOUT_S, "another member has not taken part in the first sum")
-            return shifted.tolist()
+            return shifted.cpu().amin(0).tolist()
 
     def new_entries(self) -> dict[str, str]:
         """New entries of this member's store, to be sent to the others as JSON, who need the first ones to connect.

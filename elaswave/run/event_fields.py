@@ -243,7 +243,7 @@ class Commit(ByWorker):
     copied_bytes: Annotated[int | None, Column("copied per step", size)] = None
     """Bytes sent to neighbours for snapshots since the previous step."""
     snapshot_s: Annotated[float | None, Column("wait for snapshots", duration)] = None
-    """Of a sharded model: from the end of the script's step until all holders had its snapshots. On a GPU that
+    """Of a sharded model: from the end of the script's step until the next one could begin. On a GPU that
     includes the kernels that were still queued."""
     snapshot_bytes: Annotated[int | None, Column("snapshot memory", size, max)] = None
     """Of a sharded model: host memory of this worker's buffers for snapshots."""

@@ -13,9 +13,10 @@ from torch.optim.lr_scheduler import LRScheduler
 from elaswave.base.device import Read, fetch_all
 from elaswave.core.identity import option_texts, shapes_identity, text_of
 from elaswave.errors import ConfigError
+from elaswave.script.module_tree import ModuleTree
 from elaswave.script.variables.objects import attributes_of, set_attribute
 from elaswave.state import rng, states
-from elaswave.state.numerics.digests import Digests, digest_of_all, flat, start_digest_of_all
+from elaswave.state.numerics.digests import Digests, digest_of_all, flat
 
 LOOSE = "loose"
 TRAINED = "trained"
@@ -87,6 +88,11 @@ def is_sharded(tensor: torch.Tensor) -> bool:
     return type(tensor).__name__ == "DTensor"
 
 
+def _by_id(parameters: Sequence[nn.Parameter]) -> dict[int, nn.Parameter]:
+    """As keys themselves, tensors would be hashed by a function in Python."""
+    return dict(zip(map(id, parameters), parameters, strict=True))
+
+
 class Kept:
     """The objects that a script keeps, in the order in which it names them."""
 
@@ -95,6 +101,7 @@ class Kept:
     def __init__(self) -> None:
         self.objects: list[Any] = []
         self.modules: list[nn.Module] = []
+        self._tree = ModuleTree(self.modules)
         self.optimizers: list[Optimizer] = []
         self.buffer_rules: dict[str, str] = {}  # see `Job.keep`
         self.given: list[Any] = []  # as the script has them
@@ -187,9 +194,8 @@ class Kept:
             for group in optimizer.param_groups
             for parameter in group["params"]
         ]
-        return list(
-            dict.fromkeys(of_optimizers or [parameter for module in self.modules for parameter in module.parameters()])
-        )
+        parameters = of_optimizers or [parameter for module in self.modules for parameter in module.parameters()]
+        return [*_by_id(parameters).values()]
 
     def _parameters_beside_optimizers(self) -> list[nn.Parameter]:
         """Those of trained models that get gradients, and are in no optimizer: clipping may use the gradients."""
@@ -211,37 +217,33 @@ class Kept:
     def names_by_id(self) -> dict[int, str]:
         return {id(parameter): name for module in self.modules for name, parameter in module.named_parameters()}
 
-    def _module_parameters(self) -> dict[str, nn.Parameter]:
-        modules = enumerate(self.modules)
-        return {
-            f"{number}.{name}": parameter for number, module in modules for name, parameter in module.named_parameters()
-        }
+    def module_parameters(self) -> dict[str, nn.Parameter]:
+        return self._tree.named_parameters()
 
     def named_parameters(self) -> dict[str, nn.Parameter]:
         """All parameters by name, each once; those that belong to no module come last, in order of the optimizers."""
-        names = dict[nn.Parameter, str]()
-        for name, parameter in self._module_parameters().items():
-            names.setdefault(parameter, name)
-        loose = [parameter for parameter in self.parameters() if parameter not in names]
-        return {name: parameter for parameter, name in names.items()} | {
-            f"{LOOSE}.{i}": parameter for i, parameter in enumerate(loose)
-        }
+        of_modules = self.module_parameters()
+        ids = [*map(id, of_modules.values())]
+        names = dict(zip(reversed(ids), reversed(of_modules), strict=True))  # the first, if models share one
+        named = {name: of_modules[name] for name, its_id in zip(of_modules, ids, strict=True) if names[its_id] == name}
+        loose = [parameter for its_id, parameter in _by_id(self.parameters()).items() if its_id not in names]
+        return named | {f"{LOOSE}.{i}": parameter for i, parameter in enumerate(loose)}
 
     def _loose_parameters(self) -> list[nn.Parameter]:
         return [parameter for name, parameter in self.named_parameters().items() if name.startswith(LOOSE)]
 
     def _all_buffers(self) -> Iterator[tuple[str, nn.Module, str]]:
         """All buffers, also missing ones: name, module, and name there."""
-        for number, module in enumerate(self.modules):
-            for path, owner in module.named_modules(prefix=str(number)):
-                yield from ((f"{path}.{name}", owner, name) for name in owner._buffers)
+        for path, owner in self._tree.named_modules():
+            for name in owner._buffers:
+                yield f"{path}.{name}", owner, name
 
     def name_of_buffer(self, ref: tuple[nn.Module, str] | None) -> str:
         names = (name for name, *owner_and_name in self._all_buffers() if tuple(owner_and_name) == ref)
         return next(names, "").partition(".")[2]
 
     def shapes(self) -> dict[str, tuple[int, ...]]:
-        return {name: tuple(parameter.shape) for name, parameter in self._module_parameters().items()}
+        return {name: tuple(parameter.shape) for name, parameter in self.module_parameters().items()}
 
     def training_identity(self) -> dict[str, str]:
         identity = dict[str, str]()
@@ -260,11 +262,8 @@ class Kept:
 
     def start_digest(self, read: Read = fetch_all) -> Digests:
         """As `digest`, without waiting: it is the `total` of the result."""
-        weights: dict[str, torch.Tensor] = {**self._module_parameters()}
-        others = {name: weights.pop(name) for name in [*weights] if weights[name].dtype is not torch.float32}
-        digests = start_digest_of_all(weights, read)
-        for name, weight in others.items():  # one at a time, as the copies of all may not fit into memory
-            digests.add("", None, {name: flat(weight).float()})
+        digests = Digests(read)
+        digests.add_whole(self.module_parameters(), as_float32=True)
         return digests
 
     def add_digests(self, digests: Digests) -> None:
@@ -306,15 +305,17 @@ class Kept:
         self._changed_setup |= {key for key in self._setup() if key[0] == BUFFERS}
 
     def _differing_setup(self, setup: Mapping[SetupKey, Any]) -> set[SetupKey]:
-        return {key for key, value in setup.items() if self._setup_at_loop_start.get(key, value) != value}
+        at_start = self._setup_at_loop_start
+        return {key for key, value in setup.items() if key in at_start and at_start[key] != value}
 
     def _setup(self) -> dict[SetupKey, Any]:
         """Which parameters are trained, how optimizers group them, and which buffers there are."""
-        names = {parameter: name for name, parameter in self.named_parameters().items()}
-        setup: dict[SetupKey, Any] = {(TRAINED, name): parameter.requires_grad for parameter, name in names.items()}
+        named = self.named_parameters()
+        names = dict(zip(map(id, named.values()), named, strict=True))
+        setup: dict[SetupKey, Any] = {(TRAINED, name): parameter.requires_grad for name, parameter in named.items()}
         for number, optimizer in enumerate(self.optimizers):
             setup[GROUPS, str(number)] = [
-                [names[parameter] for parameter in group["params"]] for group in optimizer.param_groups
+                [names[its_id] for its_id in map(id, group["params"])] for group in optimizer.param_groups
             ]
         for name, owner, own_name in self._all_buffers():
             setup[BUFFERS, name] = _fingerprint(

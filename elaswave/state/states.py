@@ -7,7 +7,6 @@ import math
 import sys
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
 from datetime import date, datetime, timedelta
 from enum import Enum
 from itertools import accumulate, pairwise
@@ -217,9 +216,8 @@ ROWS = "elaswave.rows"  # begins the tuple that marks the place of a tensor of w
 WHOLE = -1
 
 
-@dataclass(frozen=True, slots=True)
-class ShardedLeaf:
-    """Describes a tensor in a state of which each worker has some rows."""
+class ShardedLeaf(NamedTuple):
+    """Describes a tensor in a state of which each worker has some rows; those of a state are often hashed."""
 
     shape: tuple[int, ...]
     dtype: torch.dtype
@@ -522,10 +520,20 @@ def from_text(text: str, device: torch.device = CPU) -> Any:
 
 def copy_state(value: Any, copy_of: Callable[[torch.Tensor], torch.Tensor]) -> Any:
     """A copy of a state, which later changes of the state don't affect; `copy_of` copies a tensor."""
-    if isinstance(value, torch.Tensor):
-        return copy_of(value.detach() if value.requires_grad else value)
-    container = map_items(value, lambda item: copy_state(item, copy_of))
-    return copy.deepcopy(value) if container is value else container
+    return replace_tensors(value, lambda tensor: copy_of(tensor.detach() if tensor.requires_grad else tensor))
+
+
+def replace_tensors(state: Any, replace: Callable[[torch.Tensor], Any]) -> Any:
+    """A deep copy with the results of a function in place of its tensors. This runs in every step of a sharded job."""
+    kind = type(state)
+    if kind is dict:
+        return {key: item if type(item) in SIMPLE else replace_tensors(item, replace) for key, item in state.items()}
+    if kind is list:
+        return [item if type(item) in SIMPLE else replace_tensors(item, replace) for item in state]
+    if isinstance(state, torch.Tensor):
+        return replace(state)
+    container = map_items(state, lambda item: replace_tensors(item, replace))
+    return copy.deepcopy(state) if container is state else container
 
 
 def on_host(tensor: torch.Tensor) -> torch.Tensor:

@@ -164,6 +164,22 @@ def group(members: Any) -> Iterator[TorchGroup]:
     assert Nccl.made[-1].ended.wait(30)
 
 
+@pytest.mark.parametrize(("is_all_to_all", "peers"), [(False, ([1], [3])), (True, ([1, 2, 3], [3, 2, 1]))])
+def test_members_that_will_send_to_each_other_connect_while_the_group_forms(is_all_to_all, peers, members: Any):
+    members = SimpleNamespace(**vars(members) | {"size": 4, "members": tuple("abcd")})
+    with (
+        patch.object(Nccl, "_allgather_base", lambda self, rows, part: self._later(lambda: rows.fill_(4), rows)),
+        patch.object(Nccl, "_reduce_scatter_base", lambda self, out, rows: self._later(lambda: out.fill_(4), out)),
+        patch.object(Nccl, "send", autospec=True, side_effect=Nccl.send) as send,
+        patch.object(Nccl, "recv", autospec=True, side_effect=Nccl.recv) as receive,
+    ):
+        group = TorchGroup(members, Collectives.NCCL, DEVICE, "127.0.0.1", is_all_to_all=is_all_to_all)
+        group.thread.join(30)
+    assert group.state == TorchGroup.READY
+    group.end()
+    assert tuple([call.args[2] for call in way.call_args_list] for way in (send, receive)) == peers
+
+
 def test_gpus_exchange_by_nccl_unless_something_else_is_set(monkeypatch: pytest.MonkeyPatch):
     gpu, auto = torch.device("cuda", 0), Collectives.AUTO
     monkeypatch.setattr(dist, "is_nccl_available", lambda: True)

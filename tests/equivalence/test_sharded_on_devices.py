@@ -16,6 +16,7 @@ from elaswave.run.monitor.recoveries import recoveries
 
 SCRIPT = str(ROOT / "tests/support/sharded_mixture.py")
 RESULT = re.compile(r"^evaluated.*", re.MULTILINE)
+WAITING = "--elasticity.script_state=replay"  # each step waits for its snapshot, so a failure repeats only one
 
 
 @cache
@@ -51,7 +52,7 @@ def run(
 def test_snapshots_outlive_their_owners_whenever_these_die(job: TrainJob, tmp_path: Path):
     mishaps = "3:overwriting:2 5:backward:3 6:copied:0"
     saving = ["--checkpoint.every_steps=7", f"--checkpoint.folder={tmp_path / 'saved'}"]  # when no writer dies any more
-    output = run(job, tmp_path, 4, ["shards", *saving], 8, mishaps, ELASWAVE_SPARES="0")
+    output = run(job, tmp_path, 4, ["shards", WAITING, *saving], 8, mishaps, ELASWAVE_SPARES="0")
     assert RESULT.findall(output) == alone(8) != [], job.story()
     assert "pass through host memory" not in output
     assert violations(check(job.run_folder)) == []
@@ -63,7 +64,7 @@ def test_snapshots_outlive_their_owners_whenever_these_die(job: TrainJob, tmp_pa
 def test_other_nodes_get_copies_and_a_recovery_moves_little_of_them(job: TrainJob, tmp_path: Path):
     """The second failure comes before the step has new copies, and when a snapshot is corrupted."""
     mishaps = "3:backward:3 3:clip-flip:0 3:optimizer:4"
-    output = run(job, tmp_path, 6, ["shards"], 4, mishaps, ELASWAVE_SPARES="0", NODE_SIZE="2")
+    output = run(job, tmp_path, 6, ["shards", WAITING], 4, mishaps, ELASWAVE_SPARES="0", NODE_SIZE="2")
     assert RESULT.findall(output) == alone(4) != [], job.story()
     assert "the snapshot of shard 0 after step 2 was corrupted" in output
     assert violations(check(job.run_folder)) == []
@@ -73,7 +74,7 @@ def test_other_nodes_get_copies_and_a_recovery_moves_little_of_them(job: TrainJo
 
 @pytest.mark.slow
 def test_the_only_copy_of_a_shard_is_not_restored_if_it_is_corrupted(job: TrainJob, tmp_path: Path):
-    output = run(job, tmp_path, 3, ["shards"], 5, "4:forward-flip:0 4:clip:1", status=1, ELASWAVE_SPARES="0")
+    output = run(job, tmp_path, 3, ["shards"], 5, "4:clip-flip:0 4:optimizer:1", status=1, ELASWAVE_SPARES="0")
     assert "the snapshots of step 3 don't have their digest" in output
     assert not RESULT.findall(output)
 
@@ -87,7 +88,7 @@ def test_the_only_copy_of_a_shard_is_not_restored_if_it_is_corrupted(job: TrainJ
         ("shards", [], "3:optimizer:2 6:before-commit:1 9:behind-commit:0 11:backward:12 13:evaluation:3"),
         ("shards", [], "3:behind-commit:3 3:misses-commit:01 3:recovery:2 7:optimizer:0 7:recovery:1"),
         ("shards", ["--elasticity.recheck=1"], "4:gradients-FAILS_IN_NCCL:1 9:forward-HANGS_IN_NCCL:1"),
-        ("shards", [], "3:copied:3 3:misses-copied:01 6:overwriting:12 9:copied:0 9:misses-copied:123"),
+        ("shards", [WAITING], "3:copied:3 3:misses-copied:01 6:overwriting:12 9:copied:0 9:misses-copied:123"),
         ("shards", ["--training.numerics=compact", "--snapshot.copies=1"], "3:optimizer:2 8:backward:0"),
         ("shards", ["--elasticity.collectives=links"], "3:gradients:2 6:before-commit:1 9:backward:0"),
         ("replicas", [], "3:optimizer:2 6:backward:01 9:behind-commit:3 9:misses-commit:0"),
@@ -140,12 +141,25 @@ def test_fast_sums_survive_a_failure_within_rounding(job: TrainJob, tmp_path: Pa
     assert float.fromhex(fast.split()[1]) == pytest.approx(float.fromhex(exact.split()[1]), rel=0.01)
 
 
-def test_a_step_on_accelerators_keeps_within_its_budget(job: TrainJob):
-    """Of two workers on two nodes, which compute two batches each, with three units of four parameters."""
-    environment = {**pretended.environment(), "GLOO_FOR_NCCL": "apart", "ELASWAVE_SPARES": "0", "NODE_SIZE": "1"}
-    agent = job.torchrun(2, command=[str(ROOT / "tests/support/sharded_budget.py")], environment=environment)
+def costs_of_step(job: TrainJob, node_size: int) -> dict[str, int]:
+    """Of two workers, which compute two batches each, with three units of four parameters."""
+    environment = {"GLOO_FOR_NCCL": "apart", "ELASWAVE_SPARES": "0", "NODE_SIZE": str(node_size)}
+    command = [str(ROOT / "tests/support/sharded_budget.py")]
+    agent = job.torchrun(2, command=command, environment=pretended.environment() | environment)
     assert job.ended(agent) == 0, job.story()
     (costs,) = map(json.loads, re.findall(r"^costs (.*)", job.output(agent), re.MULTILINE))
+    return costs
+
+
+def test_within_a_node_gradients_travel_unrounded(job: TrainJob):
+    costs = costs_of_step(job, node_size=2)
+    batches, units, elements = 2, 3, 3 * (32 * 32 + 3 * 32)
+    assert "reductions" not in costs
+    assert costs["bytes of sends"] == batches * 4 * (elements // 2 + units), "the other's rows, and a weight"
+
+
+def test_a_step_on_accelerators_keeps_within_its_budget(job: TrainJob):
+    costs = costs_of_step(job, node_size=1)
     batches, units, elements = 2, 3, 3 * (32 * 32 + 3 * 32)
     assert (costs["gathers"], costs["reductions"]) == (2 * batches * units, batches * units), "as plain FSDP2"
     assert costs["bytes of gathers"] == 2 * batches * 4 * elements

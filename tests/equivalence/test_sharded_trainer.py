@@ -224,6 +224,23 @@ def test_a_recipe_survives_failures_on_the_pretended_accelerator(tmp_path: Path)
 
 
 @pytest.mark.slow
+def test_kills_while_a_snapshot_travels_leave_each_step_logged_once(tmp_path: Path):
+    arguments = {"fsdp": True, "max_steps": 9, "per_device_train_batch_size": 1, "logging_steps": 1, "save_steps": 9}
+    arguments["eval_strategy"] = "no"
+    with closing(starter(**pretended.environment())) as on_device:
+        output = check_against_one_process(
+            on_device, tmp_path, arguments, "loss 3 other, loss 7 main", GLOO_FOR_NCCL="apart"
+        )
+    assert "had not arrived, so that step is computed again" in output, output
+    assert "has given other weights" not in output
+    printed = [
+        re.findall(r"^\{'loss': [^,]*", (tmp_path / name / "run/workers.log").read_text(), re.MULTILINE)
+        for name in ("wounded", "alone")
+    ]
+    assert printed[0] == printed[1] != []
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("servers", "arguments", "die"),
     [

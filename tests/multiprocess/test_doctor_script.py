@@ -9,13 +9,13 @@ import pytest
 from support import warm
 
 from elaswave.cli.doctor_script import without_secrets
-from elaswave.cli.trial_table import Training, training_rows
+from elaswave.cli.trial_table import Training, describe_failure, training_rows, world_size_row
 
 SCRIPT = """
 import os, shutil, sys, torch
 from accelerate import Accelerator, DataLoaderConfiguration
 from safetensors.torch import save_file
-accelerator = Accelerator(cpu=True, dataloader_config=DataLoaderConfiguration("refused" in sys.argv))
+accelerator = Accelerator(dataloader_config=DataLoaderConfiguration("refused" in sys.argv))
 torch.manual_seed(0)
 model = torch.nn.Linear(4, 1)
 loader = torch.utils.data.DataLoader(torch.randn(400, 4), 2)
@@ -55,6 +55,8 @@ def test_a_script_is_compared_with_torchrun_and_with_a_kill(habit, tmp_path):
     assert status == (habit == "differs")
     assert habit in rows["size of an update"].lower()
     assert rows["learning rate"] == "0.01 agrees in 12 steps"
+    assert rows["world size"] == "2 "
+    assert rows["the same with fast numerics"].endswith(" x")
     assert rows["elastic"].startswith("yes")
     assert rows["bitwise identical"].startswith("yes")
     assert "a replacement has trained" in rows["time to recover"]
@@ -67,7 +69,9 @@ def test_a_script_is_compared_with_torchrun_and_with_a_kill(habit, tmp_path):
     [
         ({"updates": [1.01] * 4}, False, "agrees in 4 steps", False),
         ({"updates": [1, 1, 2, 1]}, False, "DIFFERS in step 3", True),
-        ({"updates": [1, 1, 2, 1]}, True, "not comparable", False),
+        ({"updates": [1, 1, 2, 1]}, True, "within a factor of 1.5", False),
+        ({"updates": [2, 2.3, 1.7, 2]}, True, "DIFFERS in the mean", True),
+        ({"updates": [0.5] * 4}, True, "DIFFERS in the mean", True),
         ({"updates": [1, float("nan"), 1, 1]}, True, "DIFFERS in step 2", True),
         ({"rates": [0.1, 0.1, 0.1, 0.099]}, True, "DIFFERS in step 4", True),
         ({"rates": [0.1] * 8}, True, "4 steps, and 8", True),
@@ -77,6 +81,18 @@ def test_random_draws_excuse_other_updates_and_nothing_else(changes, draws, rema
     rows = [*training_rows(replace(STOCK, draws=draws), replace(STOCK, **changes))]
     assert remark in rows["updates" in changes].remark
     assert any(row.is_problem for row in rows) == is_problem
+
+
+def test_lone_processes_are_no_run_to_compare_with():
+    assert [world_size_row(replace(STOCK, world_size=size), 2).is_problem for size in (1, 2)] == [True, False]
+
+
+@pytest.mark.parametrize("prefix", ["", "[rank1]: "])
+def test_a_failed_run_shows_its_first_error(prefix):
+    lines = ["Traceback (most recent call last):", '  File "train.py", line 3', "    f()", "KeyError: 'x'"]
+    output = "".join(f"{prefix}{line}\n" for line in lines) + f"{lines[0]}\nChildFailedError: \n"
+    assert describe_failure("has ended", output) == "it has ended: KeyError: 'x'"
+    assert describe_failure("has ended", "loading\nno data\n") == "it has ended: no data"
 
 
 def test_a_report_has_no_secrets():

@@ -7,6 +7,7 @@ import torch
 from support.ranks import Rank, start
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from elaswave.base.device import finish_reads
 from elaswave.config import Numerics
 from elaswave.core.recheck.verdict import wrong_shares
 from elaswave.engines.sharded.grid import Grid
@@ -21,12 +22,23 @@ def gradients_of(rank, batch, grid):
     return torch.randn(grid.shards, WIDTH, generator=torch.Generator().manual_seed(BATCHES * rank + batch))
 
 
-def sum_up(me: Rank, grid, faulty):
-    """`faulty`: the rank of a worker that adds wrongly, and along which axis."""
+def enter_grid(me: Rank, grid):
+    """Returns the group of all, and what carries operations along an axis."""
     world = me.enter()
     along = {axis: grid.ranks_along(axis, me.rank) for axis in ("shards", "replicas")}
     groups = {axis: GroupSpec(tuple(world.members[rank] for rank in ranks)) for axis, ranks in along.items()}
     me.mesh.regroup({"world": world.spec, **groups})
+
+    def carry(device, work, axis):
+        work(me.mesh.group(axis))
+        return True
+
+    return world, carry
+
+
+def sum_up(me: Rank, grid, faulty):
+    """`faulty`: the rank of a worker that adds wrongly, and along which axis."""
+    world, carry = enter_grid(me, grid)
     sizes = []
     reduce_scatter = Group.reduce_scatter
 
@@ -35,14 +47,10 @@ def sum_up(me: Rank, grid, faulty):
         reduce_scatter(group, addends, out)
         out[0] += (me.rank, group.name) == faulty
 
-    def carry(device, work, axis):
-        work(me.mesh.group(axis))
-        return True
-
     Group.reduce_scatter = watched
     parameter = torch.nn.Parameter(torch.zeros(WIDTH))
     part = SimpleNamespace(sharded_param=parameter, _unsharded_param=parameter)
-    sums = ShardedSums(Numerics.EXACT, [part], [0], carry, lambda: grid, lambda: 1.0, lambda: True)
+    sums = ShardedSums(Numerics.EXACT, [part], [0], carry, lambda: grid, lambda: 1.0, lambda: True, lambda: True)
     sums._columns_of = lambda *_: [Columns(0, 0, WIDTH)]
     for batch in range(BATCHES):
         sums.add(None, gradients_of(me.rank, batch, grid))
@@ -67,6 +75,41 @@ def test_every_replica_has_the_exact_sums_of_its_rows(grid):
     assert not suspects
 
 
+def sum_both_ways(me: Rank, grid, dtype):
+    """Batches have unequal weights. The first worker's last one counts as nothing, and has no numbers."""
+    _, carry = enter_grid(me, grid)
+    parameters = [torch.nn.Parameter(torch.zeros(size)) for size in (40, 0, 50)]
+    parts = [SimpleNamespace(sharded_param=parameter, _unsharded_param=parameter) for parameter in parameters]
+    batches = [(gradients_of(me.rank, batch, grid), 1.0 + 0.3 * me.rank * batch) for batch in range(BATCHES)]
+    batches.append((batches[0][0] * 3, 0.7) if me.rank else (torch.full((grid.shards, WIDTH), torch.nan), None))
+    results = []
+    for receiver_rounds in (False, True):
+        sums = ShardedSums(Numerics.EXACT, parts, [0, 0, -3], carry, lambda: grid, None, lambda: False, None)
+        sums._columns_of = lambda *_: [Columns(0, 0, 40), Columns(1, 40, 40), Columns(2, 51, WIDTH)]
+        sums._does_receiver_round = lambda _, answer=receiver_rounds: answer
+        for gradients, weight in batches:
+            sums._weight = lambda weight=weight: weight
+            sums.add(None, gradients.to(dtype))
+        finish_reads(sums.pending_reads())
+        results.append(([total.tolist() for total in sums._totals.values()], sums.largest))
+    return results
+
+
+@pytest.mark.parametrize(
+    ("grid", "dtype"),
+    [(Grid(1, 3), torch.bfloat16), (Grid(2, 2), torch.float32), (Grid(1, 2, 2), torch.float64)],
+    ids=str,
+)
+def test_the_receiver_rounds_to_the_bits_of_the_sender(grid, dtype):
+    with start(grid.size, lambda me: sum_both_ways(me, grid, dtype)) as ranks:
+        ranks.view(range(grid.size))
+        by_senders, by_receivers = zip(*map(ranks.result, range(grid.size)), strict=True)
+    assert [totals for totals, _ in by_receivers] == [totals for totals, _ in by_senders]
+    largest = [torch.tensor([of_rank for _, of_rank in way]).amax(0).tolist() for way in (by_senders, by_receivers)]
+    assert largest[0] == largest[1]
+    assert 0 < largest[0][0] < 100
+
+
 def test_rounding_on_a_device_takes_no_more_operations_with_more_shards():
     class Counting(TorchDispatchMode):
         count = 0
@@ -78,7 +121,7 @@ def test_rounding_on_a_device_takes_no_more_operations_with_more_shards():
     def count_operations(shards):
         parameter = torch.nn.Parameter(torch.zeros(WIDTH))
         part = SimpleNamespace(sharded_param=parameter, _unsharded_param=parameter)
-        sums = ShardedSums(Numerics.EXACT, [part], [0], None, None, None, None)
+        sums = ShardedSums(Numerics.EXACT, [part], [0], None, None, None, None, None)
         sums._magnitudes = SimpleNamespace(add=lambda *_: None)
         with Counting() as counting:
             sums._rounded(torch.empty(shards, WIDTH, device="meta"), [Columns(0, 0, WIDTH)], torch.int64, 0)

@@ -67,12 +67,17 @@ NOT_RELIED_ON = {
     "integrations/trainer/steps.py": "_flos _tokens _items",
     "integrations/trl/metrics.py": "_terminated_length",
     "run/monitor/sinks.py": "_s",
+    "state/numerics/attention_price.py": "_backward",
     "run/monitor/summary.py": "_s _t",
     "script/variables/values.py": "_hooks_with_kwargs _hooks_always_called",
     # treated specially where they occur, and not missed otherwise
     "integrations/data_parallel.py": "_distributed",
     "launch/gpu_gate.py": "_get_device_properties",
     "launch/import_hooks.py": "_io",
+    "state/numerics/exemptions.py": (
+        "_ctc_loss _adaptive_avg_pool2d _adaptive_avg_pool3d _upsample_bilinear2d_aa _upsample_bicubic2d_aa "
+        "_embedding_bag_dense"
+    ),
     "launch/late_compiler.py": "_use_grad",
     "launch/launcher/output.py": "_stdout_tail _stderr_tail",
     "state/checkpoint/tensors.py": "torch.distributed.checkpoint._fsspec_filesystem:FsspecReader",

@@ -7,7 +7,8 @@ Triton's kernels add up and digest instead, if they have the same bits there, wh
 import ctypes
 import struct
 from collections.abc import Sequence
-from functools import cache
+from dataclasses import dataclass
+from functools import cache, partial
 from types import ModuleType, SimpleNamespace
 
 import numpy as np
@@ -56,6 +57,26 @@ def _add_fixed(values: Tensors, before: Before, sums: Tensors, exponents: Sequen
     return torch.stack(largest)
 
 
+def add_stacks(
+    stacks: Tensors, weights: torch.Tensor, before: Before, sums: Tensors, exponents: Sequence[int]
+) -> torch.Tensor:
+    """As `add_all`, but each flat sum gets all rows of a matrix, each multiplied in float32 by one of the `weights`."""
+    return _kernels(weights.device).add_stacks(stacks, weights, before, sums, exponents)
+
+
+def _add_stacks(
+    stacks: Tensors, weights: torch.Tensor, before: Before, sums: Tensors, exponents: Sequence[int]
+) -> torch.Tensor:
+    largest = list[torch.Tensor]()
+    for stack, old, target, exponent in zip(stacks, before, sums, exponents, strict=True):
+        magnitudes = [
+            _write_fixed(values.float() * weight, target if line else old, target, exponent)
+            for line, (values, weight) in enumerate(zip(stack, weights, strict=True))
+        ]
+        largest.append(torch.stack(magnitudes).amax())
+    return torch.stack(largest)
+
+
 def _write_fixed(values: torch.Tensor, old: torch.Tensor | None, out: torch.Tensor, exponent: int) -> torch.Tensor:
     fixed = _fixed(wide := values.float(), magic(exponent))
     out.copy_(fixed if old is None else fixed.add_(old))
@@ -72,14 +93,14 @@ def to_float(sums: torch.Tensor, exponent: int = 0) -> torch.Tensor:
 
 
 def convert_all(sums: Tensors, out: Tensors, exponents: Sequence[int]) -> None:
-    """As `to_float`, for many tensors."""
+    """As `to_float`, for many tensors. An output is contiguous, and takes the first sums if there are more."""
     if sums:
         _kernels(sums[0].device).to_float(sums, out, exponents)
 
 
 def _to_float(sums: Tensors, out: Tensors, exponents: Sequence[int]) -> None:
     for tensor, target, exponent in zip(sums, out, exponents, strict=True):
-        target.copy_(to_float(tensor, exponent))
+        target.view(-1).copy_(to_float(tensor[: target.numel()], exponent))
 
 
 def mean(pieces: Sequence[Sequence[int]], weight: float) -> None:
@@ -126,22 +147,36 @@ def adamw(before: Tensors, after: Tensors, stretches: torch.Tensor, factors: Seq
             tensor[start:stop].copy_(value)
 
 
-def weigh(values: Tensors, starts: Sequence[int], table: torch.Tensor, blocks: Tensors) -> torch.Tensor:
-    """For each tensor the sum of words times weights: part of a digest, in int64; overflows wrap around.
+@dataclass(frozen=True, eq=False, kw_only=True)
+class Weighing:
+    """What `weigh` needs to know of some tensors, except where they are: so it can serve in every step.
 
-    `table` has the weight of each word in a block; only the first ones are used if a word holds several elements.
-    `blocks` has for each tensor the weights of its blocks, beginning with that of its position in `starts`.
+    Attributes:
+        dtype: as which their memory is read.
+        is_widened: it is bfloat16, and counts as float32.
+        spans: for each tensor the first element that counts, their number, and the position of the first.
+        table: the weight of each word in a block; only the first ones are used if a word holds several elements.
+        blocks: for each tensor the weights of its blocks, beginning with that of the first position.
     """
-    return _kernels(table.device).weigh(values, starts, table, blocks)
+
+    dtype: torch.dtype
+    is_widened: bool = False
+    spans: Sequence[tuple[int, int, int]]
+    table: torch.Tensor
+    blocks: Tensors
 
 
-def _weigh(values: Tensors, starts: Sequence[int], table: torch.Tensor, blocks: Tensors) -> torch.Tensor:
-    return torch.stack(
-        [
-            _weigh_one(tensor, start, table, its_blocks)
-            for tensor, start, its_blocks in zip(values, starts, blocks, strict=True)
-        ]
-    )
+def weigh(values: Tensors, weighing: Weighing) -> torch.Tensor:
+    """For each contiguous tensor the sum of words times weights: part of a digest, in int64; overflows wrap around."""
+    return _kernels(weighing.table.device).weigh(values, weighing)
+
+
+def _weigh(values: Tensors, weighing: Weighing) -> torch.Tensor:
+    sums = list[torch.Tensor]()
+    for tensor, (first, size, position), blocks in zip(values, weighing.spans, weighing.blocks, strict=True):
+        elements = tensor.detach().as_strided((tensor.numel(),), (1,)).view(weighing.dtype)[first : first + size]
+        sums.append(_weigh_one(elements.float() if weighing.is_widened else elements, position, weighing.table, blocks))
+    return torch.stack(sums)
 
 
 def _weigh_one(values: torch.Tensor, start: int, table: torch.Tensor, blocks: torch.Tensor) -> torch.Tensor:
@@ -171,7 +206,7 @@ def square_sums(values: torch.Tensor, starts: torch.Tensor) -> torch.Tensor:
 
 
 def square_sums_of_rows(matrices: Tensors) -> torch.Tensor:
-    """The sums for all rows of some float32 matrices, one after another."""
+    """The sums for all rows of some float32 tensors, one after another; a row is an index of the first dimension."""
     lanes = _kernels(matrices[0].device).square_lanes(matrices)
     while lanes.shape[1] > 1:
         half = lanes.shape[1] // 2
@@ -185,6 +220,7 @@ def _square_lanes(matrices: Tensors) -> torch.Tensor:
 
 
 def _square_lanes_of(matrix: torch.Tensor) -> torch.Tensor:
+    matrix = matrix.detach().reshape(len(matrix), -1)
     padded = torch.nn.functional.pad(matrix, (0, -matrix.shape[1] % LANES))
     squares = padded.view(len(matrix), -1, LANES).double().square()
     lanes = torch.zeros_like(squares[:, 0])
@@ -195,7 +231,9 @@ def _square_lanes_of(matrix: torch.Tensor) -> torch.Tensor:
 
 KINDS = ("cuda", "xpu")  # device types that Triton supports
 TRIED = 70_001  # elements in a comparison: not a multiple of a vector, and more than one block of positions
-PLAIN = SimpleNamespace(add_fixed=_add_fixed, to_float=_to_float, weigh=_weigh, square_lanes=_square_lanes)
+PLAIN = SimpleNamespace(
+    add_fixed=_add_fixed, add_stacks=_add_stacks, to_float=_to_float, weigh=_weigh, square_lanes=_square_lanes
+)
 
 
 def _kernels(device: torch.device) -> ModuleType | SimpleNamespace:
@@ -249,24 +287,41 @@ def differs(kernels: ModuleType | SimpleNamespace, device: torch.device) -> str:
             results += [implementation.add_fixed(columns, [sums[0][-1300:], None], targets, scales[:2], 1), fixed]
         return results
 
+    def stacked(implementation: ModuleType | SimpleNamespace) -> list[torch.Tensor]:
+        results = list[torch.Tensor]()
+        weights = torch.tensor([1.0, 0.3, 0.7], dtype=torch.float32).to(device)
+        for kind, dtype, scales in ((torch.bfloat16, torch.int64, [-5, 0, 0]), (torch.float32, torch.int32, [-30] * 3)):
+            matrix = values[-3 * 1500 :].to(kind).view(3, -1)
+            stacks = [matrix[:, 7:1307], matrix[:, :5], matrix[:, :0]]
+            fixed = torch.zeros(1400, dtype=dtype, device=device)
+            targets = [fixed[100:], fixed[1:6], fixed[:0]]
+            earlier = [(table[:1300] >> 40).to(dtype), None, None]
+            results += [implementation.add_stacks(stacks, weights, earlier, targets, scales), fixed]
+        return results
+
     def converted(implementation: ModuleType | SimpleNamespace) -> list[torch.Tensor]:
         out = [torch.zeros(len(tensor), dtype=torch.float32, device=device) for tensor in (table, blocks, table)]
+        out[0] = out[0][:4000].view(40, 100)
         implementation.to_float([table, blocks], out[:2], exponents[:2])
         implementation.to_float([table.int()], out[2:], exponents[:1])
         return out
 
     def weighed(implementation: ModuleType | SimpleNamespace) -> list[torch.Tensor]:
-        tensors = [values, values.bfloat16(), values[::2], values[:0]]
+        spans = [(0, TRIED, 4099), (5, 1000, 4099)]
+        of_spans = [blocks[: -(-(3 + size) // len(table))] for _, size, _ in spans]
+        weighing = partial(Weighing, spans=spans, table=table, blocks=of_spans)
+        narrow = values.bfloat16()
         return [
-            implementation.weigh(
-                tensors, [4099] * 4, table, [blocks[: -(-(3 + tensor.numel()) // 4096)] for tensor in tensors]
-            )
+            implementation.weigh([values, values[:2000].view(2, -1)], weighing(dtype=torch.int32)),
+            implementation.weigh([narrow, narrow], weighing(dtype=torch.bfloat16)),
+            implementation.weigh([narrow, narrow], weighing(dtype=torch.bfloat16, is_widened=True)),
         ]
 
     def squared(implementation: ModuleType | SimpleNamespace) -> list[torch.Tensor]:
-        return [implementation.square_lanes([values[-131 * 45 :].view(131, 45), values[-3:].view(3, 1)])]
+        return [implementation.square_lanes([values[-131 * 45 :].view(131, 5, 9), values[-3:]])]
 
-    for name, trial in (("sums", added), ("means", converted), ("digests", weighed), ("norms", squared)):
+    trials = {"sums": added, "received gradients": stacked, "means": converted, "digests": weighed, "norms": squared}
+    for name, trial in trials.items():
         if not all(map(torch.equal, trial(kernels), trial(PLAIN))):
             return f"Triton's kernel for {name} gives other results there than torch"
     return ""

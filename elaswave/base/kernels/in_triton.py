@@ -9,18 +9,20 @@ from collections.abc import Sequence
 from functools import lru_cache
 from itertools import accumulate
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import numpy as np
 import torch
 import triton
 import triton.language as tl
 
-from elaswave.base.kernels.in_torch import LANES, Before, Tensors, magic, resolution
+from elaswave.base.kernels.in_torch import LANES, Before, Tensors, Weighing, magic, resolution
 
 SIZE = 1024  # elements per program
 OPTIONS: dict[str, Any] = {"enable_fp_fusion": False}  # round every operation, as on the host
 KINDS = {getattr(torch, name): getattr(tl, name) for name in ("float16", "bfloat16", "float32", "float64")}
 WORDS = {1: tl.int8, 2: tl.int16, 4: tl.int32, 8: tl.int64}  # integer types by size in bytes
+Rows = Sequence[tuple[int, ...]] | np.ndarray
 
 
 @lru_cache(maxsize=256)
@@ -32,11 +34,12 @@ def _owners(counts: tuple[int, ...], device: torch.device) -> torch.Tensor:
     )
 
 
-def _run(kernel: Any, rows: Sequence[tuple[int, ...]], counts: Sequence[int], *others: Any, **sizes: Any) -> None:
+def _run(kernel: Any, rows: Rows, counts: Sequence[int], *others: Any, **sizes: Any) -> None:
     """Run a kernel with a row of numbers for each tensor, of which so many programs do a part."""
     device = others[0].device
     if sum(counts):
-        table = torch.tensor(rows, dtype=torch.int64, pin_memory=device.type != "cpu")
+        table = torch.from_numpy(np.asarray(rows, np.int64))
+        table = table if device.type == "cpu" else table.pin_memory()
         kernel[(sum(counts),)](
             table.to(device, non_blocking=True), _owners(tuple(counts), device), *others, **sizes, SIZE=SIZE, **OPTIONS
         )
@@ -89,6 +92,45 @@ def add_fixed(values: Tensors, before: Before, sums: Tensors, exponents: Sequenc
 
 
 @triton.jit
+def _add_stacks(rows, owners, largest, weights, KIND: tl.constexpr, SUM: tl.constexpr, SIZE: tl.constexpr):
+    owner = tl.load(owners + 2 * tl.program_id(0)).to(tl.int64)
+    at = tl.load(owners + 2 * tl.program_id(0) + 1).to(tl.int64) * SIZE + tl.arange(0, SIZE)
+    row = rows + 8 * owner
+    inside = at < tl.load(row)
+    values = tl.load(row + 1).to(tl.pointer_type(KIND)) + at
+    bits = tl.load(row + 2)
+    before = tl.load(row + 3).to(tl.pointer_type(SUM))
+    fixed = tl.load(before + at, mask=at < tl.load(row + 4), other=0).to(tl.int64)
+    stride = tl.load(row + 6)
+    num_lines = tl.load(row + 7)  # as a constant, it would make each new number of workers wait for the compiler
+    magnitude = tl.zeros((SIZE,), tl.int32)
+    line = num_lines * 0
+    while line < num_lines:
+        value = tl.load(values + line * stride, mask=inside, other=0.0).to(tl.float32) * tl.load(weights + line)
+        fixed += (value.to(tl.float64) + bits.to(tl.float64, bitcast=True)).to(tl.int64, bitcast=True) - bits
+        magnitude = tl.maximum(magnitude, value.to(tl.int32, bitcast=True) & 0x7FFFFFFF)
+        line += 1
+    tl.store(tl.load(row + 5).to(tl.pointer_type(SUM)) + at, fixed.to(SUM), mask=inside)
+    tl.atomic_max(largest + owner, tl.max(magnitude, 0))
+
+
+def add_stacks(
+    stacks: Tensors, weights: torch.Tensor, before: Before, sums: Tensors, exponents: Sequence[int]
+) -> torch.Tensor:
+    largest = torch.zeros(len(stacks), dtype=torch.int32, device=weights.device)
+    rows = [
+        (
+            *(stack.size(1), stack.data_ptr(), _bits(magic(exponent)), *_address_and_size(old), target.data_ptr()),
+            *(stack.stride(0), stack.size(0)),
+        )
+        for stack, old, target, exponent in zip(stacks, before, sums, exponents, strict=True)
+    ]
+    kinds = {"KIND": KINDS[stacks[0].dtype], "SUM": WORDS[sums[0].itemsize]}
+    _run(_add_stacks, rows, [-(-stack.size(1) // SIZE) for stack in stacks], largest, weights, **kinds)
+    return largest.view(torch.float32)
+
+
+@triton.jit
 def _to_float(rows, owners, _, SUM: tl.constexpr, SIZE: tl.constexpr):
     at = tl.load(owners + 2 * tl.program_id(0) + 1).to(tl.int64) * SIZE + tl.arange(0, SIZE)
     row = rows + 4 * tl.load(owners + 2 * tl.program_id(0)).to(tl.int64)
@@ -100,17 +142,26 @@ def _to_float(rows, owners, _, SUM: tl.constexpr, SIZE: tl.constexpr):
 
 def to_float(sums: Tensors, out: Tensors, exponents: Sequence[int]) -> None:
     rows = [
-        (tensor.numel(), tensor.data_ptr(), target.data_ptr(), _bits(resolution(exponent)))
+        (target.numel(), tensor.data_ptr(), target.data_ptr(), _bits(resolution(exponent)))
         for tensor, target, exponent in zip(sums, out, exponents, strict=True)
     ]
-    _run(_to_float, rows, [triton.cdiv(tensor.numel(), SIZE) for tensor in sums], sums[0], SUM=WORDS[sums[0].itemsize])
+    _run(_to_float, rows, [-(-size // SIZE) for size, *_ in rows], sums[0], SUM=WORDS[sums[0].itemsize])
 
 
 @triton.jit
 def _weigh(
-    rows, owners, totals, table, WORD: tl.constexpr, PER_WORD: tl.constexpr, BLOCK: tl.constexpr, SIZE: tl.constexpr
+    rows,
+    owners,
+    totals,
+    table,
+    WORD: tl.constexpr,
+    WIDENING: tl.constexpr,
+    PER_WORD: tl.constexpr,
+    BLOCK: tl.constexpr,
+    SIZE: tl.constexpr,
 ):
-    row = rows + 5 * tl.load(owners + 2 * tl.program_id(0)).to(tl.int64)
+    owner = tl.load(owners + 2 * tl.program_id(0)).to(tl.int64)
+    row = rows + 4 * owner
     start = tl.load(row + 2)
     first = start // SIZE * SIZE + tl.load(owners + 2 * tl.program_id(0) + 1).to(tl.int64) * SIZE
     position = first + tl.arange(0, SIZE)  # all elements of a program are in one block
@@ -118,21 +169,36 @@ def _weigh(
     value = tl.load(tl.load(row + 1).to(tl.pointer_type(WORD)) + position - start, mask=inside, other=0).to(tl.int64)
     if PER_WORD > 1:
         width: tl.constexpr = 64 // PER_WORD
-        value = (value & ((1 << width) - 1)) << (position % PER_WORD * width)
+        value = ((value << WIDENING) & ((1 << width) - 1)) << (position % PER_WORD * width)
     weight = tl.load(table + position % BLOCK // PER_WORD)
     block = tl.load(tl.load(row + 3).to(tl.pointer_type(tl.int64)) + first // BLOCK - start // BLOCK)
-    tl.atomic_add(totals + tl.load(row + 4), tl.sum(value * weight, 0) * block)
+    tl.atomic_add(totals + owner, tl.sum(value * weight, 0) * block)
 
 
-def weigh(values: Tensors, starts: Sequence[int], table: torch.Tensor, blocks: Tensors) -> torch.Tensor:
-    totals = torch.zeros(len(values), dtype=torch.int64, device=table.device)
-    values = [tensor.contiguous() for tensor in values]
-    for width in {tensor.itemsize for tensor in values}:
-        of_this_width = [number for number, tensor in enumerate(values) if tensor.itemsize == width]
-        rows = [(values[i].numel(), values[i].data_ptr(), starts[i], blocks[i].data_ptr(), i) for i in of_this_width]
-        counts = [triton.cdiv(start % SIZE + size, SIZE) if size else 0 for size, _, start, *_ in rows]
-        sizes = {"WORD": WORDS[width], "PER_WORD": 8 // width, "BLOCK": len(table)}
-        _run(_weigh, rows, counts, totals, table, **sizes)
+_prepared = WeakKeyDictionary[Weighing, tuple[np.ndarray, tuple[int, ...]]]()
+
+
+def _prepare(weighing: Weighing) -> tuple[np.ndarray, tuple[int, ...]]:
+    """The rows as for tensors at address 0, and the numbers of programs."""
+    if weighing not in _prepared:
+        rows = [
+            (size, first * weighing.dtype.itemsize, position, blocks.data_ptr())
+            for (first, size, position), blocks in zip(weighing.spans, weighing.blocks, strict=True)
+        ]
+        counts = tuple(-(-(position % SIZE + size) // SIZE) for _, size, position in weighing.spans)
+        _prepared[weighing] = np.array(rows, np.int64), counts
+    return _prepared[weighing]
+
+
+def weigh(values: Tensors, weighing: Weighing) -> torch.Tensor:
+    totals = torch.zeros(len(values), dtype=torch.int64, device=weighing.table.device)
+    rows, counts = _prepare(weighing)
+    rows = rows.copy()
+    rows[:, 1] += np.fromiter(map(torch.Tensor.data_ptr, values), np.int64, len(rows))
+    width = weighing.dtype.itemsize
+    # a bfloat16 has the upper bits of the same number in float32
+    sizes = {"WIDENING": 16, "PER_WORD": 2} if weighing.is_widened else {"WIDENING": 0, "PER_WORD": 8 // width}
+    _run(_weigh, rows, counts, totals, weighing.table, WORD=WORDS[width], BLOCK=len(weighing.table), **sizes)
     return totals
 
 
@@ -153,9 +219,13 @@ def _square_lanes(rows, owners, out, LANES: tl.constexpr, SIZE: tl.constexpr):
 
 
 def square_lanes(matrices: Tensors) -> torch.Tensor:
-    matrices = [matrix.contiguous() for matrix in matrices]
-    starts = [*accumulate(map(len, matrices), initial=0)]
+    matrices = [*map(torch.Tensor.contiguous, matrices)]
+    lengths = [matrix.shape[0] for matrix in matrices]
+    starts = [*accumulate(lengths, initial=0)]
     lanes = torch.empty(starts[-1], LANES, dtype=torch.float64, device=matrices[0].device)
-    rows = [(*matrix.shape, matrix.data_ptr(), start) for matrix, start in zip(matrices, starts, strict=False)]
-    _run(_square_lanes, rows, [triton.cdiv(len(matrix) * LANES, SIZE) for matrix in matrices], lanes, LANES=LANES)
+    rows = [
+        (length, matrix.numel() // max(1, length), matrix.data_ptr(), start)
+        for matrix, length, start in zip(matrices, lengths, starts, strict=False)
+    ]
+    _run(_square_lanes, rows, [-(-length * LANES // SIZE) for length in lengths], lanes, LANES=LANES)
     return lanes

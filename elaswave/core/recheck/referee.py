@@ -5,7 +5,7 @@ all workers. They prepare a *ruling* together, and enforce it once they have agr
 """
 
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Protocol
@@ -63,15 +63,27 @@ class Docket:
 
     Attributes:
         forced_steps: are checked whatever is drawn.
+        newcomers: by the id of a new worker, the step in which it is checked whatever is drawn.
         inquiry: the number of the batch of the current pass on which workers disagree.
         expelled_in: the step in which the last faulty worker was found; 0 if none was.
     """
 
     forced_steps: Sequence[int] = ()
+    newcomers: Mapping[str, int] = field(default_factory=dict)
     inquiry: int | None = None
     strikes: Strikes = field(default_factory=dict)
     is_stopped: bool = False
     expelled_in: int = 0
+
+    def newcomers_in(self, step: int) -> list[str]:
+        return [worker_id for worker_id, checked_in in self.newcomers.items() if checked_in == step]
+
+    def forces(self, step: int) -> bool:
+        """Whether some batch of this step is checked in any case."""
+        return step in self.forced_steps or step in self.newcomers.values()
+
+    def forcing(self, step: int) -> "Docket":
+        return replace(self, forced_steps=[step, *(later for later in self.forced_steps if later > step)])
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -141,7 +153,7 @@ class Referee:
     def checks_of(self, seed: int, step: int, num_batches: int, num_workers: int) -> schedule.Checks:
         """A single worker checks itself only on request: its script may carry state from batch to batch."""
         share = self.share
-        is_forced = step in self.docket.forced_steps and self.checks_newcomers
+        is_forced = self.docket.forces(step) and self.checks_newcomers
         is_alone = min(num_batches, num_workers) == 1
         if not (share or is_forced) or not num_batches or (is_alone and not self.is_asked_for):
             return schedule.NO_CHECKS
@@ -151,13 +163,17 @@ class Referee:
         """This worker begins with the state, and so may others; `digest_state` is None if fewer couldn't make it."""
         is_repeatable = self.share > 0 and self._member.step == 0 and self._member.checkpoints.origin is None
         self.going_back.note_start(digest_state() if digest_state and is_repeatable else None)
-        self.docket = replace(self.docket, forced_steps=[self._member.step + FIRST_CHECK_AFTER] if self.share else [])
+        forced_steps = [self._member.step + FIRST_CHECK_AFTER] if self.share else []
+        self.docket = replace(self.docket, forced_steps=forced_steps, newcomers={})
         self._note_own_start(is_late=False)
 
-    def note_newcomers(self) -> None:
-        first_step = self._member.step + 1
-        forced_steps = [step for step in self.docket.forced_steps if step > first_step]
-        self.docket = replace(self.docket, forced_steps=[first_step, *forced_steps])
+    def force_next_step(self) -> None:
+        self.docket = self.docket.forcing(self._member.step + 1)
+
+    def note_newcomers(self, worker_ids: Iterable[str], step: int) -> None:
+        """These workers are checked in that step."""
+        waiting = {worker_id: due for worker_id, due in self.docket.newcomers.items() if due > self._member.step}
+        self.docket = replace(self.docket, newcomers=waiting | dict.fromkeys(worker_ids, step))
 
     def rulings_so_far(self) -> list[Any]:
         """What rulings have changed, for workers that a failure has interrupted before they could enforce one."""
@@ -268,6 +284,10 @@ class Referee:
         return Ruling(
             epoch=self._member.entered_epoch, docket=replace(self.docket, inquiry=batch), speaker=workers.ids[0]
         )
+
+    def force_checks(self, workers: Workers, step: int) -> Ruling:
+        """Each worker checks another one when the pass is recomputed."""
+        return replace(self.set_inquiry(workers, None), docket=self.docket.forcing(step))
 
     def rule_on(self, workers: Workers, finding: Finding, chance_of_check: float, *, steps_repeat: bool) -> Ruling:
         """`steps_repeat`: repeated steps would be bitwise identical, as far as this worker knows."""

@@ -3,6 +3,7 @@
 All members draw the same schedule, so no message is needed. They check in the same steps, so none waits for another.
 """
 
+from collections.abc import Collection
 from dataclasses import dataclass
 
 from elaswave.base.splitmix import mix
@@ -16,11 +17,11 @@ class Checks:
     """The checks of one step, in which batch `b` belongs to the worker whose turn is `b % workers`.
 
     Attributes:
-        batches: by turn, the batch that a worker computes again; empty if the step isn't checked.
+        batches: by turn, the batch that a worker computes again, if any; empty if the step isn't checked.
         audits_sums: the reduction of the gradients is checked, too.
     """
 
-    batches: tuple[int, ...] = ()
+    batches: tuple[int | None, ...] = ()
     audits_sums: bool = False
 
 
@@ -56,6 +57,20 @@ def checks_of(seed: int, step: int, num_batches: int, num_workers: int, share: f
         owned = range(owner, num_batches, num_workers)
         batches.append(owned[_draw(seed, step, 1, owner) % len(owned)])
     return Checks(batches=tuple(batches), audits_sums=is_drawn(seed, step, share))
+
+
+def checks_of_newcomers(new_turns: Collection[int], num_owners: int, num_workers: int) -> Checks:
+    """One computation for each new worker; the first `num_owners` turns have batches, and not all of these are new.
+
+    The worker before a new one computes that one's first batch. If it is new itself, it is checked in the same way, and
+    so on up to an old one. A new worker without batches computes one of another.
+    """
+    batches = list[int | None]()
+    for turn in range(num_workers):
+        owner = (turn + 1) % num_owners
+        checked_turn = owner if turn < num_owners else turn
+        batches.append(owner if checked_turn in new_turns else None)
+    return Checks(batches=tuple(batches))
 
 
 def _draw(seed: int, *place: int) -> int:

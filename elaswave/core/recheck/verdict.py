@@ -84,6 +84,16 @@ def count_compared(results: Sequence[Mapping[str, Sequence[int]]]) -> int:
     return sum(len(digests) > 1 for digests in _by_batch(results).values())
 
 
+def unchecked(results: Sequence[Mapping[str, Sequence[int]]]) -> list[int]:
+    """The workers that have results, but none for a batch that another one has computed, too."""
+    num_workers = Counter(number for of_worker in results for number in of_worker)
+    return [
+        worker
+        for worker, of_worker in enumerate(results)
+        if of_worker and all(num_workers[number] == 1 for number in of_worker)
+    ]
+
+
 def _by_batch(results: Sequence[Mapping[str, Sequence[int]]]) -> dict[int, list[int]]:
     merged = dict[int, list[int]]()
     for of_worker in results:

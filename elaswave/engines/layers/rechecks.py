@@ -113,7 +113,7 @@ class LayersRechecks:
             state = states.broadcast(world, referee.state() if world.rank == source else None, source)
             if self._version == NEWCOMER:
                 referee.join(state, is_late=True)
-            referee.note_newcomers()
+            referee.force_next_step()
         self._version = newest + 1
 
     # -- batches -----------------------------------------------------------------------------------------------

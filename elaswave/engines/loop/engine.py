@@ -11,6 +11,7 @@ from elaswave.config import Numerics
 from elaswave.core.member import Member
 from elaswave.engines.loop.holders import Holders
 from elaswave.engines.loop.memory import check_fit
+from elaswave.engines.loop.weight_digests import WeightDigests
 from elaswave.script.kept import Kept
 from elaswave.script.loop.assignment import BatchAssignment
 from elaswave.script.loop.checkpoints import StateSaver
@@ -37,6 +38,8 @@ class ReplicatedEngine(LoopEngine):
         loop.gradients = Gradients(loop.kept, member.config.training.numerics)
         loop.saver = StateSaver(member, loop.kept, lambda: self.state_to_send() | script_state_of(loop))
         self._holders: list[Holders] = []
+        self._weight_digests: WeightDigests | None = None
+        self._digesting_ids: tuple[str, ...] = ()
         if member.config.training.numerics is Numerics.EXACT:
             self.saves_memory += ". Or use --training.numerics=compact, which saves 4 bytes per parameter"
 
@@ -53,6 +56,7 @@ class ReplicatedEngine(LoopEngine):
         return self.loop.kept.summed_parameters()
 
     def enter_loop(self, *, is_first_step: bool) -> None:
+        self._weight_digests = None
         if is_first_step:
             kept = self.loop.kept
             whole_optimizers = [] if self._holders else kept.optimizers
@@ -117,7 +121,16 @@ class ReplicatedEngine(LoopEngine):
         return self.loop.workers.is_first
 
     def digest_weights(self) -> Digests:
-        return self.loop.kept.start_digest(self.loop.workers.read)
+        """The digests that a checkpoint stores, of its step and of the next one, are of all bytes."""
+        loop = self.loop
+        member = self.member
+        if self._weight_digests is None or self._digesting_ids != loop.workers.ids:
+            self._weight_digests = WeightDigests(loop.workers.read)
+            self._digesting_ids = loop.workers.ids
+        step = member.step + 1
+        is_stored = member.checkpoints.is_due(step) or member.checkpoints.is_due(step - 1)
+        reads_all = is_stored or not member.is_exact or step >= loop.epochs.last_step
+        return self._weight_digests.start(loop.kept.module_parameters(), step, reads_all=reads_all)
 
     # -- members come and go -----------------------------------------------------------------------------------
 

@@ -17,12 +17,13 @@ import torch
 import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
-from elaswave.base.device import CPU
+from elaswave.base.device import CPU, PendingRead
 from elaswave.base.log import worker_log
 from elaswave.core.engine import StepResult
 from elaswave.core.joining import SoloClient
 from elaswave.core.member import Member
 from elaswave.engines.sharded import memory_check, torch_fsdp, torch_patches
+from elaswave.engines.sharded.ahead import RunAhead
 from elaswave.engines.sharded.checkpoints import RowSaver
 from elaswave.engines.sharded.gathered import as_shards
 from elaswave.engines.sharded.grid import ALL, ALONG, Grid, fit_grid, have_partners
@@ -34,12 +35,13 @@ from elaswave.engines.sharded.neighbours import Neighbours
 from elaswave.engines.sharded.process_group import JobGroup
 from elaswave.engines.sharded.rows import CommittedRows
 from elaswave.engines.sharded.script_tensors import ScriptTensors
+from elaswave.engines.sharded.served_check import ServedCheck, ServedGather
 from elaswave.engines.sharded.shards import copy_routes, split_state
 from elaswave.engines.sharded.sums import Reduce
 from elaswave.engines.sharded.swap import Swap
 from elaswave.engines.sharded.torch_fsdp import Unit
 from elaswave.engines.sharded.whole_steps import WholeSteps
-from elaswave.engines.sharded.whole_tensors import Gather, WholeTensors
+from elaswave.engines.sharded.whole_tensors import WholeTensors
 from elaswave.engines.sharded.whole_weights import WholeWeights
 from elaswave.errors import ConfigError, ElasWaveError, PeerLost
 from elaswave.launch.exit_report import this_worker
@@ -48,7 +50,7 @@ from elaswave.links.spans import Messages
 from elaswave.run.run_folder import has_begun
 from elaswave.script.loop.engine import LoopEngine
 from elaswave.script.loop.state import adopt_position, script_state_of
-from elaswave.script.loop.step import Step
+from elaswave.script.loop.step import SideReport, Step
 from elaswave.state import states
 from elaswave.state.numerics.collectives import CollectiveGroup
 from elaswave.state.numerics.digests import Digests
@@ -87,8 +89,10 @@ class ShardedEngine(LoopEngine):
         self.save_together: Callable[[], str] | None = None
         self.syncs_within_batch = set[Any]()
         self.rows = CommittedRows(self)
+        self.ahead = RunAhead(self)
         self.neighbours = Neighbours(self)
         self.swap = Swap(self)
+        self.served_check = ServedCheck(self)
         self.headroom = Headroom(self)
         self.whole_tensors = WholeTensors(self, self.kept)
         self.whole_steps = WholeSteps(self)
@@ -257,7 +261,7 @@ class ShardedEngine(LoopEngine):
 
     def digest_weights(self) -> Digests:
         digests = Digests()
-        digests.note("", self.rows.committed().weights_digest)
+        digests.note("", self.rows.snapshots.newest.weights_digest)
         return digests
 
     # -- the course of a step ----------------------------------------------------------------------------------
@@ -300,7 +304,7 @@ class ShardedEngine(LoopEngine):
             torch_fsdp.accumulate_within_batch(unit)
         if unit.mesh_info.is_spmd_mesh and module in self.kept.modules:
             module.register_forward_hook(partial(refuse_global_batch, unit.mesh_info.dp_mesh_dims))
-        module.set_custom_all_gather(Gather(self, name))
+        module.set_custom_all_gather(ServedGather(self, module, name))
         module.set_custom_reduce_scatter(reduce)
         module.set_all_reduce_hook(reduce.alone)
         module.set_gradient_divide_factor(1.0)  # float16 would be divided before it is summed
@@ -334,6 +338,7 @@ class ShardedEngine(LoopEngine):
         if not self.loop.replay.is_on:
             self.loop.script.snapshot_before_step()
             self.swap.begin_step()
+            self.ahead.before_step()
             self.whole_weights.before_step()
 
     def parameters_of_backward(self) -> list[torch.Tensor]:
@@ -343,6 +348,8 @@ class ShardedEngine(LoopEngine):
     def before_batches(self) -> None:
         self.whole_weights.before_batches()
         self.swap.before_batches()
+        self.served_check.before_batches()
+        self.ahead.before_batches()
 
     def _add_gradients(self, name: str, unit: Unit, rows: torch.Tensor) -> bool:
         """See `Reduce`."""
@@ -356,6 +363,7 @@ class ShardedEngine(LoopEngine):
                 sums.add(unit, rows)
         else:
             sums.drop_totals()
+        self.ahead.after_collective()
         return is_hidden
 
     def batch_weight(self) -> float | None:
@@ -365,10 +373,18 @@ class ShardedEngine(LoopEngine):
 
     def after_batch(self) -> None:
         self.whole_weights.after_batch()
+        self.ahead.after_batch()
         if self.gradients.sharded_sums is not None:
             self.gradients.sharded_sums.batch_gradients.end_batch()
         if self.has_lost_member:
             raise PeerLost(self.member.newest_epoch())
+        self.served_check.after_batch()
+
+    def pending_reads(self) -> list[PendingRead]:
+        return self.ahead.pending_reads()
+
+    def side_reports(self) -> list[SideReport]:
+        return [SideReport(self.rows.snapshots.note_arrival, self.ahead.learn)]
 
     def confirm_results(self) -> None:
         if self.rounds.all_batches:
@@ -378,6 +394,7 @@ class ShardedEngine(LoopEngine):
     def agree(self) -> bool:
         """That takes no message: after a loss, all begin the step again unless all are within its batches."""
         self.loop.workers.agreements += 1
+        self.ahead.note_vote()
         return True
 
     def after_batches(self, *, is_abandoned: bool = False) -> None:
@@ -413,7 +430,7 @@ class ShardedEngine(LoopEngine):
         loop.is_left = False
         if step.whole and not loop.step_is_abandoned:
             try:
-                self._copy_new_rows(step)
+                self._copy_new_rows(step, may_travel=not (was_left or self._num_repeats))
             except PeerLost:
                 loop.step_is_abandoned = True
         if loop.step_is_abandoned:
@@ -422,27 +439,58 @@ class ShardedEngine(LoopEngine):
                 self._recover_behind_step()
             if self.member.step != step.number:
                 if was_left:  # the script has left its loop, and won't take the step again
+                    loop.script.return_to_step()
                     raise self.rows.save_stranded()
                 loop.script.end_step(is_offered_again=True)
                 self._num_repeats += 1
                 return None
             loop.present_step = step  # other members had all copies, so it counts after all
+        if step.whole:
+            self.ahead.note_step(step)
         loop.script.end_step(is_offered_again=False)
         loop.admission.lacks_values = False
         self._num_repeats = 0
         return loop.close_step()
 
-    def _copy_new_rows(self, step: Step) -> None:
+    def _copy_new_rows(self, step: Step, *, may_travel: bool) -> None:
         loop = self.loop
+        may_travel = may_travel and self.ahead.is_possible_after(step)
         loop.comparison.commit()
-        self.whole_weights.before_commit()
-        weights = self.kept.start_digest(self.member.mesh.read) if loop.compares_weights(step.number) else None
         loop.move_to(step.number, next_batch=step._next_batch)
         began_s = self.member.recorder.clock.monotonic()
-        self.rows.copy_state(f"has ended step {step.number}", weights)
+        self.copy_rows(f"has ended step {step.number}", may_travel=may_travel)
         took_s = self.member.recorder.clock.monotonic() - began_s
         loop.reports.snapshot_fields = {"snapshot_s": took_s, "snapshot_bytes": self.rows.snapshots.memory.num_bytes}
         self.headroom.note_step()
+
+    def copy_rows(self, activity: str, *, may_travel: bool = False) -> None:
+        """Make the script's present tensors the snapshot of the last step. Collective; raises PeerLost."""
+        self.whole_weights.before_commit()
+        is_compared = self.loop.compares_weights(self.member.step)
+        weights = self.kept.start_digest(self.member.mesh.read) if is_compared else None
+        self.rows.copy_state(activity, weights, may_travel=may_travel)
+
+    @property
+    def has_pending_step(self) -> bool:
+        return self.ahead.pending is not None
+
+    @property
+    def num_final_lines(self) -> int:
+        return super().num_final_lines if self.ahead.pending is None else self.ahead.pending.num_lines
+
+    def when_counted(self, write_events: Callable[[], None]) -> None:
+        if self.ahead.pending is None:
+            super().when_counted(write_events)
+        else:
+            self.ahead.pending.events.append(write_events)
+
+    def wait_for_pending_step(self) -> None:
+        self.ahead.wait()
+
+    def forget_pending_step(self) -> None:
+        if self.has_pending_step:
+            self.ahead.go_back()
+            self.loop.script.return_to_step()
 
     def _recover_behind_step(self) -> None:
         loop = self.loop
@@ -515,7 +563,7 @@ class ShardedEngine(LoopEngine):
     def communicate(self, work: Callable[[], Result]) -> Result | None:
         """Communicate on behalf of the script, which must not see a loss; None if the others can't answer."""
         self.swap.has_communicated |= not self.loop.is_computing
-        if self.is_live:
+        if self.is_live and not self.served_check.is_on:
             try:
                 return work()
             except PeerLost:
@@ -614,11 +662,12 @@ class ShardedEngine(LoopEngine):
         member = self.member
         if self.gradients.sharded_sums is not None:
             self.gradients.sharded_sums.drop_totals()
-        member.await_device()
+        self.rows.snapshots.abort_transit()
         _, first_unit = self.kept.units[0]
         member.carrier.prepare(self.loop.workers.group, self.carried_groups(), first_unit.device)
 
     def wait_for_copies(self) -> None:
+        self.ahead.wait()
         self.rows.complete_copies()
 
     def patience_for_standby_s(self) -> float:

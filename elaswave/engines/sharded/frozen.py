@@ -10,6 +10,8 @@ Parameters are known by their numbers among those of all units.
 import math
 from collections.abc import Callable, Collection, Hashable, Iterator, Mapping
 from dataclasses import dataclass
+from functools import lru_cache
+from operator import attrgetter
 from typing import Any, NamedTuple, NoReturn
 
 import torch
@@ -20,11 +22,11 @@ from elaswave.core.carrier import gather_json, gather_rows, signed
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.kept import ShardedKept
 from elaswave.engines.sharded.mapped_loading import source_regions
-from elaswave.engines.sharded.torch_fsdp import leaf_of, memory_of, own_rows, rows_of, with_rows
+from elaswave.engines.sharded.torch_fsdp import leaf_of, local_of, memory_of, own_rows, rows_of, with_rows
 from elaswave.errors import Differs, Unrecoverable
 from elaswave.links.group import Group
 from elaswave.state.mapped_tensors import FileRegion, bytes_of
-from elaswave.state.numerics.digests import Digests, combine, digest, digest_of_all, flat
+from elaswave.state.numerics.digests import Digests, Form, Piece, combine, digest, digest_of_all, flat, form_of
 from elaswave.state.states import ShardedLeaf, map_items
 
 FROZEN = "elaswave.frozen"  # with its number, marks the place of such a parameter in a state
@@ -62,15 +64,33 @@ class FileShard(NamedTuple):
             yield start, chunk
 
 
-def _shard_of(part: Any, num_shards: int, index: int) -> FileShard:
-    shape = part.sharded_param.shape
+def _elements_of(shape: torch.Size, num_shards: int, index: int) -> range:
     rows = rows_of(shape[0], num_shards, index)
     width = math.prod(shape[1:])
-    return FileShard(source_regions.get(part), part.sharded_param.dtype, range(rows.start * width, rows.stop * width))
+    return range(rows.start * width, rows.stop * width)
+
+
+def _shard_of(part: Any, num_shards: int, index: int) -> FileShard:
+    weight = part.sharded_param
+    return FileShard(source_regions.get(part), weight.dtype, _elements_of(weight.shape, num_shards, index))
+
+
+_place_of = attrgetter("mesh_info.shard_mesh_size", "mesh_info.shard_mesh_rank")
 
 
 def _present_shard(part: Any) -> FileShard:
-    return _shard_of(part, part.mesh_info.shard_mesh_size, part.mesh_info.shard_mesh_rank)
+    return _shard_of(part, *_place_of(part))
+
+
+@lru_cache(maxsize=4)
+def _pieces_of_shards(
+    numbers: tuple[int, ...], forms: tuple[Form, ...], places: tuple[tuple[int, int], ...]
+) -> tuple[Piece, ...]:
+    pieces = list[Piece]()
+    for number, (shape, dtype), place in zip(numbers, forms, places, strict=True):
+        elements = _elements_of(shape, *place)
+        pieces.append(Piece(number, "", dtype, elements.start, len(elements)))
+    return tuple(pieces)
 
 
 def whole_digest(weight: torch.Tensor) -> int:
@@ -146,9 +166,10 @@ class FrozenWeights:
         """Of this worker's shards as they are in memory, by number."""
         digests = Digests(read)
         parts = self._parts()
-        for number in numbers:
-            elements = _present_shard(parts[number]).elements
-            digests.add(number, [(elements.start, elements.stop)], {"": flat(own_rows(parts[number].sharded_param))})
+        weights = [parts[number].sharded_param for number in numbers]
+        places = tuple(_place_of(parts[number]) for number in numbers)
+        pieces = _pieces_of_shards(tuple(numbers), tuple(map(form_of, weights)), places)
+        digests.add_pieces(pieces, [*map(local_of, weights)])
         return digests
 
     def restore(self, shards: Mapping[int, FrozenShard], state: Any) -> Any:

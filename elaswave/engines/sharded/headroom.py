@@ -4,7 +4,7 @@ The survivors restore the state in any case, if need be on the host, so that the
 failure. They wait between two steps, where a replacement joins as it always does.
 """
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from enum import IntEnum
 from typing import TYPE_CHECKING, NoReturn
 
@@ -95,7 +95,7 @@ class Headroom:
             spare_bytes = min(spare_bytes, int(UNMEASURED_SHARE * total_bytes))
         trained = [weight for weight in engine.kept.parameters() if is_sharded(weight) and weight.requires_grad]
         dtype = dtype_of_sums(engine.gradients.numerics, device)
-        sums = tuple(replace(leaf_of(weight, engine.grid.partners), dtype=dtype) for weight in trained)
+        sums = tuple(leaf_of(weight, engine.grid.partners)._replace(dtype=dtype) for weight in trained)
         is_offloaded = engine.kept.device == CPU
         state = () if is_offloaded else (*snapshot.leaves, *(shard.leaf for shard in snapshot.frozen.values()))
 

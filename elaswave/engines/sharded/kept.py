@@ -2,11 +2,12 @@
 
 import math
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
-from functools import cached_property
+from functools import cached_property, lru_cache
 from typing import TYPE_CHECKING, Any, cast
 
 import torch
 from torch import nn
+from torch.distributed.tensor import DTensor
 
 from elaswave.base.device import PendingRead, Read, fetch_all
 from elaswave.engines.sharded.grid import Grid
@@ -14,12 +15,13 @@ from elaswave.engines.sharded.master_weights import master_of, showing_masters
 from elaswave.engines.sharded.module_states import ModuleStates
 from elaswave.engines.sharded.optimizers import RowwiseSteps
 from elaswave.engines.sharded.sums import MixedSums, ShardedSums
-from elaswave.engines.sharded.torch_fsdp import Unit, leaf_of, own_rows, rows_of
+from elaswave.engines.sharded.torch_fsdp import Unit, leaf_for, leaf_of, local_of, own_rows, rows_of, sharding_of
+from elaswave.links.group import Group
 from elaswave.script.kept import Kept, is_sharded
 from elaswave.script.loop.assignment import BatchAssignment
 from elaswave.script.loop.gradients import Gradients
 from elaswave.state import states
-from elaswave.state.numerics.digests import Digests, flat
+from elaswave.state.numerics.digests import Digests, Piece, form_of, whole_piece
 from elaswave.state.numerics.sums import Sums
 
 if TYPE_CHECKING:
@@ -100,10 +102,10 @@ class ShardedKept(Kept):
         for module, _ in self.units:  # without gradients, FSDP2 leaves the last unit gathered
             module.reshard()
 
-    def _module_parameters(self) -> dict[str, nn.Parameter]:
+    def module_parameters(self) -> dict[str, nn.Parameter]:
         self.reshard()
         with showing_masters(self.modules):
-            return super()._module_parameters()
+            return super().module_parameters()
 
     def derived_parameters(self) -> list[nn.Parameter]:
         return [parameter for module in self.modules for parameter in module.parameters() if master_of(parameter)]
@@ -152,29 +154,48 @@ class ShardedKept(Kept):
         """Whether no worker before this one has the same part of the state."""
         return not self.grid.coordinates(self.rank)[0]
 
-    def speaks_for(self, tensor: torch.Tensor) -> bool:
-        """Whether this worker speaks for its part of a tensor: no one before it has the same."""
-        if not is_sharded(tensor):
-            return self.rank == 0
-        partner = self.grid.coordinates(self.rank)[2]
-        return self.is_first_replica and (not partner or leaf_of(tensor, self.grid.partners).is_divided)
+    def spoken_for(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+        """Those for whose parts this worker speaks: no one before it has the same."""
+        replica, _, partner = self.grid.coordinates(self.rank)
+        if replica or not self.rank:
+            return [] if replica else [*tensors]
+        sharded = filter(is_sharded, tensors)
+        return [tensor for tensor in sharded if not partner or leaf_of(tensor, self.grid.partners).is_divided]
 
     def start_digest(self, read: Read = fetch_all) -> Digests:
         """Its `total` is this worker's part of the digest of all weights."""
+        weights = self.module_parameters()
+        shardings = tuple(
+            sharding_of(weight) if isinstance(weight, DTensor) else (None, *form_of(weight))
+            for weight in weights.values()
+        )
+        pieces = _pieces_of_weights(tuple(weights), shardings, self.grid, self.rank)
+        own_weights = [weights[piece.name] for piece in pieces]
         digests = Digests(read)
-        _, index, partner = self.grid.coordinates(self.rank)
-        for name, parameter in self._module_parameters().items():
-            if not self.speaks_for(parameter):
-                continue
-            if not is_sharded(parameter):
-                digests.add(name, None, {name: flat(parameter).float()})
-                continue
-            local = own_rows(parameter).reshape(-1)
-            leaf = leaf_of(parameter, self.grid.partners)
-            rows = partner * leaf.partner_shape[0] + rows_of(leaf.partner_shape[0], self.grid.shards, index).start
-            start = rows * math.prod(leaf.partner_shape[1:])
-            digests.add(name, ((start, start + len(local)),), {name: local.float()})
+        digests.add_pieces(
+            pieces, [local_of(weight) if isinstance(weight, DTensor) else weight for weight in own_weights]
+        )
         return digests
+
+
+@lru_cache(maxsize=4)
+def _pieces_of_weights(names: tuple[str, ...], shardings: tuple[Any, ...], grid: Grid, rank: int) -> tuple[Piece, ...]:
+    """Those for which a worker speaks; the placements of a weight that isn't sharded are None."""
+    replica, index, partner = grid.coordinates(rank)
+    pieces = list[Piece]()
+    for name, sharding in zip(names, shardings, strict=True):
+        placements, shape, dtype = sharding
+        if placements is None:
+            pieces += [whole_piece(name, (shape, dtype), as_float32=True)] if rank == 0 else []
+            continue
+        leaf = leaf_for(sharding, grid.partners)
+        if not replica and (not partner or leaf.is_divided):
+            length, *others = leaf.partner_shape
+            rows = rows_of(length, grid.shards, index)
+            width = math.prod(others)
+            position = (partner * length + rows.start) * width
+            pieces.append(Piece("", name, dtype, position, len(rows) * width, as_float32=True))
+    return tuple(pieces)
 
 
 class ShardedGradients(Gradients):
@@ -186,6 +207,25 @@ class ShardedGradients(Gradients):
         self._units = units
         self._compared = list[Digests]()  # of the sharded sums after each of two computations of a batch
         self.sharded_sums: ShardedSums | None = None
+        self._on_one_node = dict[tuple[str, ...], bool]()  # by the present members, as each reduction asks
+        engine.member.carrier.is_all_to_all = self._is_all_to_all
+
+    def _are_shards_on_one_node(self) -> bool:
+        """Those of this worker's replica."""
+        engine = self._engine
+        members = engine.loop.workers.ids
+        if members not in self._on_one_node:
+            nodes = engine.rows.snapshots.nodes()
+            of_shards = {nodes[rank] for rank in engine.grid.ranks_along("shards", engine.kept.rank)}
+            self._on_one_node = {members: len(of_shards) == 1}
+        return self._on_one_node[members]
+
+    def _is_all_to_all(self, group: Group) -> bool:
+        """Whether these are the workers among which the receiver rounds; see `sums`."""
+        engine = self._engine
+        if engine.grid.shards == 1 or not engine.member.is_exact:
+            return False
+        return group.members == engine.group_along("shards").members and self._are_shards_on_one_node()
 
     def _make_sums(self, parameters: Sequence[nn.Parameter], exponents: Sequence[int]) -> Sums:
         parts = {id(part.sharded_param): part for _, unit in self._units() for part in unit.fsdp_params}
@@ -201,6 +241,7 @@ class ShardedGradients(Gradients):
             lambda: engine.grid,
             engine.batch_weight,
             lambda: engine.loop.rechecks.wants_audit,
+            self._are_shards_on_one_node,
         )
         return cast(Sums, MixedSums(super()._make_sums(parameters[:size], exponents[:size]), self.sharded_sums))
 

@@ -69,9 +69,6 @@ class Master:
     def is_view(self) -> bool:
         return place_in_memory(own_rows(self.sharded_param)) == place_in_memory(self._rows_in(self.whole))
 
-    def to_sharded_dtensor(self, rows: torch.Tensor) -> DTensor:
-        return torch_fsdp.with_rows(rows, self.sharded_param)
-
     def recut(self, mesh_info: Any) -> None:
         self.mesh_info = mesh_info
         self.sharded_param.grad = None

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
+import torch
 from torch import nn
 
 from elaswave.base.patches import Patch
@@ -46,10 +47,13 @@ class ModuleStates:
                 self._hooked[module] = []
 
     def state_of(self, kept_object: Any) -> Any:
+        """That of a module may have its parameters themselves."""
         if not isinstance(kept_object, nn.Module):
             return kept_object.state_dict()
-        with self.hooks_hidden(kept_object), showing_masters([kept_object]):
-            state = kept_object.state_dict()
+        # Detaching a sharded parameter takes longer than all else. A module's own method may lack that option.
+        is_of_torch = getattr(kept_object.state_dict, "__func__", None) is nn.Module.state_dict
+        with self.hooks_hidden(kept_object), showing_masters([kept_object]), torch.no_grad():
+            state = kept_object.state_dict(keep_vars=True) if is_of_torch else kept_object.state_dict()
         if self._hooked.get(kept_object):
             setattr(state, MARK, True)
         return state

@@ -32,7 +32,7 @@ class Neighbours:
     def join_step(self, optimizer: torch.optim.Optimizer) -> StepCallbacks | None:
         """An optimizer is about to step; hooks of the script must not see twins in some steps only."""
         engine = self._engine
-        if not engine.loop.rechecks.checks_updates or has_step_hooks(optimizer):
+        if not engine.loop.rechecks.checks_updates or has_step_hooks(optimizer) or engine.has_pending_step:
             return None
         if not (parameters := sampled_parameters(optimizer, engine.member.step)):
             return None

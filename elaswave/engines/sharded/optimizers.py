@@ -10,9 +10,10 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import nn
+from torch.distributed.tensor import DTensor
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from elaswave.engines.sharded.torch_fsdp import own_rows, part_of, unwatch, watch, with_rows
+from elaswave.engines.sharded.torch_fsdp import has_rows, local_of, own_rows, part_of, unwatch, watch, with_rows
 from elaswave.script.kept import is_sharded
 from elaswave.state.states import copy_state
 
@@ -68,11 +69,29 @@ class StepCallbacks(NamedTuple):
     on_use: Callable[[], None] | None = None  # if the script uses one of these meanwhile, or its gradient
 
 
+class _Pair(NamedTuple):
+    """A parameter, what stands for it in a step, and by name the sharded tensors of its state before that."""
+
+    sharded: nn.Parameter
+    plain: nn.Parameter
+    sharded_state: dict[str, DTensor]
+
+    def with_sharded_tensors(self, state: Mapping[str, Any]) -> dict[str, Any]:
+        """Those that the optimizer has changed in place are the same objects as before."""
+        shape = self.plain.shape
+        result = dict(state)
+        for name, value in state.items():
+            if isinstance(value, torch.Tensor) and value.shape == shape:
+                is_same = name in self.sharded_state and has_rows(self.sharded_state[name], value, self.sharded)
+                result[name] = self.sharded_state[name] if is_same else with_rows(value, self.sharded)
+        return result
+
+
 class RowwiseSteps:
     """Lets optimizers see plain parameters with this worker's rows, from `begin` to the end of their step."""
 
     def __init__(self) -> None:
-        self._open_steps = list[tuple[list[tuple[nn.Parameter, nn.Parameter]], StepCallbacks]]()
+        self._open_steps = list[tuple[list[_Pair], StepCallbacks]]()
         self._hook = register_optimizer_step_post_hook(self._end)
 
     def close(self) -> None:
@@ -80,17 +99,22 @@ class RowwiseSteps:
 
     def begin(self, optimizer: torch.optim.Optimizer, callbacks: StepCallbacks | None = None) -> None:
         callbacks = callbacks or StepCallbacks()
-        pairs = list[tuple[nn.Parameter, nn.Parameter]]()
+        pairs = list[_Pair]()
         for group in optimizer.param_groups:
             for index, sharded in enumerate(group["params"]):
                 if not is_sharded(sharded):
                     continue
-                plain = nn.Parameter(own_rows(sharded), requires_grad=sharded.requires_grad)
-                plain.grad = None if sharded.grad is None else own_rows(sharded.grad)
+                plain = nn.Parameter(local_of(sharded), requires_grad=sharded.requires_grad)
+                plain.grad = None if sharded.grad is None else local_of(sharded.grad)
                 group["params"][index] = plain
-                pairs.append((sharded, plain))
+                sharded_state = dict[str, DTensor]()
                 if state := optimizer.state.pop(sharded, None):
-                    optimizer.state[plain] = {name: _plain(value) for name, value in state.items()}
+                    sharded_state = {name: value for name, value in state.items() if isinstance(value, DTensor)}
+                    optimizer.state[plain] = {
+                        **state,
+                        **{name: local_of(value) for name, value in sharded_state.items()},
+                    }
+                pairs.append(_Pair(sharded, plain, sharded_state))
         if callbacks.on_use is not None:
             for tensor in _sharded_tensors(pairs):
                 watch(tensor, callbacks.on_use)
@@ -112,27 +136,17 @@ class RowwiseSteps:
         if on_use is not None:
             for tensor in _sharded_tensors(pairs):
                 unwatch(tensor)
-        sharded_of = {id(plain): sharded for sharded, plain in pairs}
+        by_plain = {id(pair.plain): pair for pair in pairs}
         for group in optimizer.param_groups:
             for index, plain in enumerate(group["params"]):
-                if (sharded := sharded_of.get(id(plain))) is None:
+                if (pair := by_plain.get(id(plain))) is None:
                     continue
-                group["params"][index] = sharded
+                group["params"][index] = pair.sharded
                 if state := optimizer.state.pop(plain, None):
-                    optimizer.state[sharded] = {
-                        name: _as_sharded(value, plain, sharded) for name, value in state.items()
-                    }
+                    optimizer.state[pair.sharded] = pair.with_sharded_tensors(state)
         if at_end is not None:
             at_end()
 
 
-def _sharded_tensors(pairs: Sequence[tuple[nn.Parameter, nn.Parameter]]) -> list[torch.Tensor]:
-    return [tensor for sharded, _ in pairs for tensor in (sharded, sharded.grad) if tensor is not None]
-
-
-def _plain(value: Any) -> Any:
-    return own_rows(value) if isinstance(value, torch.Tensor) and is_sharded(value) else value
-
-
-def _as_sharded(value: Any, plain: nn.Parameter, like: nn.Parameter) -> Any:
-    return with_rows(value, like) if isinstance(value, torch.Tensor) and value.shape == plain.shape else value
+def _sharded_tensors(pairs: Sequence[_Pair]) -> list[torch.Tensor]:
+    return [tensor for sharded, *_ in pairs for tensor in (sharded, sharded.grad) if tensor is not None]

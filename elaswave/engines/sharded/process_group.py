@@ -145,6 +145,9 @@ class JobGroup(AnyDeviceProcessGroup):
                 "step.log for sums and means of numbers"
             )
             raise ConfigError("torch.distributed", operation, why)
+        if self._engine.loop.has_asked_for_main and not self._engine.loop.is_computing:
+            self._engine.ahead.must_wait = True  # it may pass on what only the main worker has
+        self._engine.ahead.must_wait |= self._engine.whole_tensors.writes
         if self._axes is None:
             why = "is used with a group that isn't one of a device mesh: take one of init_device_mesh"
             raise ConfigError("torch.distributed", operation, why)

@@ -59,6 +59,7 @@ LACKS_FIRST_SHARD = (
     "a worker has failed before its initial shard had a snapshot, so all start the script again; earlier trainings "
     "resume from their checkpoints, or are repeated"
 )
+LEFT_TOO_SOON = "a worker has failed while the script left its loop, before the snapshot of the last step had arrived"
 WAITS_FOR_SHARDS = (
     "waiting up to %s for the failed workers' replacements, as no snapshot or checkpoint has their initial shards; "
     "to train with fewer workers, start the job again"
@@ -182,28 +183,33 @@ class CommittedRows:
         return snapshot.start_digest(snapshot.own_part, pieces_of(state.tensors)).total != digest
 
     def _note_live(self, tensors: Sequence[torch.Tensor]) -> None:
-        snapshot = self.committed()
+        snapshot = self.snapshots.newest
         digest = snapshot.digests[snapshot.own_part]
         self._live = _Live(replace(snapshot, shards={}), digest, [(tensor, tensor._version) for tensor in tensors])
 
     # -- after a step ------------------------------------------------------------------------------------------
 
-    def copy_state(self, activity: str = "begins its steps", weights: Digests | None = None) -> None:
+    def copy_state(
+        self, activity: str = "begins its steps", weights: Digests | None = None, *, may_travel: bool = False
+    ) -> None:
         """Copy the state after the last step, here and on neighbours; all members with the state call this.
 
         `activity`: where they are in their scripts; `weights`: has this worker's part of the digest of all weights.
+        `may_travel`: the script may go on before the copies have arrived, see `ahead`.
         """
         digests = _StepDigests(
             weights or Digests(), self._frozen_weights.start_digests(self.frozen, self._member.mesh.read)
         )
         try:
-            self._copy(self.frozen, activity, digests)
+            self._copy(self.frozen, activity, digests, may_travel=may_travel and not self.committed().is_interim)
         except _FrozenChanged as changed:
             unchanged = {number: shard for number, shard in self.frozen.items() if number not in changed.numbers}
-            self._copy(unchanged, activity, digests)
+            self._copy(unchanged, activity, digests, may_travel=False)
         self._engine.whole_tensors.receivers.clear()
 
-    def _copy(self, frozen: Mapping[int, FrozenShard], activity: str, digests: _StepDigests) -> None:
+    def _copy(
+        self, frozen: Mapping[int, FrozenShard], activity: str, digests: _StepDigests, *, may_travel: bool
+    ) -> None:
         engine = self._engine
         snapshots = self.snapshots
         read = self._member.mesh.read
@@ -213,12 +219,16 @@ class CommittedRows:
         snapshots.drop_interim()
         is_on_device = state.device != CPU
         pieces = pieces_of(state.tensors)
-        own_shard = pack_into(snapshots.empty(draft, draft.own_part), pieces, non_blocking=is_on_device)
-        of_shard = draft.start_digest(draft.own_part, pieces if is_on_device else [own_shard], read)
+        own_shard = None if is_on_device else pack_into(snapshots.empty(draft, draft.own_part), pieces)
+        of_shard = draft.start_digest(draft.own_part, pieces if own_shard is None else [own_shard], read)
         sources = of_shard, *digests, engine.neighbours
-        finish_reads([pending for source in sources for pending in source.pending_reads()], read)  # also for the copies
+        finish_reads([pending for source in sources for pending in source.pending_reads()], read)
         engine.confirm_results()
-        snapshots.publish(self._report_step(activity, draft, of_shard.total, digests), own_shard, state)
+        draft = self._report_step(activity, draft, of_shard.total, digests)
+        if own_shard is None:  # only now, as the last vote may have freed this buffer
+            snapshots.publish(draft, snapshots.empty(draft, draft.own_part), pieces, may_travel=may_travel)
+        else:
+            snapshots.publish(draft, own_shard)
         self._note_live(state.tensors)
 
     def complete_copies(self) -> None:
@@ -325,17 +335,22 @@ class CommittedRows:
         step_before = self._member.step
         reports = self._restore_snapshot(own_state, is_outside_steps=is_outside_steps)
         snapshot = self.committed()
+        can_go_on = self._engine.ahead.after_restoring(snapshot.step, reports)
         if snapshot.frozen.keys() != frozen_before:
             own_state = self.present_state()
         if script_errors := [report["error"] for report in reports if report["error"]]:
             self._restart_from_snapshot(script_errors[0])
+        if not can_go_on:
+            loop.script.return_to_step()
+            self._save_and_restart(LEFT_TOO_SOON)
         if any(report["needs_all_ranks"] for report in reports):
             self.restart_for_evaluation()
         if any(report["stranded"] for report in reports):
             raise self.save_stranded()
 
         step_fits = self._engine.headroom.fit is Fit.STEP
-        step_goes_on = self._engine.swap.decide(reports) and step_fits
+        has_gone_back = loop.present_step is not None and loop.present_step.number > snapshot.step + 1
+        step_goes_on = self._engine.swap.decide(reports) and step_fits and not has_gone_back
         goes_on_here = step_goes_on and self.is_within_batches
         if goes_on_here and self._has_same_place:
             torch_fsdp.end_passes(self._engine.kept.units)
@@ -466,6 +481,7 @@ class CommittedRows:
             "stranded": is_outside_steps and (self.is_stranded or has_lost_receiver or self.has_changed(own_state)),
             "needs_all_ranks": is_outside_steps and self.needs_all_ranks,
             **self.snapshots.report(),
+            **self._engine.ahead.report(),
             "error": self.script_error[:ERROR_MAX],
             "commits_next": self._commits_next,
             "in_files": None if self.have_copies or self._committed is None else self._equal_to_files,

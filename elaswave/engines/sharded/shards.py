@@ -22,10 +22,21 @@ from elaswave.engines.sharded.frozen import FROZEN, FrozenShard
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.memory import shards_of_buffers
 from elaswave.engines.sharded.resharding import layout
-from elaswave.engines.sharded.torch_fsdp import Unit, cut_as, kinds_of, leaf_of, memory_of, own_rows, rows_of
+from elaswave.engines.sharded.torch_fsdp import (
+    Sharding,
+    Unit,
+    cut_as,
+    kinds_of,
+    leaf_for,
+    local_of,
+    memory_of,
+    own_rows,
+    rows_of,
+    sharding_of,
+)
 from elaswave.state import states
 from elaswave.state.mapped_tensors import bytes_of
-from elaswave.state.numerics.digests import Digests, combine
+from elaswave.state.numerics.digests import Digests, Piece, combine
 from elaswave.state.states import ShardedLeaf
 from elaswave.state.zero import ring
 from elaswave.state.zero.layout import Layout
@@ -64,6 +75,12 @@ def cloning() -> Iterator[Callable[[torch.Tensor], torch.Tensor]]:
         torch._foreach_copy_(targets, originals[kind])
 
 
+@lru_cache(maxsize=1 << 15)
+def _leaf_and_mark(sharding: Sharding, partners: int, number: int) -> tuple[ShardedLeaf, Any]:
+    leaf = leaf_for(sharding, partners)
+    return leaf, leaf.mark(number)
+
+
 def split_state(state: Any, partners: int, frozen: Mapping[Hashable, int] | None = None) -> SplitState:
     """A copy of a state with a mark in place of each sharded tensor, and these tensors in order.
 
@@ -74,15 +91,16 @@ def split_state(state: Any, partners: int, frozen: Mapping[Hashable, int] | None
 
     def of(tensor: torch.Tensor) -> Any:
         if not isinstance(tensor, DTensor):
-            return clone(tensor)
+            return clone(tensor.detach() if tensor.requires_grad else tensor)
         if frozen and (number := frozen.get(memory_of(tensor))) is not None:
             return FROZEN, number
+        leaf, mark = _leaf_and_mark(sharding_of(tensor), partners, len(tensors))
         tensors.append(tensor)
-        leaves.append(leaf_of(tensor, partners))
-        return leaves[-1].mark(len(leaves) - 1)
+        leaves.append(leaf)
+        return mark
 
     with cloning() as clone:
-        unsharded = states.copy_state(state, of)
+        unsharded = states.replace_tensors(state, of)
     return SplitState(unsharded, tensors, tuple(leaves))
 
 
@@ -97,14 +115,30 @@ def buffer_bytes(leaves: tuple[ShardedLeaf, ...], num_shards: int) -> int:
     return largest_shard(leaves, shards_of_buffers(num_shards))
 
 
-def pieces_of(tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+class RowBytes(Sequence[torch.Tensor]):
+    """The bytes of each of some tensors, the `rows`. A view is made when it is first needed; a digest needs none."""
+
+    def __init__(self, rows: list[torch.Tensor]) -> None:
+        self.rows = [*map(torch.Tensor.contiguous, rows)]
+        self._views = dict[int, torch.Tensor]()
+
+    def __len__(self) -> int:
+        return len(self.rows)
+
+    def __getitem__(self, number: Any) -> Any:
+        if number not in self._views:
+            self._views[number] = bytes_of(self.rows[number])
+        return self._views[number]
+
+
+def pieces_of(tensors: Sequence[torch.Tensor]) -> RowBytes:
     """The bytes of this worker's rows, one piece for each range of its `layout`."""
-    return [bytes_of(rows) for rows in map(own_rows, tensors) if rows.numel()]
+    return RowBytes([*filter(torch.Tensor.numel, map(local_of, tensors))])
 
 
-def pack_into(shard: torch.Tensor, pieces: list[torch.Tensor], *, non_blocking: bool = False) -> torch.Tensor:
+def pack_into(shard: torch.Tensor, pieces: Sequence[torch.Tensor], *, non_blocking: bool = False) -> torch.Tensor:
     if pieces:
-        torch._foreach_copy_(list(shard.split([*map(len, pieces)])), pieces, non_blocking=non_blocking)
+        torch._foreach_copy_(list(shard.split([*map(len, pieces)])), [*pieces], non_blocking=non_blocking)
     return shard
 
 
@@ -120,6 +154,11 @@ def _words_of(leaves: tuple[ShardedLeaf, ...], grid: Grid, part: int) -> tuple[t
     size = math.gcd(torch.int32.itemsize, *(leaf.dtype.itemsize for leaf in leaves))
     ranges = tuple((start // size, stop // size) for start, stop in layout(leaves, grid).ranges(part))
     return {1: torch.uint8, 2: torch.int16, 4: torch.int32}[size], ranges
+
+
+@lru_cache(maxsize=4)
+def _digested_pieces(word: torch.dtype, ranges: Ranges) -> tuple[Piece, ...]:
+    return tuple(Piece("", "", word, start, stop - start) for start, stop in ranges)
 
 
 def packed_on_device(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
@@ -222,8 +261,8 @@ class ShardVersion:
         """Of a shard, given flat or as `pieces_of`. Those of all shards have the same sum, however the state is cut."""
         word, ranges = _words_of(self.leaves, self.grid, part)
         digests = Digests(read)
-        if len(pieces) > 1:
-            digests.add_pieces("", [("", piece.view(word), at) for piece, (at, _) in zip(pieces, ranges, strict=True)])
+        if len(pieces) == len(ranges):
+            digests.add_pieces(_digested_pieces(word, ranges), pieces.rows if isinstance(pieces, RowBytes) else pieces)
         elif ranges:
             digests.add("", ranges, {"": pieces[0].view(word)})
         return digests

@@ -7,28 +7,25 @@ overwrite a buffer only after a collective that all have entered when they had d
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from functools import cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 
-from elaswave.base.device import CPU, HostCopies, scratch
+from elaswave.base.device import finish_reads
 from elaswave.base.log import worker_log
 from elaswave.core.carrier import gather_json
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.host_shards import Handle, ShardMemory
 from elaswave.engines.sharded.resharding import grid_of_parts, layout, transfers_of
-from elaswave.engines.sharded.shards import ShardRows, ShardVersion, SplitState, buffer_bytes
-from elaswave.engines.sharded.torch_fsdp import own_rows
+from elaswave.engines.sharded.shards import ShardVersion, buffer_bytes
+from elaswave.engines.sharded.transit import Transit
 from elaswave.links.reports import read_row
-from elaswave.state.mapped_tensors import bytes_of
 from elaswave.state.zero.remap import NO_TARGET, Part, Remap
 from elaswave.state.zero.ring import RestorePlan
 
 if TYPE_CHECKING:
     from elaswave.engines.sharded.engine import ShardedEngine
 
-CHUNKS = 32  # in which a shard passes through the device of a holder on another node
 Key = tuple[int, int]  # see `ShardVersion.key`
 
 
@@ -46,7 +43,7 @@ def _owns_already(row: Sequence[int], grid: Grid, rank: int) -> bool:
 
 
 class Snapshots:
-    """`committed` is the state that this worker goes back to."""
+    """`committed` is the state that this worker goes back to; a newer one may be in `transit`."""
 
     def __init__(self, engine: "ShardedEngine") -> None:
         self._engine = engine
@@ -55,12 +52,19 @@ class Snapshots:
         self.committed: ShardVersion | None = None
         self._arriving: ShardVersion | None = None  # complete here, and perhaps on all
         self._earlier: ShardVersion | None = None  # the same state in the cut before, while `committed` is interim
-        self._host_copies = cache(HostCopies)
+        self.transit: Transit | None = None
 
     # -- what is held ------------------------------------------------------------------------------------------
 
     def held(self) -> dict[Key, ShardVersion]:
         return {snapshot.key: snapshot for snapshot in (self._earlier, self._arriving, self.committed) if snapshot}
+
+    @property
+    def newest(self) -> ShardVersion:
+        """For its description only: its shards may not have arrived."""
+        snapshot = self.committed if self.transit is None else self.transit.snapshot
+        assert snapshot is not None
+        return snapshot
 
     def report(self) -> dict[str, Any]:
         """For `shards.newest`."""
@@ -131,11 +135,19 @@ class Snapshots:
         workers.bytes_received += remap.bytes_received
         return own_shard
 
-    def publish(self, draft: ShardVersion, own_shard: torch.Tensor, live: SplitState | None = None) -> int:
+    def publish(
+        self,
+        draft: ShardVersion,
+        own_shard: torch.Tensor,
+        pieces: Sequence[torch.Tensor] | None = None,
+        *,
+        may_travel: bool = False,
+    ) -> int:
         """A state counts when all holders have its shards: then some member passes the last collective.
 
-        The draft has the digest of `own_shard`. `live`: the script's tensors, if they equal that shard.
-        Returns the bytes that this worker has received.
+        The draft has the digest of `own_shard`; or of the `pieces` on a device, from which that is still to be filled.
+        If all workers say that it `may_travel`, such a snapshot stays in `transit`.
+        Returns the bytes that this worker receives.
         """
         group = self._workers.group
         part_of = draft.grid.part_of
@@ -153,21 +165,55 @@ class Snapshots:
             shards={part_of(owner): shard for owner, shard in by_owner.items()},
             digests={part_of(owner): offers[owner].digest for owner in by_owner},
         )
-        self._arriving = None if copies else snapshot
+        self._arriving = None if copies or pieces is not None else snapshot
         # Unlike the ranks of the owners, their distances are the same for most holders, and so travel once.
-        distances = gather_json(group, sorted((owner - group.rank) % group.size for owner in copies))
-        if any(distances):
-            holders = sorted(holder for holder in holders if (group.rank - holder) % group.size in distances[holder])
-            if live is not None and live.device != CPU and self._engine.member.carrier.is_on:
-                self._stream(live, holders, copies)
-            else:
-                group.shift([(holder, own_shard) for holder in holders], [*copies.items()])
+        own_distances = sorted((owner - group.rank) % group.size for owner in copies)
+        distances, wishes = zip(*gather_json(group, [own_distances, may_travel]), strict=True)
+        holders = sorted(holder for holder in holders if (group.rank - holder) % group.size in distances[holder])
+        if self.committed is not None and self.committed.step < draft.step:
+            self.memory.free_unused()  # both versions are in use now; more served only a checkpoint or a recovery
+        if pieces is not None:
+            receivers = holders if any(distances) else None
+            self.transit = Transit(self._engine, snapshot, pieces, receivers, copies, is_checked=all(wishes))
+        elif any(distances):
+            group.shift([(holder, own_shard) for holder in holders], [*copies.items()])
             self._arriving = snapshot
             group.barrier()
-        if live is not None:  # both versions are in use now; more were needed only for a checkpoint or a recovery
-            self.memory.free_unused()
-        self._commit(snapshot)
+        if self.transit is None:
+            self._commit(snapshot)
+        elif not all(wishes):
+            self.await_arrival()
+            group.barrier()
+            self.end_transit(counts=True)
         return sum(map(len, copies.values()))
+
+    def note_arrival(self) -> bool:
+        """The transit's reads are done and confirmed: whether all is right here. A collective of all must follow."""
+        if self.transit is None:
+            return True
+        self._arriving = self.transit.snapshot if self.transit.is_intact else None
+        return self._arriving is not None
+
+    def await_arrival(self) -> bool:
+        """As `note_arrival`, where no batches have done that work. Collective."""
+        assert self.transit is not None
+        finish_reads(self.transit.pending_reads(), self._engine.member.mesh.read)
+        self._engine.confirm_results()
+        return self.note_arrival()
+
+    def end_transit(self, *, counts: bool) -> None:
+        assert self.transit is not None
+        if counts:
+            self._commit(self.transit.snapshot)
+        self._arriving = None
+        self.transit = None
+
+    def abort_transit(self) -> None:
+        """In a recovery; a snapshot that has arrived here stays until `adopt`. Waits for the device."""
+        if self.transit is not None:
+            self.transit.join()
+        self._engine.member.await_device()
+        self.transit = None
 
     def nodes(self) -> list[str]:
         """Of the members with the state."""
@@ -204,28 +250,3 @@ class Snapshots:
             elif owner in owners and self.committed is not None and self.committed.cut < 0:
                 worker_log.warning("the memory of a worker on this node can't be mapped, so its snapshot is a copy")
         return shards
-
-    def _stream(self, live: SplitState, holders: Sequence[int], copies: Mapping[int, torch.Tensor]) -> None:
-        """Send shards from device to device. While one chunk arrives, the one before goes on to the host."""
-        engine = self._engine
-        device = live.device
-        own_pieces = [bytes_of(own_rows(tensor)) for tensor in live.tensors]
-        pieces = {owner: ShardRows(copy, live.leaves, engine.grid, owner).pieces for owner, copy in copies.items()}
-        chunks = [
-            [(owner, piece) for owner in pieces for piece in pieces[owner][first::CHUNKS] if len(piece)]
-            for first in range(min(CHUNKS, len(own_pieces)))
-        ]
-        sizes = [[len(piece) for _, piece in chunk] for chunk in chunks]
-        stages = [scratch(max(map(sum, sizes)), torch.uint8, device) for _ in range(2)]
-        host_copies = self._host_copies(device)
-        try:
-            for number, (chunk, its_sizes) in enumerate(zip(chunks, sizes, strict=True)):
-                staged = stages[number % 2][: sum(its_sizes)].split_with_sizes(its_sizes)
-                sends = [(holder, piece) for holder in holders for piece in own_pieces[number::CHUNKS] if len(piece)]
-                engine.shift(device, sends, [(owner, stage) for (owner, _), stage in zip(chunk, staged, strict=True)])
-                host_copies.join()  # the next chunk overwrites the stage of the last
-                host_copies.begin((piece, stage) for (_, piece), stage in zip(chunk, staged, strict=True))
-        finally:
-            host_copies.join()
-        engine.member.await_device()
-        engine.confirm_results()

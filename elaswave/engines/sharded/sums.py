@@ -3,6 +3,10 @@
 They are exact as in any loop, see `numerics.flat_sums`: each worker adds up fixed-point numbers, so no bit depends on
 who computes which batch, or on the number of workers. With replicas they are summed as torch does it: among the shards
 of each replica, and then among the replicas.
+
+Where the devices with the shards are on one node, gradients travel as they are, mostly in 2 bytes, and their receiver
+rounds and adds them. Otherwise the sender rounds, and a reduce-scatter adds 8 bytes: its rings use all network cards
+at once, which sends between pairs of workers may not. Both ways add the same integers, so they give the same bits.
 """
 
 import math
@@ -14,7 +18,8 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from elaswave.base.device import PendingRead, Read, scratch
+from elaswave.base.device import CPU, PendingRead, Read, scratch
+from elaswave.base.kernels import in_torch
 from elaswave.config import Numerics
 from elaswave.engines.sharded import torch_fsdp
 from elaswave.engines.sharded.grid import Grid
@@ -53,6 +58,39 @@ class UnitSums(NamedTuple):
     has_totals: bool = False  # the sums of the step's earlier batches are in it
 
 
+def _room_for_sums(gradients: torch.Tensor, columns: Sequence[Columns], dtype: torch.dtype) -> torch.Tensor:
+    """Of the same shape; what lies between the columns is never written, and must not be arbitrary."""
+    has_gaps = sum(stop - start for _, start, stop in columns) < gradients.shape[-1]
+    return (torch.zeros_like if has_gaps else torch.empty_like)(gradients, dtype=dtype)
+
+
+def _unpadded(sums: torch.Tensor, shape: torch.Size) -> torch.Tensor:
+    return sums.as_strided(shape, torch_fsdp.contiguous_strides(shape))
+
+
+def _exchange_rows(
+    workers: CollectiveGroup, rows: torch.Tensor, weight: float | None
+) -> tuple[torch.Tensor, torch.Tensor]:
+    """Send each worker its row; returns by rank the rows for this worker, and the weights of their batches.
+
+    Without a `weight` the batch doesn't count. Zeros are sent then, as no weight would make a NaN harmless.
+    """
+    if rows.dtype is torch.float64:
+        rows = rows.float()
+    received = rows.new_empty(rows.shape)
+    weights = rows.new_full((workers.size,), 1.0 if weight is None else weight, dtype=torch.float32)
+    outgoing = [rows.new_zeros(rows.shape[1])] * workers.size if weight is None else rows.unbind()
+    incoming = received.unbind()
+    by_rank = weights.split(1)
+    incoming[workers.rank].copy_(outgoing[workers.rank])
+    peers = [rank for rank in range(workers.size) if rank != workers.rank]
+    workers.shift(
+        [(peer, tensor) for peer in peers for tensor in (outgoing[peer], by_rank[workers.rank])],
+        [(peer, tensor) for peer in peers for tensor in (incoming[peer], by_rank[peer])],
+    )
+    return received, weights
+
+
 class ShardedSums(Scaled):
     """This worker's rows of the sums; the same methods as `Sums`.
 
@@ -64,6 +102,7 @@ class ShardedSums(Scaled):
         grid: returns how the workers share the model now.
         weight: returns that of the present batch; None if another worker counts it.
         is_audited: returns whether the sums of the present pass are checked.
+        is_on_one_node: returns whether the workers with the shards of this replica are.
     """
 
     def __init__(
@@ -75,6 +114,7 @@ class ShardedSums(Scaled):
         grid: Callable[[], Grid],
         weight: Callable[[], float | None],
         is_audited: Callable[[], bool],
+        is_on_one_node: Callable[[], bool],
     ) -> None:
         self._parts = list(parts)
         self.exponents = list(exponents)
@@ -82,6 +122,7 @@ class ShardedSums(Scaled):
         self._grid = grid
         self._weight = weight
         self._is_audited = is_audited
+        self._is_on_one_node = is_on_one_node
         self.parameters: list[nn.Parameter] = [part.sharded_param for part in parts]
         self._index = {id(parameter): index for index, parameter in enumerate(self.parameters)}
         self._numerics = numerics
@@ -155,11 +196,16 @@ class ShardedSums(Scaled):
         weight = self._weight()
         if weight is not None:
             self._used_weights.append(weight)
+        receiver_rounds = self._does_receiver_round(rows)
+        if weight is not None and not receiver_rounds:
             rows = self._weighted(rows, weight)
         results = list[UnitSums]()
 
         def reduce(shards: CollectiveGroup) -> None:
-            results[:] = [self._summed(shards, rows, columns, counts=weight is not None)]
+            if receiver_rounds:
+                results[:] = [self._summed_on_receipt(shards, rows, columns, weight)]
+            else:
+                results[:] = [self._summed(shards, rows, columns, counts=weight is not None)]
 
         def reduce_replicas(replicas: CollectiveGroup) -> None:
             results[1:] = [UnitSums(self._summed_over_replicas(replicas, results[0].values))]
@@ -186,6 +232,12 @@ class ShardedSums(Scaled):
             for part, start, stop in zip(trained, bounds, bounds[1:], strict=False)
             if id(part.sharded_param) in self._index
         ]
+
+    def _does_receiver_round(self, rows: torch.Tensor) -> bool:
+        """The same on all shards. An audit compares what the senders have rounded with the sums."""
+        return (
+            self._is_exact and not rows.is_cpu and len(rows) > 1 and self._is_on_one_node() and not self._is_audited()
+        )
 
     def _weighted(self, rows: torch.Tensor, weight: float) -> torch.Tensor:
         """In float32; but a device rounds narrower gradients as they are, which saves a pass over them."""
@@ -220,6 +272,21 @@ class ShardedSums(Scaled):
             return UnitSums(addends[0].clone() if addends is rows else addends[0], has_totals)
         return UnitSums(self._reduce_scatter(workers, addends, "shards"), has_totals)
 
+    def _summed_on_receipt(
+        self, workers: CollectiveGroup, rows: torch.Tensor, columns: Sequence[Columns], weight: float | None
+    ) -> UnitSums:
+        """As `_summed`, for gradients that are not weighted yet; the largest are then those of this worker's rows."""
+        received, weights = _exchange_rows(workers, rows, weight)
+        has_totals = self._grid().replicas == 1
+        own_sums = _room_for_sums(received[0], columns, dtype_of_sums(self._numerics, rows.device))
+        if numbers := [number for number, _, _ in columns]:
+            stacks = [received[:, start:stop] for _, start, stop in columns]
+            targets = [own_sums[start:stop] for _, start, stop in columns]
+            earlier = [self._totals.get(number) if has_totals else None for number in numbers]
+            exponents = [*map(self._kernel_exponent, numbers)]
+            self._magnitudes.add(numbers, in_torch.add_stacks(stacks, weights, earlier, targets, exponents))
+        return UnitSums(own_sums, has_totals)
+
     def _summed_over_replicas(self, replicas: CollectiveGroup, addends: torch.Tensor) -> torch.Tensor:
         """An all-reduce in its two halves, so that an audit can tell who has added wrongly."""
         padding = -len(addends) % replicas.size
@@ -252,8 +319,7 @@ class ShardedSums(Scaled):
         """Gradients as they are summed; a device rounds all in one launch, and keeps the largest until the vote."""
         if not self._is_exact:
             return rows
-        has_gaps = sum(stop - start for _, start, stop in columns) < rows.shape[1]
-        fixed = (torch.zeros_like if has_gaps else torch.empty_like)(rows, dtype=dtype)
+        fixed = _room_for_sums(rows, columns, dtype)
         gradients = [rows[:, start:stop] for _, start, stop in columns]
         targets = [fixed[:, start:stop] for _, start, stop in columns]
         numbers = [number for number, _, _ in columns]
@@ -327,18 +393,26 @@ class ShardedSums(Scaled):
             converted = numbers[start : start + length]
             means = self._means_of({number: totals.pop(number) for number in converted})
             for number, mean in zip(converted, means, strict=True):
-                if math.isinf(largest[number]):
+                if largest[number] == math.inf:
                     mean.fill_(math.nan)
-                part = self._parts[number]
-                part.sharded_param.grad = torch_fsdp.gradient_of(part, mean.to(own_rows(part.sharded_param)))
+                self.parameters[number].grad = torch_fsdp.gradient_of(self._parts[number], mean)
 
     def _means_of(self, totals: dict[int, torch.Tensor]) -> list[torch.Tensor]:
-        means = [*totals.values()]
-        if self._is_exact:
-            means = [scratch(len(total), device=total.device) for total in means]
-            convert_all([*totals.values()], means, [*map(self._kernel_exponent, totals)])
-        if means and self._divisor != 1.0:
-            torch._foreach_div_(means, divisor_on(means[0].device, self._divisor))
+        """In the shapes of this worker's rows, without the padding behind them."""
+        sums = [*totals.values()]
+        device = sums[0].device
+        shapes = [self._parts[number].sharded_size for number in totals]
+        if not self._is_exact:
+            means = [*map(_unpadded, sums, shapes)]
+        elif device == CPU:
+            means = [scratch(shape.numel()).view(shape) for shape in shapes]
+            flat_sums = [total[: shape.numel()] for total, shape in zip(sums, shapes, strict=True)]
+            convert_all(flat_sums, [mean.view(-1) for mean in means], [*map(self._kernel_exponent, totals)])
+        else:
+            means = [torch.empty(shape, dtype=torch.float32, device=device) for shape in shapes]
+            convert_all(sums, means, [*map(self._kernel_exponent, totals)])
+        if self._divisor != 1.0:
+            torch._foreach_div_(means, divisor_on(device, self._divisor))
         return means
 
     def start_digests(self, read: Read) -> Digests:

@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from functools import lru_cache
 from itertools import dropwhile
+from operator import attrgetter
 from typing import Any, cast
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
@@ -121,13 +122,21 @@ def own_rows(tensor: torch.Tensor) -> torch.Tensor:
     return cast(DTensor, tensor)._local_tensor.detach()
 
 
+local_of: Callable[[Any], torch.Tensor] = attrgetter("_local_tensor")
+"""As `own_rows`, but the very tensor that a sharded one holds: that is quicker, but its shape must not be changed."""
+
+Sharding = tuple[tuple[Placement, ...], torch.Size, torch.dtype]
+sharding_of: Callable[[Any], Sharding] = attrgetter("_spec.placements", "shape", "dtype")
+
+
 def leaf_of(tensor: torch.Tensor, partners: int) -> ShardedLeaf:
     """How a tensor is cut that belongs to a sharded model."""
-    return _leaf(tuple(cast(DTensor, tensor).placements), tensor.shape, tensor.dtype, partners)
+    return leaf_for(sharding_of(tensor), partners)
 
 
 @lru_cache(maxsize=1 << 10)
-def _leaf(placements: tuple[Placement, ...], shape: torch.Size, dtype: torch.dtype, partners: int) -> ShardedLeaf:
+def leaf_for(sharding: Sharding, partners: int) -> ShardedLeaf:
+    placements, shape, dtype = sharding
     rows, *more = [*dropwhile(lambda placement: placement == Replicate(), placements)] or [None]
     if not isinstance(rows, Shard | _StridedShard) or rows.dim or len(more) > 1:
         why = "is a DTensor that isn't sharded on dimension 0; keep its full_tensor()"
@@ -175,7 +184,7 @@ def info_of(mesh: DeviceMesh) -> tuple[FSDPMeshInfo, torch.device]:
 def on_mesh(rows: torch.Tensor, shape: torch.Size, mesh: DeviceMesh) -> DTensor:
     """This worker's rows of a tensor, as `fully_shard` would place them on such a mesh."""
     placements = (*[Replicate()] * (mesh.ndim - 1), Shard(0))
-    meta = TensorMeta(shape, _contiguous_strides(shape), rows.dtype)
+    meta = TensorMeta(shape, contiguous_strides(shape), rows.dtype)
     return DTensor(rows, DTensorSpec(mesh, placements, tensor_meta=meta), requires_grad=False)
 
 
@@ -447,8 +456,10 @@ def _recut(part: Any, info: FSDPMeshInfo) -> None:
 
 
 def gradient_of(part: Any, rows: torch.Tensor) -> DTensor:
-    """Flat rows of a gradient, perhaps with padding behind them, as that of one of torch's `FSDPParam`s."""
-    return part.to_sharded_dtensor(rows[: part.sharded_size.numel()].view(part.sharded_size))
+    """This worker's rows of a gradient, of any dtype and on any device, as that of one of torch's `FSDPParam`s."""
+    parameter = part.sharded_param
+    is_alike = (rows.dtype, rows.device) == (parameter.dtype, parameter.device)
+    return with_rows(rows if is_alike else rows.to(parameter.device, parameter.dtype), parameter)
 
 
 def _again(spec: DTensorSpec) -> DTensorSpec:
@@ -466,21 +477,26 @@ def kinds_of(units: Sequence[tuple[Any, Unit]]) -> Kinds:
 
 
 @lru_cache(maxsize=1 << 10)
-def _contiguous_strides(size: torch.Size) -> tuple[int, ...]:
+def contiguous_strides(size: torch.Size) -> tuple[int, ...]:
     return torch.empty(size, device="meta").stride()
 
 
 def cut_as(rows: torch.Tensor, leaf: ShardedLeaf, kinds: Kinds) -> DTensor:
     """This worker's rows of a tensor."""
     size = torch.Size(leaf.shape)
-    meta = TensorMeta(size, _contiguous_strides(size), rows.dtype)
+    meta = TensorMeta(size, contiguous_strides(size), rows.dtype)
     like = kinds[leaf.divided_dim]
     return DTensor(rows, DTensorSpec(like.mesh, like.placements, tensor_meta=meta), requires_grad=False)
 
 
-def with_rows(rows: torch.Tensor, like: torch.Tensor) -> DTensor:
+def with_rows(rows: torch.Tensor, like: Any) -> DTensor:
     """This worker's rows of a tensor that is cut like another one."""
-    return DTensor(rows, cast(DTensor, like)._spec, requires_grad=False)
+    return DTensor(rows, like._spec, requires_grad=False)
+
+
+def has_rows(tensor: Any, rows: torch.Tensor, like: Any) -> bool:
+    """Whether a sharded tensor is what `with_rows` would make."""
+    return tensor._local_tensor is rows and tensor._spec is like._spec and tensor.dtype is rows.dtype
 
 
 # -- tensors that a script holds -----------------------------------------------------------------------------------

@@ -17,7 +17,7 @@ import torch.distributed as dist
 from elaswave.base.device import scratch
 from elaswave.base.kernels import in_torch, loops
 from elaswave.engines.sharded.kept import ShardedKept
-from elaswave.engines.sharded.torch_fsdp import AllGather, own_rows
+from elaswave.engines.sharded.torch_fsdp import AllGather, local_of
 from elaswave.errors import ConfigError
 from elaswave.links.reports import Summary
 from elaswave.script.kept import is_sharded
@@ -102,7 +102,7 @@ class WholeTensors:
             rows_by_group = [self._own_rows(group) for group in groups]
             all_rows = [*chain(*rows_by_group)]
             (on_host,) = engine.member.mesh.read([by_row(all_rows) if all_rows else torch.empty(0)])
-            sizes = [sum(map(len, tensors)) for tensors in rows_by_group]
+            sizes = [sum([rows.shape[0] for rows in tensors]) for tensors in rows_by_group]
             return [shorten(numbers.numpy()) for numbers in on_host.split(sizes)]
 
         def merge(parts: list[list[list[float]]]) -> list[list[float]]:
@@ -124,9 +124,9 @@ class WholeTensors:
         return own_numbers() if engine.member.has_finished else self._surviving(work)
 
     def _own_rows(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-        counted = filter(self._kept.speaks_for, tensors)
-        parts = [own_rows(tensor) if is_sharded(tensor) else torch.atleast_1d(tensor.detach()) for tensor in counted]
-        return [part for part in parts if part.numel()]
+        counted = self._kept.spoken_for(tensors)
+        parts = [local_of(tensor) if is_sharded(tensor) else torch.atleast_1d(tensor.detach()) for tensor in counted]
+        return [part.detach() if part.requires_grad else part for part in filter(torch.Tensor.numel, parts)]
 
     def gather(self, work: Callable[[], Result], *, only_first_gets: bool = False) -> Result:
         workers = self._engine.loop.workers
@@ -201,8 +201,9 @@ def _row_sums(rows: torch.Tensor) -> torch.Tensor:
 
 def _power_sums(tensors: Sequence[torch.Tensor], order: float) -> torch.Tensor:
     """For each row, the sum of a power of its elements; a device squares all tensors in one launch."""
-    if order == 2 and not any(rows.is_cpu or rows.dtype is torch.float64 for rows in tensors):
-        return in_torch.square_sums_of_rows([rows.reshape(len(rows), -1).float() for rows in tensors])
+    kinds = {(rows.is_cpu, rows.dtype) for rows in tensors}
+    if order == 2 and not any(is_cpu or dtype is torch.float64 for is_cpu, dtype in kinds):
+        return in_torch.square_sums_of_rows([*map(torch.Tensor.float, tensors)])
     return _each(partial(_power_sums_of, order=order), tensors)
 
 

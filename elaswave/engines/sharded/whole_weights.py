@@ -175,6 +175,7 @@ class WholeWeights:
         self._stream.wait_stream(self._device_module.current_stream())
         with self._device_module.stream(self._stream):
             gradients.sharded_sums.add(bucket, rows)
+        self._engine.ahead.after_collective()
 
     def _await_reduction(self) -> None:
         self._device_module.current_stream().wait_stream(self._stream)

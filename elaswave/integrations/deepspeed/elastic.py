@@ -64,6 +64,7 @@ def join(settings: str | Path | Mapping[str, Any], build: Build, *, steps: int, 
     device_type = engine.device_type_for(config.training.device)
     engine.warm_up()
     batch = batch_of(deepspeed_settings, launched.initial_workers())
+    pin_threads(config.training.threads, exactly=config.training.numerics is not Numerics.FAST)
     sizes = {**asdict(batch), "steps": steps, "numerics": Numerics.FAST}  # for readers of the run folder
     config = config.model_copy(
         update={
@@ -71,7 +72,6 @@ def join(settings: str | Path | Mapping[str, Any], build: Build, *, steps: int, 
             "training": config.training.model_copy(update=sizes | {"device": device_type}),
         }
     )
-    pin_threads(config.training.threads)
     check_folder(config, current_run_folder())  # raises its errors before anything is connected
     client, mesh = connect(config)
     recorder = session.open_recorder(config)

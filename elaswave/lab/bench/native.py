@@ -7,6 +7,7 @@ import subprocess
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, fields, replace
+from importlib.util import find_spec
 from typing import Any
 
 from elaswave.cli.estimate import parse_amount
@@ -24,19 +25,32 @@ RECORDER = "elaswave.lab.playback.recording"
 TIMEOUT_S = 3600.0  # of all recordings of one setup
 PROCESSES_MAX = 4
 NAMED_MAX = 4  # operations that a note names
-GOAL = 1.10  # beside FSDP2, on one node
-GOAL_FROM_TOKENS = 390_000  # of all workers in a step: the wait for snapshots is the same in a shorter one
+GOALS_FROM_S = 1.2  # of a plain step; much of what a step costs is the same in a shorter one
+GOALS_ON_ONE_NODE = {Numerics.FAST: 1.02, Numerics.EXACT: 1.04}  # beside FSDP2 or DDP, at equal attention
+GOALS_ON_NODES = {Numerics.FAST: 1.04, Numerics.EXACT: 1.08}
+GOALS_UP_TO_WORKERS = 64
+WHOLE_PRICE = "whole price"
+WITH_GOALS = EQUAL_ATTENTION, PCIE_4, SLOW_HOST = "equal attention", "and PCIe 4", "and a slow host"
+SHORT_BATCHES = Setup(model="7B", workers=8, batches=3, batch_size=1, sequence_length=4096, recompute=Recompute.NONE)
 STANDARD = (
-    Setup(model="7B", workers=8, batches=4, batch_size=1, sequence_length=4096, recompute=Recompute.NONE),
-    Setup(model="7B", workers=8, batches=12, batch_size=1, sequence_length=4096, recompute=Recompute.NONE),
+    SHORT_BATCHES,
+    replace(SHORT_BATCHES, has_trainer=True),
+    replace(SHORT_BATCHES, model="1B", batches=16, is_sharded=False),
+    replace(SHORT_BATCHES, workers=16, batches=4),
     Setup(model="8B", workers=64),
-    Setup(model="70B", workers=256, recompute=Recompute.FULL),
-    Setup(
-        model="1B", workers=8, batches=4, batch_size=1, sequence_length=4096, recompute=Recompute.NONE, is_sharded=False
-    ),
 )
-H100 = Speeds(product_flops=520e12, attention_flops=380e12, device_speed=2.1e12)  # with 2.4 TB/s and 500 W
-A100 = Speeds(product_flops=250e12, attention_flops=190e12, device_speed=1.7e12, nvlink=240e9, network=22e9, pcie=22e9)
+H100 = Speeds(  # with 2.4 TB/s and 500 W
+    product_flops=520e12, attention_flops=380e12, attention_backward_flops=380e12, device_speed=2.1e12
+)
+A100 = Speeds(
+    product_flops=250e12,
+    attention_flops=190e12,
+    attention_backward_flops=190e12,
+    device_speed=1.7e12,
+    nvlink=240e9,
+    network=22e9,
+    pcie=22e9,
+)
 PUBLISHED = {
     "8B on 8 H100": (Setup(model="8B", workers=8), H100, 5762),
     "8B on 64 A100": (Setup(model="8B", workers=64, batch_size=1), A100, 2973),
@@ -46,10 +60,13 @@ METHOD = (
     "Nothing has run on a GPU. Recorded, on tensors without memory: torch's FSDP2, AdamW and clipping, and all of "
     "ElasWave from `job.steps` down to its calls of NCCL, as the first worker runs them.",
     "Modelled: the time of each kernel, copy and collective, from its bytes and arithmetic; each kernel of Triton as "
-    "one pass over its tensors; DDP's reducer; the other workers, which answer at once what the first one says.",
-    "Don't trust it for differences below 2 %; where Python is slower than the device, as its time is left out; for "
-    "how much exchanges slow kernels down; for stragglers and busy networks; or for memory and recoveries, which "
-    "`elaswave plan --model-parameters` estimates.",
+    "one pass over its tensors; Python's time, from the number of its calls; DDP's reducer; the other workers, which "
+    "answer at once what the first one says.",
+    "The whole price has the attention kernel that each side gets: in deterministic mode torch takes FlashAttention-2 "
+    "in place of cuDNN's. The goals hold at equal attention, also with PCIe 4 or a slow host, for steps from "
+    f"{GOALS_FROM_S} s.",
+    "Don't trust it for differences below 2 %; for how much exchanges slow kernels down; for stragglers and busy "
+    "networks; or for memory and recoveries, which `elaswave plan --model-parameters` estimates.",
 )
 
 
@@ -71,8 +88,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--whole", action="store_true", help="every worker has the whole model, as with DDP")
     about = "some of: exact, compact, fast (all)"
     parser.add_argument("--numerics", nargs="+", type=Numerics, default=[*Numerics], metavar="KIND", help=about)
-    about = "record every layer; by default two smaller models are recorded, and extrapolated"
-    parser.add_argument("--all-layers", action="store_true", help=about)
+    parser.add_argument("--trainer", action="store_true", help="train with the Trainer of transformers, on both sides")
+    parser.add_argument("--all-layers", action="store_true", help=argparse.SUPPRESS)  # they always are
     about = "play plain FSDP2 beside figures that torchtitan has published, instead"
     parser.add_argument("--published", action="store_true", help=about)
     about = "measure on this machine what an agreement of the workers costs, instead"
@@ -98,7 +115,7 @@ def _speed(word: str) -> float:
 def duration_s(arguments: argparse.Namespace) -> float:
     if arguments.measure_agreement:
         return 10
-    return 60 * (1 if arguments.model else len(STANDARD)) * (10 if arguments.all_layers else 1)
+    return 60 * (1 if arguments.model else len(STANDARD))
 
 
 def run(arguments: argparse.Namespace) -> Result:
@@ -107,22 +124,28 @@ def run(arguments: argparse.Namespace) -> Result:
         figures = {"measured": agreement.measure(), "in playback and simulator": in_use}
         return Result(bench="native", config={}, contenders=summary(figures), compact=True)
     speeds = Speeds(**{speed.name: getattr(arguments, speed.name) for speed in fields(Speeds)})
-    setups = [_setup_of(arguments)] if arguments.model else [replace(job, copies=arguments.copies) for job in STANDARD]
+    setups = [_setup_of(arguments)] if arguments.model else _standard_setups(arguments.copies)
     result = Result(bench="native", config={"speeds": asdict(speeds), "setups": [*map(asdict, setups)]}, compact=True)
     PROGRESS.so_far = lambda: result
     if arguments.published:
-        _compare_with_published(result, all_layers=arguments.all_layers)
+        _compare_with_published(result)
         return result
     for setup in setups:
         PROGRESS.tell(f"recording {_title(setup)}")
-        played = record(setup, speeds, [PLAIN, *arguments.numerics], all_layers=arguments.all_layers)
-        _add(result, setup, played)
+        add_played(result, setup, record(setup, conditions_of(speeds), [PLAIN, *arguments.numerics]))
     assumed = " ".join(f"{_option(name)} {value:g}" for name, value in asdict(speeds).items())
     result.notes += [*METHOD, f"Assumed: {assumed}"]
     return result
 
 
+def _standard_setups(copies: int) -> list[Setup]:
+    has_transformers = find_spec("transformers") is not None
+    return [replace(setup, copies=copies) for setup in STANDARD if has_transformers or not setup.has_trainer]
+
+
 def _setup_of(arguments: argparse.Namespace) -> Setup:
+    if arguments.trainer and find_spec("transformers") is None:
+        raise BenchError("--trainer needs transformers: pip install '.[transformers]'")
     counts = {name: getattr(arguments, name) for name in ("per_node", "batches", "batch_size", "sequence_length")}
     for name, value in counts.items():
         if value < 1:
@@ -134,16 +157,33 @@ def _setup_of(arguments: argparse.Namespace) -> Setup:
         workers=arguments.workers,
         recompute=arguments.recompute,
         is_sharded=not arguments.whole,
+        has_trainer=arguments.trainer,
         copies=arguments.copies,
         **counts,
     )
 
 
-def record(setup: Setup, speeds: Speeds, contenders: Sequence[str], *, all_layers: bool = False) -> dict[str, Played]:
-    """A step of each contender; in another process, as recording changes torch."""
-    processes = min(PROCESSES_MAX, len(os.sched_getaffinity(0)))
-    order = {"setup": asdict(setup), "speeds": asdict(speeds), "contenders": contenders}
-    command = [sys.executable, "-m", RECORDER, json.dumps(order | {"all_layers": all_layers, "processes": processes})]
+def conditions_of(speeds: Speeds) -> dict[str, Speeds]:
+    """At which one recording is played."""
+    equal = speeds.with_equal_attention()
+    return {
+        WHOLE_PRICE: speeds,
+        "FlashAttention-3": speeds.with_flash_attention_3(),
+        EQUAL_ATTENTION: equal,
+        PCIE_4: equal.with_pcie_4(),
+        SLOW_HOST: equal.with_slow_host(),
+    }
+
+
+def record(setup: Setup, conditions: Mapping[str, Speeds], contenders: Sequence[str]) -> dict[str, dict[str, Played]]:
+    """A step of each contender, in each condition; in another process, as recording changes torch."""
+    order = {
+        "setup": setup,
+        "conditions": conditions,
+        "contenders": contenders,
+        "processes": min(PROCESSES_MAX, len(os.sched_getaffinity(0))),
+    }
+    command = [sys.executable, "-m", RECORDER, json.dumps(order, default=asdict)]
     try:
         done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
     except subprocess.TimeoutExpired as late:
@@ -151,41 +191,59 @@ def record(setup: Setup, speeds: Speeds, contenders: Sequence[str], *, all_layer
     if done.returncode:
         raise BenchError(f"{_title(setup)}: the recording ended with {done.returncode}:\n{done.stderr[-4000:]}")
     printed: Mapping[str, Any] = json.loads(done.stdout.splitlines()[-1])
-    return {contender: Played(**figures) for contender, figures in printed.items()}
+    return {
+        contender: {condition: Played(**figures) for condition, figures in steps.items()}
+        for contender, steps in printed.items()
+    }
 
 
 def _title(setup: Setup) -> str:
-    return f"{setup.model} on {setup.workers}"
+    return f"{setup.model} on {setup.workers}" + (", Trainer" if setup.has_trainer else "")
 
 
-def _add(result: Result, setup: Setup, played: Mapping[str, Played]) -> None:
+def goal_of(setup: Setup, numerics: str, plain_step_s: float) -> float | None:
+    """How many times as long as the plain step ours may take, at equal attention; None if nothing is promised."""
+    if plain_step_s < GOALS_FROM_S or setup.workers > GOALS_UP_TO_WORKERS:
+        return None
+    goals = GOALS_ON_ONE_NODE if setup.workers <= setup.per_node else GOALS_ON_NODES
+    return goals.get(Numerics(numerics))
+
+
+def add_played(result: Result, setup: Setup, played: Mapping[str, Mapping[str, Played]]) -> None:
+    """`played`: by contender and condition."""
     title = _title(setup)
-    if any(name.startswith(f"{title}:") for name in result.contenders):
-        title += f", {setup.batches} batches"
     if is_beyond_limit(setup.workers, setup.per_node):
         result.notes.append(f"{title} is {BEYOND_LIMIT}: a real job would be refused")
     baseline = "FSDP2" if setup.is_sharded else "DDP"
+    for contender, steps in played.items():
+        name = f"{title}: {baseline if contender == PLAIN else contender}"
+        result.contenders |= summary({name: _figures_of(steps[WHOLE_PRICE])})
     plain = played[PLAIN]
-    for contender, step in played.items():
-        figures = {
-            "step_ms": 1e3 * step.step_s,
-            "kernels_ms": 1e3 * step.kernels_s,
-            "to_host_ms": 1e3 * step.seconds_by_name.get(Kind.TO_HOST, 0.0),
-            "launches": step.launches,
-            "host_waits": step.host_waits,
-            "agreements": step.agreements,
-            "exchanged_gb": step.exchanged_bytes / 1e9,
-        }
-        result.contenders |= summary({f"{title}: {baseline if contender == PLAIN else contender}": figures})
+    for contender, steps in played.items():
         if contender == PLAIN:
             continue
+        ratios = {condition: step.step_s / plain[condition].step_s for condition, step in steps.items()}
+        result.contenders |= summary({f"{title}, times {baseline}: {contender}": ratios})
         name = f"{title}: {contender} / {baseline}"
-        result.ratios[name] = spread(step.step_s / plain.step_s)
-        if setup.is_sharded and setup.workers <= setup.per_node and setup.workers * setup.tokens >= GOAL_FROM_TOKENS:
-            result.targets.append(at_most(name, result.ratios[name], GOAL))
-        result.notes.append(
-            f"{title}, {contender}, beyond {baseline}, hidden or not: {_largest_additions(step, plain)}"
-        )
+        result.ratios[name] = spread(ratios[WHOLE_PRICE])
+        if (goal := goal_of(setup, contender, plain[WHOLE_PRICE].step_s)) is not None:
+            result.targets += [at_most(f"{name}, {condition}", ratios[condition], goal) for condition in WITH_GOALS]
+        additions = _largest_additions(steps[WHOLE_PRICE], plain[WHOLE_PRICE])
+        result.notes.append(f"{title}, {contender}, beyond {baseline}, hidden or not: {additions}")
+
+
+def _figures_of(step: Played) -> dict[str, float]:
+    return {
+        "step_ms": 1e3 * step.step_s,
+        "kernels_ms": 1e3 * step.kernels_s,
+        "host_ms": 1e3 * step.host_s,
+        "to_host_ms": 1e3 * step.seconds_by_name.get(Kind.TO_HOST, 0.0),
+        "python_calls": step.python_calls,
+        "launches": step.launches,
+        "host_waits": step.host_waits,
+        "agreements": step.agreements,
+        "exchanged_gb": step.exchanged_bytes / 1e9,
+    }
 
 
 def _largest_additions(step: Played, plain: Played) -> str:
@@ -194,11 +252,11 @@ def _largest_additions(step: Played, plain: Played) -> str:
     return ", ".join(f"{name} {1e3 * added_s[name]:.0f} ms" for name in largest)
 
 
-def _compare_with_published(result: Result, *, all_layers: bool) -> None:
+def _compare_with_published(result: Result) -> None:
     result.config = {name: [asdict(setup), asdict(speeds)] for name, (setup, speeds, _) in PUBLISHED.items()}
     for name, (setup, speeds, published) in PUBLISHED.items():
         PROGRESS.tell(f"recording {name}")
-        played = setup.tokens / record(setup, speeds, [PLAIN], all_layers=all_layers)[PLAIN].step_s
+        played = setup.tokens / record(setup, {name: speeds}, [PLAIN])[PLAIN][name].step_s
         result.contenders |= summary({name: {"played_tokens_per_s": played, "published_tokens_per_s": published}})
         result.ratios[f"{name}: played / published"] = spread(played / published)
     result.notes += METHOD

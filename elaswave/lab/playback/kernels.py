@@ -6,6 +6,7 @@ they are large. What is read from the device is made up.
 
 import math
 import mmap
+import sys
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -16,6 +17,7 @@ from torch.distributed.tensor import DTensor
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_map_only
 
+from elaswave.lab.playback.python_calls import uncounted
 from elaswave.lab.playback.trace import Kind, Trace
 
 DEVICE = torch.device("meta")
@@ -110,7 +112,8 @@ class KernelRecorder(TorchDispatchMode):
         was_muted = self._is_muted
         self._is_muted = True
         try:
-            yield
+            with uncounted():
+                yield
         finally:
             self._is_muted = was_muted
 
@@ -118,8 +121,16 @@ class KernelRecorder(TorchDispatchMode):
         self, func: Any, types: Sequence[type], args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
     ) -> Any:
         if DTensor in types:
+            self._trace.host_calls += not self._is_muted
             return NotImplemented  # it comes back with the local tensors
-        options = dict(kwargs or {})
+        counter = sys.getprofile()  # as `uncounted`, whose own calls would be counted for every operation
+        sys.setprofile(None)
+        try:
+            return self._record(func, types, args, dict(kwargs or {}))
+        finally:
+            sys.setprofile(counter)
+
+    def _record(self, func: Any, types: Sequence[type], args: Sequence[Any], options: dict[str, Any]) -> Any:
         if types or torch._guards.active_fake_mode() is not None:  # DTensor is working out shapes
             return func(*args, **options)
         name = func.overloadpacket.__name__
@@ -157,7 +168,8 @@ class KernelRecorder(TorchDispatchMode):
         num_bytes = 0 if name in ALLOCATIONS else _moved_bytes(name, arguments, None if "out" in options else result)
         if num_bytes:
             kind, flops = _arithmetic(name, arguments)
-            self._trace.launch(kind, name, num_bytes, flops)
+            is_deterministic = kind is Kind.ATTENTION and torch.are_deterministic_algorithms_enabled()
+            self._trace.launch(kind, name, num_bytes, flops, is_deterministic=is_deterministic)
         else:
             self._trace.host_calls += 1
         return result

@@ -21,6 +21,7 @@ from elaswave.engines.sharded import memory_check
 from elaswave.engines.sharded.host_shards import Handle, ShardMemory
 from elaswave.errors import BenchError
 from elaswave.lab.playback.kernels import DEVICE, LARGE_BYTES, KernelRecorder, bytes_of
+from elaswave.lab.playback.python_calls import uncounted
 from elaswave.lab.playback.recorded_device import TRACE, polling, replace
 from elaswave.lab.playback.setup import Setup
 from elaswave.lab.playback.trace import Kind
@@ -31,9 +32,11 @@ from elaswave.links.inbox import PendingMessage
 from elaswave.links.spans import Spans, equal_spans
 from elaswave.script.loop import shared_batches
 from elaswave.script.loop.engine import LoopEngine
+from elaswave.script.replay.inspection import Inspector
 from elaswave.state.zero import ring
 
 AGREEMENTS_MAX = 200  # in a row
+CALLS_OF_TRITON = 100  # in Python, for a launch; assumed
 
 
 class MirroredGroup(Group):
@@ -65,7 +68,8 @@ class MirroredGroup(Group):
 
     def reduce_bytes(self, value: bytes, merge: Merge) -> bytes:
         self._exchange("reports")
-        return merge([value] * self.size, True)
+        with uncounted():  # the workers of a tree share this, in the time of the agreement
+            return merge([value] * self.size, True)
 
     def exchange_notes(self, note: bytes, receivers: Sequence[int], senders: Sequence[int]) -> list[bytes]:
         TRACE.block_host(Kind.HOST_COPY, "message over the links", len(note))
@@ -123,13 +127,31 @@ def _client_of(setup: Setup) -> type[joining.SoloClient]:
     return FirstOfMany
 
 
+def _one_for_each(dtype: torch.dtype) -> Callable[..., torch.Tensor]:
+    return lambda tensors, *_: tensors[0].new_empty(len(tensors), dtype=dtype)
+
+
+def _lanes_of_rows(matrices: Sequence[torch.Tensor]) -> torch.Tensor:
+    return matrices[0].new_empty(sum(map(len, matrices)), in_torch.LANES, dtype=torch.float64)
+
+
+EMPTY_RESULTS = {
+    "add_fixed": _one_for_each(torch.float32),
+    "add_stacks": _one_for_each(torch.float32),
+    "weigh": _one_for_each(torch.int64),
+    "square_lanes": _lanes_of_rows,
+}
+"""By kernel, a quick way to results of the right shapes; its many plain operations would take most of a recording."""
+
+
 def _as_one_kernel(recorder: KernelRecorder, name: str, in_operations: Callable[..., Any]) -> Callable[..., Any]:
     """A kernel of Triton passes once over all its tensors, whose addresses go to the device first."""
 
     def launch(*arguments: Any) -> Any:
         with recorder.muted():
-            result = in_operations(*arguments)
+            result = EMPTY_RESULTS.get(name, in_operations)(*arguments)
         TRACE.host_calls += len(arguments[0])
+        TRACE.python_calls += CALLS_OF_TRITON
         TRACE.launch(Kind.TO_DEVICE, Kind.TO_DEVICE)
         TRACE.launch(Kind.KERNEL, f"{name} in Triton", bytes_of(arguments))
         return result
@@ -145,6 +167,7 @@ def install(setup: Setup, recorder: KernelRecorder) -> None:
     replace(joining, "SoloClient", _client_of(setup))
     kernels = {name: _as_one_kernel(recorder, name, kernel) for name, kernel in vars(in_torch.PLAIN).items()}
     replace(in_torch, "_kernels", lambda _: SimpleNamespace(**kernels))
+    replace(Inspector, "has_iterators_around_steps", lambda _: False)  # the recording's `next` stands for a `for`
     _form_process_groups_at_once()
     _let_each_begin_with_its_state()
     _let_each_report_its_batches()

@@ -7,7 +7,7 @@ processors, on the links, and on each direction of the bus.
 
 from collections import Counter, defaultdict, deque
 from collections.abc import Sequence
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
 
 from elaswave.lab.playback.setup import Setup, Speeds
 from elaswave.lab.playback.trace import ON_HOST, Kind, Operation
@@ -34,11 +34,14 @@ class Played:
 
     Attributes:
         kernels_s: for how much of it the processors are busy; for the rest they wait for exchanges or for the host.
+        host_s: for how much of it the host is busy with Python, calls of torch and launches.
         seconds_by_name: what the operations of each name take, whether or not something hides them.
     """
 
     step_s: float
     kernels_s: float
+    host_s: float
+    python_calls: float
     launches: float
     host_waits: float
     agreements: float
@@ -46,18 +49,18 @@ class Played:
     seconds_by_name: dict[str, float]
 
 
-def extrapolate(smaller: Played, larger: Played, times: float) -> Played:
-    """The step of a model that is larger than the first by so many `times` the difference between the two."""
+def _flops_per_s(operation: Operation, speeds: Speeds) -> float:
+    if operation.kind is not Kind.ATTENTION:
+        return speeds.product_flops
+    if operation.name.endswith("backward"):
+        return speeds.deterministic_backward_flops if operation.is_deterministic else speeds.attention_backward_flops
+    return speeds.deterministic_flops if operation.is_deterministic else speeds.attention_flops
 
-    def along(first: float, second: float) -> float:
-        return first + times * (second - first)
 
-    names = [figure.name for figure in fields(Played) if figure.name != "seconds_by_name"]
-    figures = {name: along(getattr(smaller, name), getattr(larger, name)) for name in names}
-    seconds_by_name = {
-        name: along(smaller.seconds_by_name.get(name, 0.0), took_s) for name, took_s in larger.seconds_by_name.items()
-    }
-    return Played(**figures, seconds_by_name=seconds_by_name)
+def _issuing_s(operation: Operation, speeds: Speeds) -> float:
+    """What the host does since the operation before."""
+    launch_s = 0.0 if operation.kind in ON_HOST else speeds.launch_s
+    return operation.python_calls * speeds.python_s + operation.host_calls * speeds.call_s + launch_s
 
 
 def duration_s(operation: Operation, setup: Setup, speeds: Speeds) -> float:
@@ -65,8 +68,8 @@ def duration_s(operation: Operation, setup: Setup, speeds: Speeds) -> float:
     num_bytes = operation.num_bytes
     match operation.kind:
         case Kind.KERNEL | Kind.PRODUCT | Kind.ATTENTION:
-            rate = speeds.attention_flops if operation.kind is Kind.ATTENTION else speeds.product_flops
-            return max(speeds.kernel_s, operation.flops / rate, num_bytes / speeds.device_speed)
+            arithmetic_s = operation.flops / _flops_per_s(operation, speeds)
+            return max(speeds.kernel_s, arithmetic_s, num_bytes / speeds.device_speed)
         case Kind.COLLECTIVE:  # in rings, which enter each host by all of its network cards
             is_one_host = setup.workers <= setup.per_node
             rate = speeds.nvlink if is_one_host else min(speeds.nvlink, speeds.network * setup.per_node)
@@ -102,10 +105,11 @@ class _Device:
 
     def run_until_done(self, indices: Sequence[int]) -> float:
         """Returns when the last of these operations ends. Others may be left, as earlier ones may yet be issued."""
-        while any(index not in self.ends for index in indices):
-            starts = [(self._start_s(stream), -stream) for stream, queue in self._queues.items() if queue]
-            start_s, negated_stream = min(starts)  # of equals the newer stream, as FSDP2's have priority
-            self._execute(-negated_stream, start_s)
+        for index in indices:
+            while index not in self.ends:
+                starts = [(self._start_s(stream), -stream) for stream, queue in self._queues.items() if queue]
+                start_s, negated_stream = min(starts)  # of equals the newer stream, as FSDP2's have priority
+                self._execute(-negated_stream, start_s)
         return max((self.ends[index] for index in indices), default=0.0)
 
     def _start_s(self, stream: int) -> float:
@@ -132,19 +136,19 @@ def play(operations: Sequence[Operation], setup: Setup, speeds: Speeds) -> Playe
     device = _Device(operations, setup, speeds)
     host_s = 0.0
     for index, operation in enumerate(operations):
-        host_s += operation.host_calls * speeds.call_s
+        host_s += _issuing_s(operation, speeds)
         if operation.kind in ON_HOST:
             host_s = max(host_s, device.run_until_done(operation.after)) + device.durations[index]
         else:
-            host_s += speeds.launch_s
             device.issue(index, host_s)
     *_, first, last = (index for index, operation in enumerate(operations) if operation.kind is Kind.STEP)
     device.run_until_done([index for index in range(last + 1) if operations[index].kind not in ON_HOST])
     step = [(operations[index], device.durations[index]) for index in range(first + 1, last)]
-    return _summary(step, device.ends[last] - device.ends[first])
+    return _summary(step, operations[last], device.ends[last] - device.ends[first], speeds)
 
 
-def _summary(step: Sequence[tuple[Operation, float]], step_s: float) -> Played:
+def _summary(step: Sequence[tuple[Operation, float]], last_mark: Operation, step_s: float, speeds: Speeds) -> Played:
+    issued = [*(operation for operation, _ in step), last_mark]
     counts = Counter(operation.kind for operation, _ in step)
     seconds_by_name = defaultdict[str, float](float)
     for operation, took_s in step:
@@ -152,6 +156,8 @@ def _summary(step: Sequence[tuple[Operation, float]], step_s: float) -> Played:
     return Played(
         step_s=step_s,
         kernels_s=sum(took_s for operation, took_s in step if RESOURCES.get(operation.kind) == PROCESSORS),
+        host_s=sum(_issuing_s(operation, speeds) for operation in issued),
+        python_calls=sum(operation.python_calls for operation in issued),
         launches=sum(count for kind, count in counts.items() if kind not in ON_HOST),
         host_waits=counts[Kind.WAIT],
         agreements=counts[Kind.AGREEMENT],

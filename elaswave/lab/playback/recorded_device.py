@@ -175,6 +175,7 @@ def install(per_node: int) -> None:
         memory_allocated=_returning(0),
         max_memory_allocated=_returning(0),
         memory_reserved=_returning(0),
+        empty_cache=_returning(None),
     )
     Nccl.per_node = per_node
     vars(dist).update(ProcessGroupNCCL=Nccl)  # torch for CPUs has none

@@ -21,19 +21,21 @@ import elaswave
 from elaswave.lab.playback import recorded_device
 from elaswave.lab.playback.kernels import DEVICE, KernelRecorder
 from elaswave.lab.playback.llama import COMPUTED_IN, Llama
-from elaswave.lab.playback.player import Played, extrapolate, play
+from elaswave.lab.playback.player import Played, play
+from elaswave.lab.playback.python_calls import count_calls
 from elaswave.lab.playback.recorded_device import TRACE
-from elaswave.lab.playback.setup import PLAIN, SHAPES, Recompute, Setup, Shape, Speeds
+from elaswave.lab.playback.setup import PLAIN, SHAPES, Recompute, Setup, Speeds
 from elaswave.lab.playback.trace import Kind
 
 STEPS = 3  # the last one is played: in those that are a power of two, a job computes a batch twice
-FEW_LAYERS = 2, 4  # of the models from which the whole one is extrapolated
 MIRROR = "elaswave.lab.playback.mirrored_workers"  # imports the product, which must find the recorded device
+TRAINERS = "elaswave.lab.playback.trainers"  # needs transformers, too
 DDP_BUCKET_BYTES = 25 << 20
 
 
-def _model_and_optimizer(setup: Setup, shape: Shape) -> tuple[Llama, torch.optim.Optimizer]:
-    model = Llama(shape, setup.recompute)
+def _model_and_optimizer(setup: Setup) -> tuple[Llama, torch.optim.Optimizer]:
+    model_class = import_module(TRAINERS).LanguageModel if setup.has_trainer else Llama
+    model = model_class(SHAPES[setup.model], setup.recompute)
     if setup.is_sharded:
         policy = fsdp.MixedPrecisionPolicy(param_dtype=COMPUTED_IN, reduce_dtype=torch.float32)
         mesh = dist.init_device_mesh(DEVICE.type, (setup.workers,))
@@ -84,69 +86,72 @@ class ModelledDdp:
                 work.wait()
 
 
-def _record_plain(setup: Setup, shape: Shape) -> None:
-    store = import_module("torch.testing._internal.distributed.fake_pg").FakeStore()
-    dist.init_process_group("fake", store=store, rank=0, world_size=setup.workers)
-    model, optimizer = _model_and_optimizer(setup, shape)
-    if not setup.is_sharded:
-        ModelledDdp(model, setup.batches)
-    for _ in range(STEPS - 1):
-        TRACE.launch(Kind.STEP, Kind.STEP)
-        _train_step(model, optimizer, [_batch(setup)] * setup.batches)
+def _mark_step() -> None:
+    """Python is counted from the second step on: the first one imports modules, and fills caches."""
+    if any(operation.kind is Kind.STEP for operation in TRACE.operations):
+        count_calls(TRACE)
     TRACE.launch(Kind.STEP, Kind.STEP)
 
 
-def _record_job(setup: Setup, shape: Shape, numerics: str, recorder: KernelRecorder) -> None:
+def _record_plain(setup: Setup) -> None:
+    store = import_module("torch.testing._internal.distributed.fake_pg").FakeStore()
+    dist.init_process_group("fake", store=store, rank=0, world_size=setup.workers)
+    model, optimizer = _model_and_optimizer(setup)
+    if not setup.is_sharded:
+        ModelledDdp(model, setup.batches)
+    if setup.has_trainer:
+        train = import_module(TRAINERS).train
+        train(model, optimizer, _batch(setup), setup, job=None, steps=STEPS - 1, mark_step=_mark_step)
+        return
+    for _ in range(STEPS - 1):
+        _mark_step()
+        _train_step(model, optimizer, [_batch(setup)] * setup.batches)
+    _mark_step()
+
+
+def _record_job(setup: Setup, numerics: str, recorder: KernelRecorder) -> None:
     import_module(MIRROR).install(setup, recorder)
     settings = [f"--training.numerics={numerics}", f"--snapshot.copies={setup.copies}", "--run.progress=false"]
     job = elaswave.join(elaswave.load_config(None, [*settings, "--elasticity.collectives=nccl"])).__enter__()
-    model, optimizer = _model_and_optimizer(setup, shape)
+    model, optimizer = _model_and_optimizer(setup)
+    if setup.has_trainer:
+        train = import_module(TRAINERS).train
+        train(model, optimizer, _batch(setup), setup, job=job, steps=STEPS, mark_step=_mark_step)
+        return
     job.keep(model, optimizer)
     batches_per_step = setup.workers * setup.batches
     loader = DataLoader(TensorDataset(torch.arange((STEPS + 2) * batches_per_step)), collate_fn=lambda _: _batch(setup))
     steps = job.steps(loader, batches_per_step=batches_per_step)
     for _ in range(STEPS):
         step = next(steps)
-        TRACE.launch(Kind.STEP, Kind.STEP)
+        _mark_step()
         _train_step(model, optimizer, step)
     next(steps)
-    TRACE.launch(Kind.STEP, Kind.STEP)
+    _mark_step()
 
 
-def _record_and_play(setup: Setup, speeds: Speeds, contender: str, layers: int) -> Played:
+def _record_and_play(setup: Setup, conditions: Mapping[str, Speeds], contender: str) -> dict[str, Played]:
     """In a process that does nothing else: its job never ends, as it has no others to end with."""
-    shape = SHAPES[setup.model].scaled(layers)
     with KernelRecorder(TRACE) as recorder:
         if contender == PLAIN:
-            _record_plain(setup, shape)
+            _record_plain(setup)
         else:
-            _record_job(setup, shape, contender, recorder)
-    return play(TRACE.operations, setup, speeds)
+            _record_job(setup, contender, recorder)
+    sys.setprofile(None)
+    return {condition: play(TRACE.operations, setup, speeds) for condition, speeds in conditions.items()}
 
 
 def main() -> None:
     order = json.loads(sys.argv[1])
     setup = Setup(**order["setup"] | {"recompute": Recompute(order["setup"]["recompute"])})
+    conditions = {condition: Speeds(**speeds) for condition, speeds in order["conditions"].items()}
     recorded_device.install(setup.per_node)
-    for module in ("torch._dynamo", MIRROR):  # once for all forks
+    for module in ("torch._dynamo", MIRROR, *([TRAINERS] if setup.has_trainer else [])):  # once for all forks
         import_module(module)
-    layers = SHAPES[setup.model].layers
-    recorded_layers = (layers,) if order["all_layers"] else FEW_LAYERS
-    runs = [(contender, count) for contender in order["contenders"] for count in recorded_layers]
-    record = partial(_record_and_play, setup, Speeds(**order["speeds"]))
     with multiprocessing.get_context("fork").Pool(order["processes"], maxtasksperchild=1) as pool:
-        played = dict(zip(runs, pool.starmap(record, runs, chunksize=1), strict=True))
-    steps = {contender: asdict(_whole_step(played, contender, layers)) for contender in order["contenders"]}
-    sys.stdout.write(json.dumps(steps) + "\n")
-
-
-def _whole_step(played: Mapping[tuple[str, int], Played], contender: str, layers: int) -> Played:
-    if (contender, layers) in played:
-        return played[contender, layers]
-    fewer, more = FEW_LAYERS
-    smaller = played[contender, fewer]
-    larger = played[contender, more]
-    return extrapolate(smaller, larger, (layers - fewer) / (more - fewer))
+        played = pool.map(partial(_record_and_play, setup, conditions), order["contenders"], chunksize=1)
+    steps = dict(zip(order["contenders"], played, strict=True))
+    sys.stdout.write(json.dumps(steps, default=asdict) + "\n")
 
 
 if __name__ == "__main__":

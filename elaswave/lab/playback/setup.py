@@ -7,6 +7,8 @@ from typing import Any
 from elaswave.lab.simulator.agreement import LEVEL_S
 
 PLAIN = "plain"  # the contender without ElasWave; the others are named by their `training.numerics`
+SLOW_PYTHON_S = 1e-6  # of a call in recorded steps, measured on a virtual Xeon of 2 GHz, where a view takes 5 us
+PYTHON_S = SLOW_PYTHON_S / 3  # on a host whose views take a third of that
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -19,10 +21,6 @@ class Shape:
     key_heads: int
     inner_width: int
     vocabulary: int
-
-    def scaled(self, layers: int) -> "Shape":
-        """With fewer layers, and a vocabulary as much smaller: as much is hidden as in the whole model."""
-        return replace(self, layers=layers, vocabulary=round(self.vocabulary * layers / self.layers))
 
 
 SHAPES = {
@@ -49,6 +47,7 @@ class Setup:
     Attributes:
         batches: of each worker in a step, each with `batch_size` sequences of `sequence_length` tokens.
         is_sharded: by FSDP2; else every worker has the whole model.
+        has_trainer: the loop is that of transformers' Trainer; else the script's own.
     """
 
     model: str
@@ -59,6 +58,7 @@ class Setup:
     sequence_length: int = 8192
     recompute: Recompute = Recompute.SELECTIVE
     is_sharded: bool = True
+    has_trainer: bool = False
     copies: int = 2
 
     @property
@@ -73,10 +73,18 @@ def _assumed(value: float, about: str) -> Any:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Speeds:
-    """Of one device and its host; by default what an H200 usually reaches of its data sheet."""
+    """Of one device and its host; by default what an H200 usually reaches of its data sheet.
+
+    On such a GPU torch computes attention with cuDNN (https://github.com/pytorch/pytorch/pull/162073), but in its
+    deterministic mode with FlashAttention-2. Their rates, and those of deterministic FlashAttention-3, are for 8,192
+    causal tokens and heads of 128, from https://github.com/Dao-AILab/flash-attention/pull/1893.
+    """
 
     product_flops: float = _assumed(600e12, "operations per second in large matrix products")
-    attention_flops: float = _assumed(450e12, "operations per second in attention")
+    attention_flops: float = _assumed(566e12, "operations per second in attention's forward pass")
+    attention_backward_flops: float = _assumed(470e12, "the same in its backward pass")
+    deterministic_flops: float = _assumed(306e12, "the same in the forward pass of the deterministic kernel")
+    deterministic_backward_flops: float = _assumed(166e12, "the same in its backward pass")
     device_speed: float = _assumed(4.2e12, "bytes per second that a device reads or writes in its memory")
     nvlink: float = _assumed(360e9, "bytes per second between the devices of a host")
     network: float = _assumed(45e9, "bytes per second between hosts, for each worker")
@@ -85,6 +93,21 @@ class Speeds:
     hop_s: float = _assumed(3e-6, "seconds that a collective takes for each worker, besides its bytes")
     launch_s: float = _assumed(6e-6, "seconds that the host takes to launch a kernel")
     call_s: float = _assumed(1.5e-6, "seconds that it takes for a view or an allocation")
+    python_s: float = _assumed(PYTHON_S, "seconds that it takes for each call of a function in Python")
     kernel_s: float = _assumed(2.5e-6, "seconds that the shortest kernel takes")
     agreement_s: float = _assumed(LEVEL_S, "seconds of an agreement for each level of its tree; 9 workers have one")
     contention: float = _assumed(0.08, "share by which kernels are slower beside an exchange")
+
+    def with_equal_attention(self) -> "Speeds":
+        """As if determinism were free."""
+        backward_flops = self.attention_backward_flops
+        return replace(self, deterministic_flops=self.attention_flops, deterministic_backward_flops=backward_flops)
+
+    def with_flash_attention_3(self) -> "Speeds":
+        return replace(self, deterministic_flops=660e12, deterministic_backward_flops=474e12)
+
+    def with_pcie_4(self) -> "Speeds":
+        return replace(self, pcie=22e9)
+
+    def with_slow_host(self) -> "Speeds":
+        return replace(self, launch_s=15e-6, call_s=8e-6, python_s=SLOW_PYTHON_S)

@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass, field
 from enum import StrEnum
+from typing import Any
 
 Frontier = dict[int, int]
 """What something comes after: by stream, the index of the newest operation."""
@@ -32,8 +33,10 @@ class Operation:
     Attributes:
         after: indices of the operations in other streams that it waits for.
         host_calls: calls of torch since the last entry that launch nothing, such as views.
+        python_calls: of all functions since the last entry.
         num_bytes: read and written, copied, or exchanged.
         far_bytes: of a shift, what goes to other hosts.
+        is_deterministic: of attention, whether torch had to choose a kernel that repeats its bits.
     """
 
     kind: Kind
@@ -41,9 +44,11 @@ class Operation:
     stream: int
     after: tuple[int, ...]
     host_calls: int
+    python_calls: int
     num_bytes: float = 0.0
     flops: float = 0.0
     far_bytes: float = 0.0
+    is_deterministic: bool = False
 
 
 @dataclass(slots=True)
@@ -53,6 +58,7 @@ class Trace:
     operations: list[Operation] = field(default_factory=list)
     stream: int = COMPUTE
     host_calls: int = 0
+    python_calls: int = 0
     _frontiers: list[Frontier] = field(default_factory=lambda: [{}])
 
     def new_stream(self) -> int:
@@ -68,23 +74,33 @@ class Trace:
         for other, index in frontier.items():
             known[other] = max(index, known.get(other, index))
 
-    def launch(self, kind: Kind, name: str, num_bytes: float = 0.0, flops: float = 0.0, far_bytes: float = 0.0) -> None:
+    def launch(
+        self,
+        kind: Kind,
+        name: str,
+        num_bytes: float = 0.0,
+        flops: float = 0.0,
+        far_bytes: float = 0.0,
+        *,
+        is_deterministic: bool = False,
+    ) -> None:
         """Queue an operation in the present stream."""
         after = [index for stream, index in self._frontiers[self.stream].items() if stream != self.stream]
         self._frontiers[self.stream] = {self.stream: len(self.operations)}
-        self._append(Operation(kind, name, self.stream, tuple(after), self.host_calls, num_bytes, flops, far_bytes))
+        self._append(kind, name, after, num_bytes, flops, far_bytes, is_deterministic)
 
     def wait(self, name: str, *frontiers: Frontier) -> None:
         """The host waits for some events; by default, for the present stream."""
         after = [index for frontier in frontiers or [self._frontiers[self.stream]] for index in frontier.values()]
-        self._append(Operation(Kind.WAIT, name, self.stream, tuple(after), self.host_calls))
+        self._append(Kind.WAIT, name, after)
 
     def wait_for_all(self, name: str) -> None:
         self.wait(name, *self._frontiers)
 
     def block_host(self, kind: Kind, name: str, num_bytes: float = 0.0) -> None:
-        self._append(Operation(kind, name, self.stream, (), self.host_calls, num_bytes))
+        self._append(kind, name, [], num_bytes)
 
-    def _append(self, operation: Operation) -> None:
-        self.operations.append(operation)
+    def _append(self, kind: Kind, name: str, after: list[int], *work: Any) -> None:
+        self.operations.append(Operation(kind, name, self.stream, (*after,), self.host_calls, self.python_calls, *work))
         self.host_calls = 0
+        self.python_calls = 0

@@ -300,7 +300,7 @@ class Admission:
         loop = self._loop
         world = self._member.world()
         self._pass_state(peers)
-        self._pass_checks(joins=world.rank in peers, is_late=True)
+        self._pass_checks(peers, is_late=True)
         sent = self._pass_rank_values(peers)
         try:
             if world.rank in peers:
@@ -348,7 +348,7 @@ class Admission:
         world = self._member.world()
         joins = world.rank in joining
         self._pass_state(joining)
-        self._pass_checks(joins=joins, is_late=compares_data)
+        self._pass_checks(joining, is_late=compares_data)
         snapshots = loop.ranks.snapshots
         ranks_state = states.broadcast(world, loop.ranks.state() if workers.is_first else None, self._source())
         if joins:
@@ -410,17 +410,17 @@ class Admission:
         workers.agreements = agreements
         workers.agreements_at_joining = agreements
 
-    def _pass_checks(self, *, joins: bool, is_late: bool) -> None:
+    def _pass_checks(self, joining: Sequence[int], *, is_late: bool) -> None:
         """Others check the first batches of late workers; so these needn't compute one twice, if they could alone."""
         loop = self._loop
         referee = loop.rechecks.referee
+        world = self._member.world()
         if is_late and self._workers.has_state:
-            referee.note_newcomers()
+            referee.note_newcomers([world.members[peer] for peer in joining], self._member.step + 1)
         own_state = [referee.state(), loop.verification.reference, loop.inspector.causes]
-        state, reference, causes = states.broadcast(
-            self._member.world(), own_state if self._workers.is_first else None, self._source()
-        )
-        if joins:
+        sent = own_state if self._workers.is_first else None
+        state, reference, causes = states.broadcast(world, sent, self._source())
+        if world.rank in joining:
             loop.verification.reference = reference
             loop.inspector.causes = causes
             referee.join(state, is_late=is_late)

@@ -200,7 +200,8 @@ class Boundaries:
         if snapshots is not None:
             may_read = snapshots.point is None or self._member.step >= loop.epochs.last_step
             own_note = snapshots.offer(Meeting.BETWEEN_STEPS, may_read=may_read)
-        changed_values = loop.script.main_values.report()
+        has_own_values = self.is_between_steps and not loop.is_recomputing  # they are put forward behind that step
+        changed_values = {} if loop.is_recomputing else loop.script.main_values.report()
         awaits_main = main_tasks.awaits_successor(loop)
         is_hurried = loop.engine.is_repeating_step and not (awaits_main or loop.ranks.sharded.size)
         are_ready = not is_hurried and loop.admission.are_all_ready()
@@ -211,7 +212,7 @@ class Boundaries:
             awaits_main,
             loop.admission.lacks_values,
             own_note,
-            loop.ranks.sharded.report() if self.is_between_steps else None,
+            loop.ranks.sharded.report() if has_own_values else None,
             snapshots is not None and loop.ranks.has_evaluated,
             loop.main_id == workers.own_id and changed_values,
             loop.ranks.framework.must_settle,
@@ -227,7 +228,7 @@ class Boundaries:
         if any(lacking):
             loop.admission.pass_values(lacking)
             loop.admission.lacks_values = False
-        if self.is_between_steps:
+        if has_own_values:
             loop.ranks.sharded.review(of_sharded)
         if any(unsettled):
             loop.ranks.framework.settle()
@@ -236,6 +237,8 @@ class Boundaries:
             self._member.agreed_epoch = self._member.entered_epoch
         must_inspect = any(due) or (all(ready) and self._has_new_members)  # they skip up to here
         self._had_news = must_inspect or bool(values_of_main) or any(evaluated) or any(unsettled)
+        if self._awaits_main or not self.is_between_steps:
+            loop.engine.wait_for_pending_step()
         if any(evaluated):
             loop.comparison.follow_evaluation()
         if must_inspect and snapshots is not None and not is_safe_point:  # a replay may skip all that lies before

@@ -6,6 +6,7 @@ from typing import Any, TypeVar
 
 import torch
 
+from elaswave.base.device import PendingRead
 from elaswave.base.formatting import counted
 from elaswave.base.topology import View
 from elaswave.core.engine import Engine, StepResult
@@ -18,7 +19,7 @@ from elaswave.script.kept import Kept
 from elaswave.script.loop import checkpoints
 from elaswave.script.loop.loop import Loop
 from elaswave.script.loop.main_tasks import main_tasks
-from elaswave.script.loop.step import Step
+from elaswave.script.loop.step import SideReport, Step
 from elaswave.state.numerics.digests import Digests
 
 Result = TypeVar("Result")
@@ -179,6 +180,14 @@ class LoopEngine(Engine):
     def after_batch(self) -> None:
         """The script has computed a batch: raise PeerLost if a member was lost that took part in it."""
 
+    def pending_reads(self) -> list[PendingRead]:
+        """What `side_reports` need from the device; raises PeerLost."""
+        return []
+
+    def side_reports(self) -> list[SideReport]:
+        """What the engine adds to the vote on the batches."""
+        return []
+
     def confirm_results(self) -> None:
         """A vote on this worker's batches follows: raise PeerLost if an exchange in them may have failed."""
 
@@ -201,6 +210,28 @@ class LoopEngine(Engine):
 
     def before_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
         """An optimizer is about to step."""
+
+    # -- for the loop: a step that is committed, but that a failure would still take back ------------------------
+
+    @property
+    def has_pending_step(self) -> bool:
+        """The same on all members."""
+        return False
+
+    @property
+    def num_final_lines(self) -> int:
+        """Of the journal: those before that step."""
+        return len(self.loop.replay.journal)
+
+    def when_counted(self, write_events: Callable[[], None]) -> None:
+        """Have the events of the last step written, once it isn't pending."""
+        self.member.recorder.defer(write_events)
+
+    def wait_for_pending_step(self) -> None:
+        """Until it counts, as something else than batches follows. Collective; raises PeerLost."""
+
+    def forget_pending_step(self) -> None:
+        """For a last checkpoint after an error: let the script and the journal be as before that step."""
 
     # -- for the loop: members come and go ---------------------------------------------------------------------
 

@@ -137,7 +137,8 @@ class Files:
 
     def _save_value(self, path: Path, value: Any) -> None:
         position = position_for_script(self._loop)
-        kept_file.save(path, with_scales(value, position["step"] - position["before"], position["exponents"]))
+        steps_done = position["step"] - position["before"]
+        kept_file.save(path, with_scales(value, steps_done, position["exponents"], self._loop.kernels.attention))
 
     @property
     def has_saved(self) -> bool:
@@ -226,6 +227,10 @@ class Files:
             if used.parent.is_dir() and not used.exists():
                 own_path.unlink(missing_ok=True)
                 del self._links[own_path]
+
+    @property
+    def are_due(self) -> bool:
+        return bool(self._due_checkpoints)
 
     def write_due(self) -> None:
         """Write the states that the script has asked for, once the step's code has ended; raises as `_write` does."""

@@ -42,6 +42,7 @@ from elaswave.script.loop.corrections import SET_EPOCH_KEY, Corrections
 from elaswave.script.loop.files import Files
 from elaswave.script.loop.gradients import Gradients
 from elaswave.script.loop.hints import LOOP_PACKAGES, Hints
+from elaswave.script.loop.kernels import Kernels
 from elaswave.script.loop.main_tasks import main_tasks
 from elaswave.script.loop.once import Once
 from elaswave.script.loop.optimizer_hooks import OptimizerHooks
@@ -98,6 +99,10 @@ class Loop:
         is_left: the script has left its loop within that step.
         is_ending: the script has come to the end of its training.
         step_is_abandoned: a member was lost in this step, which will be offered again; nothing counts until then.
+        may_run_ahead: a step may be offered before the last one counts, which is then offered again after a failure.
+        is_recomputing: the present or next step is such a one; all workers have run its code to its end.
+        is_silent: so no worker is told that it is the main one.
+        has_asked_for_main: the script has asked that in the present step.
         is_computing: the script is in the loop over a step's batches.
         open_batch: the number in its step of the batch that the script has got, if any.
     """
@@ -146,6 +151,7 @@ class Loop:
         self.trackers = Trackers(member.training_index)
         self.files = Files(self)
         self.hints = Hints(self)
+        self.kernels = Kernels(self)
         self.once = Once(self)
         self.late_refusal = LateRefusal(self)
         self.optimizer_hooks = OptimizerHooks(self)
@@ -172,6 +178,10 @@ class Loop:
         self.is_left = False
         self.is_ending = False
         self.step_is_abandoned = False
+        self.may_run_ahead = not script_state.is_off
+        self.is_recomputing = False
+        self.is_silent = False
+        self.has_asked_for_main = False
         self.is_computing = False
         self.open_batch: int | None = None
         self._step_began_s = 0.0
@@ -216,7 +226,10 @@ class Loop:
 
     def _train(self) -> Iterator[Step]:
         while self._has_next_step():
+            last_step = self.member.step
             self.boundaries.between_steps()
+            if self.member.step < last_step:  # it was pending, and is offered again
+                self._has_next_step()
             epoch, numbers = self._next_batches()
             if not numbers:
                 break  # iterable data: the previous step was the last one after all
@@ -229,10 +242,17 @@ class Loop:
             self.member.reach(StepPart.SNAPSHOT)  # from here on the script's code runs, which may take long
             yield from self.offer(step)
             self.commit()
+        self._wait_for_pending_step()
         self.boundaries.after_steps()
         self.unused_gradients.check()
         self.comparison.equalize_buffers()
         self.replay.record(ReplayKind.END, lambda: self.ranks.mode.main_rank)
+
+    def _wait_for_pending_step(self) -> None:
+        """No step follows."""
+        if self.engine.has_pending_step:
+            with self.replay.unrecorded():
+                self.workers.run_together(self.engine.wait_for_pending_step)
 
     def _has_next_step(self) -> bool:
         """Find the epoch of the next step, whose length may differ from earlier ones; false if the loop is over."""
@@ -270,9 +290,11 @@ class Loop:
         return epoch, numbers[:num_left]
 
     def open_step(self, epoch: int, batches: range, *, ends_epoch: bool) -> Step:
+        self.kernels.begin_step()
         self.present_step = Step(self, self.member.step + 1, epoch, batches, ends_epoch=ends_epoch)
         self._step_began_s = self.member.recorder.clock.monotonic()
         self.num_evaluations = 0
+        self.has_asked_for_main = False
         return self.present_step
 
     def offer(self, step: Step) -> Iterator[Step]:
@@ -283,9 +305,14 @@ class Loop:
             yield step
         except GeneratorExit:
             self.is_left = True
-            if not self.member.is_in_with_block and is_left_by_choice(_frame_of_script(self.script.frames())):
+            ends_job = not self.member.is_in_with_block
+            is_left_at_top = self.engine.has_pending_step and not step.passes  # what follows may change the weights
+            if (ends_job or is_left_at_top) and is_left_by_choice(_frame_of_script(self.script.frames())):
                 with errors_end_worker(self.member):
-                    self.end(is_early=True)
+                    if ends_job:
+                        self.end(is_early=True)
+                    else:
+                        self._wait_for_pending_step()
             raise
         self.replay.pause()
         main_tasks.pass_barrier()
@@ -336,7 +363,8 @@ class Loop:
         self._closed_step = None
         self.member.reach(StepPart.COMMIT)
         retain_freed_memory()
-        self.reports.record_commit(step, self.weight_digests, result.seconds, self.rechecks.num_compared)
+        num_rechecked = self.rechecks.num_compared
+        self.reports.record_commit(step, self.weight_digests, result.seconds, num_rechecked, self.engine.when_counted)
         self.replay.is_resuming = False
         self.replay.record(ReplayKind.COMMIT, is_stored=not self._is_last_by_break)  # a resumed run would break again
 
@@ -370,6 +398,7 @@ class Loop:
             why = "has ended with its first loop; write `with ew.join() as job:` around several loops"
             raise ConfigError("job.steps", "this job", why)
         self._loaded_scales = take_scales(self.kept.optimizers, request.after)
+        self.kernels.begin_loop()
         self.script.begin(loader)
         self.batches = Batches(
             loader,
@@ -482,6 +511,8 @@ class Loop:
         member = self.member
         if self.is_founder:
             choose_denormals(member, Denormals.FLUSH)
+        if self.is_founder and position is None:
+            self.kernels.begin_run(has_loaded_scales=self._loaded_scales is not None)
         last_trained = member.step
         self.move_to(last_trained, steps_before=last_trained, first_corrected_epoch=0, first_set_epoch=0)
         if self.workers.loop_index < self.index:
@@ -515,6 +546,7 @@ class Loop:
         if self.present_step.passes or self.replay.is_on:
             self.commit()
         else:
+            self._wait_for_pending_step()
             self.replay.record(ReplayKind.COMMIT)
         self.present_step = None
         self.is_left = False
@@ -545,6 +577,7 @@ class Loop:
         main_tasks.end_training()
 
     def close(self) -> None:
+        self.kernels.close()
         if not self.optimizer_hooks.were_installed:
             return
         self._note_computed_step()
@@ -599,7 +632,8 @@ class Loop:
 
     def note_answer(self, is_main: bool) -> bool:
         """See `Engine.note_answer`."""
-        is_training = self.main_id and not (self.is_catching_up or self.member.has_finished)
+        self.has_asked_for_main = True
+        is_training = self.main_id and not (self.is_catching_up or self.is_silent or self.member.has_finished)
         takes_over_later = is_main and self.member.has_finished
         is_for_real = is_training or takes_over_later or self.replay.is_for_real
         return self.script.note_answer(is_main) if is_for_real else is_main

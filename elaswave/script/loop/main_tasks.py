@@ -108,6 +108,8 @@ class MainTasks:
 
     def is_main_in(self, loop: "Loop") -> bool:
         """What the script is told, as far as this worker knows."""
+        if loop.is_silent:
+            return False
         if as_successor.is_main:
             return not loop.is_computing
         if loop.ranks.catch_up.is_for_real:
@@ -145,6 +147,8 @@ class MainTasks:
         Args:
             do_all_wait: what follows may depend on the task; otherwise only the worker that would take over waits.
         """
+        if (loop := self._loop()) is not None and loop.is_silent:
+            return
         self._wait_for_main(do_all_wait=do_all_wait)
         if self._position() is not None and (loop := self._loop()) is not None:
             loop.ranks.wait_for_main()

@@ -65,4 +65,5 @@ def _position(loop: "Loop") -> dict[str, Any]:
         "stream": loop.batches.stream and loop.batches.stream.bookmarks,
         **corrections.marks(loop.cursor.first_corrected_epoch, loop.cursor.first_set_epoch),
         **loop.gradients.marks(),
+        **loop.kernels.marks(),
     }

@@ -4,7 +4,7 @@ A worker computes the batch of another one before its own, and the script sees n
 with the reports of the pass, so nothing of a step counts before they have been compared.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from types import FrameType
@@ -14,8 +14,8 @@ from elaswave.base.device import PendingRead
 from elaswave.core.recheck.messages import Finding, Subject
 from elaswave.core.recheck.operations import OperationLog
 from elaswave.core.recheck.referee import Evidence, Referee, Ruling
-from elaswave.core.recheck.schedule import NO_CHECKS, Checks, chance_of_check
-from elaswave.core.recheck.verdict import Cause, Verdict, count_compared, disputed_batch
+from elaswave.core.recheck.schedule import NO_CHECKS, Checks, chance_of_check, checks_of_newcomers, is_drawn
+from elaswave.core.recheck.verdict import Cause, Verdict, count_compared, disputed_batch, unchecked
 from elaswave.script.data.streams import ShardedStream
 from elaswave.script.variables.objects import is_of_script
 from elaswave.state.numerics.audit import SumDigests
@@ -38,6 +38,8 @@ class Rechecks:
     """Attributes:
     pending: what this worker has still to compute before its own batches.
     num_compared: batches of the present step whose results were compared.
+    can_be_served: whether one worker can compute a batch of a sharded model while the others only send their shards.
+    checker: the index of that worker, if the present pass has such a check.
     is_hurried: the present step is offered again after a loss, as all workers know.
     """
 
@@ -46,9 +48,12 @@ class Rechecks:
         self.referee = Referee(loop.member)
         self.pending: list[Recheck] = []
         self.num_compared = 0
+        self.can_be_served: Callable[[], bool] = lambda: False
+        self.checker: int | None = None
         self.is_hurried = False
         self._checks = NO_CHECKS
-        self._num_batches = 1  # of the last pass
+        self._step = 0  # of the last pass
+        self._num_batches = 1
         self._results: dict[int, list[Digests]] = {}  # by batch
         self._log = OperationLog()
         self._disputed_results: Sequence[int] = ()  # of this worker, in the check that has led to the inquiry
@@ -80,10 +85,30 @@ class Rechecks:
             return checks
         if not (self._can_swap_batches and self._may_repeat_batches):
             return replace(checks, batches=())
+        if (of_newcomers := self._checks_of_newcomers(step, num_batches)) is not None:
+            return of_newcomers
+        if not ranks.size:
+            return checks
         # Only the first batch of a rank has gradients of its own.
-        return (
-            replace(checks, batches=tuple(number % ranks.size for number in checks.batches)) if ranks.size else checks
-        )
+        return replace(checks, batches=tuple(number and number % ranks.size for number in checks.batches))
+
+    def _checks_of_newcomers(self, step: int, num_batches: int) -> Checks | None:
+        """If a step is checked only because of them, and not all workers have to compute for that."""
+        loop = self._loop
+        docket = self.referee.docket
+        chance = chance_of_check(self.referee.share, num_batches, self._num_teams)
+        if step in docket.forced_steps or is_drawn(loop.cursor.seed, step, chance) or loop.ranks.are_real:
+            return None
+        if not (loop.engine.computes_alone or self.can_be_served()):
+            return None
+        ids = loop.workers.ids
+        first = ids.index(loop.workers.own_id) - loop.assignment.turn
+        newcomers = docket.newcomers_in(step)
+        new_turns = {(index - first) % len(ids) for index, worker_id in enumerate(ids) if worker_id in newcomers}
+        num_owners = min(len(ids), num_batches, loop.ranks.size or num_batches)
+        if new_turns >= {*range(num_owners)} or (len(new_turns) > 1 and not loop.engine.computes_alone):
+            return None
+        return checks_of_newcomers(new_turns, num_owners, len(ids))
 
     @property
     def _may_repeat_batches(self) -> bool:
@@ -102,7 +127,7 @@ class Rechecks:
     def batches_in(self, step: int, num_batches: int) -> Sequence[int]:
         """The batches of others that this worker will compute in a step, so that they are loaded in advance."""
         turn = self._loop.assignment.turn
-        return self._checks_of(step, num_batches).batches[turn : turn + 1]
+        return [number for number in self._checks_of(step, num_batches).batches[turn : turn + 1] if number is not None]
 
     def begin_training(self) -> None:
         """This worker begins with the state. A sharded one would lack rows if fewer workers started the script."""
@@ -125,12 +150,18 @@ class Rechecks:
 
     def begin_anew(self, step: int, num_batches: int) -> None:
         self._results = {}
+        self._step = step
         self._num_batches = num_batches
         self._checks = self._checks_of(step, num_batches)
+        self.checker = None
         if (disputed := self.referee.docket.inquiry) is not None:
             self._checks = NO_CHECKS
             self._log = OperationLog(self.place_in_script)
             self.pending = [Recheck(disputed), Recheck(disputed), Recheck(disputed, self._log)]
+        elif None in self._checks.batches and not self._loop.engine.computes_alone:
+            checks = {turn: number for turn, number in enumerate(self._checks.batches) if number is not None}
+            self.checker = next(iter(checks), None)
+            self.pending = [*map(Recheck, checks.values())]
         else:
             self.pending = [*map(Recheck, self.batches_in(step, num_batches))] if self._checks.batches else []
 
@@ -145,7 +176,7 @@ class Rechecks:
     def skip_drawn_checks(self, step: int) -> None:
         """All workers compute a pass anew after a loss: a check that it has only by chance would delay it further."""
         docket = self.referee.docket
-        if self._chance_of_check() < 1 and docket.inquiry is None and step not in docket.forced_steps:
+        if self._chance_of_check() < 1 and docket.inquiry is None and not docket.forces(step):
             self._checks = NO_CHECKS
             self.pending = []
 
@@ -227,6 +258,8 @@ class Rechecks:
         disputed = disputed_batch(results)
         if disputed is None:
             return None
+        if self.checker is not None:  # its batch may have lacked something of the others
+            return referee.force_checks(loop.workers, self._step)
         if not had_results:
             return referee.set_inquiry(loop.workers, None)
         self._disputed_results = results[own_team].get(str(disputed), ())
@@ -257,6 +290,16 @@ class Rechecks:
         """The pass counts."""
         if any(reports):
             self.num_compared += count_compared(_results_of_teams(reports, self._loop.assignment.partners))
+            self._postpone_missed_checks(reports)
+
+    def _postpone_missed_checks(self, reports: Sequence[Mapping[str, Any]]) -> None:
+        """The worker that was to check a new one may have failed."""
+        loop = self._loop
+        newcomers = self.referee.docket.newcomers_in(self._step)
+        results = [report.get("results", {}) for report in reports]
+        missed = [loop.workers.ids[index] for index in unchecked(results) if loop.workers.ids[index] in newcomers]
+        if missed:
+            self.referee.note_newcomers(missed, self._step + 1)
 
     # -- rows of a sharded model that several workers step -------------------------------------------------------
 

@@ -1,13 +1,14 @@
 """What a loop writes for readers of the run folder: its config, and the events of its steps."""
 
 import math
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
 from elaswave.base.background_writes import background
 from elaswave.config import ENDLESS, LOOP_MODEL_NAME, Numerics
-from elaswave.run.event_fields import Ballot, Commit, CommitFields, RecheckFields, SizeFields, SnapshotFields
+from elaswave.run.event_fields import Ballot, Commit, CommitFields, Metrics, RecheckFields, SizeFields, SnapshotFields
 from elaswave.run.run_folder import CONFIG_FILE, write_config
 from elaswave.script.data.epochs import Epochs
 from elaswave.state.numerics.digests import Digests
@@ -60,7 +61,14 @@ class Reports:
             Ballot, step=step.number, epoch=self._voted_epoch, losses=own_batches, gradients=gradient_spans, **fields
         )
 
-    def record_commit(self, step: "Step", weight_digests: Digests, step_s: float, num_rechecked: int) -> None:
+    def record_commit(
+        self,
+        step: "Step",
+        weight_digests: Digests,
+        step_s: float,
+        num_rechecked: int,
+        when_counted: Callable[[Callable[[], None]], None],
+    ) -> None:
         """Record a committed step, and what the script has logged; later if a device still digests the weights."""
         member = self._member
         is_exact = member.config.training.numerics is not Numerics.FAST
@@ -89,9 +97,9 @@ class Reports:
                     digest=f"{weight_digests.total:016x}" if is_exact else None
                 )  # fast sums give other bits in every run
             if logged:
-                member.log_values(logged)
+                member.recorder.emit(Metrics, step=step.number, **logged)
 
-        member.recorder.defer(write_events)
+        when_counted(write_events)
         if not is_exact or weight_digests.are_known:
             member.recorder.flush_deferred()
 

@@ -31,6 +31,7 @@ def state_of(loop: "Loop") -> dict[str, Any]:
         "seed": [loop.cursor.seed, loop.cursor.script_seed],
         **corrections.marks(loop.cursor.first_corrected_epoch, loop.cursor.first_set_epoch),
         **loop.gradients.marks(),
+        **loop.kernels.marks(),
         "exponents": loop.gradients.exponents,
         "denormals": loop.member.config.training.denormals.value,
         "saved": loop.member.checkpoints.saved_step,
@@ -56,6 +57,7 @@ def adopt_position(loop: "Loop", state: Mapping[str, Any]) -> None:
 def adopt_corrections(loop: "Loop", saved: Mapping[str, Any]) -> None:
     """`saved`: a state or a position."""
     loop.gradients.adopt_marks(saved)
+    loop.kernels.adopt_marks(saved)
     loop.collectives.were_imitated = loop.corrections.had_imitated_collectives(saved)
     loop.move_to(
         loop.member.step,

@@ -13,6 +13,7 @@ from elaswave.base.device import CPU, finish_reads
 from elaswave.core.recheck.referee import Ruling
 from elaswave.errors import PeerLost
 from elaswave.launch import successor
+from elaswave.launch.exit_report import this_worker
 from elaswave.links.reports import Reports, concatenation, maxima, sparse_rows
 from elaswave.run.event_fields import Error
 from elaswave.run.events import StepPart
@@ -467,6 +468,7 @@ class Step(SharedBatches):
             *loop.gradients.pending_reads(),
             *loop.comparison.pending_reads(),
             *loop.rechecks.pending_reads(),
+            *loop.engine.pending_reads(),
         ]
         finish_reads(pending_reads, loop.member.mesh.read)  # the step's one wait for the device
         loop.engine.confirm_results()
@@ -596,7 +598,10 @@ def _side_reports(loop: "Loop") -> list[SideReport]:
     side_reports = [
         SideReport(lambda: loop.trackers.report() if loop.is_main else None, loop.trackers.learn),
         SideReport(loop.saver.report, lambda reports: loop.saver.learn(reports, informs_user=loop.workers.is_first)),
+        *loop.engine.side_reports(),
     ]
+    if this_worker.is_unedited:
+        side_reports.append(SideReport(loop.kernels.report, loop.kernels.learn))
     if loop.ranks.framework.is_on:
         side_reports.append(SideReport(loop.ranks.framework.report, loop.ranks.framework.learn))
     if stream := loop.batches.stream:

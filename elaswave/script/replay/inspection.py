@@ -116,7 +116,7 @@ class Inspector:
     @property
     def num_settled_lines(self) -> int:
         """The lines of the journal that no later inspection lets a replay skip, if it can't already."""
-        return len(self._loop.replay.journal) if self._last is None else self._last.line
+        return self._loop.engine.num_final_lines if self._last is None else self._last.line
 
     @property
     def _can_inspect(self) -> bool:
@@ -156,6 +156,9 @@ class Inspector:
         """
         loop = self._loop
         last = self._last
+        began_s = self._clock.monotonic()
+        loop.engine.wait_for_pending_step()  # no failure must take back a step that a skip covers
+        waited_s = self._clock.monotonic() - began_s
         if not self._can_inspect or (last is not None and last.line == loop.replay.journal.position):
             loop.workers.gather("inspects its script", None)  # for a new worker, or one that was interrupted
             return
@@ -171,7 +174,7 @@ class Inspector:
             changed=[*map(short_digest, findings.values)],
             positions=inspection.positions,
         )
-        cost_s = self._clock.monotonic() - began_s
+        cost_s = waited_s + self._clock.monotonic() - began_s
         reports = [Report(*row) for row in loop.workers.gather("inspects its script", own_report) if row]
         began_s = self._clock.monotonic() - cost_s  # without the wait for the others
         self._last = inspection
@@ -275,6 +278,14 @@ class Inspector:
         others = [kind for kind in self._wrappers_at(place) if kind is not enumerate]
         advancing = {f"{kind.__name__}() around the steps": step for kind in others}
         return {"the loop over the steps": (place, self._num_entries), **advancing}
+
+    def has_iterators_around_steps(self) -> bool:
+        """The script asks for a step: whether something may advance with each, which no repeated step puts back."""
+        if self.follows_framework or self._loop.script.is_explicit:
+            return False
+        if not self._is_on:
+            return True
+        return not stack.is_plain_for(place := stack.asking_place()) or bool(self._wrappers_at(place))
 
     def _wrappers_at(self, place: stack.Place) -> list[type]:
         if place not in self._wrappers:

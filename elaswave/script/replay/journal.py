@@ -80,6 +80,17 @@ class Journal:
         """Add a line that is still to be read."""
         self._append_line(_as_json(events))
 
+    def truncate(self, count: int) -> None:
+        """Keep only the first so many lines. No skip covers the others, and their blocks are too new to be dropped."""
+        while count < self._tail_first:
+            block = self._blocks.pop()
+            self.size -= len(block.data)
+            self._tail = _lines_of(block)
+            self._tail_first = block.first
+        del self._tail[count - self._tail_first :]
+        self._tail_bytes = sum(map(len, self._tail))
+        self.position = count
+
     def _append_line(self, line: bytes) -> None:
         self._tail.append(line)
         self._tail_bytes += len(line)

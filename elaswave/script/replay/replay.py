@@ -215,6 +215,11 @@ class Replay:
         if is_stored:
             self._stored_until = self.journal.position
 
+    def forget_from(self, line: int) -> None:
+        """The step of this line is offered again."""
+        self.journal.truncate(line)
+        self._stored_until = min(self._stored_until, line)
+
     def hold_back_events(self) -> None:
         """The training ends. No other process is to run the rest of the script, unless a further training follows."""
         self._is_ending = True

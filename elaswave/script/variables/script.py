@@ -13,6 +13,7 @@ from elaswave.run.events import Recorder
 from elaswave.script.kept import Kept, KeptValues
 from elaswave.script.variables import older_checkpoints
 from elaswave.script.variables.changes import Changes, format_paths
+from elaswave.script.variables.iterators import position_of
 from elaswave.script.variables.main_values import MainValues
 from elaswave.script.variables.objects import (
     CONTAINERS,
@@ -60,6 +61,10 @@ class Script:
         self._before_batch: Undo | None = None
         self._before_iteration: Undo | None = None
         self._before_step: Undo | None = None
+        self._after_step: Undo | None = None  # see `note_forward`
+        self._iterators = list[Any]()
+        self._positions = dict[int, Any]()  # of these after the last step, by id
+        self._can_repeat_steps = True
         self._left_roots: Roots | None = None  # see `return_to_step`
 
     def begin(self, loader: Any) -> None:
@@ -214,6 +219,47 @@ class Script:
                 worker_log.warning(
                     f"the repeated step changes {format_paths(paths)} a second time: give such large ones to job.keep"
                 )
+
+    @property
+    def undo_of_step(self) -> Undo | None:
+        return self._before_step
+
+    def find_iterators(self) -> None:
+        """In a step, for `can_repeat_steps`."""
+        if self._before_step is not None and self._can_repeat_steps:
+            self._iterators = [iterator for _, iterator in self._before_step.iterators()]
+
+    def can_repeat_steps(self) -> bool:
+        """Behind a step: false for good once any has changed something that can't be put back."""
+        positions = {id(iterator): position_of(iterator) for iterator in self._iterators}
+        before = self._positions
+        self._positions = positions
+        self._iterators = []
+        has_moved = any(before.get(key, position) != position for key, position in positions.items())
+        if has_moved or (self._before_step is not None and self._before_step.too_large()):
+            self._can_repeat_steps = False
+        return self._can_repeat_steps and positions.keys() <= before.keys()
+
+    def note_forward(self, *, is_in_next_step: bool) -> None:
+        """A step is to be computed again that has ended: keep what it has left, on a worker that has run it."""
+        if self._before_step is None:
+            self._after_step = self._snapshot() if is_in_next_step else None
+        else:
+            self._after_step = self._before_step if is_in_next_step else self._snapshot()
+
+    def go_back(self, undo: Undo | None) -> None:
+        """To the start of an earlier step: at once, or when the code of the present one has run."""
+        if self._before_step is not None:
+            self._before_step = undo
+        elif undo is not None:
+            self._put_back(undo)
+
+    def go_forward(self) -> None:
+        """That step has been computed again: see `note_forward`."""
+        undo = self._after_step
+        self._after_step = None
+        if undo is not None:
+            undo.put_back()
 
     def return_to_step(self) -> None:
         """For a last checkpoint: look as at the start of the step, also if an error has left the script's functions."""

@@ -91,11 +91,14 @@ class Undo:
         return [*dict.fromkeys(map(objects.readable, paths))]
 
     def note_iterators(self) -> None:
-        """For `moved_iterators`. One whose class is the script's is put back like its other objects."""
+        """For `moved_iterators`."""
+        self._iterators = [(path, iterator, position_of(iterator)) for path, iterator in self.iterators()]
+
+    def iterators(self) -> list[tuple[str, Any]]:
+        """With their paths. One whose class is the script's is put back like its other objects."""
         holders = (reached for reached in self._objects if _is_entered(reached) and _holds_iterator(reached))
         parts = [(path, part) for reached in holders for path, _, part in reached.parts()]
-        foreign = [(path, part) for path, part in parts if is_iterator_type(type(part)) and not belongs_to_script(part)]
-        self._iterators = [(path, iterator, position_of(iterator)) for path, iterator in foreign]
+        return [(path, part) for path, part in parts if is_iterator_type(type(part)) and not belongs_to_script(part)]
 
     def moved_iterators(self) -> dict[int, str]:
         """By id, the paths of those that have advanced, and that `put_back` leaves as they are."""

@@ -8,7 +8,7 @@ import torch
 
 from elaswave.base.ranges import Range
 from elaswave.links.collectives import ExposedTensors
-from elaswave.links.spans import Spans
+from elaswave.links.spans import Messages, Spans
 from elaswave.links.torch_group import TorchGroup
 
 
@@ -21,6 +21,8 @@ class CollectiveGroup(Protocol):
     def reduce_scatter(self, x: torch.Tensor, out: torch.Tensor, spans: Spans | None = None) -> None: ...
 
     def all_gather(self, x: torch.Tensor, out: torch.Tensor, spans: Spans | None = None) -> None: ...
+
+    def shift(self, sends: Messages, receives: Messages) -> None: ...
 
     def exposing(self, tensors: Sequence[torch.Tensor | None]) -> AbstractContextManager[ExposedTensors | None]:
         """Let all workers read each other's tensors in place; gives None where they can't."""

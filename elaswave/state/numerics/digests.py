@@ -8,8 +8,12 @@ invertible, so a change of a single element always changes the digest.
 """
 
 import hashlib
-from collections.abc import Hashable, Iterable, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from functools import cache, lru_cache
+from itertools import compress
+from operator import attrgetter, lt
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -48,18 +52,108 @@ def digest(ranges: Sequence[tuple[int, int]], tensors: Mapping[str, torch.Tensor
 
 def digest_of_all(tensors: Mapping[str, torch.Tensor], read: Read = fetch_all) -> int:
     """Digest of whole tensors of real numbers, on any device; `read` waits for the device once."""
-    return start_digest_of_all(tensors, read).total
-
-
-def start_digest_of_all(tensors: Mapping[str, torch.Tensor], read: Read = fetch_all) -> "Digests":
-    """As `digest_of_all`, without waiting: it is the `total` of the result."""
     digests = Digests(read)
-    on_host = {name: tensor.contiguous() for name, tensor in tensors.items() if tensor.is_cpu}
-    digests.add("", None, {name: flat(tensor) for name, tensor in tensors.items() if not tensor.is_cpu})
-    if on_host:  # in one call
-        weigh_all = _weigh_all_of(tuple((name, tensor.numel(), tensor.itemsize) for name, tensor in on_host.items()))
-        digests.note("", weigh_all([*on_host.values()], _table()))
-    return digests
+    digests.add_whole(tensors)
+    return digests.total
+
+
+class Piece(NamedTuple):
+    """What counts of a tensor, whose memory is read as elements of `dtype`.
+
+    Attributes:
+        key: of the digest to which it is added.
+        position: of its first element, among all of this `name`.
+        first: the number of that element in the tensor.
+        as_float32: the elements are rounded or widened to that first.
+    """
+
+    key: Hashable
+    name: str
+    dtype: torch.dtype
+    position: int
+    size: int
+    first: int = 0
+    as_float32: bool = False
+
+    def elements_of(self, tensor: torch.Tensor) -> torch.Tensor:
+        elements = flat(tensor)
+        if elements.dtype is not self.dtype:
+            elements = elements.view(self.dtype)
+        if elements.numel() != self.size:
+            elements = elements[self.first : self.first + self.size]
+        return elements.float() if self.as_float32 else elements
+
+
+class _Launch(NamedTuple):
+    """Digests the tensors with these `numbers`; the result of each is multiplied by its factor, and added to a key."""
+
+    numbers: list[int]
+    least_bytes: list[int]
+    weighing: in_torch.Weighing
+    factors: np.ndarray
+    keys: list[Hashable]
+    key_numbers: np.ndarray
+
+
+@lru_cache(maxsize=512)
+def _launches_for(pieces: tuple[Piece, ...], device: torch.device) -> tuple[list[_Launch], list[int]]:
+    """One for each kind of elements; and the numbers of the pieces that no kernel converts on its way."""
+    by_kind = defaultdict[tuple[torch.dtype, bool], list[int]](list)
+    to_convert = list[int]()
+    for number, piece in enumerate(pieces):
+        is_converted = piece.as_float32 and piece.dtype is not torch.float32
+        if piece.size:
+            is_launched = not is_converted or piece.dtype is torch.bfloat16
+            (by_kind[piece.dtype, is_converted] if is_launched else to_convert).append(number)
+    launches = [_launch_for(pieces, numbers, device, is_widened=kind[1]) for kind, numbers in by_kind.items()]
+    return launches, to_convert
+
+
+def _launch_for(all_pieces: Sequence[Piece], numbers: list[int], device: torch.device, *, is_widened: bool) -> _Launch:
+    pieces = [all_pieces[number] for number in numbers]
+    key_numbers = {key: number for number, key in enumerate(dict.fromkeys(piece.key for piece in pieces))}
+    ranges_of_blocks = [(piece.position // BLOCK, -(-(piece.position + piece.size) // BLOCK)) for piece in pieces]
+    weighing = in_torch.Weighing(
+        dtype=pieces[0].dtype,
+        is_widened=is_widened,
+        spans=[(piece.first, piece.size, piece.position) for piece in pieces],
+        table=_table_on(device),
+        blocks=[_blocks_on(device, *blocks) for blocks in ranges_of_blocks],
+    )
+    return _Launch(
+        numbers=numbers,
+        least_bytes=[(piece.first + piece.size) * piece.dtype.itemsize for piece in pieces],
+        weighing=weighing,
+        factors=np.array([_kind_weight(piece.name) for piece in pieces], np.uint64),
+        keys=[*key_numbers],
+        key_numbers=np.array([key_numbers[piece.key] for piece in pieces]),
+    )
+
+
+def have_own_memory(tensors: Iterable[torch.Tensor]) -> bool:
+    """Unlike subclasses that wrap other tensors, as quantized ones may."""
+    return all(kind.__torch_dispatch__ is torch.Tensor.__torch_dispatch__ for kind in {*map(type, tensors)})
+
+
+def _are_plain(tensors: Sequence[torch.Tensor]) -> bool:
+    """Whether their memory has their elements, in order."""
+    has_signs = any(map(torch.Tensor.is_conj, tensors)) or any(map(torch.Tensor.is_neg, tensors))
+    return not has_signs and have_own_memory(tensors) and all(map(torch.Tensor.is_contiguous, tensors))
+
+
+Form = tuple[torch.Size, torch.dtype]
+form_of: Callable[[torch.Tensor], Form] = attrgetter("shape", "dtype")
+
+
+def whole_piece(name: str, form: Form, *, as_float32: bool) -> Piece:
+    """All of a tensor, for the digest with the empty key."""
+    shape, dtype = form
+    return Piece("", name, dtype.to_real(), 0, shape.numel() * (1 + dtype.is_complex), as_float32=as_float32)
+
+
+@lru_cache(maxsize=16)
+def _whole_pieces(names: tuple[str, ...], forms: tuple[Form, ...], as_float32: bool) -> tuple[Piece, ...]:
+    return tuple(whole_piece(name, form, as_float32=as_float32) for name, form in zip(names, forms, strict=True))
 
 
 class Digests:
@@ -68,7 +162,7 @@ class Digests:
     def __init__(self, read: Read = fetch_all) -> None:
         self._read = read
         self._totals: dict[Hashable, int] = {}
-        self._unread: list[tuple[Hashable, Sequence[str], torch.Tensor]] = []
+        self._unread: list[tuple[_Launch, torch.Tensor]] = []
         self._arriving: tuple[torch.Tensor, torch.Event] | None = None
 
     def note(self, key: Hashable, value: int) -> None:
@@ -76,43 +170,92 @@ class Digests:
 
     def add(self, key: Hashable, ranges: Sequence[tuple[int, int]] | None, tensors: Mapping[str, torch.Tensor]) -> None:
         """Add up digests of flat tensors, see `digest`; without `ranges`, they are whole."""
-        pieces = list[tuple[str, torch.Tensor, int]]()
+        pieces = list[Piece]()
+        sources = list[torch.Tensor]()
         for name, tensor in tensors.items():
             tensor_ranges = [(0, tensor.numel())] if ranges is None else ranges
-            local = 0
             if tensor.is_cpu:
                 self.note(key, digest(tensor_ranges, {name: tensor}))
                 continue
+            first = 0
             for start, stop in tensor_ranges:
-                if start < stop:
-                    pieces.append((name, tensor[local : local + stop - start], start))
-                local += stop - start
-        self.add_pieces(key, pieces)
+                pieces.append(Piece(key, name, tensor.dtype, start, stop - start, first))
+                first += stop - start
+            sources += [tensor] * len(tensor_ranges)
+        self.add_pieces(tuple(pieces), sources)
 
-    def add_pieces(self, key: Hashable, pieces: Iterable[tuple[str, torch.Tensor, int]]) -> None:
-        """Each has a name, some elements, and the position of the first; a device digests all in one launch."""
-        on_device = list[tuple[str, torch.Tensor, int, torch.Tensor]]()
-        for name, piece, start in pieces:
-            stop = start + len(piece)
-            if piece.is_cpu:
-                self.note(key, digest([(start, stop)], {name: piece}))
-            else:
-                on_device.append((name, piece, start, _blocks_on(piece.device, start // BLOCK, -(-stop // BLOCK))))
-        if on_device:
-            names, parts, starts, blocks = zip(*on_device, strict=True)
-            sums = in_torch.weigh(parts, starts, _table_on(parts[0].device), blocks)
-            self._unread.append((key, names, sums))
+    def add_whole(self, tensors: Mapping[str, torch.Tensor], *, as_float32: bool = False) -> None:
+        """Add tensors of any shape to the digest with the empty key."""
+        in_one_call = {
+            name: tensor.contiguous()
+            for name, tensor in tensors.items()
+            if tensor.is_cpu and (not as_float32 or tensor.dtype is torch.float32)
+        }
+        if in_one_call:
+            shapes = tuple((name, tensor.numel(), tensor.itemsize) for name, tensor in in_one_call.items())
+            self.note("", _weigh_all_of(shapes)([*in_one_call.values()], _table()))
+        others = {name: tensor for name, tensor in tensors.items() if name not in in_one_call}
+        forms = tuple(map(form_of, others.values()))
+        self.add_pieces(_whole_pieces(tuple(others), forms, as_float32), [*others.values()])
+
+    def add_pieces(self, pieces: tuple[Piece, ...], tensors: Sequence[torch.Tensor]) -> None:
+        """A piece of each tensor. A device needs one launch for each dtype, and the host makes no views for it."""
+        if any(map(attrgetter("is_cpu"), tensors)):
+            pieces, tensors = self._add_on_host(pieces, tensors)
+        if not _are_plain(tensors):
+            self._add_copies(pieces, tensors)
+        elif pieces:
+            self._launch(pieces, tensors)
+
+    def _launch(self, pieces: tuple[Piece, ...], tensors: Sequence[torch.Tensor]) -> None:
+        launches, to_convert = _launches_for(pieces, tensors[0].device)
+        for launch in launches:
+            values = [*map(tensors.__getitem__, launch.numbers)]
+            if any(map(lt, map(attrgetter("nbytes"), values), launch.least_bytes)):
+                raise ValueError("a piece to be digested lies beyond the end of its tensor")
+            self._unread.append((launch, in_torch.weigh(values, launch.weighing)))
+        for number in to_convert:
+            self._add_copy(pieces[number], tensors[number])
+
+    def _add_on_host(
+        self, pieces: Sequence[Piece], tensors: Sequence[torch.Tensor]
+    ) -> tuple[tuple[Piece, ...], list[torch.Tensor]]:
+        """Returns the others."""
+        pairs = [*zip(pieces, tensors, strict=True)]
+        for piece, tensor in pairs:
+            if tensor.is_cpu:
+                elements = {piece.name: piece.elements_of(tensor)} if piece.size else {}
+                self.note(piece.key, digest([(piece.position, piece.position + piece.size)], elements))
+        on_device = [(piece, tensor) for piece, tensor in pairs if not tensor.is_cpu]
+        return tuple(piece for piece, _ in on_device), [tensor for _, tensor in on_device]
+
+    def _add_copies(self, pieces: Sequence[Piece], tensors: Sequence[torch.Tensor]) -> None:
+        """Of the tensors that aren't plain; the others still share their launches."""
+        are_plain = [_are_plain([tensor]) for tensor in tensors]
+        self.add_pieces(tuple(compress(pieces, are_plain)), [*compress(tensors, are_plain)])
+        for piece, tensor, is_plain in zip(pieces, tensors, are_plain, strict=True):
+            if piece.size and not is_plain:
+                self._add_copy(piece, tensor)
+
+    def _add_copy(self, piece: Piece, tensor: torch.Tensor) -> None:
+        """One at a time, as the copies of all may not fit into memory."""
+        elements = piece.elements_of(tensor)
+        self._launch((piece._replace(dtype=elements.dtype, first=0, as_float32=False),), [elements])
 
     def pending_reads(self) -> list[PendingRead]:
         """What `results` would wait for; the host can read it together with other values."""
-        return [(torch.cat([sums for *_, sums in self._unread]), self._receive)] if self._unread else []
+        return [(torch.cat([sums for _, sums in self._unread]), self._receive)] if self._unread else []
 
     def _receive(self, values: torch.Tensor) -> None:
         unread = self._unread
         self._unread = []
-        places = [(key, name) for key, names, _ in unread for name in names]
-        for (key, name), value in zip(places, values.tolist(), strict=True):
-            self.note(key, _kind_weight(name) * value)
+        remaining = np.array(values.tolist(), np.int64).view(np.uint64)
+        for launch, _ in unread:
+            totals = np.zeros(len(launch.keys), np.uint64)
+            np.add.at(totals, launch.key_numbers, remaining[: len(launch.numbers)] * launch.factors)
+            remaining = remaining[len(launch.numbers) :]
+            for key, total in zip(launch.keys, totals.tolist(), strict=True):
+                self.note(key, total)
 
     def begin(self) -> None:
         """Begin to copy results to the host: `results` then waits for nothing that a device is given later."""

@@ -4,7 +4,9 @@ import ctypes
 import os
 import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -12,26 +14,100 @@ from typing import Any
 import numpy as np
 import torch
 
-from elaswave.base.device import CPU
+from elaswave.base.device import CPU, REPRODUCIBLE_WORKSPACES, WORKSPACE
 from elaswave.errors import ConfigError
+from elaswave.launch.launch_settings import HAS_SET_WORKSPACE
 from elaswave.state.numerics.autotuning import pin_autotuning
+
+FLASH_ATTN_VARIABLE = "FLASH_ATTENTION_DETERMINISTIC"  # transformers' flash-attn ignores torch's own setting
+COMPILER_VARIABLE = "TORCHINDUCTOR_DETERMINISTIC"  # for the compiler, in case it is imported later
+STRICT = 2  # torch's debug mode in which an operation without a deterministic kernel raises
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _ScriptChoices:
+    """What a process had before its first exact training."""
+
+    mode: int
+    fills_memory: bool
+    variables: Mapping[str, str | None]
+
+
+_script_choices: _ScriptChoices | None = None  # None while they hold
 
 
 def pin_threads(num_threads: int, *, exactly: bool = True) -> None:
     """Fix the number of torch's threads, and allow only deterministic kernels, or leave these to the script."""
     torch.set_num_threads(num_threads)
-    if not exactly:
-        return
-    os.environ.setdefault("FLASH_ATTENTION_DETERMINISTIC", "1")  # transformers' flash-attn ignores torch's own setting
-    # as `torch.use_deterministic_algorithms`, without importing the compiler: that's half of a worker's start
-    os.environ["TORCHINDUCTOR_DETERMINISTIC"] = "1"  # for the compiler, in case it is imported later
-    if "torch._inductor" in sys.modules:
-        torch.use_deterministic_algorithms(True)
+    if exactly:
+        _pin_kernels()
     else:
-        torch.set_deterministic_debug_mode("error")
+        _leave_kernels_to_script()
+
+
+def _pin_kernels() -> None:
+    global _script_choices
+    memory: Any = torch.utils.deterministic
+    _script_choices = _script_choices or _ScriptChoices(
+        mode=torch.get_deterministic_debug_mode(),
+        fills_memory=memory.fill_uninitialized_memory,
+        variables={name: os.environ.get(name) for name in (FLASH_ATTN_VARIABLE, COMPILER_VARIABLE)},
+    )
+    if HAS_SET_WORKSPACE in os.environ:  # an earlier training of this process may have removed it
+        os.environ.setdefault(WORKSPACE, REPRODUCIBLE_WORKSPACES[0])
+    os.environ.setdefault(FLASH_ATTN_VARIABLE, "1")
+    os.environ[COMPILER_VARIABLE] = "1"
+    _set_mode(STRICT)
     # memory that is always written before it is read needn't be filled, which would take as long as writing it again
-    torch.utils.deterministic.fill_uninitialized_memory = False  # type: ignore[missing-attribute]  # a property
+    memory.fill_uninitialized_memory = False
     pin_autotuning()
+
+
+def _leave_kernels_to_script() -> None:
+    """Take back what the import of elaswave, and an earlier training of this process, have set."""
+    global _script_choices
+    choices = _script_choices
+    _script_choices = None
+    if choices is not None:
+        memory: Any = torch.utils.deterministic
+        memory.fill_uninitialized_memory = choices.fills_memory
+        if torch.get_deterministic_debug_mode() == STRICT:  # otherwise the script has chosen anew
+            _set_mode(choices.mode)
+        for name, value in choices.variables.items():
+            if os.environ.pop(name, None) is not None and value is not None:
+                os.environ[name] = value
+    is_our_workspace = HAS_SET_WORKSPACE in os.environ and os.environ.get(WORKSPACE) == REPRODUCIBLE_WORKSPACES[0]
+    if is_our_workspace and not torch.are_deterministic_algorithms_enabled():  # a script may have set the same
+        del os.environ[WORKSPACE]
+
+
+def _set_mode(mode: int) -> None:
+    """As `torch.use_deterministic_algorithms`, without importing the compiler: that's half of a worker's start."""
+    if "torch._inductor" in sys.modules:
+        torch.use_deterministic_algorithms(mode > 0, warn_only=0 < mode < STRICT)
+    else:
+        torch.set_deterministic_debug_mode(mode)
+
+
+def is_strictness_ours() -> bool:
+    """Whether torch allows only deterministic kernels, and the script had not asked for that itself."""
+    return _script_choices is not None and _script_choices.mode < STRICT
+
+
+def asks_flash_attn() -> bool:
+    """Whether flash-attn is deterministic at the request of elaswave, and not of the user."""
+    return _script_choices is not None and _script_choices.variables[FLASH_ATTN_VARIABLE] is None
+
+
+@contextmanager
+def any_kernels() -> Iterator[None]:
+    """For all threads of this process."""
+    mode = torch.get_deterministic_debug_mode()
+    torch.set_deterministic_debug_mode(0)
+    try:
+        yield
+    finally:
+        torch.set_deterministic_debug_mode(mode)
 
 
 def has_idle_core(workers: int) -> bool:

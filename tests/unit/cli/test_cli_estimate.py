@@ -34,8 +34,10 @@ def test_whether_it_fits_and_what_helps(capsys: pytest.CaptureFixture[str], word
 
 def test_costs_and_assumptions(capsys: pytest.CaptureFixture[str]):
     out = shown(capsys, "--model-parameters 1e9 --network 12.5G")
-    assert "whole ElasWave yes 25.0 - 10.5 276 ms 1.05 x + 15.06 s" in out
-    assert "each step waits 30.0 ms for its snapshots" in out
+    assert "whole ElasWave yes 25.0 - 10.5 336 ms 1.28 x + 15.06 s" in out
+    assert "Deterministic attention adds 55.1 ms to each step of ElasWave" in out
+    assert "snapshots travel behind the next step's batches. A failure" in out
+    assert "so each step waits" in shown(capsys, "--model-parameters 1e9 --pcie 1G")
     assert "These are estimates" in out
     assert "--flops 400T" in out
     assert "--network 12.5G" in out

@@ -1,12 +1,12 @@
 """What is drawn for checks, what is compared, and where a search begins and ends; `test_recheck` has the verdicts."""
 
 import math
-from itertools import product
+from itertools import combinations, product
 
 import pytest
 
 from elaswave.core.recheck import verdict
-from elaswave.core.recheck.schedule import chance_of_check, checks_of, drawn_batch
+from elaswave.core.recheck.schedule import chance_of_check, checks_of, checks_of_newcomers, drawn_batch
 from elaswave.core.recheck.search import CHECKS_UNTIL_FOUND, Search, first_distance
 from elaswave.core.recheck.verdict import Cause, Divergence, Verdict, judge_unproved, strikes_until_faulty
 
@@ -19,6 +19,26 @@ def test_in_a_forced_step_each_worker_checks_the_next_one_whatever_the_share():
     for step in range(10):
         batches = checks_of(1, step, 12, 4, 0.0, is_forced=True).batches
         assert [batch % 4 for batch in batches] == [1, 2, 3, 0]
+
+
+@pytest.mark.parametrize(("num_owners", "num_workers"), [(2, 2), (4, 4), (2, 5), (4, 6)])
+def test_each_new_worker_costs_one_batch_and_is_compared_with_an_old_one_at_least_through_others(
+    num_owners, num_workers
+):
+    for new_turns in (turns for size in range(4) for turns in combinations(range(num_workers), size)):
+        if {*new_turns} >= {*range(num_owners)}:
+            continue
+        batches = checks_of_newcomers(new_turns, num_owners, num_workers).batches
+        pairs = [{turn, owner} for turn, owner in enumerate(batches) if owner is not None]
+        assert len(pairs) == len(new_turns)
+        trusted = {*range(num_workers)} - {*new_turns}
+        for _ in new_turns:
+            trusted = trusted.union(*(pair for pair in pairs if pair & trusted))
+        assert trusted == {*range(num_workers)}
+
+
+def test_a_worker_is_unchecked_if_nobody_else_has_any_of_its_results():
+    assert verdict.unchecked([{"1": [7]}, {"1": [7], "2": [3]}, {}, {"3": [4, 4]}]) == [3]
 
 
 def test_runs_with_other_seeds_check_other_steps_partners_and_batches():

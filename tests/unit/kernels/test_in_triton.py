@@ -22,9 +22,13 @@ values = torch.tensor([1.0, -3.0, float("inf")])
 sums = [torch.zeros(3, dtype=torch.int64) for _ in range(4)]
 found = in_triton.add_fixed([values[:2], values, values / values, values[:0]], sums, sums, [0] * 4)
 assert found[[0, 1, 3]].tolist() == [3, float("inf"), 0] and found[2].isnan()
+stack = torch.stack([values / values, values])
+largest = in_triton.add_stacks([stack, stack[:, :2]], torch.tensor([1.0, 0.5]), [None] * 2, sums[:2], [0] * 2)
+assert largest[0].isnan() and largest[1] == 1.5
 for dtype in (torch.int8, torch.float64):
     some, table = torch.arange(100).to(dtype), torch.arange(1, 2049) * 3**30
-    how = [some, some], [2000, 7], table, [table[:2], table[5:6]]
+    spans = [(0, 100, 2000), (3, 90, 7)]
+    how = [some, some], in_torch.Weighing(dtype=dtype, spans=spans, table=table, blocks=[table[:2], table[5:6]])
     assert torch.equal(in_triton.weigh(*how), in_torch.weigh(*how))
 """
 COMPILED = """
@@ -36,12 +40,17 @@ from elaswave.base.kernels import in_triton
 rows = {"rows": "*i64", "owners": "*i32"}
 for kernel, types, fixed in (
     (in_triton._add_fixed, {"largest": "*i32"}, {"KIND": tl.bfloat16, "SUM": tl.int32, "SIZE": 1024}),
+    (
+        in_triton._add_stacks,
+        {"largest": "*i32", "weights": "*fp32"},
+        {"KIND": tl.bfloat16, "SUM": tl.int64, "SIZE": 1024},
+    ),
     (in_triton._square_lanes, {"out": "*fp64"}, {"LANES": 8, "SIZE": 1024}),
     (in_triton._to_float, {"_": "*i64"}, {"SUM": tl.int64, "SIZE": 1024}),
     (
         in_triton._weigh,
         {"totals": "*i64", "table": "*i64"},
-        {"WORD": tl.int32, "PER_WORD": 2, "BLOCK": 65536, "SIZE": 1024},
+        {"WORD": tl.int16, "WIDENING": 16, "PER_WORD": 2, "BLOCK": 65536, "SIZE": 1024},
     ),
 ):
     source = ASTSource(fn=kernel, signature={**rows, **types, **dict.fromkeys(fixed, "constexpr")}, constexprs=fixed)

@@ -6,7 +6,7 @@ import pytest
 
 from elaswave.engines.estimate import Cost, JobSize, after_loss, ddp, fits, fsdp, sharded, whole, workers_needed
 
-SMALL = JobSize(model_parameters=1e9)
+SMALL = JobSize(model_parameters=1e9, deterministic_flops=494e12, python_calls=1e12)
 
 
 def test_a_step_of_1b_parameters_on_8_devices():
@@ -28,21 +28,37 @@ def test_memory_of_a_whole_model():
 def test_a_node_shares_its_snapshots_and_other_nodes_get_copies():
     on_one = sharded(JobSize(model_parameters=7e9), nccl=True)
     assert on_one.host_bytes == 2 * 84e9 / 7
-    assert on_one.snapshot_s == pytest.approx(84 / 8 / 50)
+    assert on_one.snapshot_s == 0
+    assert on_one.received_bytes == 4 * 6 * 7e9 * 7 / 8, "the receiver rounds"
+    slow, slower = (sharded(JobSize(model_parameters=7e9, pcie=pcie), nccl=True) for pcie in (2e9, 1e9))
+    assert slower.snapshot_s - slow.snapshot_s == pytest.approx(84 / 8 / 2)
     job = JobSize(model_parameters=8e9, workers=64, copies=1)
     fewer = sharded(job, nccl=True)
     more = sharded(replace(job, copies=2), nccl=True)
     assert [fewer.host_bytes, more.host_bytes] == pytest.approx([4 * 96e9 / 63, 6 * 96e9 / 63])
     assert more.device_bytes == fewer.device_bytes
     assert more.received_bytes - fewer.received_bytes == pytest.approx(1.5e9)
-    assert more.step_s - fewer.step_s == pytest.approx(1.5e9 / job.network)
+    assert more.step_s == fewer.step_s
 
 
-def test_a_step_of_400000_tokens_on_one_node_is_within_a_tenth_of_fsdp2_and_a_short_one_is_not():
-    short = JobSize(model_parameters=7e9)
-    long = replace(short, tokens=50_000, batches=12)
-    assert sharded(long, nccl=True).step_s / fsdp(long).step_s <= 1.10
-    assert sharded(short, nccl=True).step_s / fsdp(short).step_s == pytest.approx(1.18, abs=0.01)
+def test_a_bitwise_job_pays_for_deterministic_attention_by_the_length_of_its_sequences():
+    """A Llama of 7B has 32 layers of width 4,096."""
+    job = JobSize(model_parameters=7e9)
+    operations = 7 * 4096 * 4096 * 32 * job.tokens
+    equal = replace(job, deterministic_flops=job.attention_flops)
+    for way in (whole, sharded):
+        cost = way(job, nccl=True)
+        assert cost.determinism_s == pytest.approx(operations * (1 / 191e12 - 1 / 494e12), rel=0.03)
+        assert cost.step_s - way(equal, nccl=True).step_s == pytest.approx(cost.determinism_s)
+        assert way(replace(job, sequence_length=1024), nccl=True).determinism_s == pytest.approx(cost.determinism_s / 4)
+        assert way(replace(job, is_exact=False), nccl=True).determinism_s == 0
+
+
+def test_a_slow_host_makes_our_step_longer_but_not_the_plain_one():
+    job = JobSize(model_parameters=7e9)
+    slow = replace(job, python_calls=1e6)
+    assert fsdp(slow) == fsdp(job)
+    assert all(way(slow, nccl=True).step_s > way(job, nccl=True).step_s for way in (whole, sharded))
 
 
 def test_a_failure_counts_the_join_pinning_and_the_start_of_nccl():

@@ -104,8 +104,8 @@ def test_parameters_and_what_they_are_gathered_in_stay_the_same_objects():
                 one.sharded_param.copy_(own)
         assert torch.equal(model(x), expected)
         for part in parts:  # torch keeps what it has worked out for a gradient
-            gradient = torch_fsdp.gradient_of(part, torch.zeros(part.padded_sharded_param_size.numel()))
-            assert gradient._spec is part.sharded_param._spec
+            gradient = torch_fsdp.gradient_of(part, torch.zeros(part.sharded_size))
+            assert gradient._spec is part._sharding_spec
         now = [one._unsharded_param for one in parts]
         assert gathered is None or all(one is two for one, two in zip(now, gathered, strict=True))
         gathered = now

@@ -1,14 +1,18 @@
 """Traces that are written by hand play in times that are known."""
 
+import sys
 from collections.abc import Callable
 
 import pytest
+import torch
 
-from elaswave.lab.playback.player import WAKE_S, Played, extrapolate, play
+from elaswave.lab.playback.kernels import DEVICE, KernelRecorder
+from elaswave.lab.playback.player import WAKE_S, Played, play
+from elaswave.lab.playback.python_calls import count_calls
 from elaswave.lab.playback.setup import Setup, Speeds
 from elaswave.lab.playback.trace import COMPUTE, Kind, Trace
 
-FREE = {"hop_s": 0.0, "launch_s": 0.0, "call_s": 0.0, "kernel_s": 0.0, "contention": 0.0}
+FREE = {"hop_s": 0.0, "launch_s": 0.0, "call_s": 0.0, "python_s": 0.0, "kernel_s": 0.0, "contention": 0.0}
 UNIT_SPEEDS = {"device_speed": 1.0, "nvlink": 0.5, "network": 0.1, "pcie": 1.0, "agreement_s": 1.0}
 """Each byte of a kernel or a copy takes a second, and so does each of a collective of two workers."""
 
@@ -68,7 +72,55 @@ def test_copies_in_two_streams_take_turns_on_the_bus():
     assert played(copying).step_s == pytest.approx(7 + WAKE_S)
 
 
-def test_each_further_layer_adds_the_same():
-    smaller, larger = (played(lambda trace, n=n: trace.launch(Kind.KERNEL, "compute", n)) for n in (3, 5))
-    whole = extrapolate(smaller, larger, 10)
-    assert (whole.step_s, whole.launches, whole.seconds_by_name) == (23, 1, {"compute": 23})
+def test_python_costs_a_step_time_behind_a_wait_and_none_beside_a_kernel():
+    def committing(trace: Trace, *, waits: bool) -> None:
+        trace.launch(Kind.KERNEL, "compute", 5)
+        if waits:
+            trace.wait("losses")
+        trace.python_calls += 6
+
+    hidden = played(lambda trace: committing(trace, waits=False), python_s=0.5)
+    exposed = played(lambda trace: committing(trace, waits=True), python_s=0.5)
+    assert (hidden.step_s, hidden.host_s, hidden.python_calls) == (5, 3, 6)
+    assert exposed.step_s == pytest.approx(8 + WAKE_S)
+
+
+@pytest.mark.parametrize(("is_deterministic", "expected_s"), [(False, 1 + 5), (True, 4 + 40)])
+def test_attention_takes_the_time_of_the_kernel_that_the_mode_of_torch_allows(is_deterministic, expected_s):
+    query = torch.empty(1, 1, 1024, 64, device=DEVICE, requires_grad=True)
+    product = 1024 * 1024 * 64  # of half of all pairs, with two operations for each
+
+    def attending(trace: Trace) -> None:
+        with KernelRecorder(trace):
+            attended, *_ = torch.ops.aten._scaled_dot_product_flash_attention(query, query, query, is_causal=True)
+            attended.sum().backward()
+
+    rates = {
+        "attention_flops": 2 * product,
+        "attention_backward_flops": product,
+        "deterministic_flops": product / 2,
+        "deterministic_backward_flops": product / 8,
+    }
+    mode_before = torch.get_deterministic_debug_mode()
+    torch.set_deterministic_debug_mode("error" if is_deterministic else "default")
+    try:
+        step = played(attending, device_speed=1e15, **rates)
+    finally:
+        torch.set_deterministic_debug_mode(mode_before)
+    assert step.step_s == pytest.approx(expected_s)
+
+
+def test_the_calls_of_the_recorded_code_are_counted_and_those_of_the_recorder_are_not():
+    def double(tensor: torch.Tensor) -> torch.Tensor:
+        return tensor.add(tensor)
+
+    tensor = torch.empty(8, device=DEVICE)
+    trace = Trace()
+    profiler = sys.getprofile()
+    with KernelRecorder(trace):
+        count_calls(trace)
+        try:
+            double(double(double(tensor)))
+        finally:
+            sys.setprofile(profiler)
+    assert [operation.python_calls for operation in trace.operations] == [2, 2, 2]

@@ -1,0 +1,109 @@
+"""The digest of all weights after a step, without reading all of a large frozen model each time.
+
+A frozen weight is cut into slices, whose digests are remembered. After a step one slice of each is read again, in turn.
+Nothing but reading shows a write through `.data`, or a bit that has flipped. So what changes a weight all over, as an
+average does, shows in that very step, and so does every write that torch counts. Other changes of a few elements show
+within `NUM_SLICES` steps, with a warning. Then all is read again, and such a weight no longer counts as frozen.
+"""
+
+from collections import Counter
+from collections.abc import Collection, Hashable, Mapping
+from functools import lru_cache
+from operator import attrgetter
+from typing import Any
+
+import torch
+
+from elaswave.base.device import Read
+from elaswave.base.log import worker_log
+from elaswave.state.numerics.digests import Digests, Form, Piece, combine, form_of, have_own_memory, whole_piece
+
+NUM_SLICES = 16
+ELEMENTS_MIN = 1 << 18  # of a weight that is cut
+FROZEN_SHARE_MIN = 0.8  # of all bytes; the host waits for the slices, which costs more than it saves with fewer
+CHANGED_UNSEEN = (
+    "some elements of the frozen weight {name} have changed in one of the steps {first} to {last}, by a write through "
+    "`.data` or by faulty memory. The workers have not compared them in these steps, and do so in each one from now on"
+)
+
+Weights = Mapping[str, torch.Tensor]
+SliceDigests = dict[Any, int]  # by name of the weight and number of the slice
+
+
+@lru_cache(maxsize=2 * NUM_SLICES)
+def _slices_of(names: tuple[str, ...], forms: tuple[Form, ...], numbers: range) -> tuple[Piece, ...]:
+    pieces = list[Piece]()
+    for number in numbers:
+        for name, form in zip(names, forms, strict=True):
+            whole = whole_piece(name, form, as_float32=True)
+            start, stop = (whole.size * bound // NUM_SLICES for bound in (number, number + 1))
+            pieces.append(whole._replace(key=(name, number), position=start, first=start, size=stop - start))
+    return tuple(pieces)
+
+
+def _stamps_of(weights: Weights) -> dict[str, Hashable]:
+    """They change with every write that torch counts, and when a weight gets other memory."""
+    details = map(attrgetter("_version", "shape", "dtype"), weights.values())
+    return dict(zip(weights, zip(map(torch.Tensor.data_ptr, weights.values()), details, strict=True), strict=True))
+
+
+class WeightDigests:
+    """Of the workers of one membership: all read the same slices, so they see a change in the same step."""
+
+    def __init__(self, read: Read) -> None:
+        self._read = read
+        self._slices: SliceDigests = {}
+        self._stamps = dict[str, Hashable]()
+        self._changing = set[str]()  # names of frozen weights that have changed under the same stamp
+        self._are_steady = False  # all have been the same after two steps
+        self._complete_step = 0  # after which all slices were read last
+
+    def start(self, weights: Weights, step: int, *, reads_all: bool) -> Digests:
+        """Its `total` is that of `Kept.digest`."""
+        frozen = self._frozen_among(weights)
+        stamps = _stamps_of(frozen)
+        if reads_all or stamps != self._stamps or not (self._are_steady and self._has_same_slice(frozen, step)):
+            self._read_all(frozen, stamps, step)
+        digests = Digests(self._read)
+        if frozen:
+            digests.note("", combine(self._slices.values()))
+        digests.add_whole({name: weight for name, weight in weights.items() if name not in frozen}, as_float32=True)
+        return digests
+
+    def _frozen_among(self, weights: Weights) -> Weights:
+        frozen = {
+            name: weight
+            for name, weight in weights.items()
+            if not weight.requires_grad and name not in self._changing and weight.numel() >= ELEMENTS_MIN
+        }
+        if not frozen or not have_own_memory(frozen.values()) or any(map(torch.Tensor.is_inference, frozen.values())):
+            return {}
+        return frozen if _bytes_of(frozen.values()) >= FROZEN_SHARE_MIN * _bytes_of(weights.values()) else {}
+
+    def _digests_of(self, frozen: Weights, numbers: range) -> SliceDigests:
+        digests = Digests()  # no exchange is under way, and a commit must not be interrupted
+        pieces = _slices_of(tuple(frozen), tuple(map(form_of, frozen.values())), numbers)
+        digests.add_pieces(pieces, [*frozen.values()] * len(numbers))
+        return digests.results()
+
+    def _has_same_slice(self, frozen: Weights, step: int) -> bool:
+        number = step % NUM_SLICES
+        return not frozen or self._digests_of(frozen, range(number, number + 1)).items() <= self._slices.items()
+
+    def _read_all(self, frozen: Weights, stamps: dict[str, Hashable], step: int) -> None:
+        slices = self._digests_of(frozen, range(NUM_SLICES)) if frozen else {}
+        unwritten = {name for name, stamp in stamps.items() if self._stamps.get(name) == stamp}
+        changed = Counter(key[0] for key in slices if key[0] in unwritten and slices[key] != self._slices[key])
+        first = max(self._complete_step + 1, step - NUM_SLICES + 1)
+        for name, num_slices in changed.items():
+            if num_slices < NUM_SLICES and first < step:
+                worker_log.warning(CHANGED_UNSEEN.format(name=name.partition(".")[2], first=first, last=step))
+        self._changing |= changed.keys()
+        self._are_steady = len(unwritten) == len(frozen)
+        self._slices = slices
+        self._stamps = stamps
+        self._complete_step = step
+
+
+def _bytes_of(tensors: Collection[torch.Tensor]) -> int:
+    return sum(map(attrgetter("nbytes"), tensors))

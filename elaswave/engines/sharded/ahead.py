@@ -1,0 +1,217 @@
+"""The script runs ahead of its snapshot: that of a step travels behind the batches of the next one.
+
+Until the vote on these batches, the step is pending, and its events are held back. If a worker fails meanwhile, all go
+back to the snapshot before, and the pending step is recomputed. Its code has run to its end on all workers, so nobody
+is told that it is the main worker then, and afterwards the script's variables are put forward to what they were.
+
+A step waits for its snapshot unless it is known to be an ordinary one that the script can repeat.
+"""
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from elaswave.base.device import CPU, PendingRead
+from elaswave.base.log import worker_log
+from elaswave.script.loop.step import Step
+from elaswave.script.variables.undo import Undo
+
+if TYPE_CHECKING:
+    from elaswave.engines.sharded.engine import ShardedEngine
+
+SPREAD = 0.9  # of a step's collectives, among which the chunks are spread; the last ones arrive during the rest
+CHANGED_EARLY = (
+    "the script has changed sharded tensors before the batches of step {step} had ended. Such a step waits for its "
+    "snapshot; to avoid that, change them behind the batches"
+)
+OTHER_WEIGHTS = (
+    "step {step} was computed again after the failure, and has given other weights, as it depends on something that "
+    "can't be repeated, such as a clock. What the script has logged in it is of the first time"
+)
+
+
+def chunks_due(num_chunks: int, num_passed: int, num_expected: int) -> int:
+    """How many chunks are to be queued behind so many collectives of a step."""
+    return min(num_chunks, math.ceil(num_chunks * num_passed / max(1.0, SPREAD * num_expected)))
+
+
+class PendingStep(NamedTuple):
+    """One whose code has run, and that doesn't count yet.
+
+    Attributes:
+        undo: of the script's variables at its start.
+        num_lines: of the journal before it.
+        events: write its events.
+    """
+
+    number: int
+    weights_digest: int
+    undo: Undo | None
+    num_lines: int
+    events: list[Callable[[], None]]
+
+
+class Recomputation(NamedTuple):
+    """Of a step that all have run: what it gave then."""
+
+    step: int
+    weights_digest: int
+
+
+class RunAhead:
+    """The engine calls the methods that have the names of its own.
+
+    Attributes:
+        must_wait: the present step has done something that is not to be repeated.
+    """
+
+    def __init__(self, engine: "ShardedEngine") -> None:
+        self._engine = engine
+        self._loop = engine.loop
+        self._member = engine.member
+        self._snapshots = engine.rows.snapshots
+        self.pending: PendingStep | None = None
+        self.must_wait = False
+        self._recomputation: Recomputation | None = None
+        self._expected_agreements = 0  # if the script calls nothing that needs one
+        self._num_passed = 0  # collectives of this step
+        self._num_in_batch = 0
+        self._num_per_batch = 0
+        self._has_told = False
+
+    # -- the step that is to be pending --------------------------------------------------------------------------
+
+    def before_step(self) -> None:
+        self.must_wait = False
+        self._expected_agreements = self._loop.workers.agreements
+        self._num_passed = 0
+
+    def note_vote(self) -> None:
+        self._expected_agreements += 1
+
+    def is_possible_after(self, step: Step) -> bool:
+        """As far as this worker knows. Evaluations, files and the work of `job.on_main` all need an agreement."""
+        loop = self._loop
+        if self._member.device == CPU or not loop.may_run_ahead or not loop.script.can_repeat_steps():
+            return False
+        is_last = step.ends_epoch or step.number >= loop.epochs.last_step
+        is_saved = self._member.checkpoints.is_due(step.number) or loop.files.are_due
+        has_exported = bool(self._engine.whole_tensors.receivers)
+        has_done_more = self.must_wait or has_exported or loop.workers.agreements != self._expected_agreements
+        has_data = loop.batches.stream is None and not loop.once.is_used
+        is_recovering = self.pending is not None or self._recomputation is not None
+        if is_last or is_saved or has_done_more or is_recovering or not has_data:
+            return False
+        return not loop.inspector.has_iterators_around_steps()
+
+    def note_step(self, step: Step) -> None:
+        """The script's step is committed. Unless its snapshot is in transit, it counts, and so do all before it."""
+        loop = self._loop
+        digest = self._snapshots.newest.weights_digest
+        if self._snapshots.transit is not None:
+            self.pending = PendingStep(step.number, digest, loop.script.undo_of_step, len(loop.replay.journal), [])
+            return
+        self._count()
+        recomputation = self._recomputation
+        self._recomputation = None
+        loop.is_recomputing = loop.is_silent = False
+        if recomputation is None:
+            return
+        loop.script.go_forward()
+        is_repeatable = self._member.is_exact and not loop.gradients.is_noisy
+        if is_repeatable and digest != recomputation.weights_digest and loop.workers.is_first:
+            worker_log.warning(OTHER_WEIGHTS.format(step=step.number))
+
+    def _count(self) -> None:
+        pending = self.pending
+        self.pending = None
+        for write_events in pending.events if pending else ():
+            self._member.recorder.defer(write_events)
+            self._member.recorder.flush_deferred()
+
+    # -- the next step -------------------------------------------------------------------------------------------
+
+    def before_batches(self) -> None:
+        self._num_in_batch = 0
+
+    def after_collective(self) -> None:
+        """All workers have queued one for their batches; a chunk that went before it would hold it up."""
+        loop = self._loop
+        rounds = self._engine.rounds
+        if not (loop.is_computing and rounds.all_batches):
+            return
+        self._num_in_batch += 1
+        transit = self._snapshots.transit
+        may_be_recorded = rounds.is_recheck or (loop.must_prove and loop.gradients.is_noisy)  # with our operations
+        if transit is None or may_be_recorded:
+            return
+        self._num_passed += 1
+        num_rounds = math.ceil(len(rounds.all_batches) * rounds.partners / len(loop.workers.ids))
+        num_due = chunks_due(transit.num_chunks, self._num_passed, self._num_per_batch * num_rounds)
+        self._engine.communicate(lambda: transit.queue(num_due))
+
+    def after_batch(self) -> None:
+        if self._loop.is_computing:
+            self._num_per_batch = self._num_in_batch
+            self._num_in_batch = 0
+
+    def pending_reads(self) -> list[PendingRead]:
+        """The device is still busy with the batches, so the script's objects are searched now."""
+        if self._loop.may_run_ahead and self._member.device != CPU:
+            self._loop.script.find_iterators()
+        transit = self._snapshots.transit
+        return [] if transit is None else transit.pending_reads()
+
+    def learn(self, reports: Sequence[bool]) -> None:
+        """`reports`: what `Snapshots.note_arrival` has returned on each worker."""
+        if self._snapshots.transit is None:
+            return
+        self._snapshots.end_transit(counts=all(reports))
+        if all(reports):
+            self._count()
+        elif self._loop.workers.is_first and not self._has_told:
+            self._has_told = True
+            worker_log.info(CHANGED_EARLY.format(step=self._member.step + 1))
+
+    def wait(self) -> None:
+        """Something else than batches follows the pending step. Collective; raises PeerLost."""
+        if self._snapshots.transit is not None:
+            self.learn(self._loop.workers.gather("waits for its snapshot", self._snapshots.await_arrival()))
+        if self.pending is not None:  # the script has changed its tensors, and then left its loop
+            self._engine.copy_rows(f"has changed its shards after step {self._member.step}")
+            self._count()
+
+    # -- a recovery ----------------------------------------------------------------------------------------------
+
+    def report(self) -> dict[str, Any]:
+        """For `after_restoring`; `has_left`: the script won't take the pending step again."""
+        loop = self._loop
+        pending = self.pending
+        takes_steps = loop.is_in_step or loop.step_is_abandoned or loop.boundaries.is_between_steps
+        has_left = loop.is_left or loop.is_ending or not takes_steps
+        recomputation = self._recomputation if pending is None else (pending.number, pending.weights_digest)
+        return {"computed": recomputation and [*recomputation], "has_left": pending is not None and has_left}
+
+    def after_restoring(self, step: int, reports: Sequence[Mapping[str, Any]]) -> bool:
+        """All have the state after this step. False if the next one can't be offered again, although it has run."""
+        loop = self._loop
+        computed = max((Recomputation(*report["computed"]) for report in reports if report["computed"]), default=None)
+        if computed is None or computed.step <= step:
+            self._count()
+            return True
+        if self._recomputation is None:
+            self._recomputation = computed
+            loop.is_recomputing = loop.is_silent = True
+            loop.script.note_forward(is_in_next_step=self.pending is not None)
+            if loop.workers.is_first:
+                worker_log.info(f"the snapshot of step {computed.step} had not arrived, so that step is computed again")
+        self.go_back()
+        return not any(report["has_left"] for report in reports)
+
+    def go_back(self) -> None:
+        """Forget the pending step. The script's variables follow when the code of the present step has ended."""
+        pending = self.pending
+        self.pending = None
+        if pending is not None:
+            self._loop.replay.forget_from(pending.num_lines)
+            self._loop.script.go_back(pending.undo)

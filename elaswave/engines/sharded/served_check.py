@@ -1,0 +1,136 @@
+"""One worker recomputes a new worker's batch, and the others only serve it their shards.
+
+A batch needs the shards of all workers. They could all compute one, but on CPUs they take cores and bandwidth from each
+other. So the checker names each block that it gathers, and the others have FSDP2 prepare their part of it.
+
+Anything else that the batch asks of them gets a worthless answer. Its gradients then differ, as they do if the batch
+writes to shards. So a difference proves nothing here, and only makes all workers compute; see `Rechecks`.
+"""
+
+import weakref
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+import torch
+import torch.distributed as dist
+
+from elaswave.engines.sharded.master_weights import Bucket
+from elaswave.engines.sharded.whole_tensors import Gather
+from elaswave.errors import PeerLost
+from elaswave.links.group import Group
+from elaswave.state import states
+
+if TYPE_CHECKING:
+    from elaswave.engines.sharded.engine import ShardedEngine
+
+
+class _Served(Exception):
+    """Ends FSDP2's `unshard` before it keeps anything: this worker needs no whole weights."""
+
+
+class ServedCheck:
+    def __init__(self, engine: "ShardedEngine") -> None:
+        self._engine = engine
+        self._loop = engine.loop
+        self._is_serving = False
+        engine.loop.rechecks.can_be_served = self._is_possible
+
+    def _is_possible(self) -> bool:
+        """Each device computes by itself, so nothing is saved there. In a framework's batches, workers meet in more."""
+        engine = self._engine
+        loop = self._loop
+        has_framework = loop.inspector.follows_framework or loop.ranks.sharded.size or loop.collectives.size
+        counts_first = loop.present_step is not None and loop.present_step._count_of is not None
+        has_buckets = any(isinstance(unit, Bucket) for _, unit in engine.kept.units)
+        return not (engine.is_on_device or has_framework or counts_first or has_buckets or engine.grid.partners > 1)
+
+    @property
+    def _is_checking(self) -> bool:
+        engine = self._engine
+        return engine.rounds.is_recheck and self._loop.is_computing and self._loop.rechecks.checker is not None
+
+    @property
+    def is_on(self) -> bool:
+        """Whether this worker serves, or its script computes the batch that the others serve."""
+        return self._is_serving or (self._is_checking and self._loop.open_batch is not None)
+
+    def before_batches(self) -> None:
+        """On all but the checker: serve it until its batch is over. Raises PeerLost."""
+        engine = self._engine
+        rechecks = self._loop.rechecks
+        group = self._loop.workers.group
+        if (checker := rechecks.checker) is None or not rechecks.pending:
+            return
+        for _, unit in engine.kept.units:
+            unit.wait_for_unshard()  # the script may have prefetched it
+        if checker == group.rank:
+            return
+        engine.kept.reshard()
+        shares_replica = group.rank in engine.grid.ranks_along("shards", checker)
+        while (number := states.broadcast(group, None, checker)) is not None:
+            if shares_replica:
+                self._serve(engine.kept.units[number][0])
+        rechecks.pending = []
+
+    def _serve(self, module: Any) -> None:
+        self._is_serving = True
+        try:
+            with suppress(_Served):
+                module.unshard()
+        finally:
+            self._is_serving = False
+
+    def gather(self, module: Any, part: torch.Tensor, whole: torch.Tensor) -> bool:
+        """In place of an all-gather; false if that is in vain."""
+        engine = self._engine
+        if self._is_serving:
+            _gather_to_checker(engine.group_along("shards"), part, whole, is_checker=False)
+            raise _Served
+        if engine.is_live:
+            group = self._loop.workers.group
+            number = next(number for number, (other, _) in enumerate(engine.kept.units) if other is module)
+            try:
+                states.broadcast(group, number, group.rank)
+                _gather_to_checker(engine.group_along("shards"), part, whole, is_checker=True)
+            except PeerLost:
+                engine.note_loss()
+        return engine.is_live
+
+    def after_batch(self) -> None:
+        """Release the others, and gather the same blocks as they do from here on. Raises PeerLost."""
+        if self._is_checking:
+            group = self._loop.workers.group
+            self._engine.kept.reshard()
+            states.broadcast(group, None, group.rank)
+
+
+class ServedGather(Gather):
+    """FSDP2's gather of a module's weights, in which only the checker gets them while it is served."""
+
+    def __init__(self, engine: "ShardedEngine", module: Any, name: str) -> None:
+        super().__init__(engine, name)
+        self._module = weakref.ref(module)  # which holds this
+
+    def __call__(
+        self, output_tensor: torch.Tensor, input_tensor: torch.Tensor, group: dist.ProcessGroup, async_op: bool = False
+    ) -> None:
+        served_check = self._engine.served_check
+        if not (served_check.is_on and served_check.gather(self._module(), input_tensor, output_tensor)):
+            super().__call__(output_tensor, input_tensor, group, async_op)
+            self._engine.ahead.after_collective()
+
+
+def _gather_to_checker(shards: Group, part: torch.Tensor, whole: torch.Tensor, *, is_checker: bool) -> None:
+    """It reads the memory of the others; where they don't allow that, all gather."""
+    with shards.exposing([part]) as others:
+        if others is None:
+            shards.all_gather(part, whole)
+            return
+        if not is_checker:
+            return
+        for rank, row in enumerate(whole.view(shards.size, -1)):
+            if rank == shards.rank:
+                row.copy_(part)
+            else:
+                ((address, _),) = others.tables[rank]
+                others.copy(rank, [(address, row.data_ptr(), row.nbytes)])

@@ -1,0 +1,41 @@
+"""Counts the calls that Python makes between the operations of a trace: of torch, ElasWave, a framework and the model.
+
+A count is the same on every machine, however busy, which a measured time is not. Other threads are left out.
+"""
+
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from types import FrameType
+
+from torch._library import simple_registry
+
+from elaswave.lab.playback.trace import Trace
+
+STAND_INS = "kernels", "mirrored_workers", "python_calls", "recorded_device", "trace"
+"""Modules that take the place of compiled code, or of exchanges whose time is assumed."""
+UNCOUNTED_FILES = {
+    *(str(Path(__file__).with_stem(name)) for name in STAND_INS),
+    simple_registry.__file__,  # torch looks there on its way to the recorder
+}
+
+
+def count_calls(trace: Trace) -> None:
+    """From now on, in this thread."""
+
+    def count(frame: FrameType, event: str, _: object) -> None:
+        if event in ("call", "c_call") and frame.f_code.co_filename not in UNCOUNTED_FILES:
+            trace.python_calls += 1
+
+    sys.setprofile(count)
+
+
+@contextmanager
+def uncounted() -> Iterator[None]:
+    counter = sys.getprofile()
+    sys.setprofile(None)
+    try:
+        yield
+    finally:
+        sys.setprofile(counter)

@@ -1,0 +1,144 @@
+"""The deterministic kernels of a loop: which attention its run has, what that costs, and operations without one."""
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+from elaswave.base.device import CPU
+from elaswave.base.log import worker_log
+from elaswave.launch.exit_report import this_worker
+from elaswave.script.loop.saved_scales import take_attention
+from elaswave.state.numerics import attention, overrides
+from elaswave.state.numerics.attention_price import CallCounter, describe_price
+from elaswave.state.numerics.exemptions import exemptions
+from elaswave.state.numerics.threads import is_strictness_ours
+
+if TYPE_CHECKING:
+    from elaswave.script.loop.loop import Loop
+
+ATTENTION = "attention"  # key in the states and positions of a run that has another one than torch's own
+COUNTED_STEP = 6  # of this process: the compiler is done by then, and step 4 has computed a batch twice
+OTHER_ATTENTION = (
+    "the run has computed its attention with {name}, which {problem}. This worker takes torch's own, so the last "
+    "digits differ from here on; to keep them, install {package} as it was"
+)
+UNUSABLE_ATTENTION = "{package} {problem}, so the run takes torch's slower deterministic attention"
+EXEMPTED = (
+    "{name} has no deterministic kernel, and runs as under torchrun. The job stays elastic, but its results are not "
+    "bitwise reproducible: a failure, or another run, may change the last digits"
+)
+
+
+class Kernels:
+    """Attributes:
+    attention: the run's implementation, such as FA3; empty for torch's or the script's own.
+    """
+
+    def __init__(self, loop: "Loop") -> None:
+        self._loop = loop
+        self._member = loop.member
+        self.attention = ""
+        self._loaded_attention = ""
+        self._num_steps = 0
+        self._counter: CallCounter | None = None
+        self._counted_since = 0.0, 0  # time and view
+        self._exempted = ""  # the first such operation of this worker
+        self._has_told_of_exempted = False
+        exemptions.on_use = self._note_exempted
+
+    def begin_loop(self) -> None:
+        self._loaded_attention = take_attention(self._loop.kept.optimizers)
+        if this_worker.is_unedited:
+            exemptions.install()
+
+    def close(self) -> None:
+        self._stop_counting()
+        attention.deactivate()
+        self.attention = ""
+        exemptions.on_use = None
+
+    # -- a run keeps the attention with which it has begun ---------------------------------------------------------
+
+    def begin_run(self, *, has_loaded_scales: bool) -> None:
+        """Without a position. Optimizers that `job.save` has written name their run's attention."""
+        if has_loaded_scales:
+            self._adopt(self._loaded_attention)
+            return
+        name = attention.installed_for(self._member.device)
+        if (problem := self._activate(name)) and self._loop.workers.is_first:
+            worker_log.warning(UNUSABLE_ATTENTION.format(package=attention.PACKAGES[name], problem=problem))
+
+    def marks(self) -> dict[str, str]:
+        """For a state or a position, from which a new worker or a later run calls `adopt_marks`."""
+        return {ATTENTION: self.attention} if self.attention else {}
+
+    def adopt_marks(self, saved: Mapping[str, Any]) -> None:
+        self._adopt(saved.get(ATTENTION, ""))
+
+    def _adopt(self, name: str) -> None:
+        loop = self._loop
+        if (problem := self._activate(name)) and (loop.workers.is_first or not loop.is_founder):
+            package = attention.PACKAGES.get(name, name)
+            worker_log.warning(OTHER_ATTENTION.format(name=name, problem=problem, package=package))
+
+    def _activate(self, name: str) -> str:
+        """Returns why the run can't have it."""
+        if name == self.attention or attention.is_chosen_by_script() or not self._member.is_exact:
+            return ""
+        self._stop_counting()
+        attention.deactivate()
+        problem = name and attention.activate(name, self._member.device)
+        self.attention = "" if problem else name
+        return problem
+
+    # -- its price -------------------------------------------------------------------------------------------------
+
+    def begin_step(self) -> None:
+        """The main worker counts the calls of one step, and times them before the next."""
+        if self._num_steps > COUNTED_STEP or self._loop.is_catching_up:
+            return
+        self._num_steps += 1
+        member = self._member
+        now_s = member.recorder.clock.monotonic()
+        if self._num_steps == COUNTED_STEP and self._tells_price():
+            self._counter = CallCounter(member.device, member.recorder.clock)
+            self._counted_since = now_s, member.entered_epoch
+        elif (counter := self._stop_counting()) is not None:
+            began_s, epoch = self._counted_since
+            if epoch == member.entered_epoch:
+                self._tell_price(counter, now_s - began_s)
+            else:  # a recovery has stretched the step
+                self._num_steps = COUNTED_STEP - 1
+
+    def _tells_price(self) -> bool:
+        is_strict = overrides.ARE_POSSIBLE and is_strictness_ours()
+        return is_strict and self._loop.is_main and not this_worker.has_joined_late and self._member.device != CPU
+
+    def _stop_counting(self) -> CallCounter | None:
+        counter = self._counter
+        self._counter = None
+        if counter is not None:
+            counter.stop()
+        return counter
+
+    def _tell_price(self, counter: CallCounter, step_s: float) -> None:
+        with suppress(RuntimeError):  # no memory, or no such kernel; a device that has failed raises it again
+            if line := describe_price(counter.extra_seconds(), step_s, attention.missing_package(self._member.device)):
+                worker_log.warning(line)
+
+    # -- operations without a deterministic kernel -------------------------------------------------------------------
+
+    def _note_exempted(self, name: str, is_on_device: bool) -> None:
+        self._exempted = self._exempted or name
+        if is_on_device:
+            self._loop.gradients.is_noisy = True
+
+    def report(self) -> str | None:
+        """For the other members, in every pass: any one may be the only one with such an operation. None: told."""
+        return None if self._has_told_of_exempted else self._exempted
+
+    def learn(self, reports: Sequence[str | None]) -> None:
+        name = next(filter(None, reports), "")
+        if name and None not in reports and self._loop.workers.is_first:
+            worker_log.warning(EXEMPTED.format(name=name))
+        self._has_told_of_exempted = bool(name) or None in reports

@@ -1,0 +1,65 @@
+"""The parts and parameters of some models, without walking them in every step.
+
+A script may add, replace or rename any of them at any time. That shows in the tables of a module that is known, and
+comparing these takes a fraction of torch's walk.
+"""
+
+from collections.abc import Sequence
+from itertools import chain
+from operator import attrgetter, is_, methodcaller
+from typing import Any
+
+from torch import nn
+
+
+class _Entries:
+    """Of one table of each of some modules, such as `_parameters`."""
+
+    def __init__(self, modules: Sequence[nn.Module], table_name: str) -> None:
+        tables: list[Any] = [*map(attrgetter(table_name), modules)]
+        self.sizes = [*map(len, tables)]
+        self.names = [*chain.from_iterable(map(methodcaller("keys"), tables))]
+        self.values = [*chain.from_iterable(map(methodcaller("values"), tables))]
+
+    def are(self, other: "_Entries") -> bool:
+        has_same_names = (self.sizes, self.names) == (other.sizes, other.names)
+        return has_same_names and all(map(is_, self.values, other.values))
+
+
+class ModuleTree:
+    """Names begin with the number of their model; `models` may grow."""
+
+    def __init__(self, models: Sequence[nn.Module]) -> None:
+        self._models = models
+        self._num_models = 0
+        self._paths = list[str]()
+        self._modules = list[nn.Module]()
+        self._children = _Entries((), "_modules")
+        self._parameters = dict[str, nn.Parameter]()
+        self._parameter_entries: _Entries | None = None
+
+    def _follow_modules(self) -> None:
+        if self._num_models == len(self._models) and self._children.are(_Entries(self._modules, "_modules")):
+            return
+        named = [pair for number, model in enumerate(self._models) for pair in model.named_modules(prefix=str(number))]
+        self._num_models = len(self._models)
+        self._paths = [path for path, _ in named]
+        self._modules = [module for _, module in named]
+        self._children = _Entries(self._modules, "_modules")
+        self._parameter_entries = None
+
+    def named_modules(self) -> list[tuple[str, nn.Module]]:
+        self._follow_modules()
+        return [*zip(self._paths, self._modules, strict=True)]
+
+    def named_parameters(self) -> dict[str, nn.Parameter]:
+        self._follow_modules()
+        entries = _Entries(self._modules, "_parameters")
+        if self._parameter_entries is None or not self._parameter_entries.are(entries):
+            self._parameter_entries = entries
+            self._parameters = {
+                f"{number}.{name}": parameter
+                for number, model in enumerate(self._models)
+                for name, parameter in model.named_parameters()
+            }
+        return dict(self._parameters)

@@ -1,0 +1,176 @@
+"""A fast deterministic attention: FlashAttention 3 or 4, in place of the 2 that torch takes in its deterministic mode.
+
+torch's own activation of these makes every call fail that they don't support, as with dropout. So an implementation is
+registered that gives them only the kinds of calls with which they have passed a trial on this GPU. No time is measured.
+"""
+
+import math
+import warnings
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import torch
+from torch.nn import attention as registry
+
+from elaswave.base.patches import Patch
+from elaswave.base.releases import installed
+from elaswave.state.numerics.exemptions import exemptions
+from elaswave.state.numerics.overrides import Arguments, Kernel, Overrides, operations_with_kernel, present_kernel
+
+FAST_ATTENTION = Patch(
+    name="fast-attention",
+    since={"torch.nn.attention._registry:_FLASH_ATTENTION_IMPLS": (2, 10)},
+    reason=(
+        "FlashAttention 3 or 4 is registered within an implementation of elaswave's, which leaves to torch's own "
+        "kernel the calls that it refuses, or for which it doesn't repeat its bits."
+    ),
+    tested="torch",
+    switch="`training.numerics=fast`, or activate an implementation in the script.",
+)
+
+OWN_NAME = "elaswave"  # in torch's registry
+IMPLEMENTATIONS = {9: "FA3", 10: "FA4"}  # by the major compute capability of a GPU
+PACKAGES = {"FA3": "flash_attn_3", "FA4": "flash_attn_4"}
+FORWARD = "aten::_scaled_dot_product_flash_attention"
+BACKWARD = f"{FORWARD}_backward"
+INNER = "aten::_flash_attention_"  # begins the operations that torch's own kernels of those two call
+TRIAL_SHAPE = (2, 8, 1024)  # batch, heads and length: each sum has parts from many blocks, which race if they can
+TRIAL_ROUNDS = 8
+TRIAL_TOLERANCE = 0.02  # of a result's norm; bfloat16 has 8 bits
+
+
+def _made_for(device: torch.device) -> str:
+    if device.type == "cpu" or torch.version.hip or not hasattr(registry, "restore_flash_attention_impl"):
+        return ""
+    capability_of = getattr(torch.get_device_module(device), "get_device_capability", None)
+    name = IMPLEMENTATIONS.get(capability_of(device)[0], "") if capability_of else ""
+    return name if name in registry.list_flash_attention_impls() else ""
+
+
+def installed_for(device: torch.device) -> str:
+    """The name of the implementation for this device; empty if torch, the GPU or the environment has none."""
+    name = _made_for(device)
+    return name if name and installed(PACKAGES[name]) else ""
+
+
+def missing_package(device: torch.device) -> str:
+    """That would give this device an implementation."""
+    return "" if installed_for(device) else PACKAGES.get(_made_for(device), "")
+
+
+def releases_for(device: torch.device) -> dict[str, str]:
+    """They decide bits, so all workers need the same."""
+    name = installed_for(device)
+    return {PACKAGES[name]: str(installed(PACKAGES[name]))} if name else {}
+
+
+def is_chosen_by_script() -> bool:
+    return _active_name() not in (None, OWN_NAME)
+
+
+def _active_name() -> str | None:
+    return registry.current_flash_attention_impl() if hasattr(registry, "current_flash_attention_impl") else None
+
+
+def activate(name: str, device: torch.device) -> str:
+    """Returns why that is not possible; empty if it is done."""
+    if name != installed_for(device):
+        return "is not installed for this device"
+    FAST_ATTENTION.check()
+    registry.register_flash_attention_impl(OWN_NAME, register_fn=partial(_Router, name, device.type))
+    try:
+        registry.activate_flash_attention_impl(OWN_NAME)
+    except (ImportError, OSError, RuntimeError) as error:  # it was built for another torch or CUDA
+        return f"can't be loaded ({error})"
+    return ""
+
+
+def deactivate() -> None:
+    if _active_name() == OWN_NAME:
+        registry.restore_flash_attention_impl()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Kind:
+    """What selects a compiled variant of the kernels."""
+
+    dtype: torch.dtype
+    head_size: int
+    has_groups: bool  # of queries that share their keys
+    is_causal: bool
+
+    @classmethod
+    def of(cls, arguments: Arguments) -> "_Kind":
+        query = arguments["query"]
+        has_groups = query.size(1) != arguments["key"].size(1)
+        return cls(dtype=query.dtype, head_size=query.size(3), has_groups=has_groups, is_causal=arguments["is_causal"])
+
+
+class _Router:
+    """Is torch's handle of the implementation."""
+
+    def __init__(self, name: str, device_type: str) -> None:
+        names = [*operations_with_kernel(device_type, lambda op: op in (FORWARD, BACKWARD) or op.startswith(INNER))]
+        self._plain = {op: present_kernel(op, device_type) for op in names if "." not in op}
+        with warnings.catch_warnings(action="ignore"):  # torch tells that a kernel is overridden
+            self._handle: Any = registry._registry._FLASH_ATTENTION_IMPLS[name]()
+        self._fast = {op: present_kernel(op, device_type) for op in (FORWARD, BACKWARD)}
+        self._verdicts: dict[_Kind, bool] = {}
+        self._overrides = Overrides(device_type)
+        for op, kernel in self._plain.items():
+            self._overrides.replace(op, partial(self._compute, op) if op in self._fast else kernel)
+
+    def remove(self) -> None:
+        self._overrides.remove()
+        self._handle.remove()
+
+    def _compute(self, op: str, arguments: Arguments) -> Any:
+        return (self._fast if self._takes_fast(arguments) else self._plain)[op](arguments)
+
+    def _takes_fast(self, arguments: Arguments) -> bool:
+        query = arguments["query"]
+        is_plain_call = not (arguments["dropout_p"] or arguments.get("return_debug_mask"))
+        if not (is_plain_call and torch.are_deterministic_algorithms_enabled()):
+            return False
+        kind = _Kind.of(arguments)
+        if kind not in self._verdicts:
+            with exemptions.suspended():
+                self._verdicts[kind] = self._passes_trial(kind, query.device)
+        return self._verdicts[kind]
+
+    def _passes_trial(self, kind: _Kind, device: torch.device) -> bool:
+        """Whether the fast kernels run, agree with torch's, and repeat their bits."""
+        inputs = _trial_inputs(kind, device)
+        try:
+            expected = _forward_and_backward(self._plain, inputs)
+            first = _forward_and_backward(self._fast, inputs)
+            repeats = (_forward_and_backward(self._fast, inputs) for _ in range(TRIAL_ROUNDS - 1))
+            return all(map(_is_close, first, expected)) and all(all(map(torch.equal, first, r)) for r in repeats)
+        except (torch.OutOfMemoryError, torch.AcceleratorError):
+            raise  # of this worker only, which must not go on with other bits than the others
+        except Exception:  # FlashAttention 4 is Python, and refuses by assertions
+            return False
+
+
+def _trial_inputs(kind: _Kind, device: torch.device) -> Arguments:
+    batch, heads, length = TRIAL_SHAPE
+    key_heads = heads // 4 if kind.has_groups else heads
+    generator = torch.Generator().manual_seed(0)
+    counts = {"query": heads, "key": key_heads, "value": key_heads, "grad_out": heads}
+    inputs: dict[str, Any] = {"dropout_p": 0.0, "is_causal": kind.is_causal, "return_debug_mask": False}
+    for name, count in counts.items():
+        values = torch.randn(batch, length, count, kind.head_size, generator=generator, device="cpu")
+        inputs[name] = values.to(device, kind.dtype).transpose(1, 2)
+    return inputs | {"scale": 1 / math.sqrt(kind.head_size)}
+
+
+def _forward_and_backward(kernels: Mapping[str, Kernel], inputs: Arguments) -> list[torch.Tensor]:
+    names = "out", "logsumexp", "cum_seq_q", "cum_seq_k", "max_q", "max_k", "philox_seed", "philox_offset"
+    saved = dict(zip(names, kernels[FORWARD](inputs), strict=False))
+    return [saved["out"], *kernels[BACKWARD]({**inputs, **saved})]
+
+
+def _is_close(value: torch.Tensor, expected: torch.Tensor) -> bool:
+    return bool((value.float() - expected.float()).norm() <= TRIAL_TOLERANCE * expected.float().norm())

@@ -1,0 +1,187 @@
+"""What deterministic attention costs: the calls of a step are counted, and some are then timed with both kernels.
+
+The times are only told. Counting changes no kernel, and the timed calls have made-up tensors of the same layout.
+"""
+
+import threading
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch.nn import functional
+from torch.nn.attention import SDPBackend, sdpa_kernel
+
+from elaswave.base.clock import SYSTEM, Clock
+from elaswave.base.device import record_event
+from elaswave.state.numerics.overrides import (
+    DETERMINISTIC,
+    Arguments,
+    Kernel,
+    Overrides,
+    flash_attn_backwards,
+    operations_with_kernel,
+    present_kernel,
+)
+from elaswave.state.numerics.threads import any_kernels, asks_flash_attn
+
+FUSED = ("aten::_scaled_dot_product_flash_attention", "aten::_scaled_dot_product_efficient_attention")
+BACKWARD = "_backward"
+LAYOUTS_MAX = 1000  # that are counted
+TIMED_LAYOUTS = 2  # of each operation; cuDNN plans for a second with each new one
+ROUNDS = 2
+CALLS_PER_ROUND = 2
+SHARE_MIN = 0.02  # of a step; less is noise
+
+
+@dataclass(frozen=True, slots=True)
+class _Layout:
+    shape: tuple[int, ...]
+    stride: tuple[int, ...]
+    dtype: torch.dtype
+
+    def made_up(self, device: torch.device) -> torch.Tensor:
+        last = sum((size - 1) * stride for size, stride in zip(self.shape, self.stride, strict=True))
+        return torch.randn(max(0, last + 1), dtype=self.dtype, device=device).as_strided(self.shape, self.stride)
+
+
+@dataclass(slots=True, kw_only=True)
+class _Calls:
+    """Of one operation, with equal layouts and options."""
+
+    arguments: Arguments  # a `_Layout` for each tensor of floats; others are small, and say where sequences begin
+    backends: list[SDPBackend]  # that the script has allowed
+    elements: int = 0  # in all of them
+    count: int = 0
+
+
+class CallCounter:
+    """Counts from its creation until `stop`."""
+
+    def __init__(self, device: torch.device, clock: Clock = SYSTEM) -> None:
+        self._device = device
+        self._clock = clock
+        self._calls = defaultdict[str, dict[str, _Calls]](dict)  # by operation, and by a text of the arguments
+        self._thread = threading.local()
+        self._overrides = Overrides(device.type)
+        fused = operations_with_kernel(device.type, lambda name: name.removesuffix(BACKWARD) in FUSED)
+        for name in (*fused, *(flash_attn_backwards(device.type) if asks_flash_attn() else ())):
+            if "." not in name:
+                self._overrides.wrap(name, self._count)
+
+    def stop(self) -> None:
+        self._overrides.remove()
+
+    def _count(self, name: str, kernel: Kernel, arguments: Arguments) -> Any:
+        if getattr(self._thread, "is_in_kernel", False):  # FlashAttention 3, called for torch's operation
+            return kernel(arguments)
+        if arguments.get(DETERMINISTIC, True):
+            self._note(name, arguments)
+        self._thread.is_in_kernel = True
+        try:
+            return kernel(arguments)
+        finally:
+            self._thread.is_in_kernel = False
+
+    def _note(self, name: str, arguments: Arguments) -> None:
+        tensors = {key: value for key, value in arguments.items() if isinstance(value, torch.Tensor)}
+        floats = {key: tensor for key, tensor in tensors.items() if tensor.is_floating_point()}
+        layouts = {key: _Layout(tuple(tensor.shape), tensor.stride(), tensor.dtype) for key, tensor in floats.items()}
+        text = repr([layouts.get(key) if key in tensors else value for key, value in arguments.items()])
+        known = self._calls[name]
+        if text not in known and len(known) < LAYOUTS_MAX:
+            known[text] = _Calls(arguments={**arguments, **layouts}, backends=_allowed_backends())
+        if (calls := known.get(text)) is not None:
+            calls.count += 1
+            calls.elements += sum(tensor.numel() for tensor in floats.values())
+
+    def extra_seconds(self) -> float:
+        """How much longer the counted calls have taken than with the script's own kernels. Call `stop` before."""
+        extra_s = 0.0
+        with torch.random.fork_rng([self._device], device_type=self._device.type), torch.enable_grad():
+            for name, known in self._calls.items():
+                by_size = sorted(known.values(), key=lambda calls: calls.elements, reverse=True)
+                timed = by_size[:TIMED_LAYOUTS]
+                of_timed_s = sum(calls.count * self._extra_of_one(name, calls) for calls in timed)
+                extra_s += of_timed_s * _elements_of(by_size) / max(1, _elements_of(timed))
+        return extra_s
+
+    def _extra_of_one(self, name: str, calls: _Calls) -> float:
+        arguments = {
+            key: value.made_up(self._device) if isinstance(value, _Layout) else value
+            for key, value in calls.arguments.items()
+        }
+        if DETERMINISTIC in arguments:
+            kernel = present_kernel(name, self._device.type)
+            unordered = arguments | {DETERMINISTIC: False}
+            return self._seconds(lambda: kernel(arguments)) - self._seconds(lambda: kernel(unordered))
+        with _allowing(calls.backends):
+            deterministic_s = self._seconds(_as_script_calls(name, arguments))
+            with any_kernels():
+                return deterministic_s - self._seconds(_as_script_calls(name, arguments))
+
+    def _seconds(self, call: Callable[[], object]) -> float:
+        call()
+        durations = []
+        for _ in range(ROUNDS):
+            record_event(self._device).synchronize()
+            began_s = self._clock.monotonic()
+            for _ in range(CALLS_PER_ROUND):
+                call()
+            record_event(self._device).synchronize()
+            durations.append(self._clock.monotonic() - began_s)
+        return min(durations) / CALLS_PER_ROUND
+
+
+def _elements_of(of_layouts: Sequence[_Calls]) -> int:
+    return sum(calls.elements for calls in of_layouts)
+
+
+def _allowed_backends() -> list[SDPBackend]:
+    cuda = torch.backends.cuda
+    switches = {
+        SDPBackend.CUDNN_ATTENTION: cuda.cudnn_sdp_enabled(),
+        SDPBackend.FLASH_ATTENTION: cuda.flash_sdp_enabled(),
+        SDPBackend.EFFICIENT_ATTENTION: cuda.mem_efficient_sdp_enabled(),
+        SDPBackend.MATH: cuda.math_sdp_enabled(),
+    }
+    return [backend for backend, is_allowed in switches.items() if is_allowed]
+
+
+@contextmanager
+def _allowing(backends: list[SDPBackend]) -> Iterator[None]:
+    if backends == _allowed_backends():
+        yield
+        return
+    with sdpa_kernel(backends):
+        yield
+
+
+def _as_script_calls(name: str, arguments: Arguments) -> Callable[[], object]:
+    """The forward or the backward pass of `scaled_dot_product_attention`, for which torch chooses a kernel anew."""
+    query, key, value = inputs = [arguments[part].detach().requires_grad_() for part in ("query", "key", "value")]
+    options = {option: arguments[option] for option in ("dropout_p", "is_causal", "scale")}
+    options |= {"attn_mask": arguments.get("attn_bias"), "enable_gqa": query.size(1) != key.size(1)}
+
+    def forward() -> torch.Tensor:
+        return functional.scaled_dot_product_attention(query, key, value, **options)
+
+    if not name.endswith(BACKWARD):
+        return forward
+    output = forward()
+    gradient = torch.randn_like(output)
+    return lambda: torch.autograd.grad(output, inputs, gradient, retain_graph=True)
+
+
+def describe_price(extra_s: float, step_s: float, faster_package: str) -> str:
+    """Empty if it isn't worth a line. `faster_package`: has a faster deterministic kernel, and is not installed."""
+    if extra_s < SHARE_MIN * step_s or extra_s <= 0:
+        return ""
+    also = f"; or install {faster_package}, whose deterministic kernel new runs take" if faster_package else ""
+    return (
+        f"deterministic attention is slower than the script's own kernel, by {min(1.0, extra_s / step_s):.0%} of a "
+        f"step ({extra_s * 1e3:.0f} of {step_s * 1e3:.0f} ms). --training.numerics=fast leaves all kernels to the "
+        f"script, and is not bitwise reproducible{also}"
+    )

@@ -1,0 +1,77 @@
+"""What the host asks of a device for a commit's digests doesn't grow with the number of tensors."""
+
+from collections import Counter
+from types import SimpleNamespace
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.fsdp import fully_shard
+from torch.utils._python_dispatch import TorchDispatchMode
+
+import elaswave as ew
+from elaswave.base.kernels import in_torch
+from elaswave.engines.sharded.grid import Grid
+from elaswave.engines.sharded.shards import ShardVersion, pieces_of, split_state
+from elaswave.job import loop_of
+from elaswave.script.kept import Kept
+
+DEVICE = torch.device("pretend", 0)
+
+
+class Calls(TorchDispatchMode):
+    """Of torch, also those that only make views; a kernel of Triton counts as one."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.counts = Counter()
+
+    def __torch_dispatch__(self, function, types, args=(), kwargs=None):
+        self.counts[str(function)] += 1
+        return function(*args, **(kwargs or {}))
+
+    def weigh(self, *arguments):
+        before = self.counts.copy()
+        sums = in_torch.PLAIN.weigh(*arguments)
+        self.counts = before + Counter(weigh=1)
+        return sums
+
+
+def calls_of(work, monkeypatch: pytest.MonkeyPatch) -> Counter:
+    work()  # makes tables, which stay
+    with monkeypatch.context() as patch, Calls() as calls:
+        patch.setattr(in_torch, "_kernels", lambda _: SimpleNamespace(weigh=calls.weigh))
+        work()
+    return calls.counts
+
+
+def layers(count: int) -> nn.Module:
+    return nn.Sequential(*(nn.Linear(8, 8) for _ in range(count))).to(DEVICE)
+
+
+def test_whole_weights_take_one_launch_for_each_dtype(monkeypatch: pytest.MonkeyPatch):
+    counts = []
+    for count in (2, 30):
+        kept = Kept()
+        kept.add(nn.Sequential(layers(count), layers(count).bfloat16()))
+        counts.append(calls_of(kept.start_digest, monkeypatch))
+    assert counts == [{"weigh": 2}] * 2
+
+
+@pytest.mark.parametrize("count", [2, 30])
+def test_shards_take_one_launch_for_the_weights_and_one_for_the_state(count: int, monkeypatch: pytest.MonkeyPatch):
+    with ew.join(ew.load_config(None, ["--run.progress=false"])) as job:
+        model = fully_shard(layers(count))
+        job.keep(model)
+        kept = loop_of(job).kept
+
+        def digest_both():
+            state = split_state(kept.states(), 1)
+            empty = {"step": 0, "cut": 0, "own_part": 0, "unsharded": None, "shards": {}, "frozen": {}}
+            ShardVersion(grid=Grid(), leaves=state.leaves, **empty).start_digest(0, pieces_of(state.tensors))
+            kept.start_digest()
+
+        counts = calls_of(digest_both, monkeypatch)
+    dist.destroy_process_group()
+    assert counts == {"weigh": 2}

@@ -1,0 +1,193 @@
+"""Determinism is cheap, or its price is told; an unedited script may use operations that have none."""
+
+from pathlib import Path
+
+import pytest
+import torch
+from support.fused_attention import Kernels, atomic_cumsum
+from torch import nn
+from torch.nn import attention as registry
+from torch.nn import functional
+from torch.utils.data import DataLoader
+
+import elaswave as ew
+from elaswave.base.clock import SYSTEM
+from elaswave.core.joining import SoloClient
+from elaswave.job import loop_of
+from elaswave.launch.exit_report import this_worker
+from elaswave.state.numerics import threads
+from elaswave.state.numerics.attention_price import CallCounter
+from elaswave.state.numerics.exemptions import exemptions
+
+DEVICE = torch.device("pretend", 0)
+
+
+@pytest.fixture(autouse=True)
+def _as_in_a_new_process():
+    threads.pin_threads(1, exactly=False)
+    torch.use_deterministic_algorithms(False)
+    yield
+    exemptions.remove()
+
+
+@pytest.fixture
+def kernels(monkeypatch):
+    kernels = Kernels(monkeypatch)
+    yield kernels
+    registry.restore_flash_attention_impl(_raise_warn=False)
+    kernels.library = None
+
+
+def attend(x, dropout=0.0):
+    x = x.view(-1, 2, 2, 2)
+    return functional.scaled_dot_product_attention(x, x, x, dropout_p=dropout)
+
+
+def train(*settings, steps=4, layer=attend, after_step=lambda job, optimizer: None, loaded=None):
+    """The last weights. `loaded`: what `job.save` has written of the model, the optimizer and the step."""
+    torch.manual_seed(0)
+    model = nn.Linear(8, 8)
+    with ew.join(ew.load_config(None, ["--run.progress=false", "--elasticity.script_state=off", *settings])) as job:
+        model.to(job.device)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+        if loaded:
+            model.load_state_dict(loaded[0])
+            optimizer.load_state_dict(loaded[1])
+        job.keep(model, optimizer)
+        loader = DataLoader(torch.randn(80, 8), 2)
+        for step in job.steps(loader, batches_per_step=2, steps=steps, after=loaded[2] if loaded else 0):
+            for x in step:
+                layer(model(x.to(job.device))).square().mean().backward()
+            optimizer.step()
+            after_step(job, [model.state_dict(), optimizer.state_dict(), step.number])
+        return model.weight.detach().cpu()
+
+
+def test_a_new_run_takes_the_fast_kernel_and_leaves_torch_as_it_was(kernels):
+    train()
+    assert kernels.calls[-12:] == ["FA3"] * 12
+    assert registry.current_flash_attention_impl() is None
+    attend(torch.ones(8, device=DEVICE))
+    assert kernels.calls[-1] == "FA2"
+
+
+@pytest.mark.parametrize("fault", ["noisy", "wrong", "refuses", "unloadable", "dropout"])
+def test_what_the_fast_kernel_cannot_do_has_the_bits_of_torch(fault, kernels, capfd):
+    dropout = 0.1 * (fault == "dropout")
+    kernels.fault = fault
+    weights = train(layer=lambda x: attend(x, dropout))
+    assert ("flash_attn_3 can't be loaded (undefined symbol)" in capfd.readouterr().err) == (fault == "unloadable")
+    kernels.release = None
+    assert torch.equal(weights, train(layer=lambda x: attend(x, dropout)))
+
+
+def test_an_implementation_that_the_script_activates_stays(kernels):
+    train(after_step=lambda job, saved: registry.activate_flash_attention_impl("FA3"))
+    assert registry.current_flash_attention_impl() == "FA3"
+    kernels.calls.clear()
+    train()
+    assert (registry.current_flash_attention_impl(), set(kernels.calls)) == ("FA3", {"FA3"})
+
+
+@pytest.mark.parametrize("release", [None, "3.0.0"])
+@pytest.mark.parametrize("stored", ["checkpoint", "optimizer"])
+def test_a_stored_run_keeps_its_attention(stored, release, kernels, tmp_path: Path):
+    def save(job, saved):
+        if saved[2] == 2:
+            job.save(tmp_path / "own.pt", saved)
+
+    kernels.release = release
+    weights = train(f"--checkpoint.folder={tmp_path}", "--checkpoint.every_steps=2", after_step=save)
+    kernels.release = "3.0.0"
+    if stored == "checkpoint":
+        resumed = train(f"--checkpoint.resume={tmp_path / 'step-00000002'}")
+    else:
+        resumed = train(loaded=torch.load(tmp_path / "own.pt"))
+    assert torch.equal(resumed, weights)
+    assert torch.equal(train(), weights) == bool(release)
+
+
+def test_a_run_that_has_lost_its_attention_is_told(kernels, tmp_path: Path, capfd):
+    train(f"--checkpoint.folder={tmp_path}", "--checkpoint.every_steps=2", steps=2)
+    kernels.release = None
+    train(f"--checkpoint.resume={tmp_path / 'step-00000002'}")
+    assert capfd.readouterr().err.count("attention with FA3, which is not installed for this device") == 1
+
+
+def test_workers_join_with_the_release_of_the_fast_kernel(kernels, monkeypatch):
+    offered = []
+    join = SoloClient.join
+    monkeypatch.setattr(SoloClient, "join", lambda self, **given: offered.append(given) or join(self, **given))
+    train(steps=1)
+    train("--training.numerics=fast", steps=1)
+    assert [given["versions"].get("flash_attn_3") for given in offered] == ["3.0.0", None]
+
+
+@pytest.mark.parametrize(
+    ("release", "numerics", "is_told"), [(None, "exact", True), ("3.0.0", "exact", False), (None, "fast", False)]
+)
+def test_a_slower_kernel_is_told_once_and_changes_no_bit(release, numerics, is_told, kernels, monkeypatch, capfd):
+    def update(job, saved):
+        kernels.now_s += 4
+
+    kernels.release = release
+    with monkeypatch.context() as patch:
+        patch.setattr(type(SYSTEM), "monotonic", lambda self: kernels.now_s)
+        weights = train(f"--training.numerics={numerics}", steps=16, after_step=update)
+    lines = [line for line in capfd.readouterr().err.splitlines() if "deterministic attention" in line]
+    assert len(lines) == is_told
+    for line in lines:  # four passes of 3 s in place of 1 s, and the update
+        assert "by 50% of a step (8000 of 16000 ms). --training.numerics=fast" in line
+        assert "install flash_attn_3" in line
+    monkeypatch.setattr("elaswave.script.loop.kernels.COUNTED_STEP", 99)
+    assert torch.equal(weights, train(f"--training.numerics={numerics}", steps=16))
+
+
+def test_the_price_of_the_package_flash_attn_is_that_of_its_argument(kernels, monkeypatch):
+    def backward(query, starts, deterministic):
+        kernels.now_s += len(query) * (3 if deterministic else 2)
+        assert starts.tolist() == [0, 1]
+        return query.clone()
+
+    monkeypatch.delenv(threads.FLASH_ATTN_VARIABLE, raising=False)
+    monkeypatch.setattr(type(SYSTEM), "monotonic", lambda self: kernels.now_s)
+    threads.pin_threads(1)
+    with torch.library._scoped_library("flash_attn", "DEF") as library:
+        library.define("backward(Tensor query, Tensor starts, bool deterministic) -> Tensor")
+        library.impl("backward", backward, "PrivateUse1")
+        counter = CallCounter(DEVICE)
+        for length in (1, 2, 3, 4, 4):
+            torch.ops.flash_attn.backward(torch.ones(length, device=DEVICE), torch.arange(2).to(DEVICE), True)
+        counter.stop()
+        assert counter.extra_seconds() == pytest.approx(14)
+
+
+def test_fast_numerics_leave_the_attention_to_the_script(kernels):
+    train()
+    kernels.calls.clear()
+    train("--training.numerics=fast")
+    assert set(kernels.calls) == {"cuDNN"}
+
+
+@pytest.fixture
+def _atomic_cumsum():
+    libraries = [atomic_cumsum()]
+    yield
+    exemptions.remove()
+    libraries.clear()
+
+
+@pytest.mark.usefixtures("_atomic_cumsum")
+def test_only_an_unedited_script_may_use_an_operation_without_a_deterministic_kernel(kernels, monkeypatch, capfd):
+    def layer(x):
+        return attend(x.cumsum(1))
+
+    with pytest.raises(RuntimeError, match="does not have a deterministic implementation"):
+        train(layer=layer)
+    monkeypatch.setattr(this_worker, "is_unedited", True)
+    noise = []
+    train(layer=layer, after_step=lambda job, saved: noise.append(loop_of(job).gradients.is_noisy))
+    assert capfd.readouterr().err.count("aten::cumsum has no deterministic kernel") == 1
+    assert noise == [True] * 4
+    assert "cuDNN" not in kernels.calls
+    assert torch.get_deterministic_debug_mode() == threads.STRICT
