@@ -81,12 +81,12 @@ class DirectRows:
     They may come within a batch, where nobody can wait for the main worker. So that one writes them through at once,
     and the others keep theirs until it has finished the batches of a further step.
 
-    `is_abandoned` returns whether the present step will be repeated, with its rows.
+    `is_unlogged` returns whether the rows of the present step come from another run of it.
     """
 
-    def __init__(self, trainer: Any, is_abandoned: Callable[[], bool]) -> None:
+    def __init__(self, trainer: Any, is_unlogged: Callable[[], bool]) -> None:
         self._trainer = trainer
-        self._is_abandoned = is_abandoned
+        self._is_unlogged = is_unlogged
         self._kept = deque[Row](maxlen=KEPT_ROWS_MAX)
         self._earlier = deque[Row]()  # from before the last step's end of batches
         self._is_awaited = False
@@ -110,7 +110,7 @@ class DirectRows:
     def _log(self, logger: Any, plain_log: Callable[..., None], metrics: Any, step: Any = None, **more: Any) -> None:
         is_main = update_role()
         is_of_own_batch = self._trainer.lightning_module._current_fx_name == "training_step"
-        if not (is_main or self._is_awaited or is_of_own_batch or self._is_abandoned()):
+        if not (is_main or self._is_awaited or is_of_own_batch or self._is_unlogged()):
             self._kept.append(Row(logger, {name: _as_number(value) for name, value in metrics.items()}, step))
         plain_log(metrics, step, **more)
         if is_main:

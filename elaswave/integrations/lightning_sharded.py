@@ -24,7 +24,7 @@ from elaswave.integrations.launched import role
 from elaswave.integrations.lightning_fabric import FabricStrategy
 from elaswave.integrations.lightning_progress import Progress
 from elaswave.integrations.lightning_trainer import StepLoader, TrainerStrategy, seed_of_lightning
-from elaswave.integrations.runtime import Runtime
+from elaswave.integrations.runtime import Runtime, ShardedRuntime
 from elaswave.integrations.sharding.exports import prepare_exports
 from elaswave.integrations.sharding.model import job_for_sharded_models
 from elaswave.integrations.sharding.states import (
@@ -219,7 +219,7 @@ class RepeatingStepLoader(StepLoader):
     def begin(self, steps: Iterator[Step], progress: Progress) -> None:
         super().begin(steps, progress)
         self._number_of_first = self._first_step and self._first_step.number
-        self._open: tuple[int, dict[str, Any], Undo] | None = None
+        self._beginnings = dict[int, tuple[dict[str, Any], Undo]]()  # of the last two steps, by number
         fit = self._strategy.trainer.fit_loop
         fit.on_run_end = partial(self._end_fit, fit)
 
@@ -230,14 +230,15 @@ class RepeatingStepLoader(StepLoader):
         if self._put_back(step) and step.number == self._number_of_first:
             self._repeat_first_hooks(step)
         assert self._progress is not None
-        self._open = step.number, copy.deepcopy(self._progress.counters()), _undo_of(self._strategy.trainer)
+        self._beginnings = {number: begin for number, begin in self._beginnings.items() if number == step.number - 1}
+        self._beginnings[step.number] = copy.deepcopy(self._progress.counters()), _undo_of(self._strategy.trainer)
         return step
 
     def _put_back(self, step: Step) -> bool:
-        if self._open is None or self._open[0] != step.number:
+        if step.number not in self._beginnings:
             return False
         assert self._progress is not None
-        _, counters, undo = self._open
+        counters, undo = self._beginnings[step.number]
         undo.put_back()
         self._progress.load_state_dict(copy.deepcopy(counters))
         return True
@@ -253,7 +254,7 @@ class RepeatingStepLoader(StepLoader):
 
     def _end_fit(self, fit: Any) -> None:
         """Replaces the loop's `on_run_end`: only the job's next step tells whether the last one has counted."""
-        while (step := next(self._steps, None)) is not None and self._put_back(step):
+        while (step := self._step_behind_last()) is not None and self._put_back(step):
             self._first_step = step
             iter(fit._data_fetcher)
             fit.advance()
@@ -266,6 +267,10 @@ class RepeatingStepLoader(StepLoader):
         self._strategy.runtime.leave_loop()
         del fit.on_run_end
         fit.on_run_end()
+
+    def _step_behind_last(self) -> Step | None:
+        ShardedRuntime(self._strategy.job).note_last_step()
+        return next(self._steps, None)
 
 
 def _undo_of(trainer: Any) -> Undo:

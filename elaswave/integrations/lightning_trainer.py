@@ -149,8 +149,8 @@ class TrainerStrategy(InWorld, SingleDeviceStrategy):
     def __is_fitting(self) -> bool:
         return self.lightning_module is not None and self.trainer.state.fn == TrainerFn.FITTING
 
-    def __is_step_abandoned(self) -> bool:
-        return self.__step is not None and self.runtime.step_is_abandoned
+    def __is_step_unlogged(self) -> bool:
+        return self.__step is not None and not self.runtime.step_is_logged
 
     def __take_over(self) -> None:
         """The main worker was lost, and this one is its successor."""
@@ -186,7 +186,7 @@ class TrainerStrategy(InWorld, SingleDeviceStrategy):
         super().setup_environment()
         self.trainer._data_connector.prepare_data = self.__prepare_data
         self.trainer._logger_connector.log_metrics = self.__log_metrics
-        self.__rows = self.__rows or DirectRows(self.trainer, self.__is_step_abandoned)
+        self.__rows = self.__rows or DirectRows(self.trainer, self.__is_step_unlogged)
         self.__limits.enter_context(self.__rows.installed())
         if self.trainer.state.fn == TrainerFn.PREDICTING:
             self.__divide_prediction()
@@ -347,6 +347,7 @@ class TrainerStrategy(InWorld, SingleDeviceStrategy):
             held=(self.lightning_module, *trainer.callbacks),
             structure=partial(logged_names, trainer),
             steps_by_closure=True,
+            runs_ahead=True,
         )
         self.runtime.trackers.find_run_ids = partial(run_ids_of, trainer.loggers)
         loaders[0].begin(steps, progress)

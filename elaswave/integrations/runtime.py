@@ -104,6 +104,11 @@ class Runtime:
         return self._loop.step_is_abandoned
 
     @property
+    def step_is_logged(self) -> bool:
+        """False if it is abandoned, and if it is computed again after all have run it to its end."""
+        return not (self._loop.step_is_abandoned or self._loop.is_recomputing)
+
+    @property
     def is_catching_up(self) -> bool:
         """Whether it runs code that the others have finished, or that will run again."""
         return self._loop.is_catching_up
@@ -260,11 +265,15 @@ class ShardedRuntime(Runtime):
 
     @classmethod
     def join(cls, framework: str, **config: Any) -> Self:
-        """For a framework that shards by itself. Keep all that a step changes, as a new worker replays nothing."""
+        """For a framework that shards by itself. Keep all that a step changes, as a new worker replays nothing.
+
+        Its loop must bear that the step before an interrupted one is offered again, too; see `step_is_logged`.
+        """
         marks.note_elastic()
         runtime = cls(join(Config(elasticity=Elasticity(script_state=ScriptState.EXPLICIT), **config)))
         runtime.advise(f"Start the job again: it resumes from {framework}'s newest checkpoint")
         runtime.job.mesh()
+        runtime._loop.may_run_ahead = True
         return runtime
 
     @property

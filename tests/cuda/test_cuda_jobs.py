@@ -4,7 +4,7 @@ from functools import cache
 
 import pytest
 from support.cuda.course import KILL_AT
-from support.cuda.jobs import LATE_DRIVER, MARKS, TRANSFORMERS, run_job
+from support.cuda.jobs import LATE_DRIVER, MARKS, TRANSFORMERS, in_window, run_job
 from support.cuda.machine import HERE
 
 pytestmark = MARKS
@@ -69,6 +69,16 @@ def test_a_standby_has_its_data_and_takes_only_the_gpu_of_the_killed(case, folde
     if logs_data:
         assert [*dict.fromkeys(events)] == ["data", "before-kill", "driver"]
         assert {entry.number for entry in log if entry.pid == standby and entry.event == "driver"} == {1}
+
+
+@pytest.mark.parametrize("mishap", ["2:chunk:1", "5:chunk:0", "8:before-vote:0"])
+def test_lightning_logs_a_step_once_whose_snapshot_has_not_arrived(mishap, folder):
+    case = "lightning sharded logs"
+    expected = healthy(folder, case)
+    run = train(folder, f"killed-{mishap[0]}", case, **in_window(folder, mishap))
+    run.check_same_bits(expected)
+    assert run.recomputed_steps == [int(mishap[0]) - 1]
+    assert (run.folder / "logs/metrics.csv").read_text() == (expected.folder / "logs/metrics.csv").read_text()
 
 
 def test_the_stages_of_a_pipeline_move_between_gpus(folder):

@@ -6,7 +6,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from support import warm
+from support import pretended, warm
 from support.torchrun_job import ROOT, TrainJob
 from test_generated_scripts import results_in
 
@@ -79,6 +79,28 @@ def test_a_replacement_goes_on_with_the_sums_of_the_failed_worker(seed, tmp_path
     assert (tmp_path / "died").exists()
     assert results_in(story, story) == expected_of(case), story
     assert "lacks" not in story, story
+
+
+@pytest.mark.timeout(2 * TIMEOUT_S)
+@pytest.mark.parametrize(
+    ("framework", "mishap"),
+    [
+        ("lightning", "7:chunk:0"),
+        *(
+            pytest.param(*case, marks=pytest.mark.slow)
+            for case in (("lightning", "2:chunk:1"), ("lightning", "8:before-vote:2"), ("lightning", "12:chunk:1"))
+        ),
+        *(pytest.param("trainer", mishap, marks=pytest.mark.slow) for mishap in ("2:chunk:0", "7:before-vote:1")),
+    ],
+)
+def test_so_it_does_if_the_step_before_is_computed_again(framework, mishap, tmp_path):
+    case = {"framework": framework, "is_sharded": True, "workers": 3, "accumulation": 1, "steps": STEPS}
+    variables = {"MISHAPS": mishap, "MARKS": str(tmp_path), "GLOO_FOR_NCCL": "apart", **pretended.environment()}
+    story = run(case, tmp_path / "killed", **variables)
+    assert "had not arrived, so that step is computed again" in story, story
+    assert results_in(story, story) == expected_of(case), story
+    assert "lacks" not in story, story
+    assert "has given other weights" not in story, story
 
 
 @pytest.mark.slow

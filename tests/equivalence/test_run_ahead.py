@@ -94,6 +94,13 @@ def test_a_kill_at_any_place_of_the_window(mishaps, recomputed, node_size, job: 
     assert wounded.recomputed == recomputed
 
 
+@pytest.mark.parametrize("form", ["stream", pytest.param("lanes", marks=pytest.mark.slow)])
+def test_iterable_data_has_the_batches_of_the_step_before(form, job: TrainJob, tmp_path: Path):
+    wounded = run(job, tmp_path, 3, form, "3:top:2 7:chunk:0")
+    assert wounded.outcome == alone(form), job.story()
+    assert wounded.recomputed == [2, 6]
+
+
 @pytest.mark.slow
 def test_new_workers_and_inspections_come_between_the_kills(job: TrainJob, tmp_path: Path):
     wounded = run(job, tmp_path, 3, "plain", "3:forward:1 6:forward:2", BY_CLOCK="1", ELASWAVE_SPARES="2")

@@ -8,6 +8,8 @@ Usage: ahead_script.py FORM [settings]. The words of FORM, joined by commas, say
     counts     has `enumerate` around its steps
     draws      takes a factor from an iterator in each step
     saves      calls `job.save` in step 4
+    stream     reads iterable data, which must not be read from its start again
+    lanes      reads a stream of `datasets`, shard by shard
 
 See `window_kills` for the environment; LOG names a file to which the main worker appends.
 """
@@ -21,7 +23,7 @@ import torch
 from support import window_kills
 from torch import nn
 from torch.distributed.fsdp import fully_shard
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset
 
 import elaswave as ew
 from elaswave.base.device import copy_to_device
@@ -63,8 +65,31 @@ def train_step(step, count):
         job.save(os.environ["LOG"] + ".pt", total)
 
 
+class Rows(IterableDataset):
+    def __iter__(self):
+        for number in itertools.count():
+            if number == 30:  # in the second step, beyond any look at the first batches
+                assert os.environ.get("HAS_READ") != str(os.getpid())
+                os.environ["HAS_READ"] = str(os.getpid())
+            yield torch.arange(number, number + WIDTH).sin()
+
+
+def read_files(files):
+    for file in files:
+        yield from ({"x": torch.arange(row, row + WIDTH).sin().tolist()} for row in range(99 * file, 99 * file + 99))
+
+
+def make_loader():
+    if "lanes" in FORM:
+        import datasets
+
+        data = datasets.IterableDataset.from_generator(read_files, gen_kwargs={"files": [*range(4)]})
+        return DataLoader(data, 4, collate_fn=lambda rows: torch.tensor([row["x"] for row in rows]))
+    return DataLoader(Rows(), 4) if "stream" in FORM else DataLoader(torch.randn(400, WIDTH), 4, shuffle=True)
+
+
 torch.manual_seed(0)
-loader = DataLoader(torch.randn(400, WIDTH), 4, shuffle=True)
+loader = make_loader()
 with ew.join(ew.load_config(None, sys.argv[2:])) as job:
     model = nn.Sequential(*(nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.Tanh()) for _ in range(3))).to(job.device)
     for module in (*model, model):

@@ -14,6 +14,9 @@ import torch.distributed as dist
 from torch.utils.data import DataLoader
 
 CASE = SimpleNamespace(**json.loads(os.environ["CASE"]))
+DEVICE = torch.device("pretend", 0) if hasattr(torch, "pretend") else None
+if DEVICE:  # snapshots travel behind the next step there
+    import support.window_kills  # noqa: F401
 ROWS = 2  # of a batch
 EPOCHS = 3
 
@@ -39,6 +42,7 @@ class Net(torch.nn.Module):
         torch.manual_seed(0)
         self.first = Block(1, 4)
         self.last = Block(4, 1)
+        self.to(DEVICE)  # FSDP2 can't move a model there
 
     def forward(self, x):
         return (self.last(self.first(x / 10).tanh()) - x.sin()).square().mean()
@@ -56,6 +60,7 @@ class Counts:
         self.seen = []
 
     def add(self, x):
+        x = x.cpu()
         self.total += x.sum()
         self.samples += len(x)
         self.seen += x.flatten().int().tolist()
@@ -98,7 +103,7 @@ def with_trainer():
     fsdp = {"fsdp": True, "fsdp_config": {"version": 2, "transformer_layer_cls_to_wrap": ["Block"]}}
     arguments = transformers.TrainingArguments(
         "out",
-        use_cpu=True,
+        use_cpu=not DEVICE,
         per_device_train_batch_size=ROWS,
         gradient_accumulation_steps=CASE.accumulation,
         num_train_epochs=EPOCHS,
@@ -107,6 +112,8 @@ def with_trainer():
         disable_tqdm=True,
         **(fsdp if CASE.is_sharded else {}),
     )
+    if DEVICE:  # transformers doesn't know it
+        type(arguments).device = DEVICE
     trainer = Trainer(Net(), arguments, train_dataset=samples(), callbacks=[Callback()])
     trainer.counts = Counts()
     trainer.train()
@@ -124,7 +131,7 @@ def with_lightning():
             super().__init__()
             self.net = Net()
             self.counts = Counts()
-            self.metric = torchmetrics.SumMetric()
+            self.metric = torchmetrics.SumMetric().to(DEVICE)
 
         def training_step(self, batch, index):
             self.counts.add(batch["x"])
@@ -145,9 +152,17 @@ def with_lightning():
         def configure_optimizers(self):
             return torch.optim.SGD(self.parameters(), 0.1)
 
+    class Pretended(lightning.pytorch.accelerators.CPUAccelerator):
+        def setup_device(self, device):
+            pass
+
+        @staticmethod
+        def get_parallel_devices(devices):
+            return [DEVICE] * (devices if type(devices) is int else len(devices))
+
     strategies = lightning.pytorch.strategies
     trainer = lightning.Trainer(
-        accelerator="cpu",
+        accelerator=Pretended() if DEVICE else "cpu",
         devices=CASE.workers,
         strategy=strategies.FSDPStrategy(auto_wrap_policy={Block}) if CASE.is_sharded else "ddp",
         max_epochs=EPOCHS,

@@ -148,7 +148,7 @@ class Recipe(PlainRecipe):
                 schedule.step = step.number - 1
                 schedule.set_epoch(step.epoch)
                 self._take_step(step)
-                if not self._runtime.step_is_abandoned:
+                if self._runtime.step_is_logged:
                     self._end_step(step, validation_loaders)
         for logger in self._file_loggers:
             logger.close()

@@ -81,7 +81,6 @@ class RankStream(Stream, IterableDataset):
         self._readers = dict[int, Reader]()
         self._unsent = dict[str, Piece]()  # by rank, whole texts in the order in which they are reported
         self._arriving = set[str]()  # ranks of which the last step has brought a piece
-        self._first_of_step = 0
         self._oversized_at = dict[int, int]()  # by rank, the batches read when its state was last too large to share
 
     def __iter__(self) -> Iterator[Any]:
@@ -96,7 +95,7 @@ class RankStream(Stream, IterableDataset):
             is_due = count - max(self._bookmark_of(rank)[0], self._oversized_at.get(rank, 0)) >= REPORT_EVERY
             is_due &= str(rank) not in self._unsent and str(rank) not in self._arriving
             # A state from within a step would be too late if that step is computed again.
-            if is_due and count == self.batches_before(rank, self._first_of_step) and not reader.has_ended:
+            if is_due and count == self.batches_before(rank, self._first_of_step[1]) and not reader.has_ended:
                 self._offer(rank, *reader.bookmark())
             self._batches[position] = reader.read()
             self.loading_s += SYSTEM.monotonic() - began_s
@@ -137,10 +136,9 @@ class RankStream(Stream, IterableDataset):
         assert reader.batches_read == count, "a bookmark is never ahead of its step"
         return reader
 
-    def forget_before(self, position: BatchPosition) -> None:
+    def begin_step(self, position: BatchPosition, *, keeps_last: bool = False) -> None:
         """Also closes the loaders that other workers have taken over."""
-        super().forget_before(position)
-        self._first_of_step = position[1]
+        super().begin_step(position, keeps_last=keeps_last)
         self._readers = {
             rank: reader for rank, reader in self._readers.items() if reader.batches_read >= self._bookmark_of(rank)[0]
         }

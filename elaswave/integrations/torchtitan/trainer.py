@@ -189,6 +189,7 @@ class Trainer(PlainTrainer):
         if not self._runtime.step_is_abandoned:
             # as in torchtitan's checkpoints, those of one loader
             self.ntokens_seen = tokens_before + round(step.total("tokens")) // stream.num_loaders
+        if self._runtime.step_is_logged:
             self._count(step, stream)
             if is_logged:
                 self._log(step, norm, {"n_tokens_seen": self.ntokens_seen * stream.num_loaders, **rates})
@@ -239,7 +240,7 @@ class Trainer(PlainTrainer):
         model.eval()
         for number in count() if validator.config.steps == -1 else range(validator.config.steps):
             numbers: Any = range(number * stream.num_loaders, (number + 1) * stream.num_loaders)
-            stream.forget_before((0, numbers[0]))
+            stream.begin_step((0, numbers[0]))
             evaluation = job.share(DataLoader(numbers, collate_fn=itemgetter(0)))
             for batch_number in evaluation:
                 inputs, labels, tokens = self._prepare(stream.get((0, batch_number)), stream, evaluation)

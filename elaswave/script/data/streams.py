@@ -148,11 +148,15 @@ class Stream:
 
     def __init__(self) -> None:
         self._batches: dict[BatchPosition, Any] = {}
+        self._first_of_step: BatchPosition = (0, 0)
+        self._first_needed: BatchPosition = (0, 0)  # on the way to it, a resumed run keeps no batch
 
-    def forget_before(self, position: BatchPosition) -> None:
-        self._batches = {
-            kept_position: batch for kept_position, batch in self._batches.items() if kept_position >= position
-        }
+    def begin_step(self, position: BatchPosition, *, keeps_last: bool = False) -> None:
+        """A step begins at this batch. `keeps_last`: a failure may still take back the step before."""
+        if position != self._first_of_step:
+            self._first_needed = min(position, self._first_of_step) if keeps_last else position
+            self._batches = {place: batch for place, batch in self._batches.items() if place >= self._first_needed}
+            self._first_of_step = position
 
     def resume(self, bookmarks: Any) -> None:
         """Continue from `bookmarks` of another worker or a checkpoint, as far as possible."""
@@ -419,7 +423,6 @@ class WholeStream(Stream):
         if _has_state(loader) and is_resumable(self._data):
             self._seeded_data = SeededSamples(self._data, seed)
         self._loader: Any = resumable or _with_data(loader, self._seeded_data or self._data)
-        self._first_needed: BatchPosition = (0, 0)  # on the way to it, a resumed run keeps no batch
         self._epoch = -1
         self._batches_read = 0
         self._passes = 0
@@ -436,10 +439,6 @@ class WholeStream(Stream):
             self._read_next(repeats=True)
         return self._batches[position]
 
-    def forget_before(self, position: BatchPosition) -> None:
-        super().forget_before(position)
-        self._first_needed = position
-
     def close(self) -> None:
         self._epoch = -1
         self._loaded = iter(())
@@ -448,7 +447,7 @@ class WholeStream(Stream):
     def num_left(self, position: BatchPosition, limit: int) -> int:
         """Number of batches to the end of this pass, up to `limit`; no other pass follows."""
         epoch, number = position
-        self.forget_before(position)
+        self._first_needed = position
         if self._epoch != epoch:
             self._open(epoch, number)
         while self._batches_read < number + limit and not self._has_ended:

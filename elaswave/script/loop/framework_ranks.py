@@ -100,13 +100,23 @@ class FrameworkRanks:
 
     @property
     def must_settle(self) -> bool:
-        return self.is_on and self._members != tuple(self._loop.workers.ids)
+        return self._counts_batches and self._members != tuple(self._loop.workers.ids)
+
+    @property
+    def _counts_batches(self) -> bool:
+        """Behind a recomputed step, all variables are those of its first run, in which the failed rank took part."""
+        return self.is_on and not self._loop.is_recomputing
+
+    @property
+    def are_summed_in_epoch(self) -> bool:
+        """Whether the script may do that in any step."""
+        return self._calls_collectives and bool(self._of_all_ranks or self._of_some_ranks)
 
     # -- in a step ---------------------------------------------------------------------------------------------
 
     def begin_pass(self) -> None:
         """A script that has changed nothing so far needs no look before its batches, where the device would idle."""
-        is_watched = self.is_on and (self._own.committed.paths or self._committed_step < 0)
+        is_watched = self._counts_batches and (self._own.committed.paths or self._committed_step < 0)
         self._before_batches = self._capture() if is_watched else None
         self._after_first_batch = None
         self._offer = None
@@ -118,7 +128,7 @@ class FrameworkRanks:
         """
         loop = self._loop
         is_further = loop.assignment.done and self._after_first_batch is None and loop.collectives.row_size <= 1
-        if is_further and self.is_on and (self._failed or self.must_settle):
+        if is_further and self._counts_batches and (self._failed or self.must_settle):
             self._after_first_batch = self._capture()
 
     @property
@@ -129,7 +139,7 @@ class FrameworkRanks:
 
     def pending_reads(self) -> list[PendingRead]:
         """The batches are computed."""
-        self._after_batches = self._capture() if self.is_on else None
+        self._after_batches = self._capture() if self._counts_batches else None
         return self._after_batches.pending_reads() if self._after_batches else []
 
     def report(self) -> Row | None:

@@ -236,7 +236,7 @@ class Loop:
             self.ranks.begin_step()
             step = self.open_step(epoch, numbers, ends_epoch=self.epochs.ends_epoch(self.member.step + 1))
             if self.batches.stream:
-                self.batches.stream.forget_before((epoch, numbers[0]))
+                self.batches.stream.begin_step((epoch, numbers[0]), keeps_last=self.engine.has_pending_step)
             self.replay.record(ReplayKind.STEP, step._journal_entry)
             self.seed_generators(step.number, BEFORE_BATCHES)
             self.member.reach(StepPart.SNAPSHOT)  # from here on the script's code runs, which may take long

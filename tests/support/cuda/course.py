@@ -9,6 +9,9 @@ from pathlib import Path
 import torch.distributed as dist
 from support.replaced import Deadline, await_members, await_spare
 
+if "MISHAPS" in os.environ:
+    import support.window_kills  # noqa: F401
+
 WORKERS = 2
 STEPS = 8
 KILL_AT = 4

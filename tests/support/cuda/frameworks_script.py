@@ -118,6 +118,7 @@ def fabric():
 
 def lightning():
     from lightning import LightningModule, Trainer
+    from lightning.pytorch.loggers import CSVLogger
 
     class Module(LightningModule):
         def __init__(self):
@@ -125,15 +126,21 @@ def lightning():
             self.model = small_model()
 
         def training_step(self, x):
-            return self.model(x).square().mean()
+            loss = self.model(x).square().mean()
+            self.log("loss", loss, on_epoch=True, batch_size=2)
+            return loss
 
         def on_train_batch_end(self, *_):
+            if self.logger:
+                self.logger.log_metrics({"direct": self.global_step}, self.global_step)
             after_step(self.global_step)
 
         def configure_optimizers(self):
             return torch.optim.AdamW(self.parameters())
 
     quiet = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False}
+    if "logs" in OPTIONS:
+        quiet |= {"logger": CSVLogger("logs", name="", version=""), "log_every_n_steps": 1}
     trainer = Trainer(**lightning_settings(), max_epochs=1, **quiet)
     loader = DataLoader(load_data(), 2)
     trainer.fit(Module(), loader)

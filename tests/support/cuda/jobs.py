@@ -3,6 +3,7 @@
 import atexit
 import contextlib
 import os
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cache
@@ -61,12 +62,22 @@ class Run:
         """One entry for each context that a process has had."""
         return sorted(entry.number for entry in self.machine.log("context"))
 
+    @property
+    def recomputed_steps(self) -> list[int]:
+        return [*map(int, re.findall(r"the snapshot of step (\d+) had not arrived", self.output))]
+
     def check_same_bits(self, healthy: "Run") -> None:
         reference = checker.digests(healthy.folder / "run")
         assert any(reference.values())
         assert checker.digests(self.folder / "run") == reference, self.output
         for path in healthy.folder.glob("final/*.safetensors"):
             assert (self.folder / "final" / path.name).read_bytes() == path.read_bytes()
+
+
+def in_window(folder: Path, mishap: str) -> dict[str, str]:
+    """Variables for a kill while a snapshot travels; see `window_kills`."""
+    (folder / mishap).mkdir()
+    return {"MISHAPS": mishap, "MARKS": str(folder / mishap), "CHUNK_BYTES": "4096"}
 
 
 def run_job(folder, words, *, imports=(), kill_at=0, spares=0, machine=None, status=0, **variables) -> Run:

@@ -52,7 +52,7 @@ class Loader(StatefulDataLoader):
 
 def take_step(workers, numbers):
     for worker in workers:
-        worker.forget_before((0, numbers[0]))
+        worker.begin_step((0, numbers[0]))
     assert [workers[index % len(workers)].get((0, number)) for index, number in enumerate(numbers)] == [*numbers]
     reports = json.loads(json.dumps([worker.report() for worker in workers]))
     for worker in workers:

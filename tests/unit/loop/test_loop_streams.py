@@ -151,7 +151,7 @@ def read_as_framework(loader, numbers, bookmarks=None):
     batches.resume({"stream": bookmarks})
     read = []
     for number in numbers:
-        batches.stream.forget_before((0, number))
+        batches.stream.begin_step((0, number))
         read.append({name: column.tolist() for name, column in batches.get((0, number)).items()})
         batches.stream.learn([batches.stream.report()])
     batches.close()
@@ -212,7 +212,7 @@ def test_a_framework_resumes_near_its_place_with_the_same_draws(processes, is_ba
 
 def test_the_batches_before_a_resumed_step_are_not_kept():
     batches = Batches(DataLoader(Plain(), 2), 7, ahead, 4)
-    batches.stream.forget_before((0, 100))
+    batches.stream.begin_step((0, 100))
     expected = batches.get((0, 102))[0].tolist()
     assert len(batches.stream._batches) == 3
     assert batches.get((0, 102 - 15))[0].tolist() == expected
