@@ -101,7 +101,7 @@ class Kept:
     def __init__(self) -> None:
         self.objects: list[Any] = []
         self.modules: list[nn.Module] = []
-        self._tree = ModuleTree(self.modules)
+        self.tree = ModuleTree(self.modules)
         self.optimizers: list[Optimizer] = []
         self.buffer_rules: dict[str, str] = {}  # see `Job.keep`
         self.given: list[Any] = []  # as the script has them
@@ -218,7 +218,7 @@ class Kept:
         return {id(parameter): name for module in self.modules for name, parameter in module.named_parameters()}
 
     def module_parameters(self) -> dict[str, nn.Parameter]:
-        return self._tree.named_parameters()
+        return self.tree.named_parameters()
 
     def named_parameters(self) -> dict[str, nn.Parameter]:
         """All parameters by name, each once; those that belong to no module come last, in order of the optimizers."""
@@ -234,7 +234,7 @@ class Kept:
 
     def _all_buffers(self) -> Iterator[tuple[str, nn.Module, str]]:
         """All buffers, also missing ones: name, module, and name there."""
-        for path, owner in self._tree.named_modules():
+        for path, owner in self.tree.named_modules():
             for name in owner._buffers:
                 yield f"{path}.{name}", owner, name
 

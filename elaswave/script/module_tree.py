@@ -9,6 +9,7 @@ from itertools import chain
 from operator import attrgetter, is_, methodcaller
 from typing import Any
 
+import torch
 from torch import nn
 
 
@@ -51,6 +52,12 @@ class ModuleTree:
     def named_modules(self) -> list[tuple[str, nn.Module]]:
         self._follow_modules()
         return [*zip(self._paths, self._modules, strict=True)]
+
+    def tensors(self) -> list[torch.Tensor]:
+        """Parameters and buffers; one that several modules share comes several times."""
+        self._follow_modules()
+        tables = (_Entries(self._modules, name) for name in ("_parameters", "_buffers"))
+        return [tensor for table in tables for tensor in table.values if tensor is not None]
 
     def named_parameters(self) -> dict[str, nn.Parameter]:
         self._follow_modules()

@@ -31,7 +31,7 @@ def test_a_sharded_model_is_recorded_down_to_its_exchanges(per_node, remote_copi
     assert exact["step_ms"] > exact["to_host_ms"], "the step waits for its snapshots"
     reduced = 8 * parameters if per_node == 1 else 2 * parameters * 3 / 4  # within a node, the receiver rounds
     assert exact["exchanged_gb"] * 1e9 == pytest.approx(gathered + reduced + to_neighbours, rel=1e-3)
-    assert (plain["agreements"], exact["agreements"]) == (0, 6 if remote_copies else 5)
+    assert (plain["agreements"], exact["agreements"]) == (0, 5)
     assert exact["launches"] - plain["launches"] <= 400 + 200 * remote_copies
     assert exact["python_calls"] > plain["python_calls"] > plain["launches"]
     ratios = figures(result, "tiny on 4, times FSDP2: exact")

@@ -50,6 +50,7 @@ NOT_RELIED_ON = {
     "engines/sharded/checkpoints.py": "_checkpoints _manifest _member",
     "engines/sharded/engine.py": "_weight",
     "engines/sharded/process_group.py": "_engine",
+    "engines/sharded/served_check.py": "_count_of",
     "integrations/script_loop.py": "_next_number _last_counts",
     "integrations/sharding/zero_engine.py": "_zero3_consolidated_16bit_state_dict",
     "integrations/sharding/zero_parameters.py": "_z3_optimizer _hp_mapping _hp_grad",

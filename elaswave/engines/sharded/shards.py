@@ -136,9 +136,9 @@ def pieces_of(tensors: Sequence[torch.Tensor]) -> RowBytes:
     return RowBytes([*filter(torch.Tensor.numel, map(local_of, tensors))])
 
 
-def pack_into(shard: torch.Tensor, pieces: Sequence[torch.Tensor], *, non_blocking: bool = False) -> torch.Tensor:
+def pack_into(shard: torch.Tensor, pieces: Sequence[torch.Tensor]) -> torch.Tensor:
     if pieces:
-        torch._foreach_copy_(list(shard.split([*map(len, pieces)])), [*pieces], non_blocking=non_blocking)
+        torch._foreach_copy_(list(shard.split([*map(len, pieces)])), [*pieces])
     return shard
 
 
@@ -149,7 +149,7 @@ def packed(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
 
 
 @lru_cache(maxsize=4)
-def _words_of(leaves: tuple[ShardedLeaf, ...], grid: Grid, part: int) -> tuple[torch.dtype, Ranges]:
+def words_of(leaves: tuple[ShardedLeaf, ...], grid: Grid, part: int) -> tuple[torch.dtype, Ranges]:
     """The widest integers that no cut divides, which are digested faster than bytes; and a shard's ranges of them."""
     size = math.gcd(torch.int32.itemsize, *(leaf.dtype.itemsize for leaf in leaves))
     ranges = tuple((start // size, stop // size) for start, stop in layout(leaves, grid).ranges(part))
@@ -259,7 +259,7 @@ class ShardVersion:
 
     def start_digest(self, part: int, pieces: Sequence[torch.Tensor], read: Read = fetch_all) -> Digests:
         """Of a shard, given flat or as `pieces_of`. Those of all shards have the same sum, however the state is cut."""
-        word, ranges = _words_of(self.leaves, self.grid, part)
+        word, ranges = words_of(self.leaves, self.grid, part)
         digests = Digests(read)
         if len(pieces) == len(ranges):
             digests.add_pieces(_digested_pieces(word, ranges), pieces.rows if isinstance(pieces, RowBytes) else pieces)

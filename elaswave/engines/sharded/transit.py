@@ -4,7 +4,6 @@ Only the stream that computes reads the script's tensors: it copies each chunk i
 from there. So nothing races with a write of the script, and the digest of the stages is that of the bytes that arrive.
 """
 
-import math
 from collections.abc import Mapping, Sequence
 from functools import cache, lru_cache
 from typing import TYPE_CHECKING, NamedTuple
@@ -13,7 +12,7 @@ import torch
 
 from elaswave.base.device import PendingRead, scratch
 from elaswave.base.ranges import Ranges
-from elaswave.engines.sharded.shards import ShardVersion, largest_shard
+from elaswave.engines.sharded.shards import ShardVersion, largest_shard, words_of
 from elaswave.state.numerics.digests import Digests
 
 if TYPE_CHECKING:
@@ -24,7 +23,6 @@ CHUNKS_MIN = 32
 LARGE_BYTES = 16 << 20  # the launches for a smaller chunk take about as long as its copy
 CHUNK_BYTES_MIN = 64 << 10
 ALIGNMENT = 16  # in bytes; no chunk ends within a word of the digest
-WORDS = {1: torch.uint8, 2: torch.int16, 4: torch.int32}  # by width, as `ShardVersion.start_digest` takes them
 NUM_STAGES = 2  # one is filled while the other is emptied
 
 
@@ -100,9 +98,7 @@ class Transit:
         self._stage_bytes = min(self._chunk_bytes, largest_bytes)
         self.num_chunks = -(-largest_bytes // self._chunk_bytes)
         self._num_queued = 0
-        width = math.gcd(torch.int32.itemsize, *(leaf.dtype.itemsize for leaf in snapshot.leaves))
-        self._word = WORDS[width]
-        ranges = tuple((start // width, stop // width) for start, stop in snapshot.layout.ranges(snapshot.own_part))
+        self._word, ranges = words_of(snapshot.leaves, snapshot.grid, snapshot.own_part)
         self._chunks = chunks_of(ranges, self._chunk_bytes // self._word.itemsize)
         self._stages = [self._new_stage() for _ in range(NUM_STAGES)]
         self._receiving_stages = {owner: self._new_stage() for owner in copies}

@@ -98,12 +98,11 @@ class Script:
     def _kept_ids(self) -> set[int]:
         """Of the objects whose contents new workers get with the state."""
         kept = self._kept
-        tensors = [tensor for module in kept.modules for tensor in (*module.parameters(), *module.buffers())]
         whole = [
             thing.values if isinstance(thing, KeptValues) else thing for thing in kept.objects if not _has_more(thing)
         ]
         optimizers = [part for thing in kept.optimizers for part in (thing, getattr(thing, "state", thing))]
-        return {id(thing) for thing in (*tensors, *kept.parameters(), *optimizers, *whole)}
+        return {*map(id, (*kept.tree.tensors(), *kept.parameters(), *optimizers, *whole))}
 
     def small_values(self, read_max: int) -> Values:
         return self.changes.small_values(self._roots(), self._kept_ids(), read_max)
@@ -123,8 +122,8 @@ class Script:
         if self._is_off:
             return None
         # FSDP2 swaps sharded and gathered parameters, and leaves those of a model without a backward pass gathered.
-        layers = (layer for module in self._kept.modules if self._kept.takes_sharded for layer in module.modules())
-        undo = Undo(self._undone_roots(), self._kept_ids() | {id(layer._parameters) for layer in layers})
+        layers = self._kept.tree.named_modules() if self._kept.takes_sharded else ()
+        undo = Undo(self._undone_roots(), self._kept_ids() | {id(layer._parameters) for _, layer in layers})
         if self.visible_every:
             undo.note_iterators()
         return undo

@@ -39,9 +39,12 @@ ENGINES = []
 
 
 def join(rank: int, size: int, partners: int = 1) -> None:
-    loop = SimpleNamespace(replay=SimpleNamespace(is_on=False), is_computing=False)
+    loop = SimpleNamespace(replay=SimpleNamespace(is_on=False), is_computing=False, has_asked_for_main=False)
     grid = Grid(shards=size // partners, partners=partners)
-    ENGINES.append(Engine(loop=loop, grid=grid, is_live=False, has_begun=True, check_not_ended=lambda what: None))
+    parts = {"ahead": SimpleNamespace(must_wait=False), "whole_tensors": SimpleNamespace(writes=False)}
+    ENGINES.append(
+        Engine(loop=loop, grid=grid, **parts, is_live=False, has_begun=True, check_not_ended=lambda what: None)
+    )
     torch_fsdp.make_group(JobGroup(ENGINES[-1], rank, size))
 
 
