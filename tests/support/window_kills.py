@@ -2,7 +2,7 @@
 
 MISHAPS   STEP:PLACE:RANKS ..., where workers kill themselves, once. At misses-PLACE they wait for a failure instead.
 MARKS     a folder in which mishaps are noted; the file `pending` there gets the steps that have not waited
-BY_CLOCK  unless it is set, no inspection and no new worker makes a step wait, up to that of the last mishap
+BY_CLOCK  unless it is set, no inspection and no new worker makes a step wait, up to the last mishap
 
 Places are those that the script gives to `reach`, and: chunk, boundary, before-vote, behind-vote, before-commit,
 behind-commit.
@@ -76,6 +76,11 @@ def note_pending(ahead, *_):
             file.write(f"{ahead.pending.number}\n")
 
 
+def have_all_happened():
+    marks = [Path(os.environ["MARKS"], f"{at}:{where}:{rank}") for at, where, who in MISHAPS for rank in who]
+    return bool(marks) and all(map(Path.exists, marks))
+
+
 def hold_back(owner, method, answer):
     inner = getattr(owner, method)
 
@@ -83,7 +88,8 @@ def hold_back(owner, method, answer):
         loop = engines[-1].loop if engines else None
         last_step = max((int(step) for step, _, _ in MISHAPS), default=1000)
         is_held = loop and loop.member.has_committed_step and loop.member.step <= last_step
-        return answer if is_held and not loop.boundaries._awaits_main else inner(*arguments)
+        is_held = is_held and not (loop.boundaries._awaits_main or have_all_happened())
+        return answer if is_held else inner(*arguments)
 
     setattr(owner, method, held)
 
