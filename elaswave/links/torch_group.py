@@ -176,6 +176,7 @@ class TorchGroup(NoMemoryAccess):
         )  # others may wait for this member's timeout
         self._store = dist.HashStore()
         self._known_keys = set[str]()
+        self._awaits_entries = self.device == CPU or self.rank == 0
         self._store.set_timeout(timedelta(seconds=FORM_TIMEOUT_S))
         timeout = timedelta(seconds=self._timeout_s)
         by_nccl = kind is Collectives.NCCL
@@ -242,7 +243,8 @@ class TorchGroup(NoMemoryAccess):
 
         With NCCL only the first member makes some. Others would wait for the next step to hear of late ones.
         """
-        if not self._known_keys and (self.device == CPU or self.rank == 0):
+        if self._awaits_entries:
+            self._awaits_entries = False  # only once, or every collective would wait as long as forming hangs
             with suppress(DeadlineExceeded):
                 self.mesh.wait(lambda: bool(self.state or self._store.list_keys()), FIRST_ENTRIES_S, poll_s=POLL_S)
         new_keys = [key for key in self._store.list_keys() if key not in self._known_keys]

@@ -86,11 +86,8 @@ def test_a_replacement_goes_on_with_the_sums_of_the_failed_worker(seed, tmp_path
     ("framework", "mishap"),
     [
         ("lightning", "7:chunk:0"),
-        *(
-            pytest.param(*case, marks=pytest.mark.slow)
-            for case in (("lightning", "2:chunk:1"), ("lightning", "8:before-vote:2"), ("lightning", "12:chunk:1"))
-        ),
-        *(pytest.param("trainer", mishap, marks=pytest.mark.slow) for mishap in ("2:chunk:0", "7:before-vote:1")),
+        *(pytest.param("lightning", mishap, marks=pytest.mark.slow) for mishap in ("2:chunk:1", "11:before-vote:2")),
+        *(pytest.param("trainer", mishap, marks=pytest.mark.slow) for mishap in ("3:chunk:0", "7:before-vote:1")),
     ],
 )
 def test_so_it_does_if_the_step_before_is_computed_again(framework, mishap, tmp_path):

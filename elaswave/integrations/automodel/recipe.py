@@ -288,8 +288,11 @@ def _collate_copies(collate: Callable[[list[Any]], Any], samples: list[Any]) -> 
 
 
 def _is_shown(_: RankFilter, record: logging.LogRecord) -> bool:
-    """Automodel's filter turns all logging off for good, also on a worker that becomes the main one."""
-    return not dist.is_initialized() or dist.get_rank() == 0
+    """Automodel's filter turns all logging off for good, also on a worker that becomes the main one.
+
+    It sits on elaswave's loggers, too, which choose themselves who speaks.
+    """
+    return record.name.startswith(log.name) or not dist.is_initialized() or dist.get_rank() == 0
 
 
 def _new_recipe(kind: type, *arguments: Any, **options: Any) -> Any:

@@ -138,7 +138,9 @@ DECAY_SHARE = 0.25
 def adapt(world: World, wording: Wording, objective: Objective, steps: int, generator: torch.Generator) -> nn.Module:
     source = world.source
     fisher_latents = (source.latents(1, generator) for _ in range(FISHER_SAMPLES))
-    restyling = Restyling(source, world.encoders, wording, objective, fisher_latents=fisher_latents)
+    restyling = Restyling(
+        source, world.encoders, wording, objective, fisher_latents=fisher_latents, generator=generator
+    )
     adapted = trainable_copy(source, generator)
     weights = [weight for weight in adapted.parameters() if weight.requires_grad]
     optimizer = torch.optim.Adam(weights, 2e-3, betas=(0.0, 0.99))
@@ -259,12 +261,13 @@ DIRECTION = "direction alone"
 FULL = "moments, springs and relations"
 LITERAL = "moments as printed"
 OBJECTIVES: Mapping[str, Objective] = {
-    DIRECTION: Objective(moments=False, elastic=0.0, relation=0.0, reach=0.0),
-    LITERAL: Objective(centred=False, covariance=0.1, elastic=0.0, relation=0.0, reach=0.0),
+    DIRECTION: Objective(moments=False, elastic=0.0, relation=0.0, reach=0.0, noise=0.0),
+    LITERAL: Objective(centred=False, covariance=0.1, elastic=0.0, relation=0.0, reach=0.0, noise=0.0),
     "moments, centred": Objective(elastic=0.0, relation=0.0),
     "moments and springs": Objective(relation=0.0),
     "moments and relations": Objective(elastic=0.0),
     "all but the reach": Objective(reach=0.0),
+    "all but the noise": Objective(noise=0.0),
     FULL: Objective(),
 }
 
@@ -321,7 +324,8 @@ def part(seeds: Sequence[int], scale: Scale, keep: Path | None = None) -> Experi
         notes=[
             "generator: digits and a joint embedding trained from scratch stand for StyleGAN2 and CLIP;"
             f" '{LITERAL}' neither centres moments nor divides them by the number of samples, the others do;"
-            " centred moments come with a loss on how far images change, the reach, which is not in the paper"
+            " centred moments come with a loss on how far each image changes, the reach, and with noise before the"
+            " encoder, which are not in the paper"
         ],
         config={"seeds": list(seeds), "steps": STEPS, "objectives": {n: asdict(o) for n, o in OBJECTIVES.items()}},
     )
@@ -339,7 +343,7 @@ class Thickener:
     def __init__(self, config: Model) -> None:
         encoders, self._source, wording = load(config.base)
         # For micro-batches of 4. No worker has the weights of all layers, which springs would need.
-        objective = Objective(covariance=1.0, elastic=0.0, relation=1.0, reach=0.0)
+        objective = Objective(covariance=1.0, elastic=0.0, relation=1.0, reach=0.0, noise=0.0)
         self._restyling = Restyling(self._source, encoders, wording, objective)
 
     def layers(self) -> list[LayerSpec]:

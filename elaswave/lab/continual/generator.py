@@ -166,13 +166,13 @@ def relation_loss(source: Tensor, adapted: Tensor) -> Tensor:
 
 
 def reach_loss(images: Tensor, text: Tensor, reach: float) -> Tensor:
-    """() changes of images, (samples, width), should cover this share of the way of the text's, (width,).
+    """() each image's change, (samples, width), should cover this share of the way of the text's, (width,).
 
     It is not in the paper. A cosine asks for no length, and neither do centred moments: without this loss, images stop
     anywhere on the way to the new style.
     """
     covered = images @ text / text.square().sum()
-    return (reach - covered.mean()).relu().square()
+    return (reach - covered).relu().square().mean()
 
 
 # -- the second stage: the loss of a generator -------------------------------------------------------------------
@@ -188,10 +188,11 @@ class Objective:
 
     moments: bool = True  # without, each change alone counts, to which the paper compares
     centred: bool = True
-    covariance: float = 30.0
+    covariance: float = 60.0
     elastic: float = 3e3  # weight of the springs to the source's weights
     relation: float = 3.0
-    reach: float = 0.7  # see `reach_loss`; 0: none
+    reach: float = 0.75  # see `reach_loss`; 0: none
+    noise: float = 0.1  # deviation, for values from 0 to 1; without it, faint patterns fool the encoder
 
 
 def trainable_copy(source: nn.Module, generator: torch.Generator | None = None) -> nn.Module:
@@ -213,6 +214,7 @@ class Restyling:
         wording: from `semantic_variations`.
         fisher_latents: batches of one latent each, at which it is measured how much each weight matters.
         to_pixels: from the generator's images to the encoder's `pixel_values`, with gradients, such as `clip_pixels`.
+        generator: on the CPU; it draws the noise that the adapted images get on their way to the encoder.
 
     Raises:
         ConfigError: the objective has springs, but there are no latents or no weights for them.
@@ -227,7 +229,9 @@ class Restyling:
         *,
         fisher_latents: Iterable[Tensor] = (),
         to_pixels: Callable[[Tensor], Tensor] = lambda images: images,
+        generator: torch.Generator | None = None,
     ) -> None:
+        self._generator = generator
         self._source = source
         self._encoder = encoder
         self._to_pixels = to_pixels
@@ -257,6 +261,8 @@ class Restyling:
         objective = self._objective
         with torch.no_grad():
             before = self._embed(self._source(latents))
+        if objective.noise:
+            images = images + objective.noise * torch.randn(images.shape, generator=self._generator).to(images)
         after = self._embed(images)
         changes = after - before
         if objective.moments:

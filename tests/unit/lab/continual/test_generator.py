@@ -82,8 +82,11 @@ def test_only_the_reach_sees_that_images_have_stopped_half_way():
     texts = rows(7)
     half_way = texts - texts.mean(0) / 2
     assert float(adaptation.moment_loss(half_way, texts, 1.0)) == pytest.approx(0, abs=1e-5)
-    assert float(adaptation.reach_loss(half_way, texts.mean(0), 0.7)) == pytest.approx(0.2**2, rel=1e-3)
-    assert float(adaptation.reach_loss(texts, texts.mean(0), 0.7)) == 0
+    text = texts.mean(0)
+    assert float(adaptation.reach_loss(half_way, text, 0.7)) > 0
+    assert float(adaptation.reach_loss(torch.stack([text, text]), text, 0.7)) == 0
+    one_stays_behind = torch.stack([text / 2, 2 * text])
+    assert float(adaptation.reach_loss(one_stays_behind, text, 0.7)) == pytest.approx(0.2**2 / 2, rel=1e-3)
 
 
 TOKENS = {"input_ids": torch.tensor([[0, 3, 9, 9], [0, 4, 5, 9]]), "attention_mask": torch.ones(2, 4).long()}
@@ -127,7 +130,10 @@ def test_any_generator_follows_the_words_of_a_clip_model(clip):
     wording = adaptation.semantic_variations(clip, TOKENS, steps=20)
     latents = rows(8, 5)
     to_pixels = partial(adaptation.clip_pixels, size=8)
-    restyling = adaptation.Restyling(source, clip, wording, fisher_latents=latents.split(1), to_pixels=to_pixels)
+    objective = adaptation.Objective(noise=0.0)
+    restyling = adaptation.Restyling(
+        source, clip, wording, objective, fisher_latents=latents.split(1), to_pixels=to_pixels
+    )
     adapted = adaptation.trainable_copy(source)
     optimizer = torch.optim.Adam(adapted.parameters(), 0.01, betas=(0.0, 0.99))
     losses = []
@@ -141,6 +147,22 @@ def test_any_generator_follows_the_words_of_a_clip_model(clip):
     assert torch.equal(adapted[0].weight, source[0].weight)
     assert restyling.loss(adapted, latents) > restyling.loss_of(adapted(latents), latents)
     assert all(weight.grad is None for weight in source.parameters())
+
+
+def test_the_noise_before_the_encoder_follows_from_its_generator(clip):
+    source = any_generator()
+    wording = adaptation.semantic_variations(clip, TOKENS, steps=1)
+    adapted = adaptation.trainable_copy(source)
+
+    def loss_with(seed):
+        options = {
+            "generator": torch.Generator().manual_seed(seed),
+            "to_pixels": partial(adaptation.clip_pixels, size=8),
+        }
+        restyling = adaptation.Restyling(source, clip, wording, adaptation.Objective(elastic=0.0), **options)
+        return restyling.loss(adapted, rows(8, 5)).item()
+
+    assert loss_with(1) == loss_with(1) != loss_with(2)
 
 
 def test_what_would_teach_nothing_is_refused(clip):
