@@ -261,8 +261,8 @@ DIRECTION = "direction alone"
 FULL = "moments, springs and relations"
 LITERAL = "moments as printed"
 OBJECTIVES: Mapping[str, Objective] = {
-    DIRECTION: Objective(moments=False, elastic=0.0, relation=0.0, reach=0.0, noise=0.0),
-    LITERAL: Objective(centred=False, covariance=0.1, elastic=0.0, relation=0.0, reach=0.0, noise=0.0),
+    DIRECTION: Objective(moments=False, elastic=0.0, relation=0.0, reach=0.0),
+    LITERAL: Objective(centred=False, covariance=0.1, elastic=0.0, relation=0.0, reach=0.0),
     "moments, centred": Objective(elastic=0.0, relation=0.0),
     "moments and springs": Objective(relation=0.0),
     "moments and relations": Objective(elastic=0.0),
@@ -324,8 +324,7 @@ def part(seeds: Sequence[int], scale: Scale, keep: Path | None = None) -> Experi
         notes=[
             "generator: digits and a joint embedding trained from scratch stand for StyleGAN2 and CLIP;"
             f" '{LITERAL}' neither centres moments nor divides them by the number of samples, the others do;"
-            " centred moments come with a loss on how far each image changes, the reach, and with noise before the"
-            " encoder, which are not in the paper"
+            " centred moments come with a loss on how far each noisy image changes, the reach, which is not in the paper"
         ],
         config={"seeds": list(seeds), "steps": STEPS, "objectives": {n: asdict(o) for n, o in OBJECTIVES.items()}},
     )
@@ -343,7 +342,7 @@ class Thickener:
     def __init__(self, config: Model) -> None:
         encoders, self._source, wording = load(config.base)
         # For micro-batches of 4. No worker has the weights of all layers, which springs would need.
-        objective = Objective(covariance=1.0, elastic=0.0, relation=1.0, reach=0.0, noise=0.0)
+        objective = Objective(covariance=1.0, elastic=0.0, relation=1.0, reach=0.0)
         self._restyling = Restyling(self._source, encoders, wording, objective)
 
     def layers(self) -> list[LayerSpec]:

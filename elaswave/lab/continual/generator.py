@@ -191,8 +191,8 @@ class Objective:
     covariance: float = 60.0
     elastic: float = 3e3  # weight of the springs to the source's weights
     relation: float = 3.0
-    reach: float = 0.75  # see `reach_loss`; 0: none
-    noise: float = 0.1  # deviation, for values from 0 to 1; without it, faint patterns fool the encoder
+    reach: float = 0.57  # see `reach_loss`; 0: none
+    noise: float = 0.5  # deviation, on the images whose reach counts: without it, faint patterns fool the encoder
 
 
 def trainable_copy(source: nn.Module, generator: torch.Generator | None = None) -> nn.Module:
@@ -214,7 +214,7 @@ class Restyling:
         wording: from `semantic_variations`.
         fisher_latents: batches of one latent each, at which it is measured how much each weight matters.
         to_pixels: from the generator's images to the encoder's `pixel_values`, with gradients, such as `clip_pixels`.
-        generator: on the CPU; it draws the noise that the adapted images get on their way to the encoder.
+        generator: on the CPU; it draws the objective's noise.
 
     Raises:
         ConfigError: the objective has springs, but there are no latents or no weights for them.
@@ -261,8 +261,6 @@ class Restyling:
         objective = self._objective
         with torch.no_grad():
             before = self._embed(self._source(latents))
-        if objective.noise:
-            images = images + objective.noise * torch.randn(images.shape, generator=self._generator).to(images)
         after = self._embed(images)
         changes = after - before
         if objective.moments:
@@ -271,6 +269,9 @@ class Restyling:
             loss = direction_loss(changes, self._texts[0])
         if objective.relation:
             loss = loss + objective.relation * relation_loss(before, after)
+        if objective.reach and objective.noise:
+            noise = objective.noise * torch.randn(images.shape, generator=self._generator).to(images)
+            changes = self._embed(images + noise) - before
         if objective.reach:
             loss = loss + REACH_WEIGHT * reach_loss(changes, self._texts[0], objective.reach)
         return loss
