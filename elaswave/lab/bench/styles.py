@@ -324,7 +324,8 @@ def part(seeds: Sequence[int], scale: Scale, keep: Path | None = None) -> Experi
         notes=[
             "generator: digits and a joint embedding trained from scratch stand for StyleGAN2 and CLIP;"
             f" '{LITERAL}' neither centres moments nor divides them by the number of samples, the others do;"
-            " centred moments come with a loss on how far each noisy image changes, the reach, which is not in the paper"
+            " centred moments come with a loss on how far each noisy image changes, the reach,"
+            " which is not in the paper"
         ],
         config={"seeds": list(seeds), "steps": STEPS, "objectives": {n: asdict(o) for n, o in OBJECTIVES.items()}},
     )
