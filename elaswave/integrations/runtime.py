@@ -273,7 +273,7 @@ class ShardedRuntime(Runtime):
         runtime = cls(join(Config(elasticity=Elasticity(script_state=ScriptState.EXPLICIT), **config)))
         runtime.advise(f"Start the job again: it resumes from {framework}'s newest checkpoint")
         runtime.job.mesh()
-        runtime._loop.may_run_ahead = True
+        loop_of(runtime.job).may_run_ahead = True
         return runtime
 
     @property
