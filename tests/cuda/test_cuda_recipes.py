@@ -2,12 +2,13 @@
 
 import re
 
+import pytest
 from support import automodel_data, titan_data
 from support.cuda.course import KILL_AT, STEPS
-from support.cuda.jobs import LATE_DRIVER, MARKS, in_window, run_job
+from support.cuda.jobs import LATE_DRIVER, MARKS, TIMEOUT_S, in_window, run_job
 from support.cuda.machine import HERE, TESTS
 
-pytestmark = MARKS
+pytestmark = [*MARKS, pytest.mark.timeout(4 * TIMEOUT_S)]
 AUTOMODEL = TESTS.parent / ".venv/automodel/site-packages"
 
 
