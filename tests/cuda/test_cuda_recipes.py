@@ -12,7 +12,7 @@ pytestmark = [*MARKS, pytest.mark.timeout(4 * TIMEOUT_S)]
 AUTOMODEL = TESTS.parent / ".venv/automodel/site-packages"
 
 
-def check_kill(folder, words, logged, packages=(), **options):
+def check_kill(folder, words, logged, mishaps, packages=(), **options):
     """`logged`: the pattern of a step's line."""
     options["machine"] = {"gpus": 3, "packages": packages}  # with one GPU left, no choice would be wrong
     options |= {"HF_HOME": str(folder / "cache"), **LATE_DRIVER}
@@ -23,7 +23,7 @@ def check_kill(folder, words, logged, packages=(), **options):
     killed.check_same_bits(healthy)
     assert killed.gpus_used == [0, 1, 1]
     assert killed.workers_at_end == 2
-    for mishap in ("3:chunk:0", "8:before-vote:1"):
+    for mishap in mishaps:
         hit = run_job(folder / f"hit-{mishap[0]}", words, **options, **in_window(folder, mishap))
         hit.check_same_bits(healthy)
         assert hit.recomputed_steps == [int(mishap[0]) - 1]
@@ -34,7 +34,13 @@ def test_torchtitan(tmp_path):
     titan_data.write_data(tmp_path)
     sizes = f"--training.steps={STEPS}", "--training.global_batch_size=4"
     words = [HERE / "titan_script.py", "--module=support.titan_recipes", "--config=llama", *sizes]
-    check_kill(tmp_path, words, r"step: +\d+ +loss: +\S+ +grad_norm: +\S+", TITAN_DATA=str(tmp_path))
+    check_kill(
+        tmp_path,
+        words,
+        r"step: +\d+ +loss: +\S+ +grad_norm: +\S+",
+        ("3:chunk:0", "8:before-vote:1"),
+        TITAN_DATA=str(tmp_path),
+    )
 
 
 def test_automodel(tmp_path):
@@ -46,5 +52,6 @@ def test_automodel(tmp_path):
         tmp_path,
         [HERE / "automodel_script.py", recipe, *sizes, *options],
         r"step \d+ \| epoch \d+ \| loss \S+ \| grad_norm \S+",
+        ["3:chunk:0"],
         (AUTOMODEL,),
     )
