@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from itertools import compress, repeat
 from types import FunctionType
 from typing import Any
 
@@ -91,6 +92,10 @@ def is_sharded(tensor: torch.Tensor) -> bool:
 def _by_id(parameters: Sequence[nn.Parameter]) -> dict[int, nn.Parameter]:
     """As keys themselves, tensors would be hashed by a function in Python."""
     return dict(zip(map(id, parameters), parameters, strict=True))
+
+
+def _loose_among(named: Mapping[str, nn.Parameter]) -> list[nn.Parameter]:
+    return [*compress(named.values(), map(str.startswith, named, repeat(LOOSE)))]
 
 
 class Kept:
@@ -229,9 +234,6 @@ class Kept:
         loose = [parameter for its_id, parameter in _by_id(self.parameters()).items() if its_id not in names]
         return named | {f"{LOOSE}.{i}": parameter for i, parameter in enumerate(loose)}
 
-    def _loose_parameters(self) -> list[nn.Parameter]:
-        return [parameter for name, parameter in self.named_parameters().items() if name.startswith(LOOSE)]
-
     def _all_buffers(self) -> Iterator[tuple[str, nn.Module, str]]:
         """All buffers, also missing ones: name, module, and name there."""
         for path, owner in self.tree.named_modules():
@@ -282,7 +284,7 @@ class Kept:
 
     def begin_loop(self) -> None:
         """Note the setup: what the code of the steps changes in it belongs to the state."""
-        setup = self._setup()
+        setup = self._setup(self.named_parameters())
         wide_dtypes = (torch.float64, torch.complex128)
         self._changed_setup |= self._differing_setup(setup)
         self._setup_at_loop_start = setup
@@ -302,15 +304,14 @@ class Kept:
 
     def note_buffers(self) -> None:
         """The buffers have become those of another worker."""
-        self._changed_setup |= {key for key in self._setup() if key[0] == BUFFERS}
+        self._changed_setup |= {key for key in self._setup(self.named_parameters()) if key[0] == BUFFERS}
 
     def _differing_setup(self, setup: Mapping[SetupKey, Any]) -> set[SetupKey]:
         at_start = self._setup_at_loop_start
         return {key for key, value in setup.items() if key in at_start and at_start[key] != value}
 
-    def _setup(self) -> dict[SetupKey, Any]:
+    def _setup(self, named: Mapping[str, nn.Parameter]) -> dict[SetupKey, Any]:
         """Which parameters are trained, how optimizers group them, and which buffers there are."""
-        named = self.named_parameters()
         names = dict(zip(map(id, named.values()), named, strict=True))
         setup: dict[SetupKey, Any] = {(TRAINED, name): parameter.requires_grad for name, parameter in named.items()}
         for number, optimizer in enumerate(self.optimizers):
@@ -325,14 +326,15 @@ class Kept:
 
     def extra_state(self) -> dict[str, Any] | None:
         """What the steps have changed of the setup, see `SETUP_KINDS`, and loose parameters; None if nothing."""
-        setup = self._setup()
+        named = self.named_parameters()
+        setup = self._setup(named)
         keys = sorted(key for key in self._changed_setup | self._differing_setup(setup) if key in setup)
         changes: dict[str, Any] = {
             kind: {name: setup[kind, name] for its_kind, name in keys if its_kind == kind} for kind in SETUP_KINDS
         }
         buffers = {name: owner._buffers[own_name] for name, owner, own_name in self._all_buffers()}
         changes[BUFFERS] = {name: buffers[name] for name in changes[BUFFERS]}
-        changes[LOOSE] = [parameter.detach() for parameter in self._loose_parameters()]
+        changes[LOOSE] = [parameter.detach() for parameter in _loose_among(named)]
         return changes if any(changes.values()) else None
 
     @torch.no_grad()
@@ -347,7 +349,7 @@ class Kept:
             )
         for name, is_trained in state[TRAINED].items():
             _parameter_named(named, name).requires_grad_(is_trained)
-        loose = self._loose_parameters()
+        loose = _loose_among(self.named_parameters())
         if len(loose) != len(state[LOOSE]):
             why = (
                 f"the training has {len(state[LOOSE])} parameters that belong to no kept model, and this script "

@@ -6,10 +6,12 @@ import json
 import math
 import sys
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import date, datetime, timedelta
 from enum import Enum
-from itertools import accumulate, pairwise
+from functools import partial
+from itertools import accumulate, chain, compress, pairwise, repeat
+from operator import not_
 from pathlib import PosixPath
 from typing import Any, NamedTuple
 
@@ -24,6 +26,8 @@ from elaswave.links.spans import Spans
 
 GatherBytes = Callable[[torch.Tensor, torch.Tensor, Spans], object]
 """Has the arguments of `Group.all_gather`."""
+ReplaceAll = Callable[[list[Any]], Iterable[Any]]
+"""Returns one result for each of some values."""
 
 SKELETON_BYTES_MAX = 64 << 20
 MESSAGE_BYTES = 1 << 20  # tensors are sent together up to this size
@@ -520,20 +524,56 @@ def from_text(text: str, device: torch.device = CPU) -> Any:
 
 def copy_state(value: Any, copy_of: Callable[[torch.Tensor], torch.Tensor]) -> Any:
     """A copy of a state, which later changes of the state don't affect; `copy_of` copies a tensor."""
-    return replace_tensors(value, lambda tensor: copy_of(tensor.detach() if tensor.requires_grad else tensor))
+    return replace_tensors(
+        value, lambda tensors: [copy_of(tensor.detach() if tensor.requires_grad else tensor) for tensor in tensors]
+    )
 
 
-def replace_tensors(state: Any, replace: Callable[[torch.Tensor], Any]) -> Any:
-    """A deep copy with the results of a function in place of its tensors. This runs in every step of a sharded job."""
-    kind = type(state)
-    if kind is dict:
-        return {key: item if type(item) in SIMPLE else replace_tensors(item, replace) for key, item in state.items()}
-    if kind is list:
-        return [item if type(item) in SIMPLE else replace_tensors(item, replace) for item in state]
+def replace_tensors(state: Any, replace: ReplaceAll) -> Any:
+    """A deep copy with the results of a function in place of its tensors, which it gets in order, many at a time.
+
+    This runs in every step of a sharded job while its device waits, so Python does nothing for each tensor of a table.
+    """
     if isinstance(state, torch.Tensor):
-        return replace(state)
-    container = map_items(state, lambda item: replace_tensors(item, replace))
-    return copy.deepcopy(state) if container is state else container
+        (replaced,) = replace([state])
+        return replaced
+    if type(state) in (list, tuple):
+        return type(state)(_replace_in_all([*state], replace))
+    if not isinstance(state, dict):
+        return copy.deepcopy(state)
+    copied = copy.copy(state)
+    for key, item in zip(state, _replace_in_all([*state.values()], replace), strict=True):
+        copied[key] = item
+    return copied
+
+
+def _replace_in_all(values: list[Any], replace: ReplaceAll) -> list[Any]:
+    kinds = {*map(type, values)} - IMMUTABLE_TYPES
+    if not kinds:
+        return values
+    if all(issubclass(kind, torch.Tensor) for kind in kinds):
+        return map_either(map(isinstance, values, repeat(torch.Tensor)), values, replace, list)
+    if {*map(type, values)} == {dict}:  # as an optimizer has one for each parameter
+        items = iter(_replace_in_all([*chain.from_iterable(map(dict.values, values))], replace))
+        return [dict(zip(keys, items, strict=False)) for keys in values]
+    return [replace_tensors(value, replace) if type(value) in kinds else value for value in values]
+
+
+def map_either(conditions: Iterable[bool], values: list[Any], if_true: ReplaceAll, if_false: ReplaceAll) -> list[Any]:
+    """The results of two functions, in the order of the values; each is called at most once, with all of its own."""
+    choices = [*conditions]
+    parts = [*compress(values, map(not_, choices))], [*compress(values, choices)]
+    results = [iter(function(part) if part else ()) for function, part in zip((if_false, if_true), parts, strict=True)]
+    return [*map(next, map(results.__getitem__, choices))]
+
+
+def clones_of(tensors: list[torch.Tensor]) -> list[torch.Tensor]:
+    """Single numbers, as the step counts of an optimizer, take one launch."""
+    are_numbers = [
+        kind is torch.Tensor and not tensor.ndim for kind, tensor in zip(map(type, tensors), tensors, strict=True)
+    ]
+    with torch.no_grad():
+        return map_either(are_numbers, tensors, torch._foreach_clone, partial(map, torch.Tensor.clone))
 
 
 def on_host(tensor: torch.Tensor) -> torch.Tensor:

@@ -1,5 +1,6 @@
-"""What the host asks of a device for a commit's digests doesn't grow with the number of tensors."""
+"""What the host does to split a state and to digest it doesn't grow with the number of tensors."""
 
+import sys
 from collections import Counter
 from types import SimpleNamespace
 
@@ -75,3 +76,31 @@ def test_shards_take_one_launch_for_the_weights_and_one_for_the_state(count: int
         counts = calls_of(digest_both, monkeypatch)
     dist.destroy_process_group()
     assert counts == {"weigh": 2}
+
+
+def python_calls_of(work) -> int:
+    work()  # fills caches
+    events = []
+    sys.setprofile(lambda _frame, event, _: events.append(event))
+    try:
+        work()
+    finally:
+        sys.setprofile(None)
+    return events.count("call") + events.count("c_call")
+
+
+def test_a_state_is_split_with_as_many_calls_whatever_its_number_of_tensors():
+    def calls_for(count: int) -> int:
+        model = fully_shard(layers(count))
+        optimizer = torch.optim.AdamW(model.parameters())
+        for parameter in model.parameters():
+            parameter.grad = torch.ones_like(parameter)
+        optimizer.step()
+        state = [model.state_dict(keep_vars=True), optimizer.state_dict()]
+        assert len(split_state(state, 1).tensors) == 6 * count
+        return python_calls_of(lambda: split_state(state, 1))
+
+    with ew.join(ew.load_config(None, ["--run.progress=false"])):
+        few, many = calls_for(2), calls_for(30)
+    dist.destroy_process_group()
+    assert few == many

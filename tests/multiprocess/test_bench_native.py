@@ -48,6 +48,13 @@ def test_only_a_bitwise_job_pays_for_deterministic_attention_also_under_the_trai
 
 
 @pytest.mark.slow
+def test_the_snapshot_of_a_large_model_travels_behind_its_batches(capsys: pytest.CaptureFixture[str]):
+    job = "--model 7B --batches 3 --batch-size 1 --sequence-length 4096 --recompute none --numerics exact"
+    result = bench(capsys, job)
+    assert [target["met"] for target in result["targets"]] == [True] * 3
+
+
+@pytest.mark.slow
 def test_a_whole_model_sends_half_as_much_again_as_ddp_if_its_sums_are_exact(capsys: pytest.CaptureFixture[str]):
     result = bench(capsys, "--model 1B --whole --batches 2")
     ddp, exact, fast = (figures(result, f"1B on 8: {name}")["exchanged_gb"] for name in ("DDP", "exact", "fast"))

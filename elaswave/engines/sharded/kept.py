@@ -139,7 +139,9 @@ class ShardedKept(Kept):
             return names | super().names_by_id()
 
     def parameters(self) -> list[nn.Parameter]:
-        return sorted(super().parameters(), key=is_sharded)
+        parameters = super().parameters()
+        kinds = {*map(type, parameters)}
+        return parameters if len(kinds) == 1 else sorted(parameters, key=is_sharded)
 
     def is_sharded(self, tensor: Any) -> bool:
         """Whether a tensor is cut like some parameter, unlike activations that tensor-parallel partners share."""

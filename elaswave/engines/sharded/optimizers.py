@@ -4,8 +4,9 @@ torch would dispatch each operation for sharded tensors, which takes longer than
 members have just changed. For optimizers whose results depend on more than a row, see `whole_steps`.
 """
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from itertools import compress, repeat
 from typing import Any, NamedTuple
 
 import torch
@@ -13,9 +14,18 @@ from torch import nn
 from torch.distributed.tensor import DTensor
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from elaswave.engines.sharded.torch_fsdp import has_rows, local_of, own_rows, part_of, unwatch, watch, with_rows
+from elaswave.engines.sharded.torch_fsdp import (
+    own_rows,
+    part_of,
+    plain_parameters,
+    plain_states,
+    sharded_state,
+    unwatch,
+    watch,
+    with_rows,
+)
 from elaswave.script.kept import is_sharded
-from elaswave.state.states import copy_state
+from elaswave.state.states import copy_state, map_either
 
 
 def use_shards(optimizer: torch.optim.Optimizer, sharded_of: Mapping[nn.Parameter, nn.Parameter]) -> None:
@@ -69,56 +79,54 @@ class StepCallbacks(NamedTuple):
     on_use: Callable[[], None] | None = None  # if the script uses one of these meanwhile, or its gradient
 
 
-class _Pair(NamedTuple):
-    """A parameter, what stands for it in a step, and by name the sharded tensors of its state before that."""
+class _OpenStep(NamedTuple):
+    """By id of what stands for them in a step: the sharded `parameters`, and their `states` before that."""
 
-    sharded: nn.Parameter
-    plain: nn.Parameter
-    sharded_state: dict[str, DTensor]
+    parameters: dict[int, nn.Parameter]
+    states: dict[int, dict[str, Any] | None]
+    plain: list[nn.Parameter]  # keeps their ids
+    callbacks: StepCallbacks
 
-    def with_sharded_tensors(self, state: Mapping[str, Any]) -> dict[str, Any]:
-        """Those that the optimizer has changed in place are the same objects as before."""
-        shape = self.plain.shape
-        result = dict(state)
-        for name, value in state.items():
-            if isinstance(value, torch.Tensor) and value.shape == shape:
-                is_same = name in self.sharded_state and has_rows(self.sharded_state[name], value, self.sharded)
-                result[name] = self.sharded_state[name] if is_same else with_rows(value, self.sharded)
-        return result
+    def sharded_tensors(self) -> list[torch.Tensor]:
+        pairs = ((sharded, sharded.grad) for sharded in self.parameters.values())
+        return [tensor for pair in pairs for tensor in pair if tensor is not None]
 
 
 class RowwiseSteps:
     """Lets optimizers see plain parameters with this worker's rows, from `begin` to the end of their step."""
 
     def __init__(self) -> None:
-        self._open_steps = list[tuple[list[_Pair], StepCallbacks]]()
+        self._open_steps = list[_OpenStep]()
         self._hook = register_optimizer_step_post_hook(self._end)
 
     def close(self) -> None:
         self._hook.remove()
 
     def begin(self, optimizer: torch.optim.Optimizer, callbacks: StepCallbacks | None = None) -> None:
-        callbacks = callbacks or StepCallbacks()
-        pairs = list[_Pair]()
+        """The device waits meanwhile, so this avoids calls for each parameter, and hashing a tensor is one."""
+        sharded = list[Any]()
+        plain = list[nn.Parameter]()
         for group in optimizer.param_groups:
-            for index, sharded in enumerate(group["params"]):
-                if not is_sharded(sharded):
-                    continue
-                plain = nn.Parameter(local_of(sharded), requires_grad=sharded.requires_grad)
-                plain.grad = None if sharded.grad is None else local_of(sharded.grad)
-                group["params"][index] = plain
-                sharded_state = dict[str, DTensor]()
-                if state := optimizer.state.pop(sharded, None):
-                    sharded_state = {name: value for name, value in state.items() if isinstance(value, DTensor)}
-                    optimizer.state[plain] = {
-                        **state,
-                        **{name: local_of(value) for name, value in sharded_state.items()},
-                    }
-                pairs.append(_Pair(sharded, plain, sharded_state))
-        if callbacks.on_use is not None:
-            for tensor in _sharded_tensors(pairs):
-                watch(tensor, callbacks.on_use)
-        self._open_steps.append((pairs, callbacks))
+            are_sharded = [*map(isinstance, group["params"], repeat(DTensor))]
+            of_group = [*compress(group["params"], are_sharded)]
+            stand_ins = plain_parameters(of_group)
+            group["params"][:] = map_either(are_sharded, group["params"], lambda _, new=stand_ins: new, list)
+            sharded += of_group
+            plain += stand_ins
+        state_by_id = dict(zip(map(id, optimizer.state), optimizer.state.values(), strict=True))
+        states = [*map(state_by_id.get, map(id, sharded))]
+        _replace_entries(optimizer.state, sharded, plain, plain_states(states))
+        ids = [*map(id, plain)]
+        step = _OpenStep(
+            dict(zip(ids, sharded, strict=True)),
+            dict(zip(ids, states, strict=True)),
+            plain,
+            callbacks or StepCallbacks(),
+        )
+        if step.callbacks.on_use is not None:
+            for tensor in step.sharded_tensors():
+                watch(tensor, step.callbacks.on_use)
+        self._open_steps.append(step)
 
     @contextmanager
     def shown_to(self, optimizer: torch.optim.Optimizer) -> Iterator[None]:
@@ -132,21 +140,27 @@ class RowwiseSteps:
     def _end(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
         if not self._open_steps:
             return
-        pairs, (at_end, on_use) = self._open_steps.pop()  # none within a step that another one calls
+        step = self._open_steps.pop()  # none within a step that another one calls
+        at_end, on_use = step.callbacks
         if on_use is not None:
-            for tensor in _sharded_tensors(pairs):
+            for tensor in step.sharded_tensors():
                 unwatch(tensor)
-        by_plain = {id(pair.plain): pair for pair in pairs}
         for group in optimizer.param_groups:
-            for index, plain in enumerate(group["params"]):
-                if (pair := by_plain.get(id(plain))) is None:
-                    continue
-                group["params"][index] = pair.sharded
-                if state := optimizer.state.pop(plain, None):
-                    optimizer.state[pair.sharded] = pair.with_sharded_tensors(state)
+            group["params"][:] = map(step.parameters.get, map(id, group["params"]), [*group["params"]])
+        state_by_id = dict(zip(map(id, optimizer.state), optimizer.state.values(), strict=True))
+        sharded = [*step.parameters.values()]
+        states = map(sharded_state, map(state_by_id.get, step.parameters), step.states.values(), sharded)
+        _replace_entries(optimizer.state, step.plain, sharded, states)
         if at_end is not None:
             at_end()
 
 
-def _sharded_tensors(pairs: Sequence[_Pair]) -> list[torch.Tensor]:
-    return [tensor for sharded, *_ in pairs for tensor in (sharded, sharded.grad) if tensor is not None]
+def _replace_entries(
+    table: dict[Any, Any], old_keys: Sequence[Any], new_keys: Sequence[Any], values: Iterable[Any]
+) -> None:
+    """Empty values are left out."""
+    old_ids = {*map(id, old_keys)}
+    others = [entry for entry, its_id in zip(table.items(), map(id, table), strict=True) if its_id not in old_ids]
+    new_entries = [entry for entry in zip(new_keys, values, strict=True) if entry[1]]
+    table.clear()
+    table.update(others + new_entries)

@@ -6,11 +6,10 @@ tensor, the rows of the first tensor-parallel partner are followed by those of t
 """
 
 import math
-from collections import defaultdict
-from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
+from itertools import count, repeat
 from typing import Any, NamedTuple, Self
 
 import torch
@@ -56,25 +55,6 @@ class SplitState(NamedTuple):
         return devices.pop() if len(devices) == 1 else CPU
 
 
-@contextmanager
-def cloning() -> Iterator[Callable[[torch.Tensor], torch.Tensor]]:
-    """Gives a function that clones tensors; single numbers on a device, as step counts, in one launch at the end."""
-    clones = defaultdict[Hashable, list[torch.Tensor]](list)
-    originals = defaultdict[Hashable, list[torch.Tensor]](list)
-
-    def clone(tensor: torch.Tensor) -> torch.Tensor:
-        if tensor.is_cpu or tensor.ndim or type(tensor) is not torch.Tensor:
-            return tensor.clone()
-        kind = tensor.device, tensor.dtype
-        originals[kind].append(tensor)
-        clones[kind].append(torch.empty_like(tensor))
-        return clones[kind][-1]
-
-    yield clone
-    for kind, targets in clones.items():
-        torch._foreach_copy_(targets, originals[kind])
-
-
 @lru_cache(maxsize=1 << 15)
 def _leaf_and_mark(sharding: Sharding, partners: int, number: int) -> tuple[ShardedLeaf, Any]:
     leaf = leaf_for(sharding, partners)
@@ -89,18 +69,24 @@ def split_state(state: Any, partners: int, frozen: Mapping[Hashable, int] | None
     tensors = list[DTensor]()
     leaves = list[ShardedLeaf]()
 
-    def of(tensor: torch.Tensor) -> Any:
-        if not isinstance(tensor, DTensor):
-            return clone(tensor.detach() if tensor.requires_grad else tensor)
-        if frozen and (number := frozen.get(memory_of(tensor))) is not None:
-            return FROZEN, number
-        leaf, mark = _leaf_and_mark(sharding_of(tensor), partners, len(tensors))
-        tensors.append(tensor)
-        leaves.append(leaf)
-        return mark
+    def marks_of(sharded: list[DTensor]) -> Iterable[Any]:
+        numbers = count(len(tensors))
+        new_leaves, marks = zip(*map(_leaf_and_mark, map(sharding_of, sharded), repeat(partners), numbers), strict=True)
+        tensors.extend(sharded)
+        leaves.extend(new_leaves)
+        return marks
 
-    with cloning() as clone:
-        unsharded = states.replace_tensors(state, of)
+    def of_sharded(sharded: list[DTensor]) -> Iterable[Any]:
+        if not frozen:
+            return marks_of(sharded)
+        numbers = [*map(frozen.get, map(memory_of, sharded))]
+        of_frozen = [(FROZEN, number) for number in numbers if number is not None]
+        return states.map_either([number is None for number in numbers], sharded, marks_of, lambda _: of_frozen)
+
+    def of_all(some: list[torch.Tensor]) -> Iterable[Any]:
+        return states.map_either(map(isinstance, some, repeat(DTensor)), some, of_sharded, states.clones_of)
+
+    unsharded = states.replace_tensors(state, of_all)
     return SplitState(unsharded, tensors, tuple(leaves))
 
 

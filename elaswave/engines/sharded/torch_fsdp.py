@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import lru_cache
-from itertools import dropwhile
+from itertools import dropwhile, repeat
 from operator import attrgetter
 from typing import Any, cast
 from weakref import WeakKeyDictionary, WeakValueDictionary
@@ -491,12 +491,42 @@ def cut_as(rows: torch.Tensor, leaf: ShardedLeaf, kinds: Kinds) -> DTensor:
 
 def with_rows(rows: torch.Tensor, like: Any) -> DTensor:
     """This worker's rows of a tensor that is cut like another one."""
-    return DTensor(rows, like._spec, requires_grad=False)
+    # `__init__` only tells the compiler to stay out, and takes ten times as long.
+    return DTensor.__new__(DTensor, rows, like._spec, requires_grad=False)
 
 
-def has_rows(tensor: Any, rows: torch.Tensor, like: Any) -> bool:
-    """Whether a sharded tensor is what `with_rows` would make."""
-    return tensor._local_tensor is rows and tensor._spec is like._spec and tensor.dtype is rows.dtype
+def plain_parameters(sharded: Sequence[Any]) -> list[nn.Parameter]:
+    """Parameters in the memory of this worker's rows, with those of the gradients."""
+    are_trained = map(attrgetter("requires_grad"), sharded)
+    plain: list[Any] = [*map(torch.Tensor._make_subclass, repeat(nn.Parameter), map(local_of, sharded), are_trained)]
+    for parameter, gradient in zip(plain, map(attrgetter("grad"), sharded), strict=True):
+        if gradient is not None:
+            parameter.grad = gradient._local_tensor
+    return plain
+
+
+def plain_states(states: Sequence[dict[str, Any] | None]) -> list[dict[str, Any]]:
+    """Those of an optimizer for some parameters, with this worker's rows in place of sharded tensors."""
+    plain = [{**(state or {})} for state in states]
+    for state in plain:
+        for name in state:
+            if type(state[name]) in _SHARDED_TYPES:
+                state[name] = state[name]._local_tensor
+    return plain
+
+
+def sharded_state(plain: dict[str, Any] | None, before: dict[str, Any] | None, parameter: Any) -> dict[str, Any]:
+    """The inverse, after a step. Tensors that the optimizer has changed in place are the same objects as `before`."""
+    state = {**(plain or {})}
+    for name in state:
+        rows = state[name]
+        old: Any = before[name] if before and name in before else None
+        is_in_place = type(old) in _SHARDED_TYPES and old._local_tensor is rows
+        if is_in_place and old._spec is parameter._spec and old.dtype is rows.dtype:
+            state[name] = old
+        elif isinstance(rows, torch.Tensor) and rows.shape == parameter._local_tensor.shape:
+            state[name] = with_rows(rows, parameter)
+    return state
 
 
 # -- tensors that a script holds -----------------------------------------------------------------------------------
@@ -517,6 +547,7 @@ class _Watched(DTensor):
 
 
 _Watched.__name__ = DTensor.__name__  # `is_sharded` asks for that
+_SHARDED_TYPES = DTensor, _Watched
 
 
 def watch(tensor: Any, on_use: Callable[[], None]) -> None:
@@ -536,8 +567,8 @@ def unwatch(tensor: Any) -> None:
 
 def all_tensors() -> list[torch.Tensor]:
     """All DTensors of this process, but parameters."""
-    kinds = DTensor, _Watched
-    return [thing for thing in live_instances(*kinds) if type(thing) in kinds and not isinstance(thing, nn.Parameter)]
+    every = live_instances(*_SHARDED_TYPES)
+    return [thing for thing in every if type(thing) in _SHARDED_TYPES and not isinstance(thing, nn.Parameter)]
 
 
 def place_in_memory(tensor: torch.Tensor) -> tuple[int, int]:

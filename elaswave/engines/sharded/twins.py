@@ -5,13 +5,13 @@ that its owner gets, and the script's settings, schedules and subclasses apply t
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from collections.abc import Hashable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
 from torch import nn
 
-from elaswave.engines.sharded.shards import ShardRows, cloning
+from elaswave.engines.sharded.shards import ShardRows
 from elaswave.engines.sharded.torch_fsdp import memory_of, own_rows
 from elaswave.script.kept import is_sharded
 from elaswave.state import states
@@ -57,32 +57,24 @@ class Twins:
         self._optimizer = optimizer
         self.parameters = {owner: dict[int, nn.Parameter]() for owner in copies}
         group_of = {id(parameter): group for group in optimizer.param_groups for parameter in group["params"]}
-        with cloning() as clone:
-            for index, parameter in enumerate(parameters):
-                state = optimizer.state.get(parameter, {})
-                its_numbers = {name: numbers.get(memory_of(tensor), -1) for name, tensor in _sharded(parameter, state)}
-                if -1 in its_numbers.values():
-                    continue  # the script has replaced a tensor
-                for owner, copy in copies.items():
-                    twin = self._make(parameter, copy, its_numbers, clone)
-                    twin.grad = gradients[owner][index]
-                    group_of[id(parameter)]["params"].append(twin)
-                    self.parameters[owner][index] = twin
-
-    def _make(
-        self,
-        like: nn.Parameter,
-        copy: ShardRows,
-        numbers: Mapping[str | None, int],
-        clone: Callable[[torch.Tensor], torch.Tensor],
-    ) -> nn.Parameter:
-        rows = {name: copy[number].to(like.device, copy=True) for name, number in numbers.items()}
-        parameter = nn.Parameter(rows[WEIGHTS], requires_grad=like.requires_grad)
-        if state := self._optimizer.state.get(like):
-            self._optimizer.state[parameter] = {
-                name: rows[name] if name in rows else states.copy_state(value, clone) for name, value in state.items()
-            }
-        return parameter
+        shared_states = list[dict[str, Any]]()  # of the twins; what isn't cut by rows is still their parameters'
+        twins = list[tuple[nn.Parameter, Mapping[Any, torch.Tensor]]]()
+        for index, parameter in enumerate(parameters):
+            state = optimizer.state.get(parameter, {})
+            its_numbers = {name: numbers.get(memory_of(tensor), -1) for name, tensor in _sharded(parameter, state)}
+            if -1 in its_numbers.values():
+                continue  # the script has replaced a tensor
+            for owner, copy in copies.items():
+                rows = {name: copy[number].to(parameter.device, copy=True) for name, number in its_numbers.items()}
+                twin = nn.Parameter(rows.pop(WEIGHTS), requires_grad=parameter.requires_grad)
+                twin.grad = gradients[owner][index]
+                group_of[id(parameter)]["params"].append(twin)
+                self.parameters[owner][index] = twin
+                twins.append((twin, rows))
+                shared_states.append({name: None if name in rows else value for name, value in state.items()})
+        for (twin, rows), state in zip(twins, states.replace_tensors(shared_states, states.clones_of), strict=True):
+            if state:
+                optimizer.state[twin] = state | rows
 
     def remove(self) -> None:
         twins = {twin for of_owner in self.parameters.values() for twin in of_owner.values()}

@@ -60,8 +60,8 @@ METHOD = (
     "Nothing has run on a GPU. Recorded, on tensors without memory: torch's FSDP2, AdamW and clipping, and all of "
     "ElasWave from `job.steps` down to its calls of NCCL, as the first worker runs them.",
     "Modelled: the time of each kernel, copy and collective, from its bytes and arithmetic; each kernel of Triton as "
-    "one pass over its tensors; Python's time, from the number of its calls; DDP's reducer; the other workers, which "
-    "answer at once what the first one says.",
+    "one pass over its tensors; Python's time, from the number of its calls, without loops in C; DDP's reducer; the "
+    "other workers, which answer at once what the first one says.",
     "The whole price has the attention kernel that each side gets: in deterministic mode torch takes FlashAttention-2 "
     "in place of cuDNN's. The goals hold at equal attention, also with PCIe 4 or a slow host, for steps from "
     f"{GOALS_FROM_S} s.",

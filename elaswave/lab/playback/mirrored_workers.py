@@ -32,7 +32,6 @@ from elaswave.links.inbox import PendingMessage
 from elaswave.links.spans import Spans, equal_spans
 from elaswave.script.loop import shared_batches
 from elaswave.script.loop.engine import LoopEngine
-from elaswave.script.replay.inspection import Inspector
 from elaswave.state.zero import ring
 
 AGREEMENTS_MAX = 200  # in a row
@@ -150,13 +149,22 @@ def _as_one_kernel(recorder: KernelRecorder, name: str, in_operations: Callable[
     def launch(*arguments: Any) -> Any:
         with recorder.muted():
             result = EMPTY_RESULTS.get(name, in_operations)(*arguments)
-        TRACE.host_calls += len(arguments[0])
+            num_bytes = _weighed_bytes(arguments[1]) if name == "weigh" else bytes_of(arguments)
+        if name == "weigh":  # its table is kept, and only the addresses are asked for
+            TRACE.python_calls += len(arguments[0])
+        else:
+            TRACE.host_calls += len(arguments[0])
         TRACE.python_calls += CALLS_OF_TRITON
         TRACE.launch(Kind.TO_DEVICE, Kind.TO_DEVICE)
-        TRACE.launch(Kind.KERNEL, f"{name} in Triton", bytes_of(arguments))
+        TRACE.launch(Kind.KERNEL, f"{name} in Triton", num_bytes)
         return result
 
     return launch
+
+
+def _weighed_bytes(weighing: in_torch.Weighing) -> int:
+    """A tensor is given once for each of its spans, and only these are read."""
+    return weighing.dtype.itemsize * sum(size for _, size, _ in weighing.spans)
 
 
 def install(setup: Setup, recorder: KernelRecorder) -> None:
@@ -167,7 +175,6 @@ def install(setup: Setup, recorder: KernelRecorder) -> None:
     replace(joining, "SoloClient", _client_of(setup))
     kernels = {name: _as_one_kernel(recorder, name, kernel) for name, kernel in vars(in_torch.PLAIN).items()}
     replace(in_torch, "_kernels", lambda _: SimpleNamespace(**kernels))
-    replace(Inspector, "has_iterators_around_steps", lambda _: False)  # the recording's `next` stands for a `for`
     _form_process_groups_at_once()
     _let_each_begin_with_its_state()
     _let_each_report_its_batches()

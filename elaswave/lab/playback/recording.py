@@ -7,6 +7,7 @@ import json
 import multiprocessing
 import sys
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import asdict
 from functools import partial
 from importlib import import_module
@@ -25,7 +26,7 @@ from elaswave.lab.playback.player import Played, play
 from elaswave.lab.playback.python_calls import count_calls
 from elaswave.lab.playback.recorded_device import TRACE
 from elaswave.lab.playback.setup import PLAIN, SHAPES, Recompute, Setup, Speeds
-from elaswave.lab.playback.trace import Kind
+from elaswave.lab.playback.trace import Kind, Recorded
 
 STEPS = 3  # the last one is played: in those that are a power of two, a job computes a batch twice
 MIRROR = "elaswave.lab.playback.mirrored_workers"  # imports the product, which must find the recorded device
@@ -121,18 +122,16 @@ def _record_job(setup: Setup, numerics: str, recorder: KernelRecorder) -> None:
     job.keep(model, optimizer)
     batches_per_step = setup.workers * setup.batches
     loader = DataLoader(TensorDataset(torch.arange((STEPS + 2) * batches_per_step)), collate_fn=lambda _: _batch(setup))
-    steps = job.steps(loader, batches_per_step=batches_per_step)
-    for _ in range(STEPS):
-        step = next(steps)
+    for step in job.steps(loader, batches_per_step=batches_per_step):
         _mark_step()
+        if step.number > STEPS:
+            raise Recorded
         _train_step(model, optimizer, step)
-    next(steps)
-    _mark_step()
 
 
 def _record_and_play(setup: Setup, conditions: Mapping[str, Speeds], contender: str) -> dict[str, Played]:
     """In a process that does nothing else: its job never ends, as it has no others to end with."""
-    with KernelRecorder(TRACE) as recorder:
+    with KernelRecorder(TRACE) as recorder, suppress(Recorded):
         if contender == PLAIN:
             _record_plain(setup)
         else:

@@ -26,6 +26,10 @@ class Kind(StrEnum):
 ON_HOST = (Kind.WAIT, Kind.AGREEMENT, Kind.HOST_COPY)
 
 
+class Recorded(Exception):
+    """Ends a training, which would otherwise wait for workers that don't exist."""
+
+
 @dataclass(frozen=True, slots=True)
 class Operation:
     """One entry of a trace.

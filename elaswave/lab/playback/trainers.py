@@ -3,7 +3,6 @@
 import os
 import tempfile
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any
 
 import torch
@@ -17,6 +16,7 @@ from elaswave.lab.playback.kernels import DEVICE
 from elaswave.lab.playback.llama import Llama
 from elaswave.lab.playback.recorded_device import replace
 from elaswave.lab.playback.setup import Setup
+from elaswave.lab.playback.trace import Recorded
 
 
 class LanguageModel(Llama):
@@ -28,10 +28,6 @@ class LanguageModel(Llama):
         return {"loss": super().forward(ids)}
 
 
-class _Recorded(Exception):
-    """Ends the training, which would otherwise wait for workers that don't exist."""
-
-
 class _StepMarks(transformers.TrainerCallback):
     def __init__(self, mark_step: Callable[[], None], steps: int) -> None:
         self._mark_step = mark_step
@@ -40,7 +36,7 @@ class _StepMarks(transformers.TrainerCallback):
     def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         self._mark_step()
         if state.global_step == self._steps:
-            raise _Recorded
+            raise Recorded
 
 
 def train(
@@ -82,5 +78,4 @@ def train(
         trainer = (
             Trainer(model, arguments, job=job, **options) if job else transformers.Trainer(model, arguments, **options)
         )
-        with suppress(_Recorded):
-            trainer.train()
+        trainer.train()
