@@ -11,12 +11,19 @@ class ElasWaveError(Exception):
 class ConfigError(ElasWaveError, ValueError):
     """A wrong setting or argument: its dotted path, such as ``training.micro_batch_size``, its value, and a remedy."""
 
+    for_frameworks = ""  # the same for a script that doesn't use ElasWave's API, if the message speaks of that
+
     def __init__(self, key: str, value: object, remedy: str) -> None:
         shown = value.value if isinstance(value, Enum) else list(value) if isinstance(value, tuple) else value
         super().__init__(f"{key} = {shown!r}: {remedy}")
         self.key = key
         self.value = value
         self.remedy = remedy
+
+    def or_for_frameworks(self, message: str) -> Self:
+        """Give the message for a script that doesn't use ElasWave's API."""
+        self.for_frameworks = message
+        return self
 
     def __reduce__(self) -> tuple[type[Self], tuple[str, object, str]]:
         """Make the error picklable, so that another process can raise it."""

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from elaswave.base.foreign_code import exists, source_digest
+from elaswave.base.lightning_names import as_chosen, distribution_of
 from elaswave.base.releases import TESTED, Release, install_advice, installed, release_of
 from elaswave.errors import ConfigError
 
@@ -53,7 +54,7 @@ class Patch:
 
     @property
     def targets(self) -> Iterator[str]:
-        return _expanded(*self.rewrites, *self.replaces, *self.reads, *self.since)
+        return map(as_chosen, _expanded(*self.rewrites, *self.replaces, *self.reads, *self.since))
 
     def for_classes(self, names: Container[str]) -> "Patch":
         """Only what it reads of these classes."""
@@ -77,7 +78,7 @@ class Patch:
     def changed_source(self) -> str | None:
         """The part of `problem` that imports nothing."""
         for target, digests in self.rewrites.items():
-            if source_digest(target) not in digests:
+            if source_digest(as_chosen(target)) not in digests:
                 return f"has an untested {target.replace(':', '.')}, which elaswave replaces"
         return None
 
@@ -86,7 +87,7 @@ class Patch:
         return all(release >= first for group, first in self.since.items() if target in _expanded(group))
 
     def error(self, problem: str) -> ConfigError:
-        return ConfigError(self.package, installed(self.package), f"{problem}: {self.remedy}")
+        return ConfigError(distribution_of(self.package), installed(self.package), f"{problem}: {self.remedy}")
 
     def check(self) -> None:
         """Raise ConfigError if the installed release doesn't fit; from now on the patch counts as in use."""

@@ -5,6 +5,7 @@ import re
 from importlib import metadata
 from typing import NamedTuple
 
+from elaswave.base.lightning_names import distribution_of
 from elaswave.errors import ConfigError
 
 Release = tuple[int, int]
@@ -88,7 +89,7 @@ def installed(package: str) -> str | None:
     if package == "python":
         return platform.python_version()
     try:
-        return metadata.version(package)
+        return metadata.version(distribution_of(package))
     except metadata.PackageNotFoundError:
         return None
 
@@ -100,9 +101,10 @@ def install_advice(tested: str) -> str:
     if package == "python":
         return f"use Python {releases}"
     version = installed(package)
+    newest = NEWEST_TESTED.get(package)
+    package = distribution_of(package)
     if version is None or not releases.include(release_of(version)):
         return f"pip install '{releases.requirement(package)}'"
-    newest = NEWEST_TESTED.get(package)
     if newest is None:
         return f"pip install '{releases.requirement(package)},!={version}'"
     if newest == version:  # its files have been edited

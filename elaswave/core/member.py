@@ -246,7 +246,7 @@ class Member:
         if self.has_left:
             return
         self.explain_error(error)
-        self.recorder.emit(Error, message=f"{type(error).__name__}: {error}")
+        self.recorder.emit(Error, message=f"{type(error).__name__}: {exit_report.text_of(error)}")
         if isinstance(error, SystemExit) and this_worker.computed_step >= 0:
             exit_report.send(error)  # Python calls no hook for it
         status = exit_status_of(error)

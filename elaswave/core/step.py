@@ -89,8 +89,8 @@ def record_commit(member: Member, result: StepResult) -> None:
     member.set_step(result.number)
     member.loss = result.loss
     member.mark_begun()
-    this_worker.steps_trained += 1
-    if this_worker.steps_trained <= FALLBACK_STEPS_MAX <= max(result.number, this_worker.steps_trained):
+    this_worker.steps_trained += not this_worker.is_accumulating
+    if 0 < this_worker.steps_trained <= FALLBACK_STEPS_MAX <= max(result.number, this_worker.steps_trained):
         mailbox.post(mailbox.Topic.TRAINED, True)
         background.write(end_probation, partial(end_probation, member.run_folder))
     member.restart.note_commit()

@@ -302,6 +302,7 @@ class Accelerator(accelerate.Accelerator):
         if self.__training.is_training:
             why = "can't be loaded within a loop over the training data; load it before or after that loop"
             raise ConfigError("a checkpoint", str(input_dir or "the newest"), why)
+        self.__training.check_can_resume()
         is_resuming = not self.__runtime.has_entered
         if not is_resuming and self.__runtime.is_catching_up:
             return  # it gets a later state from the others, and the folder may be gone

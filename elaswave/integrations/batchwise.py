@@ -28,12 +28,13 @@ from elaswave.integrations.wrapped_models import offer_module
 from elaswave.job import Job, loop_of
 from elaswave.launch.exit_report import this_worker
 from elaswave.launch.launch_settings import with_launcher_settings
+from elaswave.launch.unedited import start_seed
 from elaswave.script.data import bookmark
 from elaswave.script.data.streams import NO_BATCH
 from elaswave.script.loop import corrections
 from elaswave.script.loop.idle import batches_of
 from elaswave.script.loop.step import Step
-from elaswave.script.variables.objects import frames_above
+from elaswave.script.variables.objects import frames_above, is_of_script
 
 if TYPE_CHECKING:
     from elaswave.integrations.prepared_loader import Loader
@@ -48,6 +49,20 @@ SKIPPED = "_skipped"  # logged by a batch that the script has left out
 LEFT_TOO_SOON = (
     "ends the function of the training loop, and this worker has a further batch in the step; write the `break` or "
     "`return` on one line of its own, outside of `with` and `finally`"
+)
+ACCUMULATED_MAX = 256  # steps without an update that a job's probation waits for
+NOT_CARRIED = (
+    "gradients can't add up over batches {where}. Call step() after every {backward}, and let the framework "
+    "accumulate: see docs/accelerate.md and docs/lightning.md"
+)
+NO_OPTIMIZER = "the framework has got no optimizer; give it to accelerator.prepare or fabric.setup"
+EDITED_GRADIENTS = (
+    "holds the mean of all ranks after every batch here, but without gradient synchronization it would hold this "
+    "rank's own; clip or scale gradients only right before optimizer.step()"
+)
+BRANCHES_BY_COUNTER = (
+    "the loop chooses between them by a counter of its own, which a worker with the batches of other ranks would "
+    "advance too early. Count with enumerate, or call it in one place, within no_sync or a nullcontext"
 )
 ADVANCED_IN_BODY = (
     "advances in the body of the training loop, and so once more for each batch that an elastic job repeats. Compute "
@@ -122,7 +137,11 @@ class BatchwiseTraining:
         self.dealt_out: Callable[[DataLoader, int], DataLoader | None] = lambda loader, workers: None
         self.loader_epochs = LoaderEpochs()
         self._is_skipped = False
+        self._is_behind_batches = False  # of a step, whose gradients the script has now
+        self._place_of_backward = list[Any]()  # of the step's first one
         self._last_output: torch.Tensor | None = None  # of a sharded model, until the backward pass
+        self._has_entered = False
+        self._has_trained = False
         self._epochs_begun = 0
         self._present_round = 0
         self._resumed_state: dict[str, Any] | None = None
@@ -130,7 +149,8 @@ class BatchwiseTraining:
         self._awaits_backward = False
         self._is_weighed = False
         self._step: Step | None = None
-        self._batches: Iterator[Any] = iter(())
+        self._batches: Any = iter(())
+        self._is_step_untouched = False
         self._next_batch: Any = NO_BATCH
         self._script_loop: ScriptLoop | None = None  # set while the script's loop has a batch
         self._unfinished: tuple[ScriptLoop, Epoch] | None = None  # a loop to be entered again, and its epoch
@@ -164,6 +184,20 @@ class BatchwiseTraining:
             return 1.0
         return data_parallel.share_of_full_step(len(self._step.batches), launched.initial_workers(), self.accumulate)
 
+    def enter_for_evaluation(self, loader: DataLoader) -> None:
+        """A sharded model needs all workers for a forward pass, so before its training they meet in an empty loop."""
+        loop = loop_for_kept_models(self.job) if self.modules else None
+        if loop is not None and loop.index < 0 and not loop.engine.computes_alone:
+            role.pass_barrier()
+            self._has_entered = True
+            next(self.job.steps(loader, steps=0), None)
+
+    def check_can_resume(self) -> None:
+        """The script loads a checkpoint."""
+        if self._has_entered and not (self._has_trained or self.job.step):
+            why = "comes too late to resume, after a loop without training; load it right after the model is prepared"
+            raise ConfigError("a checkpoint", "loaded", why)
+
     def batches(self, loader: DataLoader, number: int, skipped: int, to_device: Callable[[Any], Any]) -> Iterator[Any]:
         """This worker's batches.
 
@@ -188,9 +222,19 @@ class BatchwiseTraining:
             except GeneratorExit:
                 self._script_loop = None
                 self._unfinished = (script_loop, epoch) if script_loop.on_generator_close() else None
+                if self._unfinished is None and script_loop.is_breaking:
+                    self._take_back_step()
                 raise
             self._script_loop = None
             script_loop.release_trap()
+
+    def _take_back_step(self) -> None:
+        """A script that leaves its loop before the first backward pass of a step has not begun that step."""
+        if self._step is not None and self._is_step_untouched:
+            loop = loop_of(self.job)
+            loop.carried_gradients.hide()
+            self._batches.close()
+            loop.take_back_pass()
 
     @property
     def is_in_last_round(self) -> bool:
@@ -248,8 +292,9 @@ class BatchwiseTraining:
             reordered=None if dealt is None else lambda _: dealt,
             ranks=workers if loop.engine.computes_alone else 0,
         )
+        loop.carried_gradients.hide()
         steps = job.steps(loader, batches_per_step=self.accumulate * workers, epochs=1, epoch=epoch, limit=limit)
-        self.is_training = True
+        self.is_training = self._has_entered = True
         try:
             with self._watching_outputs():
                 for self._step in steps:
@@ -258,6 +303,9 @@ class BatchwiseTraining:
                 self.is_step_complete = False
                 yield copy.deepcopy(next(iter(loader)))
         finally:
+            if self._step is not None and self._is_behind_batches:  # the script has left its loop
+                self._carry_gradients()
+            loop.carried_gradients.show()
             self._step = None
             self.loader_epochs.end_training()
             self.is_training = False
@@ -298,15 +346,47 @@ class BatchwiseTraining:
         self._batches = batches_of(loop, step)
         loop.optimizer_hooks.has_stepped = False
         self._is_skipped = False
+        self._is_step_untouched = True
+        self._place_of_backward = []
         self._next_batch = next(self._batches, NO_BATCH)
+        if self._next_batch is not NO_BATCH:
+            loop.carried_gradients.show()
         while self._next_batch is not NO_BATCH:
             yield from self._offer_batch(self._next_batch)
-        is_skipped = self._is_skipped or self.was_step_skipped()
-        if not (loop.optimizer_hooks.has_stepped or is_skipped or loop.step_is_abandoned):
+        if not (self._are_gradients_used or loop.replay.is_on):
+            self._check_accumulation(step)
+        self._carry_gradients()
+
+    @property
+    def _are_gradients_used(self) -> bool:
+        loop = loop_of(self.job)
+        return loop.optimizer_hooks.has_stepped or self._is_skipped or loop.step_is_abandoned or self.was_step_skipped()
+
+    @property
+    def _can_carry_gradients(self) -> bool:
+        """With a sharded model, each batch would pay for a snapshot."""
+        loop = loop_of(self.job)
+        return loop.engine.computes_alone and self.accumulate == 1 and bool(loop.kept.optimizers)
+
+    def _check_accumulation(self, step: Step) -> None:
+        """No optimizer has used the gradients of this step."""
+        loop = loop_of(self.job)
+        if not self._can_carry_gradients:
+            where = "in a sharded model" if self.accumulate == 1 else f"within steps of {self.accumulate} batches"
             why = (
-                f"no optimizer has used the gradients of the whole step: call step() after every {self._backward_name}"
+                NOT_CARRIED.format(where=where, backward=self._backward_name) if loop.kept.optimizers else NO_OPTIMIZER
             )
-            raise ConfigError("optimizer.step", f"step {step.number}", why)
+            raise ConfigError("optimizer.step()", f"not called in step {step.number}", why)
+        if loop.carried_gradients.are_edited():
+            difference = ConfigError(".grad", "changed between two updates", EDITED_GRADIENTS)
+            launched.fall_back_or_warn(difference, is_resumed=self.is_resumed)
+
+    def _carry_gradients(self) -> None:
+        loop = loop_of(self.job)
+        self._is_behind_batches = False
+        is_unused = self._can_carry_gradients and not self._are_gradients_used
+        this_worker.is_accumulating = is_unused and loop.member.step < ACCUMULATED_MAX
+        loop.carried_gradients.end_step(is_unused=is_unused)
 
     def _offer_batch(self, batch: Any) -> Iterator[Any]:
         """Let the script compute a batch, and check that it has."""
@@ -352,6 +432,7 @@ class BatchwiseTraining:
     def _skip_batch(self) -> None:
         """The script has left out a batch after a collective, so all ranks would have left out theirs."""
         assert self._step is not None
+        loop_of(self.job).carried_gradients.hide()
         if self._last_output is not None:  # the others need this worker's shards for their backward passes
             self._last_output.backward(torch.zeros_like(self._last_output))
         self._step.log(**{SKIPPED: 1})
@@ -361,15 +442,20 @@ class BatchwiseTraining:
         """Fetch the next batch: if there is none, the step is complete."""
         assert self._step is not None
         self._awaits_backward = False
+        self._is_step_untouched = False
+        self._has_trained = True
         self._last_output = None
         self._next_batch = next(self._batches, NO_BATCH)
         self._is_skipped = self._next_batch is NO_BATCH and SKIPPED in self._step.totals
         self.is_step_complete = self._next_batch is NO_BATCH and not self._is_skipped
+        loop = loop_of(self.job)
         if self._is_skipped:
-            loop = loop_of(self.job)
             for parameter in loop.kept.parameters():
                 parameter.grad = None
             loop.script.snapshot_before_batch(is_first_batch=True)  # the rest of the loop's body leaves no trace
+        if self._next_batch is NO_BATCH:
+            self._is_behind_batches = True
+            loop.carried_gradients.add()
 
     def _learning_rates(self) -> list[Any]:
         return [group.get("lr") for optimizer in loop_of(self.job).kept.optimizers for group in optimizer.param_groups]
@@ -377,12 +463,26 @@ class BatchwiseTraining:
     def backward(self, loss: torch.Tensor, backward: Callable[[torch.Tensor], object], factor: float = 1.0) -> None:
         """Let `backward` compute the gradients of the batch's loss times a factor, and fetch the next batch."""
         if self._step is not None and self._awaits_backward:
+            self._check_branch()
+            loop_of(self.job).carried_gradients.hide()
             factor *= self._step._before_backward()
         loop = loop_of(self.job) if self.is_training else None
         is_in_one_thread = loop is not None and loop.ranks.are_several and loop.collectives.has_called  # it may wait
         with torch.autograd.set_multithreading_enabled(False) if is_in_one_thread else nullcontext():
             backward(loss if factor == 1.0 else loss * factor)
         self._after_backward(loss)
+
+    def _check_branch(self) -> None:
+        """A further batch of a step sees the script's counters advanced. They are put back, but a branch is not."""
+        loop = loop_of(self.job)
+        may_accumulate = loop.carried_gradients.is_on or not loop.optimizer_hooks.last_stepped
+        if loop.ranks.are_real or loop.replay.is_on or not (may_accumulate and self._can_carry_gradients):
+            return
+        frames = (frame for frame in frames_above(0) if is_of_script(frame.f_globals.get("__name__", "")))
+        place = [(frame.f_code, frame.f_lineno) for frame in frames]
+        self._place_of_backward = self._place_of_backward or place
+        if place != self._place_of_backward:
+            raise ConfigError(self._backward_name, "called in two places", BRANCHES_BY_COUNTER)
 
     def _after_backward(self, loss: torch.Tensor) -> None:
         """Check the script's backward call, and fetch the next batch: if there is none, the step is complete."""
@@ -454,6 +554,7 @@ class BatchwiseTraining:
         }
 
     def resume(self, state: dict[str, Any]) -> None:
+        start_seed.follow(state)
         self._resumed_state = state
         self._epochs_begun = state["epochs"]
         self.loader_epochs.resume(state)

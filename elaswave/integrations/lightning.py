@@ -19,18 +19,19 @@ from contextlib import contextmanager
 from functools import wraps
 from typing import Any
 
-from lightning.fabric import Fabric
-from lightning.fabric import connector as fabric_connector
-from lightning.fabric import strategies as of_fabric
-from lightning.pytorch import Trainer
-from lightning.pytorch import strategies as of_trainer
-from lightning.pytorch.trainer.connectors import accelerator_connector
-
 from elaswave.base.internals import LIGHTNING_INTERNALS
 from elaswave.base.patches import Patch
 from elaswave.errors import ConfigError
 from elaswave.integrations import launched
 from elaswave.integrations.lightning_fabric import FabricStrategy
+from elaswave.integrations.lightning_package import (
+    Fabric,
+    Trainer,
+    accelerator_connector,
+    fabric_connector,
+    of_fabric,
+    of_trainer,
+)
 from elaswave.integrations.lightning_trainer import TrainerStrategy
 from elaswave.integrations.releases import check_releases
 from elaswave.integrations.world import is_script_calling
@@ -64,7 +65,16 @@ SHARDING_STRATEGIES = (
     *(of_trainer.FSDPStrategy, of_trainer.ModelParallelStrategy),
     *(of_fabric.FSDPStrategy, of_fabric.ModelParallelStrategy),
 )
-OWN_METHODS = ("open_step", "compute_batches", "evaluate", "free_device", "write_state", "read_state", "all_reduce")
+OWN_METHODS = (
+    "open_step",
+    "end_epoch",
+    "compute_batches",
+    "evaluate",
+    "free_device",
+    "write_state",
+    "read_state",
+    "all_reduce",
+)
 
 of_trainer.StrategyRegistry.register(NAME, TrainerStrategy, "continues when workers fail", override=True)
 of_fabric.STRATEGY_REGISTRY.register(NAME, FabricStrategy, "continues when workers fail", override=True)

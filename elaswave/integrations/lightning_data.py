@@ -7,14 +7,18 @@ from functools import partial
 from itertools import product
 from typing import Any
 
-from lightning.pytorch.callbacks import ProgressBar
-from lightning.pytorch.trainer.connectors.data_connector import _get_distributed_sampler, _parse_num_batches
-from lightning.pytorch.trainer.states import RunningStage
 from torch.utils.data import DataLoader, IterableDataset, RandomSampler, SubsetRandomSampler, WeightedRandomSampler
 
+from elaswave.base import lightning_names
 from elaswave.config import ENDLESS
 from elaswave.errors import ConfigError
 from elaswave.integrations import data_parallel, launched
+from elaswave.integrations.lightning_package import (
+    ProgressBar,
+    RunningStage,
+    _get_distributed_sampler,
+    _parse_num_batches,
+)
 from elaswave.integrations.step_size import LoopLimits
 from elaswave.script.loop.corrections import Corrections
 
@@ -32,7 +36,7 @@ def counters_of_batches(trainer: Any) -> Iterator[str]:
     """Parts of a script that Lightning runs for each batch. Its own callbacks count the optimizer's steps."""
     callbacks = [callback for callback in trainer.callbacks if not isinstance(callback, ProgressBar)]
     for owner, hook in product([trainer.lightning_module, *callbacks], BATCH_HOOKS):
-        if not getattr(getattr(owner, hook), "__module__", "").startswith("lightning."):
+        if getattr(getattr(owner, hook), "__module__", "").partition(".")[0] not in lightning_names.PACKAGES:
             yield f"{type(owner).__name__}.{hook}"
     if any(config.interval == "step" and config.frequency > 1 for config in trainer.lr_scheduler_configs):
         yield "the frequency of a scheduler"
@@ -114,6 +118,11 @@ class BatchOptions:
         optimization._optimizer_step = partial(self._with_batch_index, step, is_last=True)
         optimization._optimizer_zero_grad = partial(self._with_batch_index, zero_grad, is_last=False)
 
+    def show_length(self, rounds: int) -> None:
+        """Of a loader that has been reloaded."""
+        if self.for_script:
+            self.for_script["num_training_batches"] = rounds
+
     def _with_batch_index(self, call_hook: Callable[..., None], step: int, *rest: Any, is_last: bool) -> None:
         call_hook(step * self.accumulate + (self._rounds_in_step - 1 if is_last else 0), *rest)
 
@@ -138,7 +147,8 @@ class BatchOptions:
 def evaluating_for_all(trainer: Any, workers: int) -> Iterator[None]:
     """A limit counts the batches of one rank, but here a worker evaluates those of all."""
     ranks = workers if trainer._accelerator_connector.use_distributed_sampler else 1
-    limits = {name: getattr(trainer, name) for name in ("limit_val_batches", "limit_test_batches")}
+    names = ("limit_val_batches", "limit_test_batches", *["num_sanity_val_steps"] * bool(launched.unedited_script))
+    limits = {name: getattr(trainer, name) for name in names}
     vars(trainer).update({name: limit * ranks for name, limit in limits.items() if isinstance(limit, int)})
     try:
         yield

@@ -6,9 +6,6 @@ from typing import Any
 from weakref import WeakSet
 
 import torch
-from lightning.fabric import Fabric
-from lightning.fabric.strategies import SingleDeviceStrategy
-from lightning.fabric.utilities.data import _set_sampler_epoch, _update_dataloader
 from lightning_utilities.core.rank_zero import rank_zero_only
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
@@ -16,6 +13,12 @@ from elaswave.base.patches import Patch
 from elaswave.integrations import data_parallel, launched
 from elaswave.integrations.batchwise import BatchwiseTraining, check_script_state
 from elaswave.integrations.launched import role, world
+from elaswave.integrations.lightning_package import (
+    Fabric,
+    SingleDeviceFabricStrategy,
+    _set_sampler_epoch,
+    _update_fabric_loader,
+)
 from elaswave.integrations.lightning_trainer import device_of, seed_of_lightning
 from elaswave.integrations.lightning_world import InWorld
 from elaswave.integrations.prepared_loader import Loader
@@ -43,7 +46,7 @@ class RankShare:
             self._loader = copy.copy(loader)
             vars(self._loader)["_iterator"] = None
         elif ranks > 1:
-            self._loader = _update_dataloader(
+            self._loader = _update_fabric_loader(
                 loader, Fabric._get_distributed_sampler(loader, num_replicas=ranks, rank=rank)
             )
 
@@ -56,7 +59,7 @@ class RankShare:
         return world.load_as_rank(self._loader, self._rank) if is_stream else iter(self._loader)
 
 
-class FabricStrategy(InWorld, SingleDeviceStrategy):
+class FabricStrategy(InWorld, SingleDeviceFabricStrategy):
     """A strategy that makes Fabric elastic: clipping, optimizers and schedulers wait until a step is complete.
 
     Args:
@@ -174,6 +177,7 @@ class FabricStrategy(InWorld, SingleDeviceStrategy):
         return super().load_checkpoint(*args, **more)
 
     def load_checkpoint(self, *args: Any, **more: Any) -> dict[str, Any]:
+        self.__training.check_can_resume()
         checkpoint = self.read_state(*args, **more)
         if (position := checkpoint.pop(POSITION_KEY, None)) is not None and not Runtime(self.job).has_entered:
             self.__training.resume(position)

@@ -12,12 +12,11 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
-from lightning.pytorch import LightningModule
-from lightning.pytorch.loggers import CSVLogger, MLFlowLogger, TensorBoardLogger
 from lightning_utilities.core.rank_zero import rank_zero_only
 
 from elaswave.integrations import launched
 from elaswave.integrations.launched import role, world
+from elaswave.integrations.lightning_package import CSVLogger, LightningModule, MLFlowLogger, TensorBoardLogger
 from elaswave.integrations.trainer.attributes import replaced
 from elaswave.integrations.world import Place, reduction_of
 from elaswave.script.loop import trackers

@@ -101,6 +101,7 @@ class ValidationByRanks:
         lengths = [limit // ranks if ranks > 1 else limit for limit, ranks in limits]
         with (
             replaced(loop, _combined_loader=of_rank, _max_batches=lengths),
+            replaced(loop.trainer, num_sanity_val_steps=self._strategy.sanity_steps),
             replaced(module, log=partial(type(module).log, module)),
             replaced(self, is_in_rank=True),
         ):

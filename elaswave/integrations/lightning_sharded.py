@@ -13,15 +13,13 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from lightning.pytorch.callbacks import ProgressBar
-from lightning.pytorch.trainer.states import TrainerFn
-from lightning.pytorch.utilities.model_helpers import is_overridden
 from torch.distributed.fsdp import FSDPModule, register_fsdp_forward_method
 
 from elaswave.errors import ConfigError
 from elaswave.integrations.batchwise import check_script_state
 from elaswave.integrations.launched import role
 from elaswave.integrations.lightning_fabric import FabricStrategy
+from elaswave.integrations.lightning_package import ProgressBar, TrainerFn, is_overridden
 from elaswave.integrations.lightning_progress import Progress
 from elaswave.integrations.lightning_trainer import StepLoader, TrainerStrategy, seed_of_lightning
 from elaswave.integrations.runtime import Runtime, ShardedRuntime
@@ -128,8 +126,12 @@ class ShardedTrainerStrategy(TrainerStrategy):
         if self._asked.is_by_script and self._mesh is None:
             raise ConfigError("ModelParallelStrategy", self.trainer.state.fn.value, "has its mesh only from `fit` on")
         self.lightning_module._device_mesh = self._mesh
-        self.trainer.num_sanity_val_steps = 0  # a new worker would do that check alone
         super().setup_environment()
+
+    def barrier(self, name: str | None = None, *args: Any, **more: Any) -> None:
+        super().barrier(name, *args, **more)
+        if name == "run-stage" and self.trainer.state.fn == TrainerFn.FITTING and not self.runtime.has_begun_with_all:
+            self.trainer.num_sanity_val_steps = 0  # a new worker would do that check alone
 
     @property
     def can_validate_by_ranks(self) -> bool:

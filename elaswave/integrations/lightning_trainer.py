@@ -15,11 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from lightning.fabric.accelerators import CPUAccelerator
-from lightning.fabric.utilities.data import has_len
-from lightning.pytorch import callbacks
-from lightning.pytorch.strategies import SingleDeviceStrategy
-from lightning.pytorch.trainer.states import TrainerFn, TrainerStatus
+from torch.nn.modules.batchnorm import _BatchNorm
 from torch.utils.data import DataLoader
 
 from elaswave.base.patches import Patch
@@ -36,6 +32,14 @@ from elaswave.integrations.lightning_logging import (
     share_log_folders,
     take_over_logs,
     update_role,
+)
+from elaswave.integrations.lightning_package import (
+    CPUAccelerator,
+    SingleDeviceTrainerStrategy,
+    TrainerFn,
+    TrainerStatus,
+    callbacks,
+    has_len,
 )
 from elaswave.integrations.lightning_progress import Progress
 from elaswave.integrations.lightning_ranks import ValidationByRanks
@@ -91,13 +95,15 @@ def refuse_inelastic_options(trainer: Any, module: Any) -> None:
     if not module.automatic_optimization:
         why = "a step is made by the Trainer; for several optimizers write the loop yourself, see docs/loop.md"
         raise ConfigError("automatic_optimization", False, why)
-    if trainer.reload_dataloaders_every_n_epochs:
-        why = "all steps go through one loader; change its data set or sampler instead"
-        raise ConfigError("Trainer(reload_dataloaders_every_n_epochs)", trainer.reload_dataloaders_every_n_epochs, why)
     if getattr(trainer, "_val_check_time_interval", None) is not None:
         raise ConfigError("Trainer(val_check_interval)", "a time", "workers have different clocks; count batches")
-    if trainer._accelerator_connector._layer_sync is not None:
-        why = "leave it out: statistics of BatchNorm are the mean over the step's batches"
+
+
+def refuse_synchronized_statistics(trainer: Any, module: Any) -> None:
+    """Call this when `configure_model` has run. Without such layers the option changes nothing."""
+    names = (name for name, layer in module.named_modules() if isinstance(layer, _BatchNorm))
+    if trainer._accelerator_connector._layer_sync is not None and (name := next(names, None)) is not None:
+        why = f"would normalize {name} over all ranks; leave it out, and its running statistics are means over the step"
         raise ConfigError("Trainer(sync_batchnorm)", True, why)
 
 
@@ -109,7 +115,7 @@ def _length_of_fit(trainer: Any, epoch: Epoch) -> dict[str, int]:
     return {"steps": trainer.max_epochs * epoch.steps} if epoch.is_stream else {"epochs": trainer.max_epochs}
 
 
-class TrainerStrategy(InWorld, SingleDeviceStrategy):
+class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
     """Makes a Trainer elastic; `job`: by default a new one, which ends with `fit`."""
 
     def __init__(self, job: Job | None = None, **more: Any) -> None:
@@ -120,10 +126,13 @@ class TrainerStrategy(InWorld, SingleDeviceStrategy):
         self.__owns_job = False
         self.options: Any = None  # the `BatchOptions` of the Trainer that fits
         self.workers = launched.initial_workers()
+        self.sanity_steps = 0  # of one rank
         self.step_size = step_size.StepSize(1)
         self.__limits = ExitStack()
         self.__error: BaseException | None = None
         self.__sigterm_handler: Any = None
+        self.__loader: Any = None  # the `StepLoader` of the job's present loop
+        self.__progress: Any = None
         self.__step: Any = None
         self.__batches: Iterator[Any] = iter(())
         self.__further_batch = NO_BATCH
@@ -280,6 +289,7 @@ class TrainerStrategy(InWorld, SingleDeviceStrategy):
             if runs := saved.get("trackers"):
                 self.runtime.trackers.resume(runs, logs=role.is_main())
                 take_over_logs(trainer.loggers if role.is_main() else (), runs)
+        self.sanity_steps = trainer.num_sanity_val_steps
         self.__limits.enter_context(limiting_rounds(trainer))
         self.__limits.enter_context(evaluating_for_all(trainer, self.workers))
         if self.can_validate_by_ranks:
@@ -313,51 +323,87 @@ class TrainerStrategy(InWorld, SingleDeviceStrategy):
         trainer = self.trainer
         fit = self.trainer.fit_loop
         job = self.job
+        refuse_synchronized_statistics(trainer, self.lightning_module)
         saved = [state for state in fit._combined_loader_states_to_load if "exponents" in state]
         fit.setup_data()
         self.options.take_steps_for_batches(is_resumed=bool(saved))
         if fit._combined_loader is None:
             return
-        loaders = fit._combined_loader.flattened
-        if len(loaders) != 1:
-            why = "pair the data sets in one loader, by torch.utils.data.StackDataset"
-            raise ConfigError("train_dataloader", f"{len(loaders)} loaders", why)
+        loader = self.__training_loader()
         for callback in trainer.checkpoint_callbacks:
             if folder := getattr(callback, "dirpath", None):
                 self.runtime.own_folder(folder, getattr(callback, "filename", None) or "")
         job.keep(self.lightning_module)
-        progress = Progress(trainer, is_sharded=self.runtime.choose_engine(self.lightning_module))
+        is_sharded = self.runtime.choose_engine(self.lightning_module)
+        if self.reloads and (is_sharded or loader.epoch.is_stream):
+            why = "is elastic only for an unsharded model and data with a length; change one loader's data set instead"
+            raise ConfigError(
+                "Trainer(reload_dataloaders_every_n_epochs)", trainer.reload_dataloaders_every_n_epochs, why
+            )
+        progress = self.__progress = Progress(trainer, is_sharded=is_sharded)
         schedulers = [config.scheduler for config in self.lr_scheduler_configs]
         scaler = getattr(self.precision_plugin, "scaler", None)
         job.keep(*self.optimizers, *schedulers, progress, *([scaler] if scaler else []))
-        epoch = self.__resume(saved[0], loaders[0].loader) if saved else None
-        steps = job.steps(
-            loaders[0].loader,
-            batches_per_step=self.options.accumulate * self.workers,
-            **_length_of_fit(trainer, loaders[0].epoch),
-            after=0 if saved else trainer.global_step,
-            epoch=epoch,
-            limit=loaders[0].epoch.batch_limit,
-        )
         self.__log = StepLog(self.lightning_module, self.workers)
         self.lightning_module.log = self.__log.log
+        self.runtime.trackers.find_run_ids = partial(run_ids_of, trainer.loggers)
+        after = 0 if saved else trainer.global_step
+        if not self.reloads:
+            epoch = self.__resume(saved[0], loader.loader) if saved else None
+            self.__begin_loop(loader, **_length_of_fit(trainer, loader.epoch), after=after, epoch=epoch)
+            return
+        # Lightning reloads before a new epoch, whose loop therefore begins only then.
+        is_between_epochs = bool(after) or (bool(saved) and fit.epoch_loop.batch_progress.is_last_batch)
+        if saved:
+            self.__resume(saved[0], loader.loader, ends_loop=is_between_epochs)
+        length = {"steps": 0} if is_between_epochs else {"epochs": 1}
+        self.__begin_loop(loader, **length, after=after, epoch=fit.epoch_progress.current.processed)
+
+    @property
+    def reloads(self) -> bool:
+        """Whether epochs may have other loaders; each is a loop of the job then."""
+        return bool(self.trainer.reload_dataloaders_every_n_epochs)
+
+    def __training_loader(self) -> "StepLoader":
+        loaders = self.trainer.fit_loop._combined_loader.flattened
+        if len(loaders) != 1:
+            why = "pair the data sets in one loader, by torch.utils.data.StackDataset"
+            raise ConfigError("train_dataloader", f"{len(loaders)} loaders", why)
+        return loaders[0]
+
+    def __begin_loop(self, loader: "StepLoader", **extent: Any) -> None:
+        trainer = self.trainer
+        progress = self.__progress
+        batches_per_step = self.options.accumulate * self.workers
+        steps = self.job.steps(
+            loader.loader, batches_per_step=batches_per_step, limit=loader.epoch.batch_limit, **extent
+        )
         self.runtime.follow_framework(
-            loaders[0].epoch.corrections(self.step_size.changes),
+            loader.epoch.corrections(self.step_size.changes),
             after_handover=partial(self.__after_handover, progress),
             held=(self.lightning_module, *trainer.callbacks),
             structure=partial(logged_names, trainer),
             steps_by_closure=True,
             runs_ahead=True,
         )
-        self.runtime.trackers.find_run_ids = partial(run_ids_of, trainer.loggers)
-        loaders[0].begin(steps, progress)
+        self.__loader = loader
+        loader.begin(steps, progress)
         update_role()
+
+    def end_epoch(self) -> None:
+        """The Trainer asks for the first batch of the next one."""
+        self.__loader.compare_weights()
+        if self.reloads:
+            self.__loader.finish_loop()
+            loader = self.__training_loader()
+            self.options.show_length(loader.epoch.rounds)
+            self.__begin_loop(loader, epochs=1, epoch=self.trainer.fit_loop.epoch_progress.current.processed)
 
     def __after_handover(self, progress: Progress) -> None:
         progress.resume()
         update_role()
 
-    def __resume(self, saved: dict[str, Any], loader: DataLoader) -> int | None:
+    def __resume(self, saved: dict[str, Any], loader: DataLoader, *, ends_loop: bool = False) -> int | None:
         """Continue after the last batch of a checkpoint; see `Runtime.resume`."""
         accumulate = self.options.accumulate
         if (before := saved.get("accumulate", accumulate)) != accumulate:
@@ -369,11 +415,14 @@ class TrainerStrategy(InWorld, SingleDeviceStrategy):
             "step": self.trainer.global_step,
             "seed": int(os.environ.get(SEED_VARIABLE, "0")),
         }
-        return self.runtime.resume(loader, saved.get("position") or position_of_older_checkpoint, saved["exponents"])
+        position = saved.get("position") or position_of_older_checkpoint
+        if ends_loop:
+            position = position | {"before": position["step"], "place": None}
+        return self.runtime.resume(loader, position, saved["exponents"])
 
     def on_train_end(self) -> None:
         launched.check_joined(self.job, "lightning", "Trainer")
-        self.trainer.train_dataloader.end()
+        self.__loader.end()
 
     def on_exception(self, exception: BaseException) -> None:
         self.__error = exception
@@ -557,9 +606,9 @@ class StepLoader:
         self._first_step = next(steps, None)
 
     def __iter__(self) -> Iterator[Any]:
+        if self._first_step is None:
+            self._strategy.end_epoch()
         assert self._progress is not None
-        if self._first_step is None:  # an epoch has ended
-            self._compare_weights()
         while True:
             self._progress.is_running = True
             if (step := self._take_step()) is None:
@@ -577,13 +626,18 @@ class StepLoader:
             self._progress.resume()
         return step
 
-    def _compare_weights(self) -> None:
+    def compare_weights(self) -> None:
         if self._progress is not None and self._strategy.runtime.is_between_batches:
             self._progress.compare_weights(self._strategy.job)
 
+    def finish_loop(self) -> None:
+        """The last step of an epoch counts now. If a hook has ended the epoch early, the rest of it is left out."""
+        next(self._steps, None)
+        self._steps = iter(())
+
     def end(self) -> None:
         """The training is over: leave the loop, as the job may have further ones."""
-        self._compare_weights()
+        self.compare_weights()
         self._steps = iter(())
 
     def state_dict(self) -> dict[str, Any]:

@@ -9,15 +9,18 @@ from itertools import chain
 from typing import Any
 
 import torch
-from lightning.fabric.utilities.data import _set_sampler_epoch
-from lightning.fabric.utilities.exceptions import MisconfigurationException
-from lightning.pytorch.trainer.connectors.data_connector import _get_distributed_sampler
-from lightning.pytorch.utilities.data import _is_dataloader_shuffled, _update_dataloader
 from torch.utils._pytree import tree_leaves
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from elaswave.integrations import data_parallel
 from elaswave.integrations.lightning_logging import LOG_OPTIONS
+from elaswave.integrations.lightning_package import (
+    MisconfigurationException,
+    _get_distributed_sampler,
+    _is_dataloader_shuffled,
+    _set_sampler_epoch,
+    _update_dataloader,
+)
 from elaswave.integrations.trainer.attributes import replaced
 from elaswave.integrations.world import REDUCTIONS, reduction_of
 

@@ -3,13 +3,12 @@
 from typing import Any
 
 import torch
-from lightning.pytorch.trainer.connectors.data_connector import _get_distributed_sampler
-from lightning.pytorch.trainer.states import RunningStage
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from elaswave.errors import ConfigError
 from elaswave.integrations.accelerate_state import answered_by
 from elaswave.integrations.launched import role, world
+from elaswave.integrations.lightning_package import RunningStage, _get_distributed_sampler
 from elaswave.integrations.world import reduction_of, with_rows_of
 
 

@@ -14,13 +14,14 @@ from elaswave.errors import ConfigError
 from elaswave.integrations import exchange, launched, shares
 from elaswave.integrations.batchwise import BatchwiseTraining, Share
 from elaswave.integrations.launched import role, world
-from elaswave.integrations.script_loop import formats_result
+from elaswave.integrations.script_loop import formats_result, takes_one_batch
 from elaswave.integrations.shared_outputs import SharedOutputs
 from elaswave.integrations.shares import Stage
 from elaswave.integrations.world import calling_frame
 from elaswave.job import loop_of
+from elaswave.launch import arrival
 from elaswave.script.data.batch_sizes import batch_size_of
-from elaswave.script.variables.objects import is_of_script
+from elaswave.script.variables.objects import frames_above, is_of_script
 
 EARLY_LENGTH = (
     "is asked before the loader's first loop, and is {told}. But a loop that trains gets {rounds} batches, and one "
@@ -191,7 +192,13 @@ class Loader:
 
     def __iter__(self) -> Iterator[Any]:
         training = self._training
-        self._evaluates = not (torch.is_grad_enabled() and any(module.training for module in training.modules))
+        is_for_training = torch.is_grad_enabled() and any(module.training for module in training.modules)
+        if is_for_training and takes_one_batch(next(frames_above(0))):
+            yield from map(self._to_device, self._batches_to_look_at())
+            return
+        self._evaluates = not is_for_training
+        if self._evaluates:
+            training.enter_for_evaluation(self.loader)
         if self in training.unused_loaders:
             self._begin_first_loop()
         self._has_trained |= not self._evaluates
@@ -206,6 +213,18 @@ class Loader:
             training.loader_epochs.finish_loop(self._number)
         finally:
             self._outputs = None
+
+    def _batches_to_look_at(self) -> Iterator[Any]:
+        """The first of this rank, if it has one. No step begins, so the script can't train with it."""
+        training = self._training
+        has_begun = training.job._has_begun
+        if not has_begun and arrival.is_spare():
+            exchange.wait_for_rank(training.job)
+        rank = (world.rank if has_begun else exchange.launched_rank()) % launched.initial_workers()
+        if self.is_stream:  # the ranks take turns
+            return islice(self.loader, rank, rank + 1)
+        batches = self._share_of(rank).batches(training.loader_epochs.epoch_of(self._number))
+        return islice(batches, self._skipped, self._skipped + 1)
 
     def _batches_of_rank(self, stage: Stage) -> Iterator[Any]:
         """The evaluation is code of the script like any other: the ranks meet only in its collectives."""
@@ -229,9 +248,6 @@ class Loader:
     def _all_batches(self) -> Iterator[Any]:
         training = self._training
         loop = loop_of(training.job)
-        if loop.index < 0 and not loop.engine.computes_alone:
-            why = "needs all workers if the model is sharded; evaluate before the model is prepared, or after a step"
-            raise ConfigError("an evaluation", "before the training loop", why)
         dataset: Any = self.loader.dataset
         if hasattr(dataset, "set_epoch") and training.sets_epoch(self.loader, launched.initial_workers()):
             dataset.set_epoch(training.loader_epochs.epoch_of(self._number))

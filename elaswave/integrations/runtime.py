@@ -114,6 +114,11 @@ class Runtime:
         return self._loop.is_catching_up
 
     @property
+    def has_begun_with_all(self) -> bool:
+        """Whether it has begun the training with the others, who are so at the same line. It has a step by now."""
+        return self._loop.has_founded and not self._loop.replay.has_replayed
+
+    @property
     def is_between_batches(self) -> bool:
         """Whether it is in a training, at a place to which all workers come."""
         return self._loop.is_between_batches

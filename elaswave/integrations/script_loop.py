@@ -33,6 +33,8 @@ SCRIPT_LOOP = Patch(
     switch="`elasticity.script_state=explicit`: such a script is refused, or keeps its processes if it is unedited.",
 )
 
+NAME_LOADS = ("LOAD_GLOBAL", "LOAD_NAME")
+
 
 class ScriptLoop:
     """The loop that takes batches from a generator; `frame` is that of the generator, while it runs.
@@ -157,6 +159,11 @@ class ScriptLoop:
             self._must_reenter = False
             sys.settrace(tracer)
 
+    @property
+    def is_breaking(self) -> bool:
+        """While the generator is being closed."""
+        return _is_breaking(self._frame)
+
     def on_generator_close(self) -> bool:
         """The generator is being closed; returns whether the script will enter the loop again."""
         self._must_reenter = self._tracers is not None and (self._must_reenter or _is_breaking(self._frame))
@@ -171,6 +178,36 @@ def formats_result(code: CodeType, offset: int) -> bool:
     later = (instruction.opname for instruction in dis.get_instructions(code) if instruction.offset >= offset)
     call, *following = islice(later, 3)
     return following[call == "PRECALL"].startswith("FORMAT_")  # Python 3.11 may call in either of two instructions
+
+
+def takes_one_batch(frame: FrameType) -> bool:
+    """Whether the script is at `next(iter(...))`, which drops the iterator; `frame` is that of a loader's generator."""
+    asker = batch_route.asking_frames(frame)[-1]
+    are_builtins = all(asker.f_globals.get(function.__name__, function) is function for function in (next, iter))
+    return are_builtins and _is_next_of_iter(asker.f_code, asker.f_lasti)
+
+
+@cache
+def _is_next_of_iter(code: CodeType, offset: int) -> bool:
+    """By the places in the source, which don't depend on the release of Python."""
+    earlier = (instruction for instruction in dis.get_instructions(code) if instruction.offset <= offset)
+    spans = [(instruction, span) for instruction in earlier if (span := _span_of(instruction))]
+    if not spans or "CALL" not in spans[-1][0].opname:
+        return False
+    call = spans[-1][1]
+    within = [(instruction, span) for instruction, span in spans if span != call and call[0] <= span[0] < call[1]]
+    loads = [(instruction, span) for instruction, span in within if instruction.opname != "PUSH_NULL"][:2]
+    if [instruction.argval for instruction, _ in loads if instruction.opname in NAME_LOADS] != ["next", "iter"]:
+        return False
+    argument, span = within[-1]
+    return "CALL" in argument.opname and span[0] == loads[1][1][0]
+
+
+def _span_of(instruction: dis.Instruction) -> tuple[tuple[Any, Any], tuple[Any, Any]] | None:
+    if instruction.positions is None or None in instruction.positions:
+        return None
+    line, end_line, column, end_column = instruction.positions
+    return (line, column), (end_line, end_column)
 
 
 def _is_breaking(frame: FrameType) -> bool:

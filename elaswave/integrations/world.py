@@ -23,6 +23,7 @@ import torch
 from torch.distributed import ReduceOp
 from torch.utils._pytree import tree_map
 
+from elaswave.base import lightning_names
 from elaswave.base.log import log
 from elaswave.base.topology import View
 from elaswave.core.stay import Stay, current_stay
@@ -39,7 +40,8 @@ from elaswave.script.loop.gathered_gradients import gather_with_gradients
 from elaswave.script.loop.loop import Loop
 from elaswave.script.loop.main_tasks import main_tasks
 
-RELAYS = ("elaswave", "accelerate", "lightning", "lightning_utilities", "torch")  # pass a script's collective on
+# These pass a script's collective on.
+RELAYS = ("elaswave", "accelerate", *lightning_names.PACKAGES, "lightning_utilities", "torch")
 REDUCTIONS: dict[str, Callable[[torch.Tensor], torch.Tensor]] = {
     "sum": lambda stacked: stacked.sum(0, dtype=stacked.dtype),
     "mean": lambda stacked: stacked.sum(0) / len(stacked),

@@ -22,6 +22,7 @@ from elaswave.base.clock import SYSTEM
 from elaswave.base.files import write_file
 from elaswave.launch import bootstrap, mailbox, seal
 from elaswave.launch.mailbox import Mailbox, Topic
+from elaswave.launch.refusal_text import refusal_text
 
 ERROR_FILE = "TORCHELASTIC_ERROR_FILE"  # torchrun's variable that names a worker's error file
 NODE_SOCKET = "ELASWAVE_NODE_SOCKET"
@@ -58,6 +59,7 @@ class WorkerStatus:
     is_catching_up: bool = False  # it is a member without the state
     is_replaying: bool = False  # it replays steps that the others have done
     steps_trained: int = 0  # by this process, in all its trainings
+    is_accumulating: bool = False  # its last step has only added to the gradients, and doesn't count as trained
     has_resumed: bool | None = None  # from a checkpoint of elaswave; None unless it has looked for one
     has_joined_late: bool = False  # others had trained before, for any number of steps
     is_unedited: bool = False  # its script doesn't import elaswave
@@ -178,11 +180,15 @@ def is_refusal(error: BaseException) -> bool:
     return isinstance(error, errors.ConfigError)
 
 
+def text_of(error: BaseException) -> str:
+    return refusal_text(error) if this_worker.knows_rank and is_refusal(error) else str(error)
+
+
 def report_of(error: BaseException) -> ExitReport:
     if exit_status_of(error) is not None:
         refused = is_refusal(error) and this_worker.may_fall_back
         is_faulty = isinstance(error, errors.Faulty)
-        return ExitReport(error=str(error)[:TEXT_MAX], refused=refused, is_faulty=is_faulty, **asdict(this_worker))
+        return ExitReport(error=text_of(error)[:TEXT_MAX], refused=refused, is_faulty=is_faulty, **asdict(this_worker))
     line = "".join(traceback.format_exception_only(error)).strip()
     trace = "".join(traceback.format_exception(error))
     return ExitReport(error=line[:TEXT_MAX], trace=trace[-TRACE_MAX:], **asdict(this_worker))

@@ -22,6 +22,7 @@ class Topic(StrEnum):
     SNAPSHOT_READ = "snapshot read"  # see `unedited/progress.py`
     SUCCESSOR = "successor"  # the worker needs one, with these runs of trackers
     STOP_TIMEOUT = "stop timeout"  # seconds that a stop needs
+    BEGINS_AGAIN = "begins again"  # with the seed of the others: see `unedited/start_seed.py`
     EXIT_REPORT = "exit report"
 
 

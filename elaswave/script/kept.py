@@ -30,6 +30,10 @@ saved. A script sets most of this up before it trains, perhaps in another way wh
 in the steps of some loop belongs to the state.
 """
 SETUP_KINDS = GROUPS, TRAINED, BUFFERS
+UNKNOWN_OPTIMIZER = (
+    "an optimizer {} trains {}, and the framework has not got it: give it to accelerator.prepare or fabric.setup, or "
+    "return it from configure_optimizers"
+)
 SetupKey = tuple[str, str]  # one of these kinds, and a name or number
 
 
@@ -156,7 +160,8 @@ class Kept:
         trained_name = next((names[id(parameter)] for parameter in parameters if id(parameter) in names), "")
         if trained_name and not any(candidate is optimizer for candidate in candidates):
             why = f"trains {trained_name} of a kept model, and is not kept: call job.keep(model, optimizer) with it"
-            raise ConfigError("optimizer", type(optimizer).__name__, why)
+            error = ConfigError("optimizer", type(optimizer).__name__, why)
+            raise error.or_for_frameworks(UNKNOWN_OPTIMIZER.format(type(optimizer).__name__, trained_name))
         self._checked_optimizers.add(id(optimizer))
 
     def states(self, start: int = 0) -> list[Any]:
@@ -424,7 +429,7 @@ def _check_module(module: nn.Module, *, takes_sharded: bool) -> None:
             )
     for name, parameter in module.named_parameters():
         if isinstance(parameter, nn.parameter.UninitializedParameter):
-            raise ConfigError("model", name, "has no shape yet; run the model once on a batch before job.keep")
+            raise ConfigError("model", name, "has no shape yet; run the model once on a batch, right after it is made")
         if is_sharded(parameter) and not takes_sharded:
             why = (
                 "is sharded over a process group of its own: leave out init_process_group, as ew.join() takes its place"

@@ -177,6 +177,7 @@ class Model(pl.LightningModule):
         return torch.optim.Adam(self.parameters())
 saves = pl.callbacks.ModelCheckpoint("out", "{step}", every_n_train_steps=5)
 trainer = pl.Trainer(max_steps=16, devices=2, logger=False, enable_progress_bar=False, callbacks=[saves])
+trainer.callbacks.append(pl.callbacks.GradientAccumulationScheduler({0: 1}))  # isn't elastic
 path = f"out/step={sys.argv[2]}.ckpt" if sys.argv[1:] else None
 trainer.fit(Model(), torch.utils.data.DataLoader(torch.ones(10, 4)), ckpt_path=path)
 """,
@@ -208,7 +209,7 @@ def test_a_framework_that_is_not_elastic_restarts_safely(framework, variables, s
     agent = job.torchrun(2, command=["script.py"], environment=FORKED | variables)
     assert job.ended(agent, timeout_s=200) == status, job.story()
     shown = job.output(agent)
-    assert ("begins again as under torchrun" in shown) is (framework == "trainer")
+    assert ("begins again as under torchrun" in shown) is (framework != "deepspeed")
     assert resumes_in(shown) == ([] if status else [(10, 2)]), shown
     assert (STOPPED in shown) is bool(status)
     assert not status or list(job.folder.glob("out/*10*"))

@@ -214,11 +214,16 @@ class ShardedEngine(LoopEngine):
         kept = self.kept
         workers = loop.workers
 
-        def share() -> None:
-            workers.gather(f"begins training loop {loop.index + 1}, with {len(kept.objects)} kept objects", None)
-            self.share_unsharded(source=0, takes=True, start=loop.num_shared)
+        has_new = len(kept.objects) > loop.num_shared
+        has_new_data = loop.member.step == 0 and loop.index > 0  # those of the first loop may only have been evaluated
 
-        if len(kept.objects) > loop.num_shared:
+        def share() -> None:
+            data = f" and data {loop.batches.identity()}" if has_new_data else ""
+            workers.gather(f"begins training loop {loop.index + 1}, with {len(kept.objects)} kept objects{data}", None)
+            if has_new:
+                self.share_unsharded(source=0, takes=True, start=loop.num_shared)
+
+        if has_new or has_new_data:
             workers.run_together(share)
 
     def share_unsharded(self, *, source: int, takes: bool, start: int = 0) -> None:

@@ -5,10 +5,6 @@ from dataclasses import dataclass
 from typing import Any
 
 import torch
-from lightning.fabric import strategies as of_fabric
-from lightning.fabric.strategies.fsdp import _move_torchmetrics_to_device
-from lightning.fabric.utilities.init import _materialize_distributed_module
-from lightning.pytorch import strategies as of_trainer
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.distributed.fsdp import FSDPModule
@@ -16,6 +12,12 @@ from torch.distributed.tensor import DTensor
 
 from elaswave.errors import ConfigError
 from elaswave.integrations import launched
+from elaswave.integrations.lightning_package import (
+    _materialize_distributed_module,
+    _move_torchmetrics_to_device,
+    of_fabric,
+    of_trainer,
+)
 from elaswave.integrations.sharding import fsdp1
 from elaswave.integrations.sharding.fsdp import read_fsdp
 from elaswave.integrations.sharding.model import mesh_of, recompute_activations, shard_model

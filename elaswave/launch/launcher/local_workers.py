@@ -27,6 +27,7 @@ from elaswave.launch.launcher.round_runner import RoundRunner
 from elaswave.launch.launcher.script_errors import ScriptErrors
 from elaswave.launch.launcher.spares import Spares
 from elaswave.launch.launcher.worker_process import Program
+from elaswave.launch.mailbox import Topic
 from elaswave.launch.restarts import FAILURES_MAX, Action, WorkerEnd, decide
 from elaswave.run.run_folder import GOING_BACK_FILE, current_run_folder
 
@@ -138,12 +139,20 @@ class LocalWorkers:
                 return
         if rank.process.poll() == EXIT_GOES_BACK and _has_asked_to_go_back(rank):
             self._go_back()
+        elif rank.process.exit_code == EXIT_GOES_BACK and rank.process.mailbox.newest(Topic.BEGINS_AGAIN):
+            self._begin_again(rank)
         elif (exit_code := rank.process.exit_code) is not None:
             self.ranks.service.forget(rank.process.worker_id)
             self.rounds.probation.note_exit(rank.process, exit_code, self.ranks.exit_report(rank))
             self._note_lack_of_memory(rank)
             if not self.rounds.ends_round(rank):
                 self._handle_exit(rank, exit_code)
+
+    def _begin_again(self, rank: Rank) -> None:
+        """With the seed of the others, which no spare has either. That is no failure."""
+        self.spares.end_doomed()
+        self.ranks.service.forget(rank.process.worker_id)
+        rank.restart_at_s = SYSTEM.monotonic()
 
     def _note_lack_of_memory(self, rank: Rank) -> None:
         """Once: each death says so, too."""

@@ -35,7 +35,8 @@ def suspicious_failure(exit_code: int, report: ExitReport | None, resume: str) -
         has_crashed = exit_code < 0 and -exit_code not in EXTERNAL_SIGNALS
         return ExitReport(error=describe_exit(exit_code)) if has_crashed and not resume else None
     may_resume = bool(resume) if report.has_resumed is None else report.has_resumed
-    return None if may_resume or report.step >= FALLBACK_STEPS_MAX or report.has_finished else report
+    has_trained = report.step >= FALLBACK_STEPS_MAX and (report.steps_trained > 0 or not report.is_accumulating)
+    return None if may_resume or has_trained or report.has_finished else report
 
 
 class Probation:

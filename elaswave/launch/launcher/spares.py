@@ -106,9 +106,9 @@ class Spares:
         if report.lacks_gpu and not self._wait_early:
             self._wait_early = True
             agent_log.warning("standbys now wait at the framework's import, before their data: %s", report.error)
-            self._end_doomed()
+            self.end_doomed()
 
-    def _end_doomed(self) -> None:
+    def end_doomed(self) -> None:
         """Those that run already would fail alike, and each would cost the rank that it takes a restart."""
         worker_ids = [spare.process.worker_id for spare in self._spares]
         self.kill_all()

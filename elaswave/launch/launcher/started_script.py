@@ -41,7 +41,7 @@ from elaswave.launch.launch_settings import (
     is_switched_on,
 )
 from elaswave.launch.launcher import stored_record
-from elaswave.launch.unedited import first_use, frameworks, marks, resumes, safe_restarts
+from elaswave.launch.unedited import first_use, frameworks, marks, resumes, safe_restarts, start_seed
 from elaswave.launch.unedited.board import Board
 from elaswave.launch.unused_settings import script_arguments
 
@@ -396,6 +396,8 @@ def _make_elastic_if_unedited(program: str) -> None:
     if facts.uses_elaswave and not os.environ.get(OWN_PROCESSES):
         first_use.watch()
     else:
+        if not (facts.creates_group or os.environ.get(OWN_PROCESSES)):
+            start_seed.install()
         frameworks.install(uses_accelerate=facts.uses_accelerate, creates_group=facts.creates_group)
         safe_restarts.install(facts.board_path)
 

@@ -44,6 +44,8 @@ ENTRIES = (
     *TRAINERS,
     Entry("lightning", "Trainer"),
     Entry("lightning", "Fabric"),
+    Entry("pytorch_lightning", "Trainer"),
+    Entry("lightning_fabric", "Fabric"),
 )
 
 _watched: dict[Entry, tuple[type, Callable[..., None]]] = {}  # each with its class, and that one's own method

@@ -12,12 +12,14 @@ import inspect
 import os
 import sys
 import traceback
+from collections.abc import Iterator
 from contextlib import suppress
 from functools import wraps
 from typing import Any, NamedTuple
 
 from elaswave.base import internals
 from elaswave.base.foreign_code import resolve
+from elaswave.base.lightning_names import STANDALONE, UNIFIED, choose
 from elaswave.base.log import log
 from elaswave.base.patches import Patch
 from elaswave.base.releases import installed
@@ -39,7 +41,8 @@ FRAMEWORK_CLASSES = Patch(
         "all modules that know them, and as the bases of other classes. Their methods show the framework's signatures "
         "and source, and their modules get its global names, for libraries that compile these methods anew. "
         "A method that is assigned to a Trainer's class moves to the framework's, where the elastic one calls it. "
-        "With a release that doesn't fit, their constructors let the script fall back to restarts."
+        "With a release that doesn't fit, their constructors let the script fall back to restarts. "
+        "The constructors of `pytorch_lightning` and `lightning_fabric` are wrapped until their first call."
     ),
     tested="python",
     switch="`ELASWAVE_OWN_PROCESSES=1`: the script keeps its processes, and all restart after a failure.",
@@ -70,6 +73,7 @@ DEEPSPEED_WATCH = Patch(
 
 INTEGRATIONS = "elaswave.integrations"
 LAUNCHED = f"{INTEGRATIONS}.launched"  # imports accelerate, and every integration imports it
+STANDALONE_LIGHTNING = f"{INTEGRATIONS}.pytorch_lightning"
 
 
 class Adapter(NamedTuple):
@@ -78,6 +82,7 @@ class Adapter(NamedTuple):
     module: str
     internals: Patch
     entries: tuple[str, ...] = ()  # methods in the framework's module with which a script begins to use it
+    distribution: str = ""  # of Lightning, see `lightning_names`
 
 
 ADAPTERS = {
@@ -88,8 +93,12 @@ ADAPTERS = {
     "transformers.trainer": Adapter(f"{INTEGRATIONS}.transformers", internals.TRAINER_INTERNALS, ("Trainer.__init__",)),
     "transformers.trainer_seq2seq": Adapter(f"{INTEGRATIONS}.transformers", internals.TRAINER_INTERNALS),
     "lightning": Adapter(
-        f"{INTEGRATIONS}.lightning", internals.LIGHTNING_INTERNALS, ("Trainer.__init__", "Fabric.__init__")
+        f"{INTEGRATIONS}.lightning", internals.LIGHTNING_INTERNALS, ("Trainer.__init__", "Fabric.__init__"), UNIFIED
     ),
+    "pytorch_lightning": Adapter(
+        STANDALONE_LIGHTNING, internals.LIGHTNING_INTERNALS, ("Trainer.__init__",), STANDALONE
+    ),
+    "lightning_fabric": Adapter(STANDALONE_LIGHTNING, internals.LIGHTNING_INTERNALS, ("Fabric.__init__",), STANDALONE),
 }
 """By a framework's module. They are installed in this order."""
 
@@ -138,6 +147,8 @@ def make_elastic_on_import(*modules: str) -> None:
 def _import_adapter(adapter: Adapter) -> Any:
     """Raises ConfigError if the installed releases don't fit."""
     internals.TORCH_INTERNALS.check()
+    if adapter.distribution:
+        choose(adapter.distribution)
     adapter.internals.check()
     try:
         return importlib.import_module(adapter.module)
@@ -151,16 +162,44 @@ def _watch_loading(_: str) -> None:
 
 
 def _install_integration(name: str) -> None:
+    """Libraries import the standalone Lightning in scripts that use the other one, so only its use decides."""
+    if name in ADAPTERS and ADAPTERS[name].distribution == STANDALONE:
+        for kind, method in _entries_of(name):
+            _install_at_call(name, kind, method)
+    elif name in ADAPTERS:
+        _install_now(name)
+
+
+def _entries_of(name: str) -> Iterator[tuple[Any, str]]:
+    for entry in ADAPTERS[name].entries:
+        class_name, _, method = entry.partition(".")
+        yield from ((kind, method) for kind in resolve(f"{name}:{class_name}"))
+
+
+def _install_at_call(name: str, kind: Any, method: str) -> None:
+    plain = getattr(kind, method)
+
+    @wraps(plain)
+    def install_first(*arguments: Any, **options: Any) -> Any:
+        if getattr(kind, method) is install_first:  # otherwise a library has wrapped this one, and goes on calling it
+            setattr(kind, method, plain)
+        try:
+            _replace_classes(name)
+        except ConfigError:
+            marks.note_elastic()  # see `_refuse_calls`
+            raise
+        return plain(*arguments, **options)
+
+    setattr(kind, method, install_first)
+
+
+def _install_now(name: str) -> None:
     """A script may import a framework that it never trains with, so only the use of one that doesn't fit is refused."""
-    if name not in ADAPTERS:
-        return
     try:
         _replace_classes(name)
     except ConfigError as error:
-        for entry in ADAPTERS[name].entries:
-            class_name, _, method = entry.partition(".")
-            for kind in resolve(f"{name}:{class_name}"):
-                _refuse_calls(kind, method, error)
+        for kind, method in _entries_of(name):
+            _refuse_calls(kind, method, error)
 
 
 def _refuse_calls(kind: Any, method: str, error: ConfigError) -> None:

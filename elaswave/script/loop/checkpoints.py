@@ -20,8 +20,10 @@ from elaswave.core.checkpoints import (
     print_origin,
     why_other_training,
 )
-from elaswave.errors import ConfigError
+from elaswave.errors import ConfigError, ElasWaveError
+from elaswave.launch import arrival
 from elaswave.launch.exit_report import this_worker
+from elaswave.launch.unedited import start_seed
 from elaswave.links.group import Group
 from elaswave.run.event_fields import Checkpoint
 from elaswave.script.data.seeds import SCRIPT_SEED_LIMIT
@@ -124,18 +126,27 @@ def start_training(loop: "Loop") -> int:
 
 def loop_to_resume(loop: "Loop") -> int:
     """The index of the loop whose checkpoint the training will resume from; 0 for none. The data isn't known yet."""
+    origin = _origin_by_model(loop, loop.saver.damage_of)
+    return 0 if origin is None else kept_file.loop_index_of(origin)
+
+
+def marks_to_resume(loop: "Loop") -> Mapping[str, Any]:
+    """What the data may depend on; see `start_seed`. The first worker reports a checkpoint that can't be used."""
+    with suppress(ElasWaveError, OSError):
+        if not arrival.is_late() and (origin := _origin_by_model(loop, folders.unchecked)) is not None:
+            return folders.read_manifest(origin).scalars
+    return {}
+
+
+def _origin_by_model(loop: "Loop", damage_of: folders.DamageCheck) -> Path | None:
     member = loop.member
     wanted = member.restart.checkpoint or member.config.checkpoint.resume
-    if not wanted:
-        return 0
-    if wanted == folders.AUTO:
-        model = member.config.model.model_copy(update={"name": LOOP_MODEL_NAME})
-        config = member.config.model_copy(update={"model": model})
-        differs = lambda manifest: "" if _has_model(manifest, loop.kept) else "of another model"  # noqa: E731
-        origin = folders.find_resumable(config, member.run_folder, differs, member.training_index, loop.saver.damage_of)
-    else:
-        origin = folders.resolve(wanted, member.run_folder, loop.saver.damage_of)
-    return 0 if origin is None else kept_file.loop_index_of(origin)
+    if wanted != folders.AUTO:
+        return folders.resolve(wanted, member.run_folder, damage_of) if wanted else None
+    model = member.config.model.model_copy(update={"name": LOOP_MODEL_NAME})
+    config = member.config.model_copy(update={"model": model})
+    differs = lambda manifest: "" if _has_model(manifest, loop.kept) else "of another model"  # noqa: E731
+    return folders.find_resumable(config, member.run_folder, differs, member.training_index, damage_of)
 
 
 def _has_model(manifest: Manifest, kept: Kept) -> bool:
@@ -280,7 +291,7 @@ class StateSaver:
     def _manifest(self, digest: int, state: Mapping[str, Any]) -> Manifest:
         member = self._member
         manifest = member.checkpoints.manifest(member, member.step, digest, self._kept.shapes())
-        return replace(manifest, made=self._settings(state["seed"][1]))
+        return replace(manifest, made=self._settings(state["seed"][1]), scalars=start_seed.marks())
 
     def _settings(self, script_seed: int) -> dict[str, str]:
         return optimizer_settings(self._member) | (

@@ -19,6 +19,11 @@ from elaswave.state.numerics.digests import Digests, flat
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
 
+RANKS_DIFFER = (
+    "{name} differs between the ranks after step {step}. Change weights and learning rates only by values that are the "
+    "same on all ranks, such as gathered or reduced ones"
+)
+
 
 class StateComparison:
     """Compares one worker's state with that of the others in every step, as a script may change it in between.
@@ -79,7 +84,10 @@ class StateComparison:
                 "workers: keep it, as in job.keep(model, optimizer, scheduler, values) with a dict of your own values, "
                 "or decide by a value that is the same on every worker, such as step['loss']"
             )
-            raise WorkersDiffer("job.keep", self._first_difference(), why + self._other_machines())
+            name = self._first_difference()
+            machines = self._other_machines()
+            error = WorkersDiffer("job.keep", name, why + machines)
+            raise error.or_for_frameworks(RANKS_DIFFER.format(name=name, step=step) + machines)
         return len({report["buffers"] for report in reports}) == 1
 
     def _other_machines(self) -> str:

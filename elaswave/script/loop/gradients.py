@@ -19,8 +19,8 @@ from elaswave.state.numerics.sums_by_dtype import make_sums
 
 NARROWED = "narrowed_sums"  # key in the states and positions of a run whose exact sums did not fit in memory
 CARRY_NOTHING = (
-    "Carry nothing from one batch to the next: make a counter a buffer, fill a pool after the loop from "
-    "step.collected, make generators before job.steps, use step.batch_number, join two loaders in one data set"
+    "Carry nothing from one batch to the next: make a counter a buffer; make generators before the training; join two "
+    "loaders in one data set; in your own loop, use step.batch_number, and fill a pool from step.collected"
 )
 
 

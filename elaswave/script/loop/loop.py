@@ -22,6 +22,7 @@ from elaswave.core.step import commit_step
 from elaswave.errors import ConfigError, Dismissed
 from elaswave.launch import seal, successor
 from elaswave.launch.exit_report import this_worker
+from elaswave.launch.unedited import start_seed
 from elaswave.run.events import StepPart
 from elaswave.script.data import bookmark
 from elaswave.script.data.batches import Batches
@@ -29,13 +30,14 @@ from elaswave.script.data.epochs import BatchPosition, Epochs, LoopRequest
 from elaswave.script.data.generators import OwnGenerators, script_variables
 from elaswave.script.data.seeds import BEFORE_BATCHES, Generator, generators_of, keep_initial_seed, seed_all
 from elaswave.script.kept import Kept
-from elaswave.script.loop import state
+from elaswave.script.loop import checkpoints, state
 from elaswave.script.loop.accumulation import UnusedGradients
 from elaswave.script.loop.admission import Admission
 from elaswave.script.loop.assignment import BatchAssignment
 from elaswave.script.loop.batch_collectives import BatchCollectives
 from elaswave.script.loop.boundaries import BetweenTrainings, Boundaries
 from elaswave.script.loop.buffers import Buffers
+from elaswave.script.loop.carried_gradients import CarriedGradients
 from elaswave.script.loop.checkpoints import StateSaver
 from elaswave.script.loop.comparison import StateComparison
 from elaswave.script.loop.corrections import SET_EPOCH_KEY, Corrections
@@ -73,6 +75,11 @@ if TYPE_CHECKING:
     from elaswave.script.loop.engine import LoopEngine
 
 COMPARED_EVERY = 16  # with fast sums, workers compare their weights after so many steps; with exact sums after each
+LEFT_BEFORE_BACKWARD = (
+    "the training loop was left in the midst of a step, or without its `for`. Leave it behind optimizer.step(); to look "
+    "at a batch, write next(iter(loader))"
+)
+NESTED_LOOPS = "a training begins within another one; end the first before, and evaluate within torch.no_grad()"
 OTHER_DIGITS = (
     "resumes from a checkpoint of the script's own. The last digits may differ from those of a run without a stop; "
     "to avoid that, write it with job.save, or save job.position with it and give that as job.steps(..., after=)"
@@ -146,6 +153,7 @@ class Loop:
         self.verification = Verification(self)
         self.fallback = Fallback(self)
         self.unused_gradients = UnusedGradients(self)
+        self.carried_gradients = CarriedGradients(self)
         self.generators = OwnGenerators()
         self.reports = Reports(member, self.workers)
         self.trackers = Trackers(member.training_index)
@@ -164,6 +172,7 @@ class Loop:
         self.num_shared = 0
         self.main_id = ""
         self.is_founder = False
+        self.has_founded = False  # was that when it joined its first loop
         self.checkpoint_state: Mapping[str, Any] | None = None
         self.inherited_script_state: Mapping[str, Any] = {}
         self.weight_digests = Digests()
@@ -343,7 +352,7 @@ class Loop:
         self._closed_step = step
         if not step.whole:
             why = "was left before all its batches were computed; run `for batch in step` to its end"
-            raise ConfigError("job.steps", f"step {step.number}", why)
+            raise ConfigError("job.steps", f"step {step.number}", why).or_for_frameworks(LEFT_BEFORE_BACKWARD)
         self.member.liveness.note_point(step.number, StepPart.COMMIT)  # the device may still compute
         self.comparison.commit()
         self.comparison.count_writes()
@@ -378,7 +387,7 @@ class Loop:
         """Find the loop's data, buffers and generators; returns the position that the script has loaded, if any."""
         if self.is_in_step:
             why = "begins inside another training loop; evaluate with job.share(loader), or end the first loop before"
-            raise ConfigError("job.steps", f"step {self.member.step + 1}", why)
+            raise ConfigError("job.steps", f"step {self.member.step + 1}", why).or_for_frameworks(NESTED_LOOPS)
         if self.script.is_explicit and not self.member.is_in_with_block:
             why = "can't tell a `break` from an error without looking into the script; write `with ew.join() as job:`"
             raise ConfigError("elasticity.script_state", "explicit", why)
@@ -431,6 +440,9 @@ class Loop:
         member = self.member
         self.optimizer_hooks.install()
         member.data_identity = self.batches.identity()
+        if this_worker.knows_rank and member.view is None:
+            start_seed.follow(checkpoints.marks_to_resume(self))
+            start_seed.compare_data(member.data_identity)
         num_steps = self.epochs.last_step - self.epochs.steps_before  # differs if workers have loaded different states
         self.reports.update_config(self.index, self.epochs, num_steps)
         member.prepare_offer()
@@ -466,6 +478,7 @@ class Loop:
         self.late_refusal.watch()
         state.restore_script_state(self)
         self.checkpoint_state = None
+        self.has_founded |= self.is_founder
         self.is_founder = False
         self.optimizer_hooks.has_stepped = False
         self.num_shared = len(self.kept.objects)
@@ -536,6 +549,15 @@ class Loop:
             self.reports.loaded_step = member.step
 
     # -- the end -----------------------------------------------------------------------------------------------
+
+    def take_back_pass(self) -> None:
+        """The script leaves its loop within the first batch of a step, which then counts as left at its top."""
+        assert self.present_step is not None
+        self.present_step.passes = 0
+        if not self.replay.is_on:
+            self.buffers.end_batch(None)
+            self.assignment.end()
+            self.replay.resume()
 
     def close_left_step(self, *, resumes_script: bool = True) -> None:
         """If the script has left a loop within a step, commit what it has done of the step, and close the loop."""

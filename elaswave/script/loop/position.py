@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from elaswave.launch.unedited import start_seed
 from elaswave.script.data import bookmark
 from elaswave.script.data.epochs import BatchPosition
 from elaswave.script.data.seeds import SCRIPT_SEED_LIMIT
@@ -30,7 +31,7 @@ class Cursor:
 
 def position_for_framework(loop: "Loop") -> dict[str, Any] | None:
     """For the checkpoints of a framework, see `go_on`; None before a loop."""
-    return _position(loop) if loop.member.is_in_job else None
+    return _position(loop) | start_seed.marks() if loop.member.is_in_job else None
 
 
 def go_on(loop: "Loop", loader: Any, position: Position) -> int | None:
@@ -39,6 +40,7 @@ def go_on(loop: "Loop", loader: Any, position: Position) -> int | None:
     Returns the argument `epoch` for `steps`: after other loops of a job, this one takes the order of the first.
     """
     if not loop.member.is_in_job:
+        start_seed.follow(position)
         bookmark.resume(loader, position)
         return None
     shift = loop.member.step - position["before"]

@@ -41,6 +41,7 @@ def state_of(loop: "Loop") -> dict[str, Any]:
         "beside": loop.kept.extra_state(),
         "kept": loop.kept.states(),
         "files": loop.files.state(),
+        **loop.carried_gradients.state(),
     }
 
 
@@ -75,6 +76,7 @@ def load_state(loop: "Loop", state: Mapping[str, Any]) -> None:
     loop.older_batches_per_step = state.get("per_step", 0)
     loop.kept.load_extra_state(state.get("beside"))
     loop.kept.load(state["kept"])
+    loop.carried_gradients.load(state)
     loop.gradients.resume(state["exponents"])
     loop.batches.resume(state)
     loop.trackers.resume(state.get("trackers", {}), logs=loop.is_main)

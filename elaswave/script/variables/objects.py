@@ -46,7 +46,7 @@ ARRAYS = (torch.Tensor, np.ndarray)
 SYSTEM_RESOURCES = (IOBase, socket.socket, threading.Thread, threading.Event, threading.Condition, BaseProcess)
 SYSTEM_RESOURCES += (type(threading.Lock()), type(threading.RLock()))
 """An object that holds one of these belongs to its process: its numbers are descriptors, process ids and positions."""
-DISPLAYS = ("lightning.pytorch.callbacks.progress", "rich.")
+DISPLAYS = ("lightning.pytorch.callbacks.progress", "pytorch_lightning.callbacks.progress", "rich.")
 """Modules of progress bars. With the number of its task but without the task, a bar fails; with neither, it works."""
 
 Roots = Mapping[str, Any]  # modules and running functions, by the beginning of the paths that lead through them

@@ -60,7 +60,8 @@ INERT = (
     *("builtins.CoreBPE", "builtins.safe_open", "h5py."),
 )
 """The same for types on whose inner state a training doesn't depend: it only counts which object it is."""
-FRAMEWORKS = ("transformers.trainer", "accelerate.", "lightning.", "elaswave.integrations.", "tqdm.")
+FRAMEWORKS = ("transformers.trainer", "accelerate.", "elaswave.integrations.", "tqdm.")
+FRAMEWORKS += ("lightning.", "pytorch_lightning.", "lightning_fabric.")
 """Beginnings of the modules whose objects a framework's integration restores from the state that it keeps."""
 READABLE_IN_MEMORY = ("builtins", "itertools", "_collections", "collections", "_io", "pandas._libs")
 """Beginnings of the modules whose types in C have all their state in their fields, or in what they refer to."""

@@ -56,7 +56,7 @@ class Manifest:
     Attributes:
         digest: of the whole state, 16 hexadecimal digits, as announced at the commit.
         num_parts: number of files with tensors, one per worker at that time.
-        scalars: state of the optimizer that is not per element.
+        scalars: state of the optimizer that is not per element; of a loop, the seed that its data depend on.
         corpus: identity of the data.
         versions: of software that changes bits, such as torch.
         run: name of the run that wrote it; empty in older checkpoints, which lack this and what follows.

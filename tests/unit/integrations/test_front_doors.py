@@ -516,10 +516,10 @@ def test_lightning_takes_iterable_data_when_it_knows_how_much_an_epoch_is():
             r"Accelerator.megatron_lm_plugin = 'object': .*leave it out",
         ),
         (
-            lambda: trainer("elaswave", reload_dataloaders_every_n_epochs=1).fit(
-                lightning_module(), DataLoader(data(), 4)
+            lambda: trainer("elaswave", reload_dataloaders_every_n_epochs=1, limit_train_batches=2).fit(
+                lightning_module(), DataLoader(Rows(), 4)
             ),
-            r"Trainer\(reload_dataloaders_every_n_epochs\) = 1: all steps go through one loader",
+            r"Trainer\(reload_dataloaders_every_n_epochs\) = 1: is elastic only for .* data with a length",
         ),
         (
             lambda: trainer("elaswave").fit(lightning_module(), DataLoader(Rows(), 4)),

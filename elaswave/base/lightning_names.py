@@ -1,0 +1,36 @@
+"""Each release of Lightning exists twice: as `lightning`, and as `pytorch_lightning` with `lightning_fabric`.
+
+Their classes are distinct, and the adapter derives from them. So a process adapts one of the two.
+"""
+
+from elaswave.errors import ConfigError
+
+UNIFIED = "lightning"
+STANDALONE = "pytorch-lightning"
+STANDALONE_NAMES = {"lightning.pytorch": "pytorch_lightning", "lightning.fabric": "lightning_fabric"}
+PACKAGES = (UNIFIED, *STANDALONE_NAMES.values())
+IMPORTED_TOGETHER = (
+    "is used beside {other}, which the script or one of its libraries has imported; only one can be elastic. Import "
+    "everything from {other}"
+)
+
+_chosen: str | None = None
+
+
+def choose(distribution: str) -> None:
+    global _chosen
+    if _chosen not in (None, distribution):
+        raise ConfigError("the package", distribution, IMPORTED_TOGETHER.format(other=_chosen))
+    _chosen = distribution
+
+
+def distribution_of(package: str) -> str:
+    return STANDALONE if package == UNIFIED and _chosen == STANDALONE else package
+
+
+def as_chosen(name: str) -> str:
+    """A dotted name of any library; one within `lightning` as the chosen package has it."""
+    for unified, standalone in STANDALONE_NAMES.items():
+        if _chosen == STANDALONE and name.startswith(unified):
+            return standalone + name.removeprefix(unified)
+    return name

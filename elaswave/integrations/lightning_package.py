@@ -1,0 +1,82 @@
+"""What the adapter uses of Lightning, from the package that the script uses; see `base.lightning_names`."""
+
+from typing import TYPE_CHECKING
+
+from elaswave.base.lightning_names import UNIFIED, choose, distribution_of
+
+choose(distribution_of(UNIFIED))
+
+if TYPE_CHECKING or distribution_of(UNIFIED) == UNIFIED:
+    from lightning.fabric import Fabric
+    from lightning.fabric import connector as fabric_connector
+    from lightning.fabric import strategies as of_fabric
+    from lightning.fabric.accelerators import CPUAccelerator
+    from lightning.fabric.strategies import SingleDeviceStrategy as SingleDeviceFabricStrategy
+    from lightning.fabric.strategies.fsdp import _move_torchmetrics_to_device
+    from lightning.fabric.utilities.data import _set_sampler_epoch, has_len
+    from lightning.fabric.utilities.data import _update_dataloader as _update_fabric_loader
+    from lightning.fabric.utilities.exceptions import MisconfigurationException
+    from lightning.fabric.utilities.init import _materialize_distributed_module
+    from lightning.pytorch import LightningModule, Trainer, callbacks
+    from lightning.pytorch import strategies as of_trainer
+    from lightning.pytorch.callbacks import ProgressBar
+    from lightning.pytorch.loggers import CSVLogger, MLFlowLogger, TensorBoardLogger
+    from lightning.pytorch.strategies import SingleDeviceStrategy as SingleDeviceTrainerStrategy
+    from lightning.pytorch.trainer.connectors import accelerator_connector
+    from lightning.pytorch.trainer.connectors.data_connector import _get_distributed_sampler, _parse_num_batches
+    from lightning.pytorch.trainer.states import RunningStage, TrainerFn, TrainerStatus
+    from lightning.pytorch.utilities.data import _is_dataloader_shuffled, _update_dataloader
+    from lightning.pytorch.utilities.model_helpers import is_overridden
+else:
+    from lightning_fabric import Fabric
+    from lightning_fabric import connector as fabric_connector
+    from lightning_fabric import strategies as of_fabric
+    from lightning_fabric.accelerators import CPUAccelerator
+    from lightning_fabric.strategies import SingleDeviceStrategy as SingleDeviceFabricStrategy
+    from lightning_fabric.strategies.fsdp import _move_torchmetrics_to_device
+    from lightning_fabric.utilities.data import _set_sampler_epoch, has_len
+    from lightning_fabric.utilities.data import _update_dataloader as _update_fabric_loader
+    from lightning_fabric.utilities.exceptions import MisconfigurationException
+    from lightning_fabric.utilities.init import _materialize_distributed_module
+    from pytorch_lightning import LightningModule, Trainer, callbacks
+    from pytorch_lightning import strategies as of_trainer
+    from pytorch_lightning.callbacks import ProgressBar
+    from pytorch_lightning.loggers import CSVLogger, MLFlowLogger, TensorBoardLogger
+    from pytorch_lightning.strategies import SingleDeviceStrategy as SingleDeviceTrainerStrategy
+    from pytorch_lightning.trainer.connectors import accelerator_connector
+    from pytorch_lightning.trainer.connectors.data_connector import _get_distributed_sampler, _parse_num_batches
+    from pytorch_lightning.trainer.states import RunningStage, TrainerFn, TrainerStatus
+    from pytorch_lightning.utilities.data import _is_dataloader_shuffled, _update_dataloader
+    from pytorch_lightning.utilities.model_helpers import is_overridden
+
+__all__ = [
+    "CPUAccelerator",
+    "CSVLogger",
+    "Fabric",
+    "LightningModule",
+    "MLFlowLogger",
+    "MisconfigurationException",
+    "ProgressBar",
+    "RunningStage",
+    "SingleDeviceFabricStrategy",
+    "SingleDeviceTrainerStrategy",
+    "TensorBoardLogger",
+    "Trainer",
+    "TrainerFn",
+    "TrainerStatus",
+    "_get_distributed_sampler",
+    "_is_dataloader_shuffled",
+    "_materialize_distributed_module",
+    "_move_torchmetrics_to_device",
+    "_parse_num_batches",
+    "_set_sampler_epoch",
+    "_update_dataloader",
+    "_update_fabric_loader",
+    "accelerator_connector",
+    "callbacks",
+    "fabric_connector",
+    "has_len",
+    "is_overridden",
+    "of_fabric",
+    "of_trainer",
+]

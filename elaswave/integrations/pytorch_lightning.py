@@ -1,0 +1,9 @@
+"""Import this in place of `elaswave.integrations.lightning` if you use `pytorch_lightning` or `lightning_fabric`."""
+
+from elaswave.base import lightning_names
+
+lightning_names.choose(lightning_names.STANDALONE)
+
+from elaswave.integrations.lightning import FabricStrategy, TrainerStrategy  # noqa: E402
+
+__all__ = ["FabricStrategy", "TrainerStrategy"]

@@ -1,0 +1,117 @@
+"""A script of Accelerate or Fabric may call `optimizer.step()` only every few batches, and let the gradients add up.
+
+Each round of its batches is then a step of the job, and what it leaves in `.grad` is part of the state. It finds these
+gradients there whenever its own code runs, so it may zero them at any place. Only while a step's batches are computed
+and reduced are they *hidden*.
+"""
+
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+if TYPE_CHECKING:
+    from elaswave.script.loop.loop import Loop
+
+KEY = "carried_gradients"  # in the state of a loop
+Gradients = dict[int, torch.Tensor]  # by the number of a kept parameter
+
+
+class CarriedGradients:
+    """Attributes:
+    is_on: the script has left the gradients of a step unused. Until then each step begins without any.
+    """
+
+    def __init__(self, loop: "Loop") -> None:
+        self._loop = loop
+        self.is_on = False
+        self._hidden: Gradients = {}
+        self._are_shown = False
+        self._displaced: list[torch.Tensor | None] = []  # what the step's sums had put into `.grad`
+        self._watched: dict[int, tuple[torch.Tensor, int]] = {}  # as the script has got them, with their versions
+
+    def _present(self) -> Gradients:
+        parameters = enumerate(self._loop.kept.parameters())
+        return {number: parameter.grad for number, parameter in parameters if parameter.grad is not None}
+
+    def _watch(self) -> None:
+        self._watched = {number: (gradient, gradient._version) for number, gradient in self._present().items()}
+
+    def show(self) -> None:
+        """The script's code follows, up to its next backward pass."""
+        if self._are_shown:
+            return
+        self._are_shown = True
+        if self.is_on:
+            self._displaced = [parameter.grad for parameter in self._loop.kept.parameters()]
+            self._set_gradients()
+
+    def _set_gradients(self) -> None:
+        for number, parameter in enumerate(self._loop.kept.parameters()):
+            parameter.grad = self._hidden.get(number)
+        self._hidden = {}
+        self._watch()
+
+    def hide(self) -> None:
+        """Take what the script has left of them."""
+        if self._are_shown and self.is_on:
+            self._hidden = self._present()
+            displaced = dict(enumerate(self._displaced))
+            for number, parameter in enumerate(self._loop.kept.parameters()):
+                parameter.grad = displaced.get(number)
+        self._are_shown = False
+        self._displaced = []
+        self._watched = {}
+
+    def add(self) -> None:
+        """The gradients of a step's batches are reduced. The earlier ones stay until the step counts."""
+        if self._loop.replay.is_on:
+            return
+        parameters = self._loop.kept.parameters() if self._hidden else []
+        for number, carried in self._hidden.items():
+            parameter = parameters[number]
+            if parameter.grad is None:
+                parameter.grad = carried.clone()
+            else:
+                parameter.grad += carried
+        if self.is_on or self._loop.member.step == self._loop.cursor.steps_before:
+            self._watch()
+
+    def are_edited(self) -> bool:
+        """Whether the script has done more to them than to zero some, since it has got them."""
+        return any(bool(gradient.any()) for gradient in self._changed())
+
+    def _changed(self) -> Iterator[torch.Tensor]:
+        for number, gradient in self._present().items() if self._watched else ():
+            before, version = self._watched.get(number, (None, 0))
+            if gradient is not before or gradient._version != version:
+                yield gradient.coalesce().values() if gradient.is_sparse else gradient
+
+    def end_step(self, *, is_unused: bool) -> None:
+        """The script's code of a step has run. They are copied, as the next reduction may use their memory."""
+        self._watched = {}
+        if self._loop.replay.is_on or not (self.is_on or is_unused):
+            return
+        self._hidden = {number: gradient.detach().clone() for number, gradient in self._present().items()}
+        self.is_on |= bool(self._hidden)
+        for parameter in self._loop.kept.parameters():
+            parameter.grad = None
+
+    def state(self) -> dict[str, Gradients]:
+        """Behind an update within a step, the earlier ones have been used."""
+        if not self.is_on:
+            return {}
+        if self._are_shown:
+            return {KEY: self._present()}
+        step = self._loop.present_step
+        is_used = step is not None and self._loop.optimizer_hooks.last_stepped == step.number
+        return {KEY: {} if is_used else self._hidden}
+
+    def load(self, state: Mapping[str, Any]) -> None:
+        if KEY not in state and not self.is_on:
+            return
+        parameters = self._loop.kept.parameters()
+        self.is_on = KEY in state
+        self._hidden = {number: tensor.to(parameters[number].device) for number, tensor in state.get(KEY, {}).items()}
+        if self._are_shown:
+            self._set_gradients()
