@@ -76,8 +76,8 @@ if TYPE_CHECKING:
 
 COMPARED_EVERY = 16  # with fast sums, workers compare their weights after so many steps; with exact sums after each
 LEFT_BEFORE_BACKWARD = (
-    "the training loop was left in the midst of a step, or without its `for`. Leave it behind optimizer.step(); to look "
-    "at a batch, write next(iter(loader))"
+    "the training loop was left in the midst of a step, or without its `for`. Leave it behind optimizer.step(); to "
+    "look at a batch, write next(iter(loader))"
 )
 NESTED_LOOPS = "a training begins within another one; end the first before, and evaluate within torch.no_grad()"
 OTHER_DIGITS = (
