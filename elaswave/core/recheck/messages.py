@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from elaswave.core.recheck.verdict import Cause, Verdict
+from elaswave.launch.exit_report import this_worker
 
 BURN_IN = "elaswave doctor --burn-in 600"
 NOT_COMPARED = "Nobody leaves, and batches aren't compared any more"
@@ -71,16 +72,18 @@ def describe(finding: Finding, suspects: Sequence[WorkerProfile], others: Sequen
                 f"{who} with `{BURN_IN}`; earlier steps may be wrong, too"
             )
         case Cause.NEW_WORKER:
+            keep = ", see docs/new_workers.md" if this_worker.knows_rank else ": give that to job.keep"
             return (
                 f"the new worker of {who} has other {what} than the older ones{where}. It doesn't join, and the others "
-                "continue. Its script lacks something that theirs has got in the steps before: give that to job.keep. "
+                f"continue. Its script lacks something that theirs has got in the steps before{keep}. "
                 f"Otherwise test its processor: {BURN_IN}"
             )
         case Cause.SCRIPT:
             return (
                 f"{who} has other {what}, as the script does something else there{where}. So results depend on which "
-                "worker computes what. Do the same on every worker in the loop over batches: no `if job.is_main:` "
-                f"around what the loss depends on, no pool or generator of a single worker. {NOT_COMPARED}"
+                "worker computes what. Do the same on every worker in the loop over batches: no test for the main "
+                "worker around what the loss depends on, no pool or generator of a single worker. "
+                f"{NOT_COMPARED}"
             )
         case Cause.KERNEL:
             return (

@@ -6,6 +6,7 @@ Every worker reads the whole sampler, which is cheap, but loads only the samples
 import hashlib
 import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
+from types import ModuleType
 from typing import Any, cast
 
 import numpy as np
@@ -37,6 +38,10 @@ BATCH_FETCHER = Patch(
     switch="Only for data sets with indices; use an `IterableDataset`.",
 )
 
+ARRAYS = torch.Tensor, np.ndarray
+OBJECT_DEPTH = 3  # with the next two, limits what is compared of a sample that is an object
+PARTS_MAX = 16
+ELEMENTS_MAX = 1 << 16
 PROBES = 4  # samples hashed into the identity of a data set, together with its length
 
 
@@ -207,15 +212,24 @@ class Batches:
         """Digest by which workers notice different data; for iterable data only the name of its class."""
         if self.stream:
             return f"{type(self._loader.dataset).__name__} (iterable)"
-        data = SeededBatches(self._loader, self._seed)
         size = len(cast(Sized, self._loader.dataset))
-        probes = sorted({number * (size - 1) // (PROBES - 1) for number in range(PROBES)})
         first, last = self._own_first_order().first_and_last()
         digest = hashlib.sha256(f"{size} {first} {last}".encode())
-        for number in probes:
-            for leaf in tree_leaves(data.probe(number)):
-                digest.update(_bytes_of(leaf))
+        for leaf in self._probed_leaves():
+            digest.update(_bytes_of(leaf))
         return digest.hexdigest()[:16]
+
+    def contents_of_objects(self) -> str:
+        """A digest of what `identity` leaves out, which checkpoints know the data by; empty if that is nothing."""
+        leaves = () if self.stream else self._probed_leaves()
+        parts = [part for leaf in leaves if not isinstance(leaf, ARRAYS) for part in _arrays_within(leaf, OBJECT_DEPTH)]
+        return hashlib.sha256(b"".join(map(_bytes_of, parts))).hexdigest()[:16] if parts else ""
+
+    def _probed_leaves(self) -> Iterator[Any]:
+        data = SeededBatches(self._loader, self._seed)
+        size = len(cast(Sized, self._loader.dataset))
+        for number in sorted({number * (size - 1) // (PROBES - 1) for number in range(PROBES)}):
+            yield from tree_leaves(data.probe(number))
 
     def digest_at(self, position: BatchPosition) -> str:
         return digest_of_batch(self.get(position))
@@ -328,6 +342,21 @@ class Batches:
         before = self._digest_of_copies
         self._digest_of_copies = digest_of({"data": loader.dataset, "collate_fn": loader.collate_fn})
         return self._digest_of_copies != before
+
+
+def _arrays_within(thing: Any, depth: int) -> Iterator[Any]:
+    """Of a sample such as a graph, a tokenizer's result or an image. Single values may be paths or times."""
+    if isinstance(thing, torch.Tensor):
+        yield thing.flatten()[:ELEMENTS_MAX] if thing.layout is torch.strided and not thing.is_nested else thing
+    elif hasattr(type(thing), "__array_interface__") and not isinstance(thing, np.generic):
+        yield np.asarray(thing).ravel()[:ELEMENTS_MAX]
+    elif isinstance(thing, list | tuple) and thing and all(type(item) is int for item in thing[:ELEMENTS_MAX]):
+        yield repr(thing[:ELEMENTS_MAX])
+    elif depth and not isinstance(thing, type | ModuleType):
+        named = thing if isinstance(thing, Mapping) else getattr(thing, "__dict__", {})
+        parts = thing if isinstance(thing, list | tuple) else named.values()
+        for part in itertools.islice(parts, PARTS_MAX):
+            yield from _arrays_within(part, depth - 1)
 
 
 def _bytes_of(leaf: Any) -> bytes:

@@ -18,7 +18,7 @@ from elaswave.launch import child_signals
 from elaswave.launch.bootstrap import die_with_parent
 from elaswave.script.data.epochs import BatchPosition
 from elaswave.script.data.generators import OwnGenerators
-from elaswave.script.data.seeds import DATA, seed_all
+from elaswave.script.data.seeds import DATA, generators_of, seed_all
 from elaswave.state import states
 from elaswave.state.numerics.threads import are_flushed, flush
 from elaswave.state.rng import GLOBAL_GENERATORS, restoring, state_text
@@ -473,7 +473,7 @@ class WholeStream(Stream):
 
     def _open(self, epoch: int, number: int) -> None:
         """Start reading at a batch, or not far before it."""
-        seed_all(self._seed, DATA, epoch)
+        seed_all(self._seed, DATA, epoch, script_generators=generators_of([self._data]))
         self._epoch = epoch
         self._batches_read = 0
         self._passes = epoch
@@ -498,7 +498,7 @@ class WholeStream(Stream):
 
     def _read_next(self, *, repeats: bool) -> None:
         """Read the next batch; the end of the data is only an end if it isn't repeated."""
-        seed_all(self._seed, DATA, self._epoch, self._batches_read)
+        seed_all(self._seed, DATA, self._epoch, self._batches_read, script_generators=generators_of([self._data]))
         batch = next(self._loaded, NO_BATCH)
         if batch is NO_BATCH and repeats:
             self._loaded = self._begin_pass()
@@ -560,8 +560,9 @@ class SeededSamples(IterableDataset):
         if start["samples"] is not None:
             samples.load_state_dict(start["samples"])
         number = 0 if start["data"] is None and start["samples"] is None else start["number"]
+        generators = [*generators_of([self._data])]
         while True:
-            seed_all(self._seed, DATA, passes, info.id if info else 0, number)
+            seed_all(self._seed, DATA, passes, info.id if info else 0, number, script_generators=generators)
             try:
                 sample = next(samples)
             except StopIteration:

@@ -50,7 +50,7 @@ class LoopEngine(Engine):
     # -- for the core ------------------------------------------------------------------------------------------
 
     def identity(self) -> dict[str, str]:
-        return job_identity(self.member.config, self.member.data_identity, self.loop.kept.training_identity())
+        return job_identity(self.member.config, self.loop.compared_data, self.loop.kept.training_identity())
 
     @property
     def is_main(self) -> bool | None:

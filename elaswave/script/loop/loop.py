@@ -181,6 +181,7 @@ class Loop:
         self.after_handover: Callable[[], None] = lambda: None
         self.corrections = Corrections()
         self.has_zero = False
+        self.compared_data = ""  # a digest of the first loop's, which all workers must have
 
         self.present_step: Step | None = None
         self.num_evaluations = 0  # since the present step began
@@ -440,9 +441,11 @@ class Loop:
         member = self.member
         self.optimizer_hooks.install()
         member.data_identity = self.batches.identity()
+        contents = self.batches.contents_of_objects() if this_worker.knows_rank else ""
+        self.compared_data = member.data_identity + contents
         if this_worker.knows_rank and member.view is None:
             start_seed.follow(checkpoints.marks_to_resume(self))
-            start_seed.compare_data(member.data_identity)
+            start_seed.compare_data(self.compared_data)
         num_steps = self.epochs.last_step - self.epochs.steps_before  # differs if workers have loaded different states
         self.reports.update_config(self.index, self.epochs, num_steps)
         member.prepare_offer()
