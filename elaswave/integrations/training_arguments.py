@@ -3,10 +3,12 @@
 Models import their module, too. So nothing is hidden from a script until it makes them.
 """
 
+import sys
 from typing import Any
 
 import torch
 from transformers import TrainingArguments
+from transformers.training_args import ParallelMode
 
 from elaswave.base.patches import Patch
 from elaswave.integrations import launched
@@ -23,8 +25,13 @@ TRAINING_ARGUMENTS = Patch(
         "transformers.training_args:TrainingArguments.should_log",
         "transformers.training_args:TrainingArguments.should_save",
         "transformers.training_args:TrainingArguments.main_process_first",
+        "transformers.training_args:TrainingArguments.parallel_mode",
     ),
-    reason="The arguments would create a process group of fixed size, and let every worker log and save.",
+    reads=("sys:_getframe",),
+    reason=(
+        "The arguments would create a process group of fixed size, and let every worker log and save. The call stack "
+        "tells whether transformers asks for the `parallel_mode`, which would use that group, or other code."
+    ),
     tested="transformers",
     switch=(
         "Don't import `elaswave.integrations` or `elaswave.auto`; for an unedited script, `ELASWAVE_OWN_PROCESSES=1`."
@@ -57,7 +64,18 @@ def post_init(args: Any) -> None:
     check_generation_batch(args, launched.initial_workers())
 
 
+def parallel_mode(args: Any) -> ParallelMode:
+    """Scripts and libraries decide by it what they train, as sentence-transformers drops an incomplete round."""
+    mode = _parallel_mode.__get__(args)
+    if launched.world.size == 1 or sys._getframe(1).f_globals.get("__name__", "").startswith("transformers."):
+        return mode
+    launched.world.has_told_mode = True
+    return ParallelMode.DISTRIBUTED
+
+
 TRAINING_ARGUMENTS.check()
+_parallel_mode = TrainingArguments.parallel_mode
+TrainingArguments.parallel_mode = property(parallel_mode)  # type: ignore[method-assign]
 _post_init = TrainingArguments.__post_init__
 TrainingArguments.__post_init__ = post_init  # type: ignore[method-assign]
 _choose_device = TrainingArguments._setup_devices.func

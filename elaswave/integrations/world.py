@@ -71,12 +71,14 @@ class World:
     """Attributes:
     resumed_size: that of the run which a training continues, if its checkpoint names one.
     has_shares: the ranks have divided an evaluation since the last batch of a training.
+    has_told_mode: a Trainer's arguments have answered that it is distributed.
     """
 
     def __init__(self, role: Role) -> None:
         self._role = role
         self.resumed_size = 0
         self.has_shares = False
+        self.has_told_mode = False
         self._before = exchange.BeforeTraining()
         self._after = exchange.AfterTraining()
         self._pid = os.getpid()

@@ -99,7 +99,8 @@ def test_kills_all_over_an_accumulation_and_around_an_epochs_end_change_no_bit(h
     run(tmp_path / "healthy", habit, {"ELASWAVE_SPARES": "0"})
     kills = [(1, "reduce", 2), (0, "commit", 4), (1, "commit", 7), (0, "forward", 10), (1, "reduce", 13)]
     faults = "".join(fault([rank], phase, step) for rank, phase, step in kills)
-    run(tmp_path / "wounded", habit, {"ELASWAVE_SPARES": spares}, faults=faults)
+    waiting = {"ELASWAVE_ELASTICITY_MIN_WORKERS": str(WORKERS)}  # or a kill might hit the last worker with state
+    run(tmp_path / "wounded", habit, {"ELASWAVE_SPARES": spares, **waiting}, faults=faults)
     assert read(tmp_path / "wounded")["weights"] == read(tmp_path / "healthy")["weights"]
 
 

@@ -181,6 +181,7 @@ def with_trainer(case, name):
             disable_tqdm=True,
         )
         arguments.learning_rate = rate_of(case, arguments.world_size)
+        assert (arguments.parallel_mode.value == "distributed") == (workers > 1)
         substeps = Substeps()
         trainer = type("Trainer", tuple(bases), {})(
             Model(),

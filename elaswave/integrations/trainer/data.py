@@ -58,6 +58,7 @@ class EpochData:
             world_changes=world_changes,
             workers=self._workers,
             evaluates=args.eval_strategy != "no",
+            has_told_mode=world.has_told_mode,
         )
 
 

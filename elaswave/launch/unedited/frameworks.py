@@ -214,7 +214,7 @@ def _refuse_calls(kind: Any, method: str, error: ConfigError) -> None:
 def _replace_classes(name: str) -> None:
     """Give the module of a framework the elastic classes."""
     launched = _import_adapter(Adapter(LAUNCHED, internals.ACCELERATE_INTERNALS))
-    launched.unedited_script = os.path.basename(sys.argv[0])
+    launched.unedited_script = _name_of_script()
     if name == "accelerate" and not _uses_accelerate:
         launched.is_hiding_deferred = True
     integration = _import_adapter(ADAPTERS[name])
@@ -225,6 +225,12 @@ def _replace_classes(name: str) -> None:
     if name == "transformers.trainer":  # the Trainer has joined the job itself, and needs accelerate's own
         trainer: Any = sys.modules[name]
         trainer.Accelerator = _plain_class(trainer.Accelerator)
+
+
+def _name_of_script() -> str:
+    """While Python imports the packages of a module that it runs, `sys.argv` has `-m` in place of that module."""
+    is_importing = sys.argv[0] == "-m"
+    return sys.orig_argv[-len(sys.argv)].removeprefix("-m") if is_importing else os.path.basename(sys.argv[0])
 
 
 def _plain_class(kind: type) -> type:
@@ -353,7 +359,7 @@ def _before_process_group() -> None:
     if is_spare():  # it has the rank of another process, and such a script has no use for it
         os._exit(0)
     _exit_if_ranks_are_pending()
-    script = os.path.basename(sys.argv[0])
+    script = _name_of_script()
     size = os.environ.get("WORLD_SIZE", "1")
     if RANKS_PENDING not in os.environ and os.environ.get("GROUP_WORLD_SIZE", "1") != "1":
         why = "that needs elaswave's own agent; install a torch that `elaswave doctor` accepts"

@@ -22,7 +22,8 @@ SET_EPOCH = 4  # the one that calls a data set's `set_epoch` as the frameworks d
 EVALUATIONS = 5  # the one that gives each rank its own batches in a framework's evaluation
 RANKS = 6  # the one in which a rank of Accelerate or Fabric adds up its own gradients as floats
 COLLECTIVES = 7  # the one in which those in a batch have the values of all ranks, with every framework and engine
-NEWEST = COLLECTIVES
+PARALLEL_MODE = 8  # the one in which the arguments of a Trainer say that it is distributed
+NEWEST = PARALLEL_MODE
 UNKNOWN_SIZE = (
     "the checkpoint is of a release that showed scripts a world size of 1, and its batch size {doubt}. The run goes "
     "on with {size}. If the script divides a batch size by the world size, samples may be repeated or lost: stop, "
@@ -38,6 +39,7 @@ REAL_COLLECTIVES = (
     "the checkpoint is of an earlier release; from here on, as under torchrun, a collective in a batch returns the "
     "values of all ranks. If the loss uses them, later steps differ from what that release would have trained"
 )
+TELLS_MODE = "`parallel_mode` is DISTRIBUTED, by which sentence-transformers drops the last batches of an epoch"
 EVALUATES_BY_RANKS = (
     "an evaluation has the batches and the world size of all ranks, so its numbers may not be comparable with the best "
     "one so far"
@@ -59,6 +61,7 @@ class Corrections:
         evaluates: the framework evaluates during this loop.
         divides_more: it evaluates a stream or a sharded model, whose ranks have had shares since `COLLECTIVES`.
         ranks: each batch belongs to one of so many ranks, which adds up its own gradients as floats; 0: to none.
+        has_told_mode: the script, or a library of it, has read the `parallel_mode` of a Trainer with several ranks.
         reordered: given a seed, a loader whose sampler replaces that of the script's; only its order is used.
     """
 
@@ -71,6 +74,7 @@ class Corrections:
     evaluates: bool = False
     divides_more: bool = False
     ranks: int = 0
+    has_told_mode: bool = False
     reordered: Callable[[int], DataLoader] | None = None
 
     def notice_for(self, saved: Mapping[str, Any], *, has_zero: bool) -> str:
@@ -88,6 +92,8 @@ class Corrections:
             changes.append(EVALUATES_BY_RANKS)
         if revision < RANKS:
             changes += self.rank_changes
+        if revision < PARALLEL_MODE and self.has_told_mode:
+            changes.append(TELLS_MODE)
         if not changes:
             return ""
         return f"the checkpoint is of an earlier release; from here on, as under torchrun, {'; '.join(changes)}"
