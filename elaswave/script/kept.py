@@ -1,5 +1,6 @@
 """The objects that a script keeps: models, optimizers, and others with a state. Every worker has all of them."""
 
+import textwrap
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import compress, repeat
@@ -34,7 +35,13 @@ UNKNOWN_OPTIMIZER = (
     "an optimizer {} trains {}, and the framework has not got it: give it to accelerator.prepare or fabric.setup, or "
     "return it from configure_optimizers"
 )
+UNLOADABLE = "must be the same model on all workers, whose load_state_dict takes what its state_dict returns ({})"
+COMPLAINT_MAX = 400  # characters; torch names every weight
 SetupKey = tuple[str, str]  # one of these kinds, and a name or number
+
+
+class UnloadableState(ConfigError, RuntimeError):
+    """It is what torch raises, and lets an unedited script fall back."""
 
 
 class KeptValues:
@@ -165,7 +172,14 @@ class Kept:
         self._checked_optimizers.add(id(optimizer))
 
     def states(self, start: int = 0) -> list[Any]:
-        return [kept_object.state_dict() for kept_object in self.objects[start:]]
+        return [self.state_of(kept_object) for kept_object in self.objects[start:]]
+
+    def state_of(self, kept_object: Any) -> Any:
+        """A script that assigns a `state_dict` to its model chooses what goes into its files; that can't be loaded."""
+        is_unsharded_model = isinstance(kept_object, nn.Module) and not self.takes_sharded
+        if is_unsharded_model and "load_state_dict" not in vars(kept_object):
+            return type(kept_object).state_dict(kept_object)
+        return kept_object.state_dict()
 
     def load(self, states: Sequence[Any], start: int = 0) -> None:
         objects = self.objects[start:]
@@ -179,10 +193,13 @@ class Kept:
     def _load_object(self, kept_object: Any, state: Any) -> None:
         try:
             kept_object.load_state_dict(state)
-        except RuntimeError:
-            # Quantized layers save entries that they can't load. torch complains after it has loaded all others.
-            if not isinstance(kept_object, nn.Module) or not _has_state(kept_object, state):
+        except RuntimeError as error:
+            if not isinstance(kept_object, nn.Module) or isinstance(error, torch.OutOfMemoryError):
                 raise
+            # Quantized layers save entries that they can't load. torch complains after it has loaded all others.
+            if not _has_state(self.state_of(kept_object), state):
+                complaint = textwrap.shorten(str(error), COMPLAINT_MAX)
+                raise UnloadableState("model", type(kept_object).__name__, UNLOADABLE.format(complaint)) from error
 
     def check_storable(self) -> None:
         """Check that all states can be sent to new workers; of dicts, only values that are new."""
@@ -193,7 +210,7 @@ class Kept:
                         states.storable({key: value}, "values")
                         self._checked_values[id(kept_object), key] = value
             elif id(kept_object) not in self._checked_values:
-                states.storable(kept_object.state_dict(), f"{type(kept_object).__name__}.state_dict()")
+                states.storable(self.state_of(kept_object), f"{type(kept_object).__name__}.state_dict()")
                 self._checked_values[id(kept_object)] = kept_object
 
     def parameters(self) -> list[nn.Parameter]:
@@ -369,8 +386,7 @@ class Kept:
         self._changed_setup |= {(kind, name) for kind in SETUP_KINDS for name in state[kind]}
 
 
-def _has_state(module: nn.Module, state: Mapping[str, Any]) -> bool:
-    own_state = module.state_dict()
+def _has_state(own_state: Mapping[str, Any], state: Mapping[str, Any]) -> bool:
     return own_state.keys() == state.keys() and all(_is_same_tensor(own_state[key], state[key]) for key in state)
 
 

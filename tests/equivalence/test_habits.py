@@ -117,3 +117,11 @@ def test_a_fallback_names_the_line_and_a_remedy_of_the_framework(habit, tmp_path
     output = run(tmp_path, habit, {"ELASWAVE_FALLBACK": "0", "ELASWAVE_SPARES": "0"}, workers=1, status=1)
     assert re.search(rf"habits_script.py:\d+: .*{REFUSALS[habit]}.*forbids to run it as under torchrun", output), output
     assert "job." not in output
+
+
+def test_a_model_that_cant_load_its_own_state_trains_as_under_torchrun(tmp_path: Path):
+    with closing(TrainJob(tmp_path, {"ELASWAVE_FORK_SERVER": "1", "ELASWAVE_SPARES": "0"})) as job:
+        agent = job.torchrun(WORKERS, command=[SCRIPT, "renames_its_weights"], launcher=warm.TORCHRUN_FRAMEWORKS)
+        assert job.ended(agent, timeout_s=250) == 0, job.output(agent)
+        assert re.search("load_state_dict takes what its state_dict.*under torchrun", job.output(agent))
+    assert read(tmp_path)["weights"]

@@ -146,6 +146,7 @@ def accelerate_is_unseeded():
     model = Model()
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     prepared, optimizer, loader = accelerator.prepare(model, optimizer, DataLoader(rows, BATCH))
+    model.state_dict = lambda *_, **__: {"adapter": next(model.parameters())}  # as scripts with LoRA make files small
     if accelerator.is_main_process:
         Path("order.json").write_text(json.dumps(order))
     count = 0
@@ -247,6 +248,24 @@ def _prepared():
     accelerator = import_module("accelerate").Accelerator(cpu=True)
     model = Model()
     return accelerator, *accelerator.prepare(model, torch.optim.SGD(model.parameters(), 0.1), DataLoader(ROWS, BATCH))
+
+
+def renames_its_weights():
+    class Renaming(Model):
+        def state_dict(self, *args, **options):
+            return {name.upper(): weight for name, weight in super().state_dict(*args, **options).items()}
+
+    accelerator = import_module("accelerate").Accelerator(cpu=True)
+    model = Renaming()
+    torch.seed()
+    model[0].reset_parameters()  # so that a worker needs the weights of the other
+    model, optimizer, loader = accelerator.prepare(model, torch.optim.SGD(model.parameters(), 0.1), DataLoader(ROWS))
+    for x in loader:
+        accelerator.backward(model(x))
+        optimizer.step()
+        optimizer.zero_grad()
+    if accelerator.is_main_process:
+        write_result(model.parameters(), [])
 
 
 def branches_by_a_counter():

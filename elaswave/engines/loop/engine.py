@@ -91,7 +91,7 @@ class ReplicatedEngine(LoopEngine):
     def outdated_state(self) -> dict[str, Any]:
         kept = self.loop.kept
         large = torch.nn.Module | torch.optim.Optimizer
-        own_states = [thing.state_dict() if isinstance(thing, large) else None for thing in kept.objects]
+        own_states = [kept.state_of(thing) if isinstance(thing, large) else None for thing in kept.objects]
         return {"beside": kept.extra_state(), "kept": own_states}
 
     def adopt_state(self, sent: Mapping[str, Any]) -> None:
