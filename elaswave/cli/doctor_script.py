@@ -13,20 +13,23 @@ from elaswave import __version__
 from elaswave.base.formatting import text_table
 from elaswave.base.log import log
 from elaswave.base.releases import TESTED, installed
+from elaswave.cli.trial_comparison import Row, Trainings, compared_rows, needs_second_stock_run
 from elaswave.cli.trial_runs import Trial, TrialRun
 from elaswave.cli.trial_table import (
-    Row,
+    conclusion,
+    cost_rows,
     describe_failure,
     failure_rows,
-    training_of,
-    training_rows,
+    step_to_kill,
+    uncompared_rows,
     why_not_elastic,
     world_size_row,
 )
+from elaswave.cli.trial_training import Training
 from elaswave.core.identity import is_secret, redacted
 from elaswave.launch.command import short_path
 from elaswave.launch.launcher.started_script import StartedScript
-from elaswave.launch.trial import KILLED_STEP, STEPS
+from elaswave.launch.trial import STEPS
 
 REPORT_FILE = "report.json"
 ERROR_LINES = 60  # of a run that has failed
@@ -56,7 +59,7 @@ def run_trial(trial: Trial, findings: Sequence[Mapping[str, Any]], *, as_json: b
     else:
         cells = [(row.what, row.stock, row.ours, row.remark) for row in rows]
         print(f"\n{text_table(('', 'torchrun', 'elaswave', ''), cells, left=(0, 3))}\n")
-        print("no problem was found" if is_ok else f"there are problems; the logs are in {short_path(trial.folder)}")
+        print(conclusion(rows, short_path(trial.folder)))
         print(f"to attach to a bug report: {short_path(path)}")
     return int(not is_ok)
 
@@ -71,7 +74,7 @@ def _examine(trial: Trial, runs: dict[str, TrialRun]) -> Iterator[Row]:
         runs["torchrun"] = trial.under_torchrun()
         if problem := runs["torchrun"].problem:
             yield Row("runs", "no", "", describe_failure(problem, runs["torchrun"].output), is_problem=True)
-        elif (stock := training_of(runs["torchrun"].measurements)) is None:
+        elif (stock := runs["torchrun"].training) is None:
             yield Row("runs", "no", "", "it has ended before its second step, so nothing is compared", is_problem=True)
         else:
             yield world_size_row(stock, trial.workers)
@@ -87,23 +90,46 @@ def _examine(trial: Trial, runs: dict[str, TrialRun]) -> Iterator[Row]:
     if not why and healthy.history.setting("training", "numerics") != "fast":
         log.info(f"{STEPS} steps with --training.numerics=fast")
         runs["fast"] = trial.with_fast_numerics()
-        fast = training_of(runs["fast"].measurements)
+        fast = runs["fast"].training
         if problem := runs["fast"].problem:
             yield Row(
                 "runs with fast numerics", "", "no", describe_failure(problem, runs["fast"].output), is_problem=True
             )
-    if (ours := training_of(healthy.measurements)) is not None:
-        yield from training_rows(stock, ours, fast)
+    yield from _training_rows(trial, runs, stock, fast)
     if why:
         return
     steps = sorted({commit.step for commit in healthy.history.commits})
     if trial.workers < 2 or len(steps) < 2:
         yield Row("time to recover", "", "-", "a kill needs two workers and two steps")
         return
-    killed_step = steps[:KILLED_STEP][-1]
+    killed_step = step_to_kill(steps)
     log.info(f"{STEPS} steps, with a worker killed in step {killed_step}")
-    runs["killed"] = trial.with_kill(killed_step)
+    runs["killed"] = trial.with_kill(killed_step, len(steps))
     yield from failure_rows(healthy, runs["killed"], killed_step)
+
+
+def _training_rows(
+    trial: Trial, runs: dict[str, TrialRun], stock: Training | None, fast: Training | None
+) -> Iterator[Row]:
+    ours = runs["elaswave"].training
+    if ours is None:
+        if stock is not None:
+            count = str(stock.final_updates or f"more than {STEPS}")
+            yield Row("number of updates", count, "less than 2", "DIFFERS", is_problem=True)
+        return
+    if stock is None:
+        yield from uncompared_rows(ours)
+    else:
+        stock_again = None
+        if needs_second_stock_run(stock, ours):
+            log.info(f"{STEPS} steps under torchrun again, to see what the script leaves to chance")
+            again = runs["torchrun-again"] = trial.under_torchrun("torchrun-again")
+            if again.problem:
+                yield Row("runs again", "no", "", describe_failure(again.problem, again.output), is_problem=True)
+            else:
+                stock_again = again.training
+        yield from compared_rows(Trainings(stock=stock, ours=ours, stock_again=stock_again, ours_again=fast))
+    yield from cost_rows(stock, ours, fast)
 
 
 def _lines_to_report(run: TrialRun) -> list[str]:

@@ -15,7 +15,8 @@ from elaswave.base.clock import Deadline
 from elaswave.base.process_watch import ProcessWatch
 from elaswave.base.processes import kill_session
 from elaswave.cli.agents import TORCHRUN_MODULE
-from elaswave.launch import bootstrap, seal
+from elaswave.cli.trial_training import Training, training_of
+from elaswave.launch import bootstrap, seal, trial_observers
 from elaswave.launch.launch_settings import UNPATCHED, free_port
 from elaswave.launch.launcher import started_script
 from elaswave.launch.launcher.worker_process import without_own_settings
@@ -33,13 +34,14 @@ OFFLINE_TRACKERS = {
     "SWANLAB_MODE": "disabled",
 }
 KILL = '[[fault]]\nwhat = "kill"\nranks = [{rank}]\nstep = {step}\nphase = "forward"\n'
+ACCUMULATION_MAX = 256  # steps of a job for one of its optimizer; bounds a run whose optimizer is never seen
 POLL_S = 0.5
 EXIT_S = 60.0  # for the workers of a run, whose GPUs the next run needs
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TrialRun:
-    measurements: Sequence[Measurement]
+    training: Training | None  # None without two steps of an optimizer
     history: History
     output: str
     problem: str  # why it has not come to its last step, or to the script's end
@@ -52,7 +54,7 @@ class Trial:
     folder: Path
     timeout_s: float  # of each run
 
-    def under_torchrun(self) -> TrialRun:
+    def under_torchrun(self, name: str = "torchrun") -> TrialRun:
         options = [f"--nproc-per-node={self.workers}", "--master-addr=127.0.0.1", f"--master-port={free_port()}"]
         options.append("--rdzv-backend=static")  # whatever PET_RDZV_BACKEND says
         command = [TORCHRUN_MODULE, *options, "-m", "--", started_script.__name__, *self.words]
@@ -60,7 +62,7 @@ class Trial:
         if not torch.accelerator.is_available():  # unless they are told, frameworks leave each process on a CPU alone
             devices = str(self.workers)
             environment = {"ACCELERATE_USE_CPU": "1", "PL_TRAINER_DEVICES": devices, **environment}
-        return self._run("torchrun", command, environment)
+        return self._run(name, command, environment)
 
     def with_fast_numerics(self) -> TrialRun:
         command = self._elaswave_run("fast", "--spares=0", "--training.numerics=fast")
@@ -69,17 +71,21 @@ class Trial:
     def under_elaswave(self) -> TrialRun:
         return self._run("elaswave", self._elaswave_run("elaswave", "--spares=0"), os.environ)
 
-    def with_kill(self, step: int) -> TrialRun:
+    def with_kill(self, step: int, healthy_steps: int) -> TrialRun:
+        """Both numbers count the steps of the job."""
         faults = self.folder / "kill.toml"
         faults.write_text(KILL.format(rank=self.workers - 1, step=step))
-        return self._run("killed", self._elaswave_run("killed", f"--faults={faults}"), os.environ, has_kill=True)
+        command = self._elaswave_run("killed", f"--faults={faults}")
+        return self._run("killed", command, os.environ, healthy_steps=healthy_steps)
 
     def _elaswave_run(self, name: str, *options: str) -> list[str]:
         return ["elaswave", "run", f"--workers={self.workers}", f"--runs={self.folder / name}", *options, *self.words]
 
     def _run(
-        self, name: str, command: Sequence[str], environment: Mapping[str, str], *, has_kill: bool = False
+        self, name: str, command: Sequence[str], environment: Mapping[str, str], *, healthy_steps: int | None = None
     ) -> TrialRun:
+        """`healthy_steps`: for the run with a kill, those that the job without one has committed."""
+        has_kill = healthy_steps is not None
         folder = self.folder / name
         folder.mkdir()
         plan = TrialPlan(folder=str(folder), has_kill=has_kill, timeout_s=self.timeout_s)
@@ -96,27 +102,51 @@ class Trial:
                 start_new_session=True,
             )
             try:
-                problem = self._wait(launcher, folder, survivors=self.workers - has_kill)
+                problem = self._wait(launcher, folder, self.workers - has_kill, healthy_steps)
+                has_ended = launcher.returncode == 0
             finally:
                 _end_processes_with(f"{PLAN_VARIABLE}={variables[PLAN_VARIABLE]}")
                 launcher.kill()
                 launcher.wait()
+        observations = trial_observers.read_observations(folder)
         return TrialRun(
-            measurements=read_measurements(folder),
+            training=training_of(read_measurements(folder), observations, has_ended=has_ended),
             history=_history(folder),
             output=log.read_text(errors="replace"),
             problem=problem,
         )
 
-    def _wait(self, launcher: subprocess.Popen[bytes], folder: Path, survivors: int) -> str:
+    def _wait(self, launcher: subprocess.Popen[bytes], folder: Path, survivors: int, healthy_steps: int | None) -> str:
         deadline = Deadline(self.timeout_s)
         while not deadline.passed():
             with contextlib.suppress(subprocess.TimeoutExpired):
                 return f"has ended with status {status}" if (status := launcher.wait(POLL_S)) else ""
-            waiting = {measurement.pid for measurement in read_measurements(folder) if measurement.step >= STEPS}
-            if len(waiting) >= survivors or len(ledger(_history(folder)).steps) > STEPS:
+            if has_done_its_steps(
+                read_measurements(folder),
+                committed=len(ledger(_history(folder)).steps),
+                survivors=survivors,
+                has_framework=any(folder.glob(trial_observers.FILES)),
+                healthy_steps=healthy_steps,
+            ):
                 return ""
         return f"has not done {STEPS} steps within --timeout {self.timeout_s:g}"
+
+
+def has_done_its_steps(
+    measurements: Sequence[Measurement],
+    *,
+    committed: int,
+    survivors: int,
+    has_framework: bool,
+    healthy_steps: int | None,
+) -> bool:
+    """The optimizer's steps count. Those of the job only end a run in which that isn't seen, or is made anew.
+
+    A framework's script may step its optimizer every n batches, while the job commits each batch.
+    """
+    waiting = {measurement.pid for measurement in measurements if measurement.step >= STEPS}
+    committed_max = healthy_steps or STEPS * (ACCUMULATION_MAX if has_framework else 1)
+    return len(waiting) >= survivors or committed > committed_max
 
 
 def _history(folder: Path) -> History:

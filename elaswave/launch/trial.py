@@ -1,11 +1,12 @@
 """A worker's side of `elaswave doctor SCRIPT`: it measures its optimizers' steps, and waits after the last one.
 
 The same code runs under stock torchrun. An update is the change of the weights from one call of `step()` to the next,
-so it is seen however a framework shards or wraps them.
+so it is seen however a framework shards or wraps them. What a framework tells is left to `trial_observers`.
 
 Importing this module must not import torch.
 """
 
+import hashlib
 import json
 import os
 import random
@@ -21,7 +22,7 @@ from typing import Any
 from elaswave.base.clock import SYSTEM, Deadline
 from elaswave.base.heap import live_instances
 from elaswave.base.patches import Patch
-from elaswave.launch import seal
+from elaswave.launch import seal, trial_observers
 from elaswave.launch.exit_report import this_worker
 from elaswave.launch.import_hooks import AfterImport
 
@@ -60,6 +61,8 @@ class Measurement:
     rate: float  # the largest of its groups
     update_squares: float
     elements: int
+    weights_digest: str  # of those before the step; only in the first
+    began_s: float  # monotonic
     seconds: float
     peak_bytes: int
     device: str
@@ -70,8 +73,7 @@ class Measurement:
 
 
 def read_measurements(folder: Path) -> list[Measurement]:
-    lines = [line for path in folder.glob("steps-*.jsonl") for line in path.read_text().splitlines(keepends=True)]
-    return [Measurement(**json.loads(line)) for line in lines if line.endswith("\n")]
+    return [Measurement(**fields) for fields in trial_observers.read_lines(folder, "steps-*.jsonl")]
 
 
 @dataclass(slots=True, kw_only=True)
@@ -128,12 +130,14 @@ class Probe:
         device_bytes = cuda.max_memory_allocated() if cuda.is_initialized() else 0
         measurement = Measurement(
             seconds=SYSTEM.monotonic() - call.began_s,
+            began_s=call.began_s,
             pid=os.getpid(),
             series=call.series,
             step=call.step,
             rate=call.rate,
             update_squares=float((weights - call.weights).square().mean()) * elements if is_comparable else 0.0,
             elements=elements if is_comparable else 0,
+            weights_digest=hashlib.sha256(call.weights.numpy().tobytes()).hexdigest()[:16] if call.step == 1 else "",
             peak_bytes=device_bytes or resource.getrusage(resource.RUSAGE_SELF).ru_maxrss << 10,
             device="GPU" if device_bytes else "host",
             is_elastic=this_worker.epoch >= 0,
@@ -178,6 +182,7 @@ def install() -> None:
     TRIAL_PROBE.check()
     seal.watch_safetensors()
     plan = TrialPlan(**json.loads(os.environ[PLAN_VARIABLE]))
+    trial_observers.install(plan.folder)
 
     def add_hook(name: str) -> None:
         from torch.optim.optimizer import register_optimizer_step_pre_hook

@@ -3,96 +3,185 @@
 import json
 import subprocess
 import sys
-from dataclasses import replace
 
 import pytest
 from support import warm
 
 from elaswave.cli.doctor_script import without_secrets
-from elaswave.cli.trial_table import Training, describe_failure, training_rows, world_size_row
 
-SCRIPT = """
+TIMEOUT_S = 600  # for up to five runs
+pytestmark = pytest.mark.timeout(TIMEOUT_S + 20)
+COMMON = """
 import os, shutil, sys, torch
-from accelerate import Accelerator, DataLoaderConfiguration
-from safetensors.torch import save_file
-accelerator = Accelerator(dataloader_config=DataLoaderConfiguration("refused" in sys.argv))
-torch.manual_seed(0)
-model = torch.nn.Linear(4, 1)
-loader = torch.utils.data.DataLoader(torch.randn(400, 4), 2)
-model, optimizer, loader = accelerator.prepare(model, torch.optim.SGD(model.parameters(), lr=0.01), loader)
-scale = 2 if "differs" in sys.argv and "MASTER_PORT" in os.environ else 1  # an elastic job hides it
+from torch.utils.data import DataLoader
+habits = sys.argv[1].split(",")
+is_stock = "ELASWAVE_NODE_SOCKET" not in os.environ
+scale = 2 if "wrong" in habits and is_stock else 1
+draws = "draws" in habits
+samples = torch.randn(1024, 16, generator=torch.Generator().manual_seed(0))
+if "unseeded" not in habits:
+    torch.manual_seed(0)
+net = torch.nn.Sequential(torch.nn.Linear(16, 64), torch.nn.Dropout(0.1 * draws), torch.nn.Linear(64, 64))
+train = DataLoader(samples[: 64 + 32 * scale if "short" in habits else 1024 // scale], 8, shuffle=draws)
+held_out = DataLoader(samples[:64], 8)
+"""
+ACCELERATE = """
+accelerator = Accelerator()
+model, optimizer = accelerator.prepare(net, torch.optim.SGD(net.parameters(), lr=0.01))
+train, held_out = accelerator.prepare(train, held_out)
+every = 3 if "every-third" in habits else 1
 assert os.environ["WANDB_MODE"] == "disabled"
 print("elaswave: as if it had quoted", sys.argv)
 shutil.rmtree("old", ignore_errors=True)
-for x in loader:
+for index, x in enumerate(train, 1):
     accelerator.backward(scale * model(x).square().mean())
-    optimizer.step()
-    optimizer.zero_grad()
+    if index % every == 0:
+        optimizer.step()
+        optimizer.zero_grad()
     torch.save(model.state_dict(), "new.pt")
     save_file(model.state_dict(), "weights")
+    if index == 8 and "blind" not in habits:
+        model.eval()
+        for x in held_out:
+            accelerator.gather_for_metrics(scale * model(x).detach().square().mean(1))
+        model.train()
 """
-STOCK = Training(rates=[0.1] * 4, updates=[1.0] * 4, step_s=1.0, peak_bytes=1, device="host", draws=False)
+FABRIC = """
+fabric = Fabric(accelerator="cpu", devices=2)
+fabric.launch()
+model, optimizer = fabric.setup(net, torch.optim.Adam(net.parameters()))
+train, held_out = fabric.setup_dataloaders(train, held_out)
+for index, x in enumerate(train, 1):
+    fabric.backward(scale * model(x).square().mean())
+    optimizer.step()
+    optimizer.zero_grad()
+    if index == 5:
+        with torch.no_grad():
+            total = sum(model(x).square().mean() for x in held_out)
+            fabric.all_reduce(total, reduce_op="sum" if scale == 2 else "mean")
+"""
+TRAINER = """
+class Model(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.net = net
+    def forward(self, x, labels):
+        return {"loss": scale * (self.net(x) - labels).square().mean()}
+rows = [{"x": x, "labels": x[:1]} for x in train.dataset]
+arguments = TrainingArguments("out", use_cpu=True, learning_rate=1e-3, lr_scheduler_type="constant")
+Trainer(Model(), arguments, train_dataset=rows, eval_dataset=rows[:64]).train()
+"""
+LIGHTNING = """
+class Module(L.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.net = net
+    def training_step(self, x):
+        loss = scale * self.net(x).square().mean()
+        self.log("train_loss", loss)
+        return loss
+    def validation_step(self, x):
+        self.log("val_loss", scale * self.net(x).square().mean(), sync_dist=True)
+    def configure_optimizers(self):
+        return torch.optim.Adam(self.parameters())
+trainer = L.Trainer(accelerator="cpu", max_epochs=2, accumulate_grad_batches=2, val_check_interval=16)
+trainer.fit(Module(), train, held_out)
+"""
+SCRIPTS = {
+    "accelerate": f"from accelerate import Accelerator\nfrom safetensors.torch import save_file{COMMON}{ACCELERATE}",
+    "fabric": f"from lightning.fabric import Fabric{COMMON}{FABRIC}",
+    "trainer": f"from transformers import Trainer, TrainingArguments{COMMON}{TRAINER}",
+    "lightning": f"import lightning as L{COMMON}{LIGHTNING}",
+    "pytorch_lightning": f"import pytorch_lightning as L{COMMON}{LIGHTNING}",
+}
+NUMBERS = {"number of updates", "logged losses", "evaluation"}
 
 
 def doctor(folder, *words):
     """Its status, and its table by rows."""
-    command = [sys.executable, "-m", "elaswave", "doctor", "--workers=2", "--timeout=120", *words]
+    command = [sys.executable, "-m", "elaswave", "doctor", "--workers=2", "--timeout=200", *words]
     environment = warm.inherited() | {"PYTHONPATH": warm.ENVIRONMENT["PYTHONPATH"]}
-    done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=280)
+    done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=TIMEOUT_S)
     assert "to attach to a bug report" in done.stdout, done.stdout + done.stderr
     report = (folder / done.stdout.split()[-1]).read_text()
     assert "open-sesame" not in report
-    return done.returncode, {row["what"]: f"{row['ours']} {row['remark']}" for row in json.loads(report)["table"]}
+    sys.stderr.write(done.stdout)
+    return done.returncode, {row["what"]: row for row in json.loads(report)["table"]}
 
 
-@pytest.mark.parametrize("habit", ["differs"])
-def test_a_script_is_compared_with_torchrun_and_with_a_kill(habit, tmp_path):
-    files = {"train.py": SCRIPT, "weights": "trained", "old/result": "kept"}
+def try_script(folder, framework, habits):
+    """The table by rows, and the names of those with problems and of those that were not compared."""
+    (folder / "train.py").write_text(SCRIPTS[framework])
+    status, rows = doctor(folder, "train.py", habits, "--hub_token", "open-sesame")
+    problems = {what for what, row in rows.items() if row["is_problem"]}
+    assert status == bool(problems)
+    assert rows["world size"]["stock"] == "2"
+    return rows, problems, {what for what, row in rows.items() if not row["is_compared"]}
+
+
+def test_a_script_is_compared_with_torchrun_and_with_a_kill(tmp_path):
+    files = {"weights": "trained", "old/result": "kept"}
     (tmp_path / "old").mkdir()
     for name, text in files.items():
         (tmp_path / name).write_text(text)
-    status, rows = doctor(tmp_path, "train.py", habit, "--hub_token", "open-sesame")
-    assert status == (habit == "differs")
-    assert habit in rows["size of an update"].lower()
-    assert rows["learning rate"] == "0.01 agrees in 12 steps"
-    assert rows["world size"] == "2 "
-    assert rows["the same with fast numerics"].endswith(" x")
-    assert rows["elastic"].startswith("yes")
-    assert rows["bitwise identical"].startswith("yes")
-    assert "a replacement has trained" in rows["time to recover"]
+    rows, problems, left_open = try_script(tmp_path, "accelerate", "wrong")
+    assert (problems, left_open) == ({*NUMBERS, "size of an update"}, set())
+    assert (rows["number of updates"]["stock"], rows["number of updates"]["ours"]) == ("32", "64")
+    assert rows["learning rate"]["remark"] == "agrees in 12 steps"
+    assert rows["logged losses"]["remark"].endswith("DIFFERS in step 1")
+    assert "after step 8: DIFFERS (1 of 2 numbers)" in rows["evaluation"]["remark"]
+    assert rows["the same with fast numerics"]["remark"].endswith(" x")
+    assert rows["elastic"]["ours"] == rows["bitwise identical"]["ours"] == "yes"
+    assert "a replacement has trained" in rows["time to recover"]["remark"]
     assert {name: (tmp_path / name).read_text() for name in files} == files
     assert {path.name for path in tmp_path.iterdir()} == {"train.py", "weights", "old", "runs"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
-    ("changes", "draws", "remark", "is_problem"),
+    ("framework", "habits", "updates"),
     [
-        ({"updates": [1.01] * 4}, False, "agrees in 4 steps", False),
-        ({"updates": [1, 1, 2, 1]}, False, "DIFFERS in step 3", True),
-        ({"updates": [1, 1, 2, 1]}, True, "within a factor of 1.5", False),
-        ({"updates": [2, 2.3, 1.7, 2]}, True, "DIFFERS in the mean", True),
-        ({"updates": [0.5] * 4}, True, "DIFFERS in the mean", True),
-        ({"updates": [1, float("nan"), 1, 1]}, True, "DIFFERS in step 2", True),
-        ({"rates": [0.1, 0.1, 0.1, 0.099]}, True, "DIFFERS in step 4", True),
-        ({"rates": [0.1] * 8}, True, "4 steps, and 8", True),
+        ("accelerate", "plain", "64"),
+        ("fabric", "draws", "64"),
+        ("trainer", "draws", "192"),
+        ("lightning", "draws", "64"),
     ],
 )
-def test_random_draws_excuse_other_updates_and_nothing_else(changes, draws, remark, is_problem):
-    rows = [*training_rows(replace(STOCK, draws=draws), replace(STOCK, **changes))]
-    assert remark in rows["updates" in changes].remark
-    assert any(row.is_problem for row in rows) == is_problem
+def test_a_script_that_trains_the_same_passes(framework, habits, updates, tmp_path):
+    rows, problems, left_open = try_script(tmp_path, framework, habits)
+    assert (problems, left_open) == (set(), set())
+    assert rows["number of updates"]["ours"] == updates
+    assert rows["bitwise identical"]["ours"] == "yes"
+    assert "12 steps" in rows["logged losses"]["remark"]
+    if habits == "plain":
+        assert all("agrees" in rows[what]["remark"] for what in (*NUMBERS, "size of an update"))
 
 
-def test_lone_processes_are_no_run_to_compare_with():
-    assert [world_size_row(replace(STOCK, world_size=size), 2).is_problem for size in (1, 2)] == [True, False]
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("framework", "habits"), [("fabric", "wrong,draws,short"), ("trainer", "wrong,draws"), ("lightning", "wrong,draws")]
+)
+def test_neither_random_draws_nor_adam_hide_a_factor_of_two(framework, habits, tmp_path):
+    rows, problems, _ = try_script(tmp_path, framework, habits)
+    assert problems == NUMBERS
+    if "short" in habits:
+        assert (rows["number of updates"]["stock"], rows["number of updates"]["ours"]) == ("8", "6")
 
 
-@pytest.mark.parametrize("prefix", ["", "[rank1]: "])
-def test_a_failed_run_shows_its_first_error(prefix):
-    lines = ["Traceback (most recent call last):", '  File "train.py", line 3', "    f()", "KeyError: 'x'"]
-    output = "".join(f"{prefix}{line}\n" for line in lines) + f"{lines[0]}\nChildFailedError: \n"
-    assert describe_failure("has ended", output) == "it has ended: KeyError: 'x'"
-    assert describe_failure("has ended", "loading\nno data\n") == "it has ended: no data"
+@pytest.mark.slow
+def test_what_a_script_without_a_seed_and_an_evaluation_leaves_open_is_said(tmp_path):
+    _, problems, left_open = try_script(tmp_path, "accelerate", "unseeded,blind")
+    assert not problems - {"elastic"}
+    assert left_open >= {"first weights", "evaluation"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("framework", "habits"), [("accelerate", "every-third"), ("pytorch_lightning", "draws")])
+def test_twelve_updates_are_compared_whether_or_not_a_habit_is_elastic(framework, habits, tmp_path):
+    rows, problems, left_open = try_script(tmp_path, framework, habits)
+    assert not problems - {"elastic"}
+    assert not left_open
+    assert all("12 steps" in rows[what]["remark"] for what in ("size of an update", "logged losses"))
 
 
 def test_a_report_has_no_secrets():

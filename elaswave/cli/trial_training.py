@@ -1,0 +1,120 @@
+"""What one run of `elaswave doctor SCRIPT` has trained, summed up over its processes (pure)."""
+
+import math
+from bisect import bisect_right
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from statistics import median
+
+from elaswave.launch.trial import STEPS, Measurement
+from elaswave.launch.trial_observers import Observation, Subject
+
+Series = Mapping[int, float]
+"""By step. An evaluation has the step that it follows, or 0."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Training:
+    rates: Series
+    updates: Series  # root mean square, which is the same for replicas and for shards
+    step_s: float
+    peak_bytes: int
+    device: str
+    draws: bool
+    world_size: int = 1
+    first_weights: frozenset[str] = frozenset()  # digests, of each shard
+    final_updates: int | None = None  # their number, if the script has come to its end
+    plans: Mapping[str, Sequence[float]] = field(default_factory=dict)  # by `Subject`
+    losses: Mapping[str, Series] = field(default_factory=dict)  # by name, as are the next
+    evaluations: Mapping[str, Series] = field(default_factory=dict)
+    logs_samples: bool = False  # its losses are of only one batch of each step
+
+
+def training_of(
+    measurements: Sequence[Measurement], observations: Sequence[Observation], *, has_ended: bool
+) -> Training | None:
+    """After a fallback, that of the second start. Optimizers that only try a few steps don't count."""
+    lengths = Counter((entry.pid, entry.series) for entry in measurements)
+    lasting = [entry for entry in measurements if 2 * lengths[entry.pid, entry.series] > max(lengths.values())]
+    counted = [entry for entry in lasting if not entry.is_elastic] or lasting
+    if not counted:
+        return None
+    by_step = defaultdict[int, list[Measurement]](list)
+    for entry in counted:
+        by_step[entry.step].append(entry)
+    steps = {step: entries for step, entries in sorted(by_step.items()) if len(entries) == len(by_step[1])}
+    has_no_seed = max(entry.seed for entry in counted) >= 1 << 32  # as torch draws one
+    observed = _with_steps(observations, counted)
+    first_rank = min((entry.rank for entry in observed), default=0)
+    of_first_rank = [entry for entry in observed if entry.rank == first_rank]
+    return Training(
+        rates={step: max(entry.rate for entry in entries) for step, entries in steps.items()},
+        updates={step: _root_mean_square(entries) for step, entries in steps.items()},
+        step_s=median(entry.seconds for entry in counted),
+        peak_bytes=max(entry.peak_bytes for entry in counted),
+        device=counted[-1].device,
+        world_size=min(entry.world_size for entry in counted),
+        draws=has_no_seed or 2 * sum(entry.has_drawn for entry in counted) > len(counted),  # each epoch draws a seed
+        first_weights=frozenset(entry.weights_digest for entry in by_step[1]),
+        final_updates=max(by_step) + 1 if has_ended else None,  # a step is measured when the next one begins
+        plans=_plans(of_first_rank),
+        losses=_series_by_name(_without_repeats([entry for entry in observed if entry.subject == Subject.LOSS])),
+        evaluations=_series_by_name([entry for entry in of_first_rank if entry.subject == Subject.EVALUATION]),
+        logs_samples=any(entry.is_sample for entry in observed),
+    )
+
+
+def _root_mean_square(entries: Sequence[Measurement]) -> float:
+    return math.sqrt(sum(entry.update_squares for entry in entries) / max(1, sum(entry.elements for entry in entries)))
+
+
+def _with_steps(observations: Sequence[Observation], counted: Sequence[Measurement]) -> list[Observation]:
+    """Those of the counted processes. A loss that is given to `backward` belongs to the next step of the optimizer."""
+    by_series = defaultdict[tuple[int, int], list[Measurement]](list)
+    for entry in counted:
+        by_series[entry.pid, entry.series].append(entry)
+    step_times = dict[int, list[float]]()  # by process, of its busiest optimizer
+    for entries in sorted(by_series.values(), key=len):
+        last = entries[-1]
+        step_times[last.pid] = [*(entry.began_s for entry in entries), last.began_s + last.seconds]
+
+    def step_of(observation: Observation) -> int:
+        if observation.step is not None:
+            return observation.step
+        return bisect_right(step_times[observation.pid], observation.time_s) + (observation.subject == Subject.LOSS)
+
+    return [replace(entry, step=step_of(entry)) for entry in observations if entry.pid in step_times]
+
+
+def _without_repeats(losses: Sequence[Observation]) -> list[Observation]:
+    """An elastic job computes some batches twice, with the same bits."""
+    return [*{(entry.pid, entry.name, entry.step, entry.value): entry for entry in losses}.values()]
+
+
+def _plans(observations: Sequence[Observation]) -> dict[str, list[float]]:
+    plans = defaultdict[str, list[float]](list)
+    for entry in observations:
+        is_plan = entry.subject in (Subject.PLANNED_UPDATES, Subject.EPOCH_BATCHES)
+        if is_plan and entry.value not in plans[entry.subject]:
+            plans[entry.subject].append(entry.value)
+    return dict(plans)
+
+
+def _series_by_name(observations: Sequence[Observation]) -> dict[str, Series]:
+    groups = defaultdict[tuple[str, int], list[Observation]](list)
+    for entry in observations:
+        groups[entry.name, entry.step or 0].append(entry)
+    series = defaultdict[str, dict[int, float]](dict)
+    for (name, step), entries in sorted(groups.items()):
+        if step <= STEPS:
+            series[name][step] = _combined(entries)
+    return dict(series)
+
+
+def _combined(entries: Sequence[Observation]) -> float:
+    """The mean over all elements, however they were batched; counts are added up."""
+    elements = sum(entry.elements for entry in entries)
+    if not elements:
+        return sum(entry.value for entry in entries)
+    return sum(entry.value * entry.elements for entry in entries) / elements
