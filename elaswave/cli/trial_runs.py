@@ -59,9 +59,6 @@ class Trial:
         options.append("--rdzv-backend=static")  # whatever PET_RDZV_BACKEND says
         command = [TORCHRUN_MODULE, *options, "-m", "--", started_script.__name__, *self.words]
         environment = without_own_settings(os.environ) | {UNPATCHED: "1"}
-        if not torch.accelerator.is_available():  # unless they are told, frameworks leave each process on a CPU alone
-            devices = str(self.workers)
-            environment = {"ACCELERATE_USE_CPU": "1", "PL_TRAINER_DEVICES": devices, **environment}
         return self._run(name, command, environment)
 
     def with_fast_numerics(self) -> TrialRun:
@@ -81,6 +78,12 @@ class Trial:
     def _elaswave_run(self, name: str, *options: str) -> list[str]:
         return ["elaswave", "run", f"--workers={self.workers}", f"--runs={self.folder / name}", *options, *self.words]
 
+    def _variables_for_cpus(self) -> dict[str, str]:
+        """Unless they are told, frameworks leave each process on a CPU alone. So they do after a fallback."""
+        if torch.accelerator.is_available():
+            return {}
+        return {"ACCELERATE_USE_CPU": "1", "PL_TRAINER_DEVICES": str(self.workers)}
+
     def _run(
         self, name: str, command: Sequence[str], environment: Mapping[str, str], *, healthy_steps: int | None = None
     ) -> TrialRun:
@@ -91,6 +94,7 @@ class Trial:
         plan = TrialPlan(folder=str(folder), has_kill=has_kill, timeout_s=self.timeout_s)
         variables = {PLAN_VARIABLE: json.dumps(asdict(plan)), bootstrap.PARENT_PID: str(os.getpid())}
         variables |= OFFLINE_TRACKERS | {"MLFLOW_TRACKING_URI": f"sqlite:///{folder}/mlflow.db"}
+        environment = {**self._variables_for_cpus(), **environment}
         log = folder / "output.log"
         with seal.for_whole_job([f"{folder}/", _datasets_cache()]) as sandbox, log.open("w") as output:
             launcher = subprocess.Popen(

@@ -141,7 +141,8 @@ def test_a_script_is_compared_with_torchrun_and_with_a_kill(tmp_path):
 @pytest.mark.parametrize(
     ("framework", "habits", "updates"),
     [
-        ("accelerate", "plain", "64"),
+        ("accelerate", "every-third", "64"),
+        ("pytorch_lightning", "draws", "64"),
         ("fabric", "draws", "64"),
         ("trainer", "draws", "192"),
         ("lightning", "draws", "64"),
@@ -153,7 +154,7 @@ def test_a_script_that_trains_the_same_passes(framework, habits, updates, tmp_pa
     assert rows["number of updates"]["ours"] == updates
     assert rows["bitwise identical"]["ours"] == "yes"
     assert "12 steps" in rows["logged losses"]["remark"]
-    if habits == "plain":
+    if habits != "draws":
         assert all("agrees" in rows[what]["remark"] for what in (*NUMBERS, "size of an update"))
 
 
@@ -171,17 +172,8 @@ def test_neither_random_draws_nor_adam_hide_a_factor_of_two(framework, habits, t
 @pytest.mark.slow
 def test_what_a_script_without_a_seed_and_an_evaluation_leaves_open_is_said(tmp_path):
     _, problems, left_open = try_script(tmp_path, "accelerate", "unseeded,blind")
-    assert not problems - {"elastic"}
+    assert not problems
     assert left_open >= {"first weights", "evaluation"}
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("framework", "habits"), [("accelerate", "every-third"), ("pytorch_lightning", "draws")])
-def test_twelve_updates_are_compared_whether_or_not_a_habit_is_elastic(framework, habits, tmp_path):
-    rows, problems, left_open = try_script(tmp_path, framework, habits)
-    assert not problems - {"elastic"}
-    assert not left_open
-    assert all("12 steps" in rows[what]["remark"] for what in ("size of an update", "logged losses"))
 
 
 def test_a_report_has_no_secrets():
