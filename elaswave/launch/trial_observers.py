@@ -39,7 +39,7 @@ TRIAL_OBSERVERS = Patch(
 )
 
 FILES = "observations-*.jsonl"
-SPEED_METRICS = ("_runtime", "_per_second", "_model_preparation_time")  # the Trainer adds them to an evaluation's
+SPEED_METRICS = ("runtime", "per_second", "model_preparation_time")  # the Trainer adds them to an evaluation's
 
 
 class Subject(StrEnum):
