@@ -113,7 +113,7 @@ PIPELINE_INTERNALS = Patch(
 FSDP_INTERNALS = Patch(
     name="fsdp-internals",
     reads=(
-        "torch:{UntypedStorage._cdata, _C._current_graph_task_id, _C._swap_tensor_impl}",
+        "torch:{Tensor._make_subclass, UntypedStorage._cdata, _C._current_graph_task_id, _C._swap_tensor_impl}",
         "torch.nn:Module.{_state_dict_hooks, _load_state_dict_pre_hooks}",
         "torch.distributed.distributed_c10d:_world",
         "torch.distributed._mesh_layout:{_FlatLayout, _MeshLayout}",
@@ -295,6 +295,7 @@ LIGHTNING_INTERNALS = Patch(
         "lightning.pytorch.utilities.data:{_is_dataloader_shuffled, _update_dataloader}",
         "lightning.fabric.utilities.data:{_set_sampler_epoch, _update_dataloader}",
         "torch.utils.data.dataloader:DataLoader._iterator",
+        "torch.nn.modules.batchnorm:_BatchNorm",
         "lightning.fabric.fabric:Fabric._get_distributed_sampler",
         "lightning.pytorch.loggers.csv_logs:CSVLogger._save_dir",
         "lightning.fabric.loggers.csv_logs:CSVLogger.{_root_dir, _version, _experiment}",

@@ -572,8 +572,10 @@ def clones_of(tensors: list[torch.Tensor]) -> list[torch.Tensor]:
     are_numbers = [
         kind is torch.Tensor and not tensor.ndim for kind, tensor in zip(map(type, tensors), tensors, strict=True)
     ]
+    clone_each = partial(map, torch.Tensor.clone)
+    clone_all = getattr(torch, "_foreach_clone", clone_each)  # older releases lack it
     with torch.no_grad():
-        return map_either(are_numbers, tensors, torch._foreach_clone, partial(map, torch.Tensor.clone))
+        return map_either(are_numbers, tensors, clone_all, clone_each)
 
 
 def on_host(tensor: torch.Tensor) -> torch.Tensor:

@@ -13,6 +13,7 @@ from support.private_names import OwnClasses, foreign_names, private_parts
 
 from elaswave.base import foreign_code, patches
 from elaswave.base.foreign_code import source_digest
+from elaswave.base.lightning_names import STANDALONE_NAMES
 from elaswave.base.patches import PACKAGE, Patch, declared_patches
 from elaswave.base.releases import NEWEST_TESTED, TESTED, install_advice, release_of
 from elaswave.errors import ConfigError
@@ -51,6 +52,7 @@ NOT_RELIED_ON = {
     "engines/sharded/engine.py": "_weight",
     "engines/sharded/process_group.py": "_engine",
     "engines/sharded/served_check.py": "_count_of",
+    "integrations/lightning_package.py": "_update_fabric_loader",
     "integrations/script_loop.py": "_next_number _last_counts",
     "integrations/sharding/zero_engine.py": "_zero3_consolidated_16bit_state_dict",
     "integrations/sharding/zero_parameters.py": "_z3_optimizer _hp_mapping _hp_grad",
@@ -82,6 +84,7 @@ NOT_RELIED_ON = {
     "launch/late_compiler.py": "_use_grad",
     "launch/launcher/output.py": "_stdout_tail _stderr_tail",
     "state/checkpoint/tensors.py": "torch.distributed.checkpoint._fsspec_filesystem:FsspecReader",
+    "state/states.py": "_foreach_clone",
     "script/loop/shared_batches.py": "_c10d_functional",
     "script/variables/structure.py": (
         "_cython_ _collections _io _libs _thread _multiprocessing _distributed _profiler _abc _lru_cache_wrapper _json "
@@ -108,7 +111,7 @@ def declared_for(file):
     for target in (target for patch in patches_for(file) for target in patch.targets):
         module, _, path = target.partition(":")
         declared |= {*private_parts(target), f"{module}:{path.partition('.')[0]}", ":".join(module.rsplit(".", 1))}
-    return declared
+    return declared | {name.replace(*names) for name in declared for names in STANDALONE_NAMES.items()}
 
 
 def test_every_private_name_of_another_library_is_declared():

@@ -20,9 +20,21 @@ from typing import Any, NoReturn
 from elaswave.base import outages
 from elaswave.base.files import write_file
 from elaswave.base.log import log
+from elaswave.base.patches import Patch
 from elaswave.launch import arrival, mailbox
 from elaswave.launch.bootstrap import EXIT_GOES_BACK
 from elaswave.launch.import_hooks import AfterImport
+
+START_SEED = Patch(
+    name="start-seed",
+    reads=("sys:meta_path",),
+    reason=(
+        "The global generators of Python, NumPy and torch get a random seed as they are imported. It is known, so "
+        "workers that have shuffled their data differently can begin again with the same one."
+    ),
+    tested="python",
+    switch="Seed them in the script, or `ELASWAVE_OWN_PROCESSES=1`.",
+)
 
 KEY = "start_seed"  # in checkpoints
 FIRST_DATA_FILE = "first-data.json"  # in the run folder: the seed and the data of the first worker
@@ -38,6 +50,7 @@ _own_seed: int | None = None
 def install() -> None:
     """Call this before the script's first line. The generators of devices stay as they are."""
     global _own_seed
+    START_SEED.check()
     _own_seed = common_seed() or DRAWN | secrets.randbits(62)
     random.seed(_own_seed)
     AfterImport(["numpy.random"], partial(_seed_numpy, _own_seed)).begin()

@@ -244,7 +244,8 @@ def test_accelerate_goes_on_with_other_workers_after_the_last_batch(tmp_path, mo
             loader = accelerator.skip_first_batches(loader, skipped)
         if skipped == 4:
             with pytest.raises(ConfigError, match="saved after 2 batches of this epoch for each of 2 workers"):
-                next(iter(loader))
+                for (x,) in loader:
+                    accelerator.backward(model(x).mean())
             continue
         for (x,) in loader:
             with seen.open("a") as file:  # a list would only have the batches of one of the workers
