@@ -243,7 +243,7 @@ def test_accelerate_goes_on_with_other_workers_after_the_last_batch(tmp_path, mo
             accelerator.load_state(tmp_path / "state")
             loader = accelerator.skip_first_batches(loader, skipped)
         if skipped == 4:
-            with pytest.raises(ConfigError, match="saved after 2 batches of this epoch for each of 2 workers"):
+            with pytest.raises(ConfigError, match="saved after 2 batches of this epoch for each of 2 workers"):  # noqa: PT012
                 for (x,) in loader:
                     accelerator.backward(model(x).mean())
             continue
