@@ -54,13 +54,13 @@ COUNTS = """
 import torch
 from accelerate import Accelerator
 torch.manual_seed(0)
-accelerator = Accelerator(cpu=True)
+accelerator = Accelerator(cpu=True, gradient_accumulation_steps=2)
 model = torch.nn.Linear(4, 1)
 data = torch.utils.data.TensorDataset(torch.ones(16, 4))
 parts = accelerator.prepare(model, torch.optim.SGD(model.parameters()), torch.utils.data.DataLoader(data))
 for number, (x,) in enumerate(parts[2]):
     accelerator.backward(parts[0](x).sum())
-    if number % 4 == 3:  # the elastic class needs a call for each batch, and learns in the first step that it lacks
+    if number % 4 == 3:  # the elastic class needs a call in each step of two batches, and learns that in the first
         parts[1].step()
 print("processes:", accelerator.num_processes)
 """
