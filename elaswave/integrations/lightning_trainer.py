@@ -50,6 +50,7 @@ from elaswave.integrations.shared_outputs import PLAIN, SharedOutputs, callable_
 from elaswave.integrations.world import is_script_calling
 from elaswave.integrations.wrapped_models import offer_module
 from elaswave.job import Job
+from elaswave.launch import arrival
 from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
 from elaswave.script.data.streams import NO_BATCH
 from elaswave.script.loop.step import Step
@@ -216,8 +217,8 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
         for logger in self.trainer.loggers:  # a new worker would otherwise log to a folder with the next version
             if (folder := os.environ.get(RUN_FOLDER_VARIABLE)) and getattr(logger, "_version", "") is None:
                 logger._version = Path(folder).name
-        if role.is_main():
-            share_log_folders(self.trainer.loggers, is_main=True)
+        if role.is_main() or arrival.is_late():  # hooks of any rank may write to these folders
+            share_log_folders(self.trainer.loggers, is_main=role.is_main())
 
     def __divide_prediction(self) -> None:
         """A sharded model needs all workers for each batch. Programs that name this strategy expect all results."""

@@ -97,9 +97,9 @@ def test_unseeded_data_has_one_order_in_a_run_and_another_in_the_next(habit, tmp
 @pytest.mark.parametrize("spares", ["0", "1"])
 def test_kills_all_over_an_accumulation_and_around_an_epochs_end_change_no_bit(habit, spares, tmp_path: Path):
     run(tmp_path / "healthy", habit, {"ELASWAVE_SPARES": "0"})
-    kills = [(1, "reduce", 2), (0, "commit", 4), (1, "commit", 7), (0, "forward", 10), (1, "reduce", 13)]
-    faults = "".join(fault([rank], phase, step) for rank, phase, step in kills)
-    waiting = {"ELASWAVE_ELASTICITY_MIN_WORKERS": str(WORKERS)}  # or a kill might hit the last worker with state
+    kills = [("reduce", 2), ("commit", 4), ("commit", 7), ("forward", 10), ("reduce", 13)]
+    faults = "".join(fault([1], phase, step) for phase, step in kills)  # rank 0 may be the only one with state
+    waiting = {"ELASWAVE_SETTINGS": f"--elasticity.min_workers={WORKERS}"}  # so replacements come before the end
     run(tmp_path / "wounded", habit, {"ELASWAVE_SPARES": spares, **waiting}, faults=faults)
     assert read(tmp_path / "wounded")["weights"] == read(tmp_path / "healthy")["weights"]
 

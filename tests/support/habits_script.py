@@ -184,6 +184,7 @@ def _fit(package, **options):
             self.log("validated", self.model(x), sync_dist=True)
 
         def on_validation_end(self):
+            Path(self.logger.log_dir, "samples", str(self.global_rank)).write_text("of every rank")
             if self.trainer.sanity_checking and self.trainer.global_rank == 0:
                 Path("sanity.json").write_text(json.dumps(float(self.trainer.callback_metrics["validated"])))
 
@@ -195,13 +196,16 @@ def _fit(package, **options):
             return torch.optim.SGD(self.parameters(), 0.1, momentum=0.5)
 
     lightning.seed_everything(3, verbose=False)
-    saving = import_module(lightning.Trainer.__module__.split(".trainer")[0] + ".callbacks").ModelCheckpoint
+    home = lightning.Trainer.__module__.split(".trainer")[0]
+    saving = import_module(f"{home}.callbacks").ModelCheckpoint
+    logger = import_module(f"{home}.loggers").CSVLogger("logs", version=f"of-{os.getpid()}")
+    Path(logger.log_dir, "samples").mkdir(parents=True, exist_ok=True)
     trainer = lightning.Trainer(
         accelerator="cpu",
         devices=WORKERS,
         max_epochs=EPOCHS,
         callbacks=[saving("saved", "{epoch}", save_top_k=-1, save_on_train_epoch_end=True)],
-        **{"logger": False, "enable_progress_bar": False, "enable_model_summary": False},
+        **{"logger": logger, "enable_progress_bar": False, "enable_model_summary": False},
         **options,
     )
     module = Module()
