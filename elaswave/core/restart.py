@@ -10,7 +10,7 @@ import json
 import os
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
@@ -20,7 +20,8 @@ from elaswave.base.clock import Deadline
 from elaswave.base.files import write_file
 from elaswave.base.topology import View
 from elaswave.core.checkpoints import Checkpoints
-from elaswave.errors import DeadlineExceeded, Unrecoverable
+from elaswave.core.replacements import POLL_S
+from elaswave.errors import DeadlineExceeded, LaunchError, Unrecoverable
 from elaswave.launch import arrival, seal
 from elaswave.launch.bootstrap import EXIT_GOES_BACK
 from elaswave.launch.command import tell_user
@@ -33,6 +34,8 @@ from elaswave.state.checkpoint import folders
 if TYPE_CHECKING:
     from elaswave.core.member import Member
 
+LACKS_WORKERS = "the script needs all its ranks to go on, and no replacement is coming"
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Request:
@@ -42,6 +45,7 @@ class Request:
     training: int = 0  # index of the script's training that the checkpoint is of
     old_workers: Sequence[str]  # the ids of those that end
     num_workers: int  # that are started
+    needs_all: bool = False  # the script can't go on with fewer
     review: Mapping[str, Any] = field(default_factory=dict)  # for `recheck.going_back`
 
     def has_all_workers(self, view: View) -> bool:
@@ -65,6 +69,14 @@ class Restart:
     def is_possible(self) -> bool:
         """Whether an agent would start this worker again."""
         return self._folder is not None
+
+    @property
+    def num_coming(self) -> int:
+        """Of the replacements that are no members of this worker's view yet."""
+        client = self._member.client
+        view = self._member.view
+        assert view is not None
+        return len({*client.coming_ranks, *client.newest_view.ranks()} - {*view.ranks()})
 
     @property
     def follows_lost_state(self) -> bool:
@@ -111,7 +123,7 @@ class Restart:
             raise error
         self.go_back("the failed workers held all snapshots of some state", error)
 
-    def go_back(self, why: str, error: Exception, *, num_coming: int = 0) -> NoReturn:
+    def go_back(self, why: str, error: Exception, *, num_coming: int = 0, needs_all: bool = False) -> NoReturn:
         """Restart from the newest checkpoint; raises the error if that is impossible, or was tried too often.
 
         `num_coming`: replacements that are no members yet, and without which the new workers must not begin.
@@ -136,7 +148,8 @@ class Restart:
                 )
                 raise error
             size = len(ids) + num_coming
-            self.ask(Request(checkpoint=str(origin or ""), training=training, old_workers=[*ids], num_workers=size))
+            request = Request(checkpoint=str(origin or ""), training=training, old_workers=[*ids], num_workers=size)
+            self.ask(replace(request, needs_all=needs_all))
         except OSError:
             raise error from None
         if is_first:
@@ -199,13 +212,25 @@ class Restart:
             return
         member = self._member
         member.has_committed_step = False
-        deadline = Deadline(member.config.elasticity.wait_for_workers_s, member.recorder.clock)
-        with suppress(DeadlineExceeded):
-            while not any(map(self.request.has_all_workers, member.newer_views)):
-                member.client.wait_view(member.newest_epoch(), deadline)
-        member.views.agreed_next = next(
-            filter(self.request.has_all_workers, member.newer_views), member.client.newest_view
-        )
+        view = self._await_view(self.request)
+        if view is None and self.request.needs_all:
+            raise LaunchError(f"{LACKS_WORKERS}. {member.checkpoints.advice()}")
+        member.views.agreed_next = view or member.client.newest_view
+
+    def _await_view(self, request: Request) -> View | None:
+        """With all new workers; None if they don't come."""
+        member = self._member
+        client = member.client
+        settings = member.config.elasticity
+        limit_s = settings.wait_for_workers_s + settings.start_timeout_s * request.needs_all
+        deadline = Deadline(limit_s, member.recorder.clock)
+        while (view := next(filter(request.has_all_workers, member.newer_views), None)) is None:
+            are_coming = len(client.newest_view.members) + len(client.coming_ranks) >= request.num_workers
+            if deadline.passed() or client.is_leaving or not are_coming:
+                break
+            with suppress(DeadlineExceeded):
+                client.wait_view(member.newest_epoch(), Deadline(POLL_S, member.recorder.clock))
+        return view
 
     def note_commit(self) -> None:
         if self.request is not None and self._folder is not None:

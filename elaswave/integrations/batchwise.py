@@ -17,6 +17,7 @@ from torch.utils.data import DataLoader
 
 from elaswave.base.log import worker_log
 from elaswave.config import Config, ScriptState
+from elaswave.core.ending import errors_end_worker
 from elaswave.engines.selection import loop_for_kept_models
 from elaswave.errors import ConfigError
 from elaswave.integrations import data_parallel, launched, step_size
@@ -216,6 +217,7 @@ class BatchwiseTraining:
             if self._step is not None:
                 self._present_round = self._batches_before(self._step)
                 script_loop.begin_batch(next(frames_above(0)), self._present_round - skipped)
+                loop_of(self.job).ranks.sharded.feeding_ids = script_loop.feeding_ids
             self._script_loop = script_loop
             try:
                 yield to_device(batch)
@@ -224,6 +226,8 @@ class BatchwiseTraining:
                 self._unfinished = (script_loop, epoch) if script_loop.on_generator_close() else None
                 if self._unfinished is None and script_loop.is_breaking:
                     self._take_back_step()
+                if self._unfinished is None and script_loop.is_over:
+                    self._commit_at_exit(epoch)
                 raise
             self._script_loop = None
             script_loop.release_trap()
@@ -235,6 +239,14 @@ class BatchwiseTraining:
             loop.carried_gradients.hide()
             self._batches.close()
             loop.take_back_pass()
+
+    def _commit_at_exit(self, epoch: Epoch) -> None:
+        """The ranks of a sharded model may have to restart from this step, and then run all that follows their loop."""
+        loop = loop_of(self.job)
+        if loop.ranks.sharded.size and self._is_behind_batches:
+            with errors_end_worker(loop.member):
+                epoch.close()
+                loop.close_left_step(is_at_exit=True)
 
     @property
     def is_in_last_round(self) -> bool:
@@ -502,7 +514,8 @@ class BatchwiseTraining:
         self._check_iterators()
         loop = loop_of(self.job)
         if self._script_loop is not None and (loop.script.will_put_back or loop.step_is_abandoned):
-            if loop.ranks.are_real and (refusal := self._script_loop.refusal()) is not None:
+            is_healthy = loop.ranks.are_own and not loop.step_is_abandoned
+            if is_healthy and (refusal := self._script_loop.refusal()) is not None:
                 raise refusal
             # The script counts the step as done and may leave its loop, but this worker has a further batch in the
             # step, or repeats it. There the count is put back, and the script will leave its loop again.
@@ -515,7 +528,7 @@ class BatchwiseTraining:
             return
         loop = loop_of(self.job)
         loop.ranks.obstacle = loop.ranks.obstacle or refusal
-        if loop.ranks.are_real or loop.replay.is_on:
+        if loop.ranks.are_real or loop.gradients.are_retained or loop.replay.is_on:
             return
         if not (self.is_resumed or this_worker.has_earlier_work):
             raise refusal
@@ -528,7 +541,7 @@ class BatchwiseTraining:
         if not moved or self._script_loop is None:
             return
         script.moved_iterators = {}
-        for path in sorted(path for number, path in moved.items() if not self._script_loop.feeds_from(number)):
+        for path in sorted(path for number, path in moved.items() if number not in self._script_loop.feeding_ids):
             difference = ConfigError("the iterator", f"{path}, {self._script_loop.place}", ADVANCED_IN_BODY)
             if this_worker.may_fall_back and not self.is_resumed:
                 raise difference

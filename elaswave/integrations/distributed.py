@@ -83,6 +83,7 @@ class Distributed:
         self, plain: Callable[..., Any], answer: Callable[..., Any], *, only_in_batches: bool = False
     ) -> Callable[..., Any]:
         group_index = answer.__code__.co_varnames.index("group") - 1
+        has_values = plain.__name__ not in ("barrier", "destroy_process_group")
 
         @wraps(plain, assigned=("__name__", "__qualname__", "__doc__"))
         def claim(*arguments: Any, **options: Any) -> Any:  # by this name, see `PASSING_ON`
@@ -90,7 +91,8 @@ class Distributed:
             if (group is not None and group is not dist.group.WORLD) or self._world.is_in_child:
                 return plain(*arguments, **options)
             has_group = distributed_c10d.is_initialized()  # a sharded model's, whose size changes with the workers
-            has_ranks = self._world.place is Place.BATCH or (self._world.has_shares and not only_in_batches)
+            is_of_ranks = self._world.has_shares or (self._world.has_sharded_ranks and has_values)
+            has_ranks = self._world.place is Place.BATCH or (is_of_ranks and not only_in_batches)
             if (has_group and not is_script_calling()) or ((has_group or only_in_batches) and not has_ranks):
                 return plain(*arguments, **options)
             return answer(*arguments, **options)

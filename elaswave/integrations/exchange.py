@@ -111,6 +111,7 @@ def in_training(loop: Loop, call: str, rank: Callable[[], int], value: Any) -> V
     ranks.framework.note_collective()
 
     def attempt() -> list[Any]:
+        ranks.sharded.before_collective()
         return workers.gather_by_rank(f"calls {call.partition(' ')[0]}", rank(), value)
 
     try:

@@ -9,6 +9,7 @@ anything else there.
 import dis
 import sys
 import warnings
+from collections.abc import Collection
 from functools import cache
 from itertools import islice
 from types import CodeType, FrameType
@@ -34,6 +35,7 @@ SCRIPT_LOOP = Patch(
 )
 
 NAME_LOADS = ("LOAD_GLOBAL", "LOAD_NAME")
+LOOP_ENDS = ("FOR_ITER", "END_FOR")
 
 
 class ScriptLoop:
@@ -113,9 +115,10 @@ class ScriptLoop:
                 return batch_route.refusal_at(self.place, "computes its batch outside of the `for` that has taken it")
         return self._refusal
 
-    def feeds_from(self, iterator_id: int) -> bool:
-        """Whether the batches come through this iterator."""
-        return self._links is not None and iterator_id in self._links.ids
+    @property
+    def feeding_ids(self) -> Collection[int]:
+        """Of the iterators through which the batches come."""
+        return () if self._links is None else self._links.ids
 
     def trap_exit(self, refusal: Exception) -> None:
         """Until `release_trap`, a script that leaves the loop goes on at its `for`, as after a debugger's `jump`.
@@ -163,6 +166,13 @@ class ScriptLoop:
     def is_breaking(self) -> bool:
         """While the generator is being closed."""
         return _is_breaking(self._frame)
+
+    @property
+    def is_over(self) -> bool:
+        """The same, or something like a `zip` around the generator has come to its end. No error has left the body."""
+        frame = self._frame
+        is_running = any(other is frame for other in frames_above(0))
+        return is_running and (is_left_by_choice(frame) or dis.opname[frame.f_code.co_code[frame.f_lasti]] in LOOP_ENDS)
 
     def on_generator_close(self) -> bool:
         """The generator is being closed; returns whether the script will enter the loop again."""

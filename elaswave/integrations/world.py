@@ -211,6 +211,11 @@ class World:
         return step is not None and step.ends_epoch and self._imitated is None
 
     @property
+    def has_sharded_ranks(self) -> bool:
+        """Whether the script's own loop over a sharded model has had a worker for each rank in its last step."""
+        return (loop := self._loop) is not None and loop.ranks.sharded.had_all
+
+    @property
     def has_other_ranks(self) -> bool:
         """Whether they have values that this worker lacks."""
         return self.place is not Place.ALONE and not self._has_all_batches

@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 from support import warm
-from support.generated_scripts import Script, draw_script, text_of
+from support.generated_scripts import FIRST_SHARDED, REPEATABLE_LOOPS, Script, draw_script, text_of
 from support.torchrun_job import Event, TrainJob
 
 LAUNCHER = warm.TORCHRUN_FRAMEWORKS
-CI_SEEDS = (0, 12, 19)
-SEEDS = range(100)
+CI_SEEDS = (0, 12, 19, FIRST_SHARDED + 36)
+SEEDS = (*range(100), *range(FIRST_SHARDED, FIRST_SHARDED + 50))
 TIMEOUT_S = 120
 TOLERANCE = 2e-5
 
@@ -49,7 +49,7 @@ def run(script: Script, path: Path, how: str) -> Outcome:
     folder = path.parent / how
     with closing(TrainJob(folder)) as job:
         if how == "stock":
-            agent = job.stock_torchrun(script.workers, [str(path)])
+            agent = job.stock_torchrun(script.workers, [str(path)], {"UNSHARDED": "1"})
         else:
             variables = {"ELASWAVE_FORK_SERVER": "1", "ELASWAVE_SPARES": "0"}
             if how == "killed":
@@ -70,11 +70,11 @@ def run(script: Script, path: Path, how: str) -> Outcome:
     return Outcome(results_in(output, story), output, job.events, story)
 
 
-def stock_results(script: Script, path: Path) -> dict[str, object]:
+def run_stock(script: Script, path: Path) -> Outcome:
     stock = run(script, path, "stock")
     assert "weights" in stock.results, stock.story
     assert stock.output.count("RESULT") == len(stock.results), f"a key is not unique: {stock.story}"
-    return stock.results
+    return stock
 
 
 def check_results(outcome: Outcome, stock: dict[str, object]) -> None:
@@ -88,8 +88,19 @@ def check_results(outcome: Outcome, stock: dict[str, object]) -> None:
     assert not differences, "\n".join([*differences, outcome.story])
 
 
+def may_restart(script: Script) -> bool:
+    """The ranks of a sharded model do where they can't repeat a step."""
+    kill = script.kill
+    is_in_step = kill.place in ("forward", "backward", "update")
+    is_in_step |= kill.place.startswith("evaluation") and script.evaluation == "within the loop"
+    can_repeat = is_in_step and script.loop in REPEATABLE_LOOPS and not kill.is_before_training
+    return bool(script.sharding) and not can_repeat
+
+
 def check_survivors(script: Script, outcome: Outcome, marker: Path) -> None:
     assert marker.exists(), f"the kill never came: {outcome.story}"
+    if may_restart(script):
+        return
     views = [event["members"] for event in outcome.events if event["kind"] == "view"]
     first_pids = next({rank: pid for rank, _, pid in members} for members in views if len(members) == script.workers)
     survivors = set(first_pids.values()) - {int(marker.read_text())}
@@ -113,10 +124,12 @@ def test_a_drawn_script_prints_what_it_prints_under_torchrun(seed, compares_bits
     script = draw_script(seed)
     path = tmp_path / "train.py"
     path.write_text(text_of(script))
-    stock = stock_results(script, path)
+    stock_outcome = run_stock(script, path)
+    stock = stock_outcome.results
     if compares_bits:  # first, so that a failure of the killed job is known to be the kill's
         healthy = run(script, path, "healthy")
         check_results(healthy, stock)
+        assert healthy.output.count("BODY;") == stock_outcome.output.count("BODY;"), healthy.story
     killed = run(script, path, "killed")
     check_survivors(script, killed, tmp_path / "killed" / "killed.pid")
     check_results(killed, stock)

@@ -13,9 +13,39 @@ WAITS = "the script's loop needs all ranks"
 
 @pytest.fixture(scope="module")
 def healthy(tmp_path_factory) -> dict[str, str]:
-    results = results_in(run(tmp_path_factory.mktemp("healthy"), script=SCRIPT))
+    output = run(tmp_path_factory.mktemp("healthy"), script=SCRIPT)
+    results = results_in(output)
     assert results["bodies"] == "[10, 10, 10]"
+    assert output.count("BODY;") == 30, output
     return results
+
+
+def test_sums_that_get_other_scales_have_the_bits_of_batches_that_are_computed_again(healthy, tmp_path):
+    output = run(tmp_path, script=SCRIPT, workers=2, ELASWAVE_WORKERS="3")
+    assert results_in(output)["weights"] == healthy["weights"]
+
+
+@pytest.mark.slow
+def test_gradients_that_are_too_many_to_be_retained_are_computed_again_and_a_line_says_so(tmp_path):
+    output = run(tmp_path, script=SCRIPT, ACCUMULATE=str(1 << 22))
+    assert "the loop's body runs again for step 1" in output
+    assert results_in(output)["bodies"] == "[12, 12, 12]"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("form", "why"), [("next", "no plain `for`"), ("shifts", "the iterator shifts")])
+def test_a_step_that_the_script_cannot_repeat_restarts_all_and_changes_no_bit(form, why, tmp_path):
+    killed = run(tmp_path / "killed", script=SCRIPT, FORM=form, DIE="tail:1:4")
+    assert why in killed
+    assert results_in(killed) == results_in(run(tmp_path / "healthy", script=SCRIPT, FORM=form)) != {}, killed
+
+
+@pytest.mark.slow
+def test_without_a_replacement_such_a_script_saves_and_resumes_with_all_sums(healthy, tmp_path):
+    output = run(tmp_path, script=SCRIPT, fails=True, restarts=0, FORM="next", DIE="batch:2:4")
+    assert "no replacement is coming" in output
+    resumed = run(tmp_path / "again", script=SCRIPT, FORM="next", ELASWAVE_SETTINGS=resuming(tmp_path, output))
+    assert results_in(resumed) == healthy, resumed
 
 
 @pytest.mark.parametrize(

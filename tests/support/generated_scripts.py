@@ -4,6 +4,8 @@ A script has none of the differences from torchrun that are on purpose: it draws
 its training data fills every round. Its main process prints lines `RESULT key = json;`, each key once. If the variable
 `KILL_MARKER` names a file, one rank writes its process id there and kills itself.
 
+From the seed `FIRST_SHARDED` on, a script shards its model; but not if `UNSHARDED` is set, as stock can't on CPUs.
+
 `python -m support.generated_scripts SEED` prints a script.
 """
 
@@ -72,6 +74,17 @@ HABITS = (
     "evaluates_in_function",
     "no_grad_per_batch",
 )
+FIRST_SHARDED = 1000
+REPEATABLE_LOOPS = ("for", "enumerate", "tqdm")
+SHARDINGS = {
+    "fsdp": "fsdp_plugin=FullyShardedDataParallelPlugin(auto_wrap_policy=ModuleWrapPolicy({torch.nn.Linear}))",
+    "zero2": "deepspeed_plugin=DeepSpeedPlugin(zero_stage=2, gradient_clipping=0.0)",
+    "fabric": "strategy=FSDPStrategy(auto_wrap_policy={torch.nn.Linear})",
+}
+SHARDING_IMPORTS = {
+    "accelerate": "from accelerate import DeepSpeedPlugin, FullyShardedDataParallelPlugin",
+    "fabric": "from lightning.fabric.strategies import FSDPStrategy",
+}
 FIRST_MOMENT = 1000
 """Names the evaluation before the training."""
 KILL_PLACES = ("forward", "backward", "update", "evaluation batch", "evaluation end", "epoch end", "script end")
@@ -199,6 +212,9 @@ class Script:
     variables: tuple[str, ...]
     habits: tuple[str, ...]
     kill: Kill
+    sharding: str = ""
+    jumps: bool = False
+    """Its first gradients are a billion times smaller than the others, so the scales of the sums don't fit twice."""
 
 
 def draw_script(seed: int) -> Script:
@@ -261,7 +277,22 @@ def draw_script(seed: int) -> Script:
         habits=habits,
         kill=Kill(draw.randrange(workers), place, draw.random(), conditions[place]),
     )
-    return script if evaluation == "never" else _with_further_evaluations(script, draw)
+    script = script if evaluation == "never" else _with_further_evaluations(script, draw)
+    return script if seed < FIRST_SHARDED else _with_sharding(script, draw)
+
+
+def _with_sharding(script: Script, draw: random.Random) -> Script:
+    """Without what would differ from DDP under torchrun, too."""
+    sharding = draw.choice(["fsdp", "zero2"]) if script.framework == "accelerate" else "fabric"
+    left_out = ("averages", "clips") if sharding == "zero2" else ("averages",)
+    return replace(
+        script,
+        sharding=sharding,
+        jumps=draw.random() < 0.5,
+        habits=tuple(habit for habit in script.habits if habit not in left_out),
+        evaluates_last=False,
+        is_seeded_by_rank=False,
+    )
 
 
 def _with_further_evaluations(script: Script, draw: random.Random) -> Script:
@@ -354,6 +385,8 @@ def _header(script: Script) -> str:
     lines += [f"import {module}" for module in ("copy", "hashlib", "json", "os", "signal")]
     lines += ["", "import torch", "import torch.distributed as dist", IMPORTS[script.framework]]
     lines += ["from torch.utils.data import DataLoader, IterableDataset, TensorDataset"]
+    if script.sharding:
+        lines += [SHARDING_IMPORTS[script.framework], "from torch.distributed.fsdp.wrap import ModuleWrapPolicy"]
     lines += ["from tqdm import tqdm"] * (script.loop == "tqdm")
     lines += ["", "INPUTS = 5", "OUTPUTS = 3", f"BATCH_SIZE = {script.batch_size}", f"BATCHES = {script.batches}"]
     lines += [f"EPOCHS = {EPOCHS + ('stops_early' in script.habits)}"]
@@ -384,10 +417,12 @@ def _program(script: Script) -> list[str]:
 
 def _setup(script: Script) -> list[str]:
     habits = script.habits
+    sharding = script.sharding and f', **({{}} if "UNSHARDED" in os.environ else dict({SHARDINGS[script.sharding]}))'
     if script.framework == "accelerate":
-        statements = [f"$accelerator = Accelerator(cpu=True, gradient_accumulation_steps={script.accumulation})"]
+        options = f"cpu=True, gradient_accumulation_steps={script.accumulation}{sharding}"
+        statements = [f"$accelerator = Accelerator({options})"]
     else:
-        statements = [f'$fabric = Fabric(accelerator="cpu", devices={script.workers})', "$fabric.launch()"]
+        statements = [f'$fabric = Fabric(accelerator="cpu", devices={script.workers}{sharding})', "$fabric.launch()"]
     if "greets" in habits:
         statements.append(_report(script, "world size", "$world_size"))
     statements += [
@@ -445,6 +480,7 @@ def _batch(script: Script) -> list[str]:
     habits = script.habits
     counting = [VARIABLES[name][1] for name in script.variables]
     forward = ["output = $model(x)", "loss = (output - y).square().mean()", *LOSSES[script.loss]]
+    forward += [f"loss = loss * (1e-9 if $step <= {script.accumulation} else 1.0)"] * script.jumps
     forward += counting * ("counts_early" in habits)
 
     backward = _collectives(script, script.before_step, "before step {$step}")
@@ -465,7 +501,7 @@ def _batch(script: Script) -> list[str]:
     training += update[:tail_start]
     if script.accumulation > 1:
         training = [_block("with $accelerator.accumulate($model):", training)]
-    statements = training + update[tail_start:]
+    statements = ['print("BODY;", flush=True)', *training, *update[tail_start:]]
     if "breaks" in habits:
         statements += _on_update(script, [f"if $step >= {script.last_batch}:\n    break"])
     return statements
@@ -538,7 +574,8 @@ def _ending(script: Script) -> list[str]:
     if "averages" in script.habits:
         statements.append(_report(script, "average", "[weight.tolist() for weight in $average.parameters()]"))
     statements += [
-        "weights = torch.cat([weight.detach().flatten() for weight in $model.parameters()])",
+        "whole = [getattr(weight, 'full_tensor', weight.detach)() for weight in $model.parameters()]",
+        "weights = torch.cat([weight.detach().flatten() for weight in whole])",
         _report(script, "weights", "weights.tolist()"),
         _report(script, "digest", "hashlib.sha256(weights.numpy().tobytes()).hexdigest()"),
     ]

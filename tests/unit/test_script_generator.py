@@ -5,6 +5,7 @@ from support import generated_scripts as generator
 from support.generated_scripts import draw_script, text_of
 
 SCRIPTS = [draw_script(seed) for seed in range(100)]
+SHARDED = [draw_script(generator.FIRST_SHARDED + seed) for seed in range(50)]
 OPTIONS = {
     "workers": (2, 3),
     "spares": (0, 1),
@@ -35,8 +36,14 @@ def test_a_hundred_seeds_draw_every_feature(framework):
     assert {script.kill.place for script in scripts} == set(generator.KILL_PLACES)
 
 
+def test_the_sharded_seeds_draw_every_sharding_loop_and_place_of_a_kill():
+    assert {script.sharding for script in SHARDED} == set(generator.SHARDINGS)
+    assert {script.loop for script in SHARDED} == set(generator.LOOPS)
+    assert {script.kill.place for script in SHARDED} == set(generator.KILL_PLACES)
+
+
 def test_every_script_compiles_has_one_kill_and_is_unedited():
-    for script in SCRIPTS:
+    for script in SCRIPTS + SHARDED:
         text = text_of(script)
         compile(text, f"seed {script.seed}", "exec")
         kills = {line.strip() for line in text.splitlines() if line.strip().startswith("die_once(")}

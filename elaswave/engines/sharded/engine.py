@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import astuple
 from functools import partial
 from itertools import compress
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 import torch
 import torch.distributed as dist
@@ -43,7 +43,7 @@ from elaswave.engines.sharded.torch_fsdp import Unit
 from elaswave.engines.sharded.whole_steps import WholeSteps
 from elaswave.engines.sharded.whole_tensors import WholeTensors
 from elaswave.engines.sharded.whole_weights import WholeWeights
-from elaswave.errors import ConfigError, ElasWaveError, PeerLost
+from elaswave.errors import ConfigError, ElasWaveError, LaunchError, PeerLost
 from elaswave.launch.exit_report import this_worker
 from elaswave.links.group import Group, GroupSpec
 from elaswave.links.spans import Messages
@@ -439,8 +439,9 @@ class ShardedEngine(LoopEngine):
             except PeerLost:
                 loop.step_is_abandoned = True
         if loop.step_is_abandoned:
+            can_repeat = loop.ranks.sharded.note_interruption(step, was_left=was_left) and not was_left
             # what a framework has counted in this step is not put back, and a standby would take it over
-            with self.swap.possible_in(None if was_left or loop.inspector.follows_framework else step):
+            with self.swap.possible_in(step if can_repeat and not loop.inspector.follows_framework else None):
                 self._recover_behind_step()
             if self.member.step != step.number:
                 if was_left:  # the script has left its loop, and won't take the step again
@@ -462,6 +463,7 @@ class ShardedEngine(LoopEngine):
         may_travel = may_travel and self.ahead.is_possible_after(step)
         loop.comparison.commit()
         loop.move_to(step.number, next_batch=step._next_batch)
+        loop.ranks.sharded.capture_behind(step)
         began_s = self.member.recorder.clock.monotonic()
         self.copy_rows(f"has ended step {step.number}", may_travel=may_travel)
         took_s = self.member.recorder.clock.monotonic() - began_s
@@ -616,6 +618,13 @@ class ShardedEngine(LoopEngine):
             yield
         finally:
             self.rows.needs_all_ranks = before
+
+    def restart_from_snapshot(self, why: str, num_coming: int, *, needs_all: bool) -> NoReturn:
+        self.rows.save_and_restart(why, num_coming, needs_all=needs_all)
+
+    def end_at_snapshot(self, why: str) -> NoReturn:
+        self.rows.save_before_end()
+        raise LaunchError(f"{why}. The job ends after step {self.member.step}. {self.member.checkpoints.advice()}")
 
     def note_loss(self) -> None:
         """A member was lost while the script computes; raises LaunchError if that can't be repeated."""

@@ -10,12 +10,14 @@ from torch import nn
 from torch.distributed.tensor import DTensor
 
 from elaswave.base.device import PendingRead, Read, fetch_all
+from elaswave.config import Numerics
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.master_weights import master_of, showing_masters
 from elaswave.engines.sharded.module_states import ModuleStates
 from elaswave.engines.sharded.optimizers import RowwiseSteps
 from elaswave.engines.sharded.sums import MixedSums, ShardedSums
 from elaswave.engines.sharded.torch_fsdp import Unit, leaf_for, leaf_of, local_of, own_rows, rows_of, sharding_of
+from elaswave.errors import PeerLost
 from elaswave.links.group import Group
 from elaswave.script.kept import Kept, is_sharded
 from elaswave.script.loop.assignment import BatchAssignment
@@ -26,6 +28,13 @@ from elaswave.state.numerics.sums import Sums
 
 if TYPE_CHECKING:
     from elaswave.engines.sharded.engine import ShardedEngine
+
+
+RETAINED_MAX = 1 << 28  # elements of the gradients of a rank's batches in a step, which it keeps until the scales fit
+RESCALED = (
+    "the loop's body runs again for step {step}, as the gradients are too large or too small for the scales of their "
+    "exact sums. What it counts is undone, but what it prints appears twice; see docs/ranks.md"
+)
 
 
 class RoundAssignment(BatchAssignment):
@@ -41,6 +50,11 @@ class RoundAssignment(BatchAssignment):
     adds_gradients = True
     is_recheck = False
     _is_idle = False
+    _num_rounds_done = 0
+
+    def begin_anew(self) -> None:
+        super().begin_anew()
+        self._num_rounds_done = 0
 
     def own_batches(self) -> Iterator[bool]:
         size = len(self.all_batches)
@@ -48,12 +62,13 @@ class RoundAssignment(BatchAssignment):
         num_teams = len(self._workers.ids) // self.partners
         rounds = math.ceil((size + self.num_fillers) / num_teams)
         self.is_recheck = False
-        for number in range(rounds):
+        for number in range(self._num_rounds_done, rounds):
             self._is_idle = number >= len(own_numbers)
             self.current = max(own_numbers, default=0) if self._is_idle else own_numbers[number]
             self.adds_gradients = not self._is_idle and self.current < size
             self.counts = self.adds_gradients and self._own_index() % self.partners == 0
             yield number + 1 == rounds
+            self._num_rounds_done += 1
 
     @property
     def is_own(self) -> bool:
@@ -75,7 +90,7 @@ class RoundAssignment(BatchAssignment):
         return range(self.turn, batches, len(self._workers.ids) // self.partners)
 
     def redistribute(self, reports: Mapping[str, Any]) -> None:
-        self.done = {}  # their gradients are gone with the rows of the lost worker
+        self.begin_anew()  # their gradients are gone with the rows of the lost worker
 
 
 class ShardedKept(Kept):
@@ -209,6 +224,7 @@ class ShardedGradients(Gradients):
         self._units = units
         self._compared = list[Digests]()  # of the sharded sums after each of two computations of a batch
         self.sharded_sums: ShardedSums | None = None
+        self._num_elements = 0  # of the trained parameters
         self._on_one_node = dict[tuple[str, ...], bool]()  # by the present members, as each reduction asks
         engine.member.carrier.is_all_to_all = self._is_all_to_all
 
@@ -233,6 +249,7 @@ class ShardedGradients(Gradients):
         parts = {id(part.sharded_param): part for _, unit in self._units() for part in unit.fsdp_params}
         size = sum(not is_sharded(parameter) for parameter in parameters)
         self.close()
+        self._num_elements = sum(parameter.numel() for parameter in parameters)
         sharded_parts = [parts[id(parameter)] for parameter in parameters[size:]]
         engine = self._engine
         self.sharded_sums = ShardedSums(
@@ -246,6 +263,33 @@ class ShardedGradients(Gradients):
             self._are_shards_on_one_node,
         )
         return cast(Sums, MixedSums(super()._make_sums(parameters[:size], exponents[:size]), self.sharded_sums))
+
+    def open(self) -> Sums:
+        sums = super().open()
+        assert self.sharded_sums is not None
+        self.sharded_sums.retains = self._numerics is not Numerics.FAST and self.are_retained
+        return sums
+
+    @property
+    def are_retained(self) -> bool:
+        """Only for the ranks of a script's own loop, and within a limit, as these are whole gradients."""
+        loop = self._engine.loop
+        if not loop.ranks.sharded.are_complete:
+            return False
+        num_rounds = loop.request.batches_per_step // loop.ranks.sharded.size
+        return self._numerics is Numerics.FAST or self._num_elements * num_rounds <= RETAINED_MAX
+
+    def sum_again(self) -> bool:
+        engine = self._engine
+        loop = engine.loop
+        if not self.are_retained:
+            if loop.ranks.sharded.are_complete:
+                loop.hints.tell_any_script("rescaled", RESCALED.format(step=loop.member.step + 1))
+            return False
+        cast(MixedSums, self._sums).sum_again(len(loop.assignment.all_batches))
+        if engine.has_lost_member:
+            raise PeerLost(engine.member.newest_epoch())
+        return True
 
     def close(self) -> None:
         """The garbage collector doesn't see through the hooks of the sums, so they would keep the model for good."""

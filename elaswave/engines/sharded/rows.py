@@ -221,7 +221,7 @@ class CommittedRows:
         pieces = pieces_of(state.tensors)
         own_shard = None if is_on_device else pack_into(snapshots.empty(draft, draft.own_part), pieces)
         of_shard = draft.start_digest(draft.own_part, pieces if own_shard is None else [own_shard], read)
-        sources = of_shard, *digests, engine.neighbours
+        sources = of_shard, *digests, engine.neighbours, self._loop.ranks.sharded
         finish_reads([pending for source in sources for pending in source.pending_reads()], read)
         engine.confirm_results()
         draft = self._report_step(activity, draft, of_shard.total, digests)
@@ -248,13 +248,16 @@ class CommittedRows:
         """The draft with its digests, if no optimizer was outvoted, and its frozen parameters are in their files."""
         workers = self._loop.workers
         neighbours = self._engine.neighbours
-        changed, summaries = workers.exchange(
+        ranks = self._loop.ranks.sharded
+        reports, summaries = workers.exchange(
             activity,
-            changed_numbers(draft.frozen, digests.frozen),
+            [changed_numbers(draft.frozen, digests.frozen), ranks.offer()],
             state=_whole_digest(of_shard, draft.grid),
             weights=digest_sums([digests.weights.total]),
             steps=sparse_rows(workers.group, neighbours.step_digests()),
         )
+        changed, variables = zip(*reports, strict=True)
+        ranks.receive(variables)
         if suspects := neighbours.wrong_steppers(summaries["steps"]):
             self._loop.rechecks.refuse_update(suspects, self._member.step)
         if numbers := set[int]().union(*changed):
@@ -342,7 +345,8 @@ class CommittedRows:
             self._restart_from_snapshot(script_errors[0])
         if not can_go_on:
             loop.script.return_to_step()
-            self._save_and_restart(LEFT_TOO_SOON)
+            self.save_and_restart(LEFT_TOO_SOON)
+        loop.ranks.sharded.review_interruptions([report["interruption"] for report in reports])
         if any(report["needs_all_ranks"] for report in reports):
             self.restart_for_evaluation()
         if any(report["stranded"] for report in reports):
@@ -480,6 +484,7 @@ class CommittedRows:
             **self._engine.swap.report(),
             "stranded": is_outside_steps and (self.is_stranded or has_lost_receiver or self.has_changed(own_state)),
             "needs_all_ranks": is_outside_steps and self.needs_all_ranks,
+            "interruption": self._loop.ranks.sharded.interruption,
             **self.snapshots.report(),
             **self._engine.ahead.report(),
             "error": self.script_error[:ERROR_MAX],
@@ -525,6 +530,8 @@ class CommittedRows:
 
     def save_before_end(self) -> None:
         """Write the committed snapshot, also if checkpoints are off; all members call this."""
+        with suppress(PeerLost):
+            self._loop.ranks.sharded.collect_before_end()
         self._loop.saver.write_last_step()
         with suppress(PeerLost):
             self._loop.saver.settle(self._loop.workers.group)
@@ -533,24 +540,20 @@ class CommittedRows:
     def _restart_from_snapshot(self, script_error: str) -> NoReturn:
         """No script can go on after an error has left its loop; but no step is lost."""
         self._loop.script.return_to_step()
-        self._save_and_restart(f"the script has failed on the invalid values of an interrupted step ({script_error})")
+        self.save_and_restart(f"the script has failed on the invalid values of an interrupted step ({script_error})")
 
     def restart_for_evaluation(self) -> NoReturn:
         """No survivor can run a failed rank's part of it, and a replacement can't compute without the others."""
-        client = self._member.client
-        view = self._member.view
-        assert view is not None
-        coming = {*client.coming_ranks, *client.newest_view.ranks()} - {*view.ranks()}
-        self._save_and_restart(LACKS_SHARE, num_coming=len(coming))
+        self.save_and_restart(LACKS_SHARE, self._member.restart.num_coming)
 
-    def _save_and_restart(self, why: str, num_coming: int = 0) -> NoReturn:
+    def save_and_restart(self, why: str, num_coming: int = 0, *, needs_all: bool = False) -> NoReturn:
         checkpoints = self._member.checkpoints
         self.save_before_end()
         error = LaunchError(f"{why}. {checkpoints.advice()}")
         saved = checkpoints.newest() or checkpoints.origin
         if (folders.step_of(saved) if saved else 0) != self._member.step:
             raise error
-        self._member.restart.go_back(why, error, num_coming=num_coming)
+        self._member.restart.go_back(why, error, num_coming=num_coming, needs_all=needs_all)
 
     def save_stranded(self) -> LaunchError:
         """The script can't go on from the last step: save that, and return the error; all members call this."""
@@ -570,7 +573,7 @@ class CommittedRows:
         self.cut_for = self._loop.workers.ids
         self._loop.step_is_abandoned = False
         self._engine.has_lost_member = False
-        self._engine.gradients.restart(proven=self.committed().step > 0)
+        self._engine.gradients.restart(proven=self.committed().step > 0 and not self._loop.ranks.sharded.size)
 
     def _install(self, unsharded: Any, old_state: SplitState) -> None:
         """Put the rows that are held into the objects of the script, with the rest of the state."""

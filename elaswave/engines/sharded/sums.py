@@ -58,6 +58,14 @@ class UnitSums(NamedTuple):
     has_totals: bool = False  # the sums of the step's earlier batches are in it
 
 
+class Addend(NamedTuple):
+    """A unit's gradients of one backward pass, (shards, elements); without a `weight`, another worker counts them."""
+
+    rows: torch.Tensor
+    columns: Sequence[Columns]
+    weight: float | None
+
+
 def _room_for_sums(gradients: torch.Tensor, columns: Sequence[Columns], dtype: torch.dtype) -> torch.Tensor:
     """Of the same shape; what lies between the columns is never written, and must not be arbitrary."""
     has_gaps = sum(stop - start for _, start, stop in columns) < gradients.shape[-1]
@@ -103,7 +111,12 @@ class ShardedSums(Scaled):
         weight: returns that of the present batch; None if another worker counts it.
         is_audited: returns whether the sums of the present pass are checked.
         is_on_one_node: returns whether the workers with the shards of this replica are.
+
+    Attributes:
+        retains: the addends are kept until the step's gradients are set, for `sum_again`.
     """
+
+    retains = False
 
     def __init__(
         self,
@@ -149,16 +162,26 @@ class ShardedSums(Scaled):
         self.touched[index] |= self._weight() is not None
 
     def begin(self, batches: int = 1) -> None:
-        self.largest = [0.0] * len(self._parts)
         self.touched = [False] * len(self._parts)
         self._set_limits(batches)
         self._used_weights = list[float]()
-        self._totals = dict[int, torch.Tensor]()  # by number of the parameter
-        self._audits = dict[str, SumAudit]()  # by the axis along which the workers have summed
-        self._magnitudes.clear()
+        self._retained = list[Addend]()
+        self._clear_totals()
         self.batch_gradients.forget()
         for parameter in self.parameters:
             parameter.grad = None
+
+    def _clear_totals(self) -> None:
+        self.largest = [0.0] * len(self._parts)
+        self._totals = dict[int, torch.Tensor]()  # by number of the parameter
+        self._audits = dict[str, SumAudit]()  # by the axis along which the workers have summed
+        self._magnitudes.clear()
+
+    def sum_again(self) -> None:
+        """With other scales, and the same bits as if the batches were computed again."""
+        self._clear_totals()
+        for addend in self._retained:
+            self._add(addend)
 
     def accumulate(self, weight: float) -> None:
         if any(used != weight for used in self._used_weights):
@@ -179,6 +202,7 @@ class ShardedSums(Scaled):
     def drop_totals(self) -> None:
         """After a failure they are worthless, and what follows needs their memory."""
         self._totals = {}
+        self._retained = []
 
     def give_zeros(self) -> None:
         """For the rest of a step that will be offered again: the script takes its gradients for granted."""
@@ -189,13 +213,18 @@ class ShardedSums(Scaled):
 
     # -- the gradients of a unit -------------------------------------------------------------------------------
 
-    @torch.no_grad()
     def add(self, unit: Unit, rows: torch.Tensor) -> None:
         """Add the gradients of one backward pass, (shards, elements): what every worker's rows get."""
-        columns = self._columns_of(unit, rows.shape[1])
-        weight = self._weight()
-        if weight is not None:
-            self._used_weights.append(weight)
+        addend = Addend(rows, self._columns_of(unit, rows.shape[1]), self._weight())
+        if addend.weight is not None:
+            self._used_weights.append(addend.weight)
+        if self.retains:  # FSDP2 makes the gradients of a single shard from the same memory
+            self._retained.append(addend._replace(rows=rows.clone()) if len(rows) == 1 else addend)
+        self._add(addend)
+
+    @torch.no_grad()
+    def _add(self, addend: Addend) -> None:
+        rows, columns, weight = addend
         receiver_rounds = self._does_receiver_round(rows)
         if weight is not None and not receiver_rounds:
             rows = self._weighted(rows, weight)
@@ -384,7 +413,7 @@ class ShardedSums(Scaled):
     def set_gradients(self, touched: Sequence[bool], largest: Sequence[float]) -> None:
         """Set the mean over the step as the gradient of this worker's rows; that frees the sums."""
         totals = {number: total for number, total in self._totals.items() if touched[number]}
-        self._totals = {}
+        self.drop_totals()
         for parameter in self.parameters:
             parameter.grad = None
         numbers = sorted(totals)
@@ -433,6 +462,7 @@ class MixedSums:
         self.sharded_sums = sharded
         self.parameters = [*whole.parameters, *sharded.parameters]
         self.device = whole.device
+        self._retained = list[tuple[list[torch.Tensor | None], float, bool]]()  # of the whole parameters, by batch
 
     exponents = property(lambda self: self._joined("exponents"))
     largest = property(lambda self: self._joined("largest"))
@@ -445,12 +475,27 @@ class MixedSums:
         return zip(self._both, (values[: self._bound], values[self._bound :]), strict=True)
 
     def begin(self, batches: int = 1) -> None:
+        self._retained = []
         for sums in self._both:
             sums.begin(batches)
 
     def accumulate(self, weight: float, *, is_last: bool = False, may_overwrite: bool = True) -> None:
-        self._both[0].accumulate(weight, is_last=is_last)
-        self.sharded_sums.accumulate(weight)
+        whole, sharded = self._both
+        if sharded.retains:
+            self._retained.append(([parameter.grad for parameter in whole.parameters], weight, is_last))
+        whole.accumulate(weight, is_last=is_last, may_overwrite=not sharded.retains)
+        sharded.accumulate(weight)
+
+    def sum_again(self, batches: int) -> None:
+        """See `ShardedSums.retains`."""
+        whole, sharded = self._both
+        whole.begin(batches)
+        for gradients, weight, is_last in self._retained:
+            whole.prepare_batch()
+            for parameter, gradient in zip(whole.parameters, gradients, strict=True):
+                parameter.grad = gradient
+            whole.accumulate(weight, is_last=is_last, may_overwrite=False)
+        sharded.sum_again()
 
     def prepare_batch(self) -> None:
         self._both[0].prepare_batch()
@@ -479,6 +524,7 @@ class MixedSums:
         return SumDigests([*map(combine, zip(*parts, strict=True))], combine(totals))
 
     def set_gradients(self, touched: Sequence[bool], largest: Sequence[float]) -> None:
+        self._retained = []
         for (sums, is_touched), (_, magnitudes) in zip(self._parts(touched), self._parts(largest), strict=True):
             sums.set_gradients(is_touched, magnitudes)
 

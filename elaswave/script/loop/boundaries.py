@@ -290,7 +290,8 @@ class Boundaries:
             review = loop.waiting.review(reason, is_coming=is_coming)
             if not review.why_over or review.is_stopped:  # the next exchange lets all leave, without a further step
                 return True
-            if (loop.ranks.sharded.are_awaited or loop.ranks.framework.are_needed) and self._workers.is_first:
+            goes_on = loop.ranks.sharded.are_awaited and loop.ranks.obstacle is None
+            if (goes_on or loop.ranks.framework.are_needed) and self._workers.is_first:
                 ranks = ", ".join(map(str, self._missing_ranks()))
                 worker_log.warning(SUMS_LACK.format(ranks=ranks, why=review.why_over))
             loop.ranks.framework.give_up()

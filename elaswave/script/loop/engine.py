@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 import torch
 
@@ -284,6 +284,14 @@ class LoopEngine(Engine):
     def needing_ranks(self, size: int) -> AbstractContextManager[None]:
         """For code of a script that needs the evaluation shares of all its ranks. Real ranks wait by themselves."""
         return nullcontext()
+
+    def restart_from_snapshot(self, why: str, num_coming: int, *, needs_all: bool) -> NoReturn:
+        """Save the last step, and restart all workers from it, with so many further ones; all members call this."""
+        raise NotImplementedError
+
+    def end_at_snapshot(self, why: str) -> NoReturn:
+        """Save the last step, and raise LaunchError; all members call this."""
+        raise NotImplementedError
 
     def carried_groups(self) -> list[Group]:
         """Those for which the carrier forms process groups."""

@@ -96,6 +96,15 @@ class Gradients:
         return self._sums
 
     @property
+    def are_retained(self) -> bool:
+        """Whether no batch has to be computed again if the scales don't fit, as the sums keep what they have added."""
+        return False
+
+    def sum_again(self) -> bool:
+        """With the present scales; false if the batches must be computed again for that. Raises PeerLost."""
+        return False
+
+    @property
     def have_begun_overlap(self) -> bool:
         """Whether the backward pass has begun to reduce some."""
         return self._sums is not None and self._sums.has_begun_overlap

@@ -104,6 +104,7 @@ class Loop:
         weight_digests: has the digest of all weights after the last step, if they were compared.
         present_step: the one that the script has got, until it is committed.
         is_left: the script has left its loop within that step.
+        is_behind_loop: it had gone on from there when the last step was committed.
         is_ending: the script has come to the end of its training.
         step_is_abandoned: a member was lost in this step, which will be offered again; nothing counts until then.
         may_run_ahead: a step may be offered before the last one counts, which is then offered again after a failure.
@@ -186,6 +187,7 @@ class Loop:
         self.present_step: Step | None = None
         self.num_evaluations = 0  # since the present step began
         self.is_left = False
+        self.is_behind_loop = False
         self.is_ending = False
         self.step_is_abandoned = False
         self.may_run_ahead = not script_state.is_off
@@ -196,7 +198,6 @@ class Loop:
         self.open_batch: int | None = None
         self._step_began_s = 0.0
         self._closed_step: Step | None = None
-        self._is_last_by_break = False
         self._attribute_generators: list[Generator] = []
 
     # -- the steps of a loop -----------------------------------------------------------------------------------
@@ -333,12 +334,12 @@ class Loop:
         leader.forget_state()
         as_successor.is_main = False
 
-    def commit(self) -> None:
+    def commit(self, *, is_at_exit: bool = False) -> None:
         """The script's code of a step has ended."""
         if self.replay.is_on:
             self.replayed.commit(self._take_step())
         else:
-            self._is_last_by_break = self.is_left
+            self.is_behind_loop = self.is_left and not is_at_exit
             commit_step(self.member)
 
     def _take_step(self) -> Step:
@@ -376,7 +377,7 @@ class Loop:
         num_rechecked = self.rechecks.num_compared
         self.reports.record_commit(step, self.weight_digests, result.seconds, num_rechecked, self.engine.when_counted)
         self.replay.is_resuming = False
-        self.replay.record(ReplayKind.COMMIT, is_stored=not self._is_last_by_break)  # a resumed run would break again
+        self.replay.record(ReplayKind.COMMIT, is_stored=not self.is_behind_loop)  # a resumed run would break again
 
     def compares_weights(self, step: int) -> bool:
         """Whether workers compare their weights after a step."""
@@ -562,19 +563,25 @@ class Loop:
             self.assignment.end()
             self.replay.resume()
 
-    def close_left_step(self, *, resumes_script: bool = True) -> None:
-        """If the script has left a loop within a step, commit what it has done of the step, and close the loop."""
+    def close_left_step(self, *, resumes_script: bool = True, is_at_exit: bool = False) -> None:
+        """If the script has left a loop within a step, commit what it has done of the step, and close the loop.
+
+        `is_at_exit`: no line behind the loop has run, so a resumed run can go on here.
+        """
         if self.present_step is None or not self.is_left:
             return
         self.replay.pause()
         main_tasks.pass_barrier()
         if self.present_step.passes or self.replay.is_on:
-            self.commit()
+            self.commit(is_at_exit=is_at_exit)
         else:
             self._wait_for_pending_step()
             self.replay.record(ReplayKind.COMMIT)
         self.present_step = None
         self.is_left = False
+        is_resumed_here = self.checkpoint_state is not None and self.workers.loop_index == self.index
+        if is_at_exit and is_resumed_here and not self.replay.is_on:
+            self._join_loop(None)
         if resumes_script:
             self.replay.resume()
 
@@ -695,7 +702,7 @@ class Loop:
     def must_prove(self) -> bool:
         """Whether to compute the next batch twice, to compare the gradients; fast kernels of a device may differ."""
         repeats = self.member.is_exact or self.member.device == CPU
-        return repeats and not (self.gradients.is_proven or self.ranks.are_real) and len(self.workers.ids) > 1
+        return repeats and not (self.gradients.is_proven or self.ranks.are_own) and len(self.workers.ids) > 1
 
     @contextmanager
     def opening(self, number: int) -> Iterator[None]:

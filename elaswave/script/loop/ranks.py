@@ -83,6 +83,11 @@ class Ranks:
         return self.are_real and self.size > 1
 
     @property
+    def are_own(self) -> bool:
+        """Whether each worker computes the batches of its own rank, also of a sharded model, and repeats none."""
+        return self.are_real or self.sharded.are_complete
+
+    @property
     def own(self) -> int:
         return self.rank_of(self._loop.workers.own_id)
 
@@ -116,9 +121,11 @@ class Ranks:
 
     def admissible(self, worker_ids: Sequence[str]) -> list[str]:
         """Further workers than ranks would make the job imitate them, which not every script allows."""
+        with_state = self._loop.workers.ids
+        if self.sharded.size and self.obstacle:
+            return sorted(worker_ids, key=lambda worker_id: worker_id not in with_state)[: self.sharded.size]
         if not (self.are_real and (self.is_waiting or self.obstacle or self._loop.collectives.size)):
             return [*worker_ids]
-        with_state = self._loop.workers.ids
         wanted = {*range(self.size)} - {*map(self.rank_of, with_state)}
         return [worker_id for worker_id in worker_ids if worker_id in with_state or self.rank_of(worker_id) in wanted]
 
@@ -126,6 +133,7 @@ class Ranks:
 
     def begin_loop(self, size: int) -> None:
         self.size = size
+        self.sharded.begin_loop()
         if size > 1 or self.sharded.size:
             self.snapshots.begin_loop()
         elif self.framework.is_on:
@@ -175,6 +183,7 @@ class Ranks:
         """Raises LaunchError if ranks were given up, and the script can't go on without them."""
         if self._why_imitated and not self.are_real and self.obstacle is not None:
             self._save_and_end(f"{self._why_imitated}, and {self.obstacle}")
+        self.sharded.begin_step()
         self.has_evaluated = False
         self.snapshots.for_checkpoint = {}
 

@@ -117,9 +117,9 @@ class Rechecks:
         ranks = loop.ranks
         if loop.collectives.size and loop.script.visible_every:
             return False
-        if ranks.are_real:
-            return self.referee.is_asked_for and loop.member.has_committed_step and not ranks.obstacle
-        return self.referee.is_asked_for or not ranks.sharded.are_complete
+        return not ranks.are_own or (
+            self.referee.is_asked_for and loop.member.has_committed_step and not ranks.obstacle
+        )
 
     def _chance_of_check(self) -> float:
         return chance_of_check(self.referee.share, self._num_batches, self._num_teams)

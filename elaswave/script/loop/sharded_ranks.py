@@ -1,23 +1,29 @@
 """The ranks of a script's own loop over a sharded model keep their variables, as `Ranks` do with an unsharded one.
 
-No replacement can compute alone there. So the safe point is always the start of a step: a failure undoes the step, the
+No replacement can compute alone there. So the safe point always lies between two steps: a failure undoes the step, the
 survivors wait before it, and once all ranks are back, each worker takes the variables of the rank that it is now.
+Where the script can't be set back to that point, all workers restart from it.
 """
 
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Collection, Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
+from elaswave.base.device import PendingRead
 from elaswave.base.log import worker_log
+from elaswave.core.carrier import gather_json
 from elaswave.script.loop.neighbour_notes import Row
 from elaswave.script.loop.rank_snapshots import Meeting, as_bytes
 from elaswave.script.variables.changes import format_paths
-from elaswave.script.variables.own_values import values_of
+from elaswave.script.variables.own_values import Capture, values_of
 from elaswave.state import states
 
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
+    from elaswave.script.loop.step import Step
 
 LACKS = "the new rank {ranks} goes on without the failed worker's own {paths}; see docs/ranks.md"
+UNREPEATABLE = "a worker has failed in step {step} of a sharded model, which the script can't repeat, as {why}"
+IS_NEEDED = "a collective needs the values of a worker that has failed outside of the steps of a sharded model"
 
 
 class Point(NamedTuple):
@@ -28,11 +34,44 @@ class Point(NamedTuple):
     rank: int
 
 
+class Place(NamedTuple):
+    """Where the job has left the variables of its ranks, and with which workers."""
+
+    loop_index: int
+    step: int
+    worker_ids: tuple[str, ...]
+
+
+class Interruption(NamedTuple):
+    step: int
+    why_unrepeatable: str
+
+
 class ShardedRanks:
+    """Attributes:
+    had_all: the present or last step has had a worker for each rank.
+    feeding_ids: of the iterators through which the script's loop gets its batches.
+    interruption: of the last step that a failure has hit, if the script can't repeat it.
+    is_script_ahead: of the safe point, from which the job's last checkpoint is to go on.
+    """
+
     def __init__(self, loop: "Loop") -> None:
         self._loop = loop
+        self.had_all = False
+        self.feeding_ids: Collection[int] = ()
+        self.interruption: Interruption | None = None
+        self.is_script_ahead = False
+        self._size = 0
         self._point: Point | None = None
+        self._place: Place | None = None  # of that point
+        self._arriving: Place | None = None  # of the next one, which holds if its step counts
+        self._behind_step: tuple[Step, Capture] | None = None
         self._awaited_after = -1  # a step
+
+    def begin_loop(self) -> None:
+        self._size = self._loop.script.visible_every
+        if self.size:
+            self._loop.gradients.is_proven = False
 
     @property
     def are_awaited(self) -> bool:
@@ -41,21 +80,73 @@ class ShardedRanks:
 
     @property
     def size(self) -> int:
-        """The script's world size; 0 in any other loop."""
+        """The script's world size, until its next loop; 0 for any other kind of loop."""
         loop = self._loop
-        size = loop.script.visible_every
         is_sharded = not loop.engine.computes_alone and loop.assignment.partners == 1
-        return size if is_sharded and size > 1 and loop.replay.is_recorded else 0
+        return self._size if is_sharded and self._size > 1 and loop.replay.is_recorded else 0
 
     @property
     def are_complete(self) -> bool:
-        return len(self._loop.workers.ids) == self.size
+        return 0 < self.size == len(self._loop.workers.ids)
+
+    @property
+    def _here(self) -> Place:
+        loop = self._loop
+        return Place(loop.index, loop.member.step, loop.workers.ids)
+
+    @property
+    def _has_point_of_last_step(self) -> bool:
+        return self._place is not None and self._place._replace(worker_ids=self._loop.workers.ids) == self._here
+
+    # -- with the snapshot of a step, so that both count or neither ----------------------------------------------
+
+    def capture_behind(self, step: "Step") -> None:
+        is_safe_point = self.are_complete and not self._loop.is_behind_loop
+        self._behind_step = (step, self._loop.ranks.snapshots.capture()) if is_safe_point else None
+
+    @property
+    def _capture(self) -> Capture | None:
+        step, capture = self._behind_step or (None, None)
+        return capture if step is self._loop.present_step else None
+
+    def pending_reads(self) -> list[PendingRead]:
+        return [] if self._capture is None else [*self._capture.pending_reads()]
+
+    def offer(self) -> Row | None:
+        """When the reads are done."""
+        capture = self._capture
+        self._behind_step = None
+        return None if capture is None else self._loop.ranks.snapshots.offer(Meeting.BETWEEN_STEPS, capture)
+
+    def receive(self, rows: Sequence[Any]) -> None:
+        """Collective; raises PeerLost. A step counts only when all have come to a later collective."""
+        if None not in rows:
+            self._loop.ranks.snapshots.receive(rows)
+            self._arriving = self._here
+
+    def _settle(self) -> None:
+        """Whether the last step counts is certain by now."""
+        arriving = self._arriving
+        self._arriving = None
+        if arriving is not None and arriving.step == self._loop.member.step:
+            self._loop.ranks.snapshots.commit()
+            self._note_point(arriving)
+
+    def _note_point(self, place: Place) -> None:
+        point = self._loop.ranks.snapshots.point
+        assert point is not None
+        self._point = Point(point.serial, place.step, place.worker_ids.index(self._loop.workers.own_id))
+        self._place = place
+
+    # -- between two steps -------------------------------------------------------------------------------------
 
     def report(self) -> list[Any] | None:
-        """Between two steps. The step before has waited for the device, so reading from it costs little."""
+        """Only at the start of a loop, or with other workers, have the variables to be left again."""
         if not self.size:
             return None
-        row = self._loop.ranks.snapshots.offer(Meeting.BETWEEN_STEPS) if self.are_complete else False
+        self._settle()
+        is_due = self.are_complete and self._place != self._here
+        row = self._loop.ranks.snapshots.offer(Meeting.BETWEEN_STEPS) if is_due else None
         return [row, self._point and [*self._point]]
 
     def review(self, reports: Sequence[Any]) -> None:
@@ -64,30 +155,22 @@ class ShardedRanks:
         if not self.size:
             return
         loop = self._loop
-        rows: Sequence[Row] = [row for row, _ in reports]
+        rows = [row for row, _ in reports]
         points = [point and Point(*point) for _, point in reports]
         newest = max(filter(None, points), default=None)
         if not self.are_complete:
             self._awaited_after = newest.step if newest is not None and len(reports) < self.size else -1
             return
+        if rows.count(None) == len(rows):
+            return
         snapshots = loop.ranks.snapshots
         changed_ranks = [rank for rank, point in enumerate(points) if point is None or point.rank != rank]
         if newest is not None and changed_ranks:
             self._deal_out(changed_ranks, is_witness=self._point is not None and self._point.serial == newest.serial)
+        if None in rows or (newest is not None and changed_ranks):
             rows = loop.workers.gather("leaves its variables", snapshots.offer(Meeting.BETWEEN_STEPS))
         snapshots.settle_meeting(rows)
-        assert snapshots.point is not None
-        self._point = Point(snapshots.point.serial, loop.member.step, loop.ranks.own)
-
-    def collect(self) -> None:
-        """Collective. Give the first worker the variables of all ranks, for a checkpoint."""
-        snapshots = self._loop.ranks.snapshots
-        if self.are_complete:
-            snapshots.collect()
-        elif self.are_awaited:
-            known = {} if self._point is None else snapshots.known_values(self._point.rank, range(self.size))
-            rows = states.all_gather(self._loop.workers.group, known)
-            snapshots.for_checkpoint = {rank: values for row in rows for rank, values in row.items()}
+        self._note_point(self._here)
 
     def _deal_out(self, ranks: Sequence[int], *, is_witness: bool) -> None:
         """What the survivors have changed since the safe point, the failed rank would have changed, too."""
@@ -107,3 +190,86 @@ class ShardedRanks:
         lacking = snapshots.differing & outdated if len(stored) == len(ranks) else snapshots.differing
         if lacking and loop.workers.is_first:
             worker_log.warning(LACKS.format(ranks=", ".join(map(str, ranks)), paths=format_paths(sorted(lacking))))
+
+    # -- checkpoints -------------------------------------------------------------------------------------------
+
+    def collect(self) -> None:
+        """Collective. Give the first worker the variables of all ranks, for a checkpoint."""
+        if not self.size:
+            return
+        self._settle()
+        if self.are_complete:
+            self._loop.ranks.snapshots.collect()
+        else:
+            self._collect_safe_point()
+
+    def collect_before_end(self) -> None:
+        """Collective. The job ends or restarts in the midst of the script."""
+        if self.size:
+            self._settle()
+            self._collect_safe_point()
+            self.is_script_ahead = bool(self._loop.ranks.snapshots.for_checkpoint)
+
+    def _collect_safe_point(self) -> None:
+        snapshots = self._loop.ranks.snapshots
+        point = self._point if self._has_point_of_last_step else None
+        known = {} if point is None else snapshots.known_values(point.rank, range(self.size))
+        rows = states.all_gather(self._loop.workers.group, known)
+        snapshots.for_checkpoint = {rank: values for row in rows for rank, values in row.items()}
+
+    # -- the script can't go on where it is --------------------------------------------------------------------
+
+    def note_interruption(self, step: "Step", *, was_left: bool) -> bool:
+        """The code of a step has run, which may not count. Returns whether the script can repeat it."""
+        loop = self._loop
+        if not self.size or self._place != self._here._replace(step=step.number - 1):
+            return True
+        undo = loop.script.undo_of_step
+        moved = undo.moved_iterators() if undo else {}
+        paths = sorted(path for number, path in moved.items() if number not in self.feeding_ids)
+        why = ""
+        if loop.ranks.obstacle is not None:
+            why = "its loop is no plain `for` over the loader"
+        elif was_left:
+            why = "it has left its loop"
+        elif paths:
+            why = f"it has advanced the iterator {format_paths(paths)}"
+        self.interruption = Interruption(step.number, why) if why else None
+        return not why
+
+    def review_interruptions(self, reports: Sequence[Any]) -> None:
+        """Collective, when the survivors have their last snapshot. `reports`: the `interruption` of each."""
+        for step, why in filter(None, reports):
+            if step > self._loop.member.step:
+                self._loop.script.return_to_step()
+                self._restart_or_end(UNREPEATABLE.format(step=step, why=why))
+
+    def before_collective(self) -> None:
+        """Of the script; raises PeerLost. No other worker can run what a failed one had to do behind its loop."""
+        loop = self._loop
+        if not self.size or loop.is_in_step:
+            return
+        self._settle()
+        if self._place is not None and self._place.worker_ids == loop.workers.ids:
+            return
+        can_restart = any(loop.workers.gather("lacks the variables of a rank", self._has_point_of_last_step))
+        if can_restart and (num_coming := self._num_coming()) is not None:
+            loop.engine.restart_from_snapshot(IS_NEEDED, num_coming, needs_all=loop.ranks.obstacle is not None)
+
+    def begin_step(self) -> None:
+        """Raises LaunchError if the wait for ranks was in vain, and the script can't go on without them."""
+        self.had_all = self.are_complete
+        if self.are_awaited and (obstacle := self._loop.ranks.obstacle) is not None:
+            self._loop.engine.end_at_snapshot(f"the job lacks a rank, as no replacement has come, and {obstacle}")
+
+    def _restart_or_end(self, why: str) -> NoReturn:
+        if (num_coming := self._num_coming()) is None:
+            self._loop.engine.end_at_snapshot(f"{why}; and no replacement is coming")
+        self._loop.engine.restart_from_snapshot(why, num_coming, needs_all=True)
+
+    def _num_coming(self) -> int | None:
+        """Collective. The replacements that are no members yet; None if a restart would lack ranks."""
+        member = self._loop.member
+        num_coming = max(gather_json(self._loop.workers.group, member.restart.num_coming))
+        num_members = 0 if member.view is None else len(member.view.members)
+        return num_coming if member.restart.is_possible and num_members + num_coming >= self.size else None

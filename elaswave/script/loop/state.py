@@ -92,9 +92,10 @@ def script_state_of(loop: "Loop") -> dict[str, Any]:
     """What checkpoints have beyond `state_of`; new workers get it by a replay."""
     ranks = loop.ranks
     values = loop.script.stored()
-    if ranks.is_waiting and values is not None:  # the script has gone beyond the safe point
+    is_ahead = ranks.sharded.is_script_ahead
+    if (ranks.is_waiting or is_ahead) and values is not None:  # the script has gone beyond the safe point
         values = without_paths(values, {*ranks.snapshots.stored_paths(), *ranks.snapshots.capture().paths})
-    return loop.replay.stored(loop.inspector.skip_to_here) | {
+    return loop.replay.stored((lambda: None) if is_ahead else loop.inspector.skip_to_here) | {
         "skipped_paths": sorted(loop.script.changes.skipped_paths),
         "causes": dict(loop.inspector.causes),
         "values": values,

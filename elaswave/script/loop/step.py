@@ -130,7 +130,7 @@ class Step(SharedBatches):
     def _journal_entry(self) -> list[int | None]:
         loop = self._loop
         position = self.number, self.epoch, self.batches.start, self.batches.stop, self.ends_epoch
-        return [*position, loop.member.size, loop.ranks.mode.main_rank]
+        return [*position, loop.member.size, loop.ranks.mode.main_rank, loop.ranks.sharded.had_all]
 
     def _before_backward(self) -> float:
         """A batch adds its gradients to those of its rank's earlier ones; returns the factor for its loss."""
@@ -325,7 +325,8 @@ class Step(SharedBatches):
 
     def _fill_last_round(self) -> None:
         loop = self._loop
-        loop.assignment.fill_last_round(loop.ranks.size if loop.ranks.are_several else loop.collectives.size)
+        size = loop.ranks.size or loop.ranks.sharded.size
+        loop.assignment.fill_last_round(size if loop.ranks.are_own and size > 1 else loop.collectives.size)
 
     def _load_filler(self, number: int) -> Any:
         """As under torchrun, it is an early batch of the epoch."""
@@ -530,7 +531,7 @@ class Step(SharedBatches):
             return True
         if not loop.comparison.check(states_of_workers):
             loop.comparison.equalize_buffers()
-            if not (loop.ranks.are_real and loop.ranks.obstacle):  # such a loop can't repeat its batches
+            if not (loop.ranks.are_own and loop.ranks.obstacle):  # such a loop can't repeat its batches
                 self._begin_anew(sums)
             return True
         if self._is_overruled(sums, loop.rechecks.review_proofs([report["failed_proof"] for report in reports])):
@@ -551,7 +552,7 @@ class Step(SharedBatches):
                 sums.rescale(largest)
             if loop.ranks.are_real and not is_stale:
                 self._accumulate_again(sums)
-            else:
+            elif not loop.gradients.sum_again():
                 self._begin_anew(sums)
         return True
 

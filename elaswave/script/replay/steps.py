@@ -142,10 +142,19 @@ class ReplayedSteps:
         )
 
     def _offer(
-        self, number: int, epoch: int, start: int, stop: int, ends_epoch: bool, size: int, main_rank: int | None = None
+        self,
+        number: int,
+        epoch: int,
+        start: int,
+        stop: int,
+        ends_epoch: bool,
+        size: int,
+        main_rank: int | None = None,
+        had_all_shards: bool = False,
     ) -> Iterator["Step"]:
         loop = self._loop
         loop.ranks.follow_journal(main_rank)
+        loop.ranks.sharded.had_all = had_all_shards
         loop.move_to(number - 1)
         self._num_steps += 1
         loop.member.replayed_size = size
