@@ -77,6 +77,7 @@ class Carrier:
     Attributes:
         used: the backend of the last step.
         is_all_to_all: set by the engine; tells of a group whether each member will send to every other one.
+        partners_in: set by the engine; the ranks of a group with which this member will exchange messages.
     """
 
     def __init__(self, kind: Collectives, mesh: Mesh, recorder: Recorder) -> None:
@@ -85,6 +86,7 @@ class Carrier:
         self._recorder = recorder
         self.used = Collectives.LINKS
         self.is_all_to_all: Callable[[Group], bool] = lambda _: False
+        self.partners_in: Callable[[Group], Sequence[int]] = lambda _: ()
         self._groups: dict[tuple[str, ...], TorchGroup] | None = None
         self._ending: list[TorchGroup] = []
         self._is_blocked = False  # by too many of these
@@ -148,6 +150,11 @@ class Carrier:
             self._interrupt_all(everyone, error)
         self._unconfirmed = []
         self._count_success()
+
+    def interrupt(self, everyone: Group, error: Exception) -> NoReturn:
+        """Some members use a `present` process group by themselves, and it has failed here; raises as `order` does."""
+        self._unconfirmed = [*(self._groups or {}).values()]
+        self._interrupt_all(everyone, error)
 
     def _interrupt_all(self, everyone: Group, error: Exception) -> NoReturn:
         """An enqueued collective has failed here, while others may continue or block in it: force a new view."""
@@ -319,7 +326,7 @@ class Carrier:
         host = str(tcp[0]) if isinstance(tcp, list) else LOOPBACK
         wanted = {group.members: group for group in groups if group.size > 1}
         return {
-            members: TorchGroup(group, self._kind, device, host, self.is_all_to_all(group))
+            members: TorchGroup(group, self._kind, device, host, self.is_all_to_all(group), self.partners_in(group))
             for members, group in wanted.items()
         }
 

@@ -149,12 +149,16 @@ class Mesh:
         """Wait for an event of a device, and process messages meanwhile; raises PeerLost as `poll` does."""
         if event.query():
             return
+        done = self.watch_device(event)
+        while not done():
+            self.poll(POLL_MAX_S)
+
+    def watch_device(self, event: torch.Event) -> Callable[[], bool]:
+        """Have waits wake up when an event of a device completes; returns a function that says whether it has."""
         if self._notifier is None:
             self._notifier = DeviceNotifier()
             self.attach(self._notifier.fd, self._notifier.clear)
-        done = self._notifier.watch(event)
-        while not done():
-            self.poll(POLL_MAX_S)
+        return self._notifier.watch(event)
 
     def read(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
         """Copy tensors to the host, and wait for all of them together, as in `await_device`."""

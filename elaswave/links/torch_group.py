@@ -152,6 +152,7 @@ class TorchGroup(NoMemoryAccess):
 
     Args:
         is_all_to_all: each member will send to every other one; all members must say the same.
+        partners: further members with which this one will exchange messages; each must name this one, too.
 
     Attributes:
         state: empty while it forms, then `READY` or why it can't be used.
@@ -162,13 +163,20 @@ class TorchGroup(NoMemoryAccess):
     READY = "ready"
 
     def __init__(
-        self, group: Group, kind: Collectives, device: torch.device, host: str, is_all_to_all: bool = False
+        self,
+        group: Group,
+        kind: Collectives,
+        device: torch.device,
+        host: str,
+        is_all_to_all: bool = False,
+        partners: Sequence[int] = (),
     ) -> None:
         self.mesh = group.mesh
         self.rank = group.rank
         self.size = group.size
         self._over_links = group
         self._is_all_to_all = is_all_to_all
+        self._partners = [*partners]
         self._mesh_edit_count = group.mesh.edit_count
         self.device = device if kind is Collectives.NCCL else CPU
         self._timeout_s = min(
@@ -230,10 +238,10 @@ class TorchGroup(NoMemoryAccess):
                 return sums.tolist()
             # NCCL connects two members at their first message, and can't hear of a lost one meanwhile.
             distances = range(1, self.size) if self._is_all_to_all else [1]
-            shifted = sums.new_zeros(len(distances), self.size)
-            sends = [((self.rank + distance) % self.size, sums) for distance in distances]
-            senders = [(self.rank - distance) % self.size for distance in distances]
-            self._launch_shift(sends, [*zip(senders, shifted, strict=True)]).wait()
+            receivers = [(self.rank + distance) % self.size for distance in distances] + self._partners
+            senders = [(self.rank - distance) % self.size for distance in distances] + self._partners
+            shifted = sums.new_zeros(len(senders), self.size)
+            self._launch_shift([(rank, sums) for rank in receivers], [*zip(senders, shifted, strict=True)]).wait()
             done = record_event(self.device)
             self._poll_until(done.query, FORM_TIMEOUT_S, "another member has not taken part in the first sum")
             return shifted.cpu().amin(0).tolist()

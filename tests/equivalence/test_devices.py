@@ -2,6 +2,7 @@
 
 import json
 import os
+import signal
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -17,6 +18,7 @@ from elaswave.run.events import Kind
 
 STEPS = 17
 """Enough for a process group of torch to form behind the first ones, whose members are lost one after the other."""
+ACTIVATION_BYTES = 2 * 16 * 32 * 4  # of one micro-batch
 
 
 @pytest.fixture(scope="module")
@@ -33,7 +35,7 @@ def there(failure: Path) -> Iterator[Starter]:
         patch.setenv("GLOO_FOR_NCCL", "apart")
         patch.setenv("FAILS_IN_NCCL", str(failure))
         patch.setenv("FAILS_AFTER", "4")  # no group lasts so long among the first faults
-        process = Starter("support.small_device", "support.gloo_for_nccl")
+        process = Starter("support.small_device", "support.gloo_for_nccl", "support.watched_stages")
         yield process
         process.close()
 
@@ -65,6 +67,40 @@ def test_layers_with_lost_workers_and_flipped_bits_have_the_bits_of_the_cpu(
     causes = {event["cause"] for event in events if event["kind"] == Kind.RECOVERY}
     assert any("the live state of shards [0] of step 1" in cause for cause in causes)
     assert any("units of the weights of step 2 are damaged" in cause for cause in causes)
+
+
+@pytest.mark.parametrize(
+    "layout",
+    [
+        ["--parallelism.stages=2", "--parallelism.fluid=false"],
+        pytest.param(["--parallelism.stages=2", "--parallelism.virtual_stages=2"], marks=pytest.mark.slow),
+        pytest.param(["--parallelism.stages=4", "--parallelism.schedule=gpipe"], marks=pytest.mark.slow),
+    ],
+    ids=["uneven", "interleaved", "deep"],
+)
+def test_activations_stay_on_the_devices_and_no_broken_transfer_counts(
+    there: Starter, tmp_path: Path, layout: list[str]
+):
+    """One transfer is garbled, and a sender dies in a later one; three workers go on with other layers."""
+    with MiniJob(there, tmp_path / "cpu", workers=1, steps=STEPS, overrides=["--training.device=cpu"]) as job:
+        expected = digests(job.wait())
+    for order in ("garble", "die"):
+        (tmp_path / order).touch()
+    overrides = [*layout, "--elasticity.collectives=nccl", "--elasticity.recheck=1"]
+    variables = {"WATCHED_STAGES": str(tmp_path), "FAILS_IN_NCCL": "/"}
+    with MiniJob(there, tmp_path / "far", steps=STEPS, overrides=overrides, variables=variables, replace=False) as job:
+        history = job.wait()
+    assert digests(history) == expected
+    assert sorted(job.statuses) == [-signal.SIGKILL, 0, 0, 0]
+    errors = [event["message"] for event in Follower(tmp_path / "far").drain() if event["kind"] == Kind.ERROR]
+    assert sum("wrong digest" in message for message in errors) == 1
+    by_nccl = {commit.step for commit in history.commits if commit.collectives == "nccl"}
+    runs = [run for run in map(json.loads, (tmp_path / "copies.jsonl").read_text().splitlines()) if run["has_peers"]]
+    carried = [run for run in runs if run["step"] in by_nccl]
+    assert {run["workers"] for run in carried} == {3, 4}
+    assert any(run["is_recheck"] for run in carried)
+    assert max(run["bytes"] for run in carried) < ACTIVATION_BYTES, "tokens, losses and digests"
+    assert min(run["bytes"] for run in runs if run["step"] == 1) >= 2 * ACTIVATION_BYTES
 
 
 @pytest.mark.slow

@@ -8,7 +8,7 @@ As with NCCL, an operation that lacks a member never fails: it holds up its call
     DIES_IN_GATHER  and dies in place of its part of a gather of bytes; not in the first FAILS_AFTER of a group
     HANGS_IN_NCCL   and stands still before it begins a sum, with open links and live heartbeats
     FAILS_IN_NCCL   and gets an error from a batch of sends and receives, for which the others go on waiting;
-                    not in the first FAILS_AFTER batches of a group
+                    not before a group has had FAILS_AFTER batches with both
 """
 
 import ctypes
@@ -24,6 +24,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from support.blocking_pairs import Pairs, listen
 
 from elaswave.core import carrier
 from elaswave.links import guard, torch_group
@@ -39,6 +40,7 @@ class Nccl:
     def __init__(self, store: dist.Store, rank: int, size: int, options: Any) -> None:
         self._gloo = torch_group._create_gloo_group(store, rank, size, timedelta(seconds=60), "127.0.0.1")
         self._size = size
+        self._pairs: Pairs | None = None
         self._batches = 0
         self._gathers = 0
         self._rank = rank
@@ -54,6 +56,8 @@ class Nccl:
 
     def abort(self) -> None:
         self._aborted.set()
+        if self._pairs is not None:
+            self._pairs.abort()
         self._gloo.abort()
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(self._gloo))  # unlike NCCL's, its end waits for open operations
 
@@ -86,21 +90,29 @@ class Nccl:
         self._receives[rank].append(tensors[0].view(-1).view(torch.uint8))
 
     def _end_coalescing(self) -> Any:
-        self._batches += 1
+        self._batches += any(self._sends) and any(self._receives)
         if self._batches > int(os.environ.get("FAILS_AFTER", "0")) and self._is_due("FAILS_IN_NCCL"):
             raise RuntimeError("NCCL error: remote process exited or there was a network error")
-        sizes = [[sum(map(len, tensors)) for tensors in side] for side in (self._receives, self._sends)]
-        sent = torch.cat([torch.empty(0, dtype=torch.uint8), *(tensor.cpu() for tensor in chain(*self._sends))])
-        received = torch.empty(sum(sizes[0]), dtype=torch.uint8)
+        self._pairs = self._pairs or self._connect_pairs()
+        sent = [[tensor.cpu().numpy().tobytes() for tensor in tensors] for tensors in self._sends]
+        batch = self._pairs.start(sent, [*map(len, self._receives)])
         targets = [*chain(*self._receives)]
 
         def deliver() -> None:
-            for target, piece in zip(targets, received.split_with_sizes([*map(len, targets)]), strict=True):
-                target.copy_(piece)
+            for target, message in zip(targets, chain(*batch.received), strict=True):
+                assert len(target) == len(message), "a send and its receive differ in size"
+                target.copy_(torch.frombuffer(message, dtype=torch.uint8))
 
-        return self._then(self._gloo.alltoall_base(received, sent, *sizes), deliver)
+        return self._then(batch, deliver)
 
-    def _then(self, work: dist.Work, do: Callable[[], object]) -> Any:
+    def _connect_pairs(self) -> Pairs:
+        """In the first batch, which all members have while the group forms."""
+        listener, name = listen()
+        names = torch.empty(self._size, dtype=torch.int64, device="cpu")
+        self._gloo._allgather_base(names, torch.tensor([name], device="cpu")).wait()
+        return Pairs(self._rank, listener, names.tolist())
+
+    def _then(self, work: Any, do: Callable[[], object]) -> Any:
         def wait() -> None:
             while not work.is_completed():
                 if self._aborted.wait(1e-4):

@@ -8,7 +8,7 @@ import torch
 
 from elaswave.engines.layers.data.torch_dataset import as_indexed_dataset
 from elaswave.engines.layers.pipeline.copies import digest_of_tensor
-from elaswave.engines.layers.pipeline.executor import pack
+from elaswave.engines.layers.pipeline.messages import pack
 from elaswave.links import spans
 from elaswave.script.data.batches import digest_of_batch
 from elaswave.script.variables.values import digest_of

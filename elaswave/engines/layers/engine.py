@@ -1,6 +1,7 @@
 """The engine for models of layers: planned, restored in place, and continued in the middle of a step."""
 
 from collections.abc import Mapping, Sequence
+from functools import cached_property, partial
 from typing import TYPE_CHECKING
 
 from elaswave.base import device
@@ -15,15 +16,16 @@ from elaswave.core.identity import job_identity, shapes_identity
 from elaswave.core.member import Member
 from elaswave.core.step import record_commit
 from elaswave.engines.layers.checkpoints import ShardSaver
+from elaswave.engines.layers.exchange import device_messages, partners_in
 from elaswave.engines.layers.governor import Governor, location_of
 from elaswave.engines.layers.migration import Migration, make_thread
 from elaswave.engines.layers.pacing import Pacing
-from elaswave.engines.layers.pipeline.executor import Operation, Passes, operations, passes_of
+from elaswave.engines.layers.pipeline.executor import Executor, MarkPart, Operation, Passes, operations, passes_of
 from elaswave.engines.layers.pipeline.stage import Stage
 from elaswave.engines.layers.pipeline.table import BucketKey
 from elaswave.engines.layers.planner.plan import EMPTY_PLAN, Plan, Task, micro_batches
 from elaswave.engines.layers.planner.scheduler import POLICIES
-from elaswave.engines.layers.planner.timetable import plan_timetable
+from elaswave.engines.layers.planner.timetable import Transfer, plan_timetable, transfer_order
 from elaswave.engines.layers.rechecks import LayersRechecks
 from elaswave.engines.layers.restore import Restored, restore
 from elaswave.engines.layers.sharded_state import LocalShards, ShardedState
@@ -40,6 +42,26 @@ if TYPE_CHECKING:
     from elaswave.engines.layers.handles import ModelHandle, OptimizerHandle
 
 
+class Agenda:
+    """What a member computes for some tasks, and the order in which its team sends the results."""
+
+    def __init__(
+        self, plan: Plan, tasks: tuple[Task, ...], member: int, parallelism: Parallelism, costs: Sequence[float]
+    ) -> None:
+        self._tasks = tasks
+        self._costs = costs
+        self._speeds = plan.speeds
+        self._table = None
+        self.operations: tuple[Operation, ...] = ()
+        if tasks:
+            self._table = plan_timetable(plan, tasks, costs, parallelism.schedule, parallelism.virtual_stages, member)
+            self.operations = operations(tasks, self._table.ops[member])
+
+    @cached_property
+    def transfers(self) -> tuple[Transfer, ...]:
+        return () if self._table is None else transfer_order(self._table, self._tasks, self._costs, self._speeds)
+
+
 class OpenStep:
     """Progress of the step after the last committed one.
 
@@ -47,6 +69,7 @@ class OpenStep:
         micro_batches: ids of which this worker computes some part now: its share of the step, or of what is left.
         computed_passes: what is known to have been computed of the step, kept or lost.
         is_resumed: this worker keeps its gradient sums of an earlier attempt.
+        sends_through_host: activations of the last attempt went from device to device over the links.
         scales: of the gradient sums. They are those of the last committed step, unless the step is computed again
             because some gradient did not fit.
     """
@@ -57,7 +80,8 @@ class OpenStep:
         self._tasks = tuple[Task, ...]()
         self._began_s = 0.0
         self.busy_s = 0.0
-        self.operations: tuple[Operation, ...] = ()
+        self.agenda = Agenda(EMPTY_PLAN, (), 0, Parallelism(), ())
+        self.sends_through_host = False
         self.computed_passes = Passes()
         self.is_computing = False
         self.is_resumed = False
@@ -71,7 +95,7 @@ class OpenStep:
             self._plan = plan
             self._tasks = tasks
             self.micro_batches = micro_batches(tasks, len(plan.worker_ids))[member]
-            self.operations = operations_of(plan, tasks, member, parallelism, costs)
+            self.agenda = Agenda(plan, tasks, member, parallelism, costs)
 
     def begin(self, stage: Stage) -> None:
         self._began_s = self._clock.monotonic()
@@ -102,10 +126,7 @@ class OpenStep:
 def operations_of(
     plan: Plan, tasks: tuple[Task, ...], member: int, parallelism: Parallelism, costs: Sequence[float]
 ) -> tuple[Operation, ...]:
-    if not tasks:
-        return ()
-    order = plan_timetable(plan, tasks, costs, parallelism.schedule, parallelism.virtual_stages, member=member)
-    return operations(tasks, order.ops[member])
+    return Agenda(plan, tasks, member, parallelism, costs).operations
 
 
 class LayersEngine(Engine):
@@ -144,6 +165,7 @@ class LayersEngine(Engine):
 
     def begin(self) -> None:
         self.stage.set_device(self.member.device)
+        self.member.carrier.partners_in = partial(partners_in, self)
         self.governor.open(location_of(self.member.rank, self.member.device))
 
     # -- used by the parts of a step ---------------------------------------------------------------------------
@@ -200,9 +222,17 @@ class LayersEngine(Engine):
         member = self.member
         self.open_step.set_tasks(self.plan, tasks, member.index, member.config.parallelism, self.pacing.costs)
 
-    def operations_for(self, tasks: tuple[Task, ...]) -> tuple[Operation, ...]:
+    def agenda_for(self, tasks: tuple[Task, ...]) -> Agenda:
         member = self.member
-        return operations_of(self.plan, tasks, member.index, member.config.parallelism, self.pacing.costs)
+        return Agenda(self.plan, tasks, member.index, member.config.parallelism, self.pacing.costs)
+
+    def compute(self, agenda: Agenda, mark_part: MarkPart, computed_passes: Passes | None = None) -> None:
+        member = self.member
+        messages = device_messages(self, agenda)
+        executor = Executor(
+            self.stage, member.world(), member.step + 1, mark_part, self.poll, computed_passes, messages
+        )
+        executor.run(agenda.operations)
 
     def own_layers_in(self, plan: Plan) -> tuple[int, ...]:
         own_id = self.member.client.worker_id
@@ -359,7 +389,8 @@ class LayersEngine(Engine):
         plan = self.pacing.better_plan(member)
         if plan is None:
             return None
-        if (plan.layers, plan.buckets, plan.stages) != (before.layers, before.buckets, before.stages):
+        must_connect = member.carrier.expects_nccl() and not plan.routes() <= before.routes()
+        if must_connect or (plan.layers, plan.buckets, plan.stages) != (before.layers, before.buckets, before.stages):
             return "who is slow"
         self.pacing.present_plan = plan
         self.set_tasks(plan.tasks)

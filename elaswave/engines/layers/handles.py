@@ -25,8 +25,8 @@ from elaswave.engines.layers.build import (
 from elaswave.engines.layers.data.dataset import Dataset
 from elaswave.engines.layers.data.torch_dataset import Collate, as_indexed_dataset
 from elaswave.engines.layers.engine import LayersEngine
+from elaswave.engines.layers.exchange import choose_transport
 from elaswave.engines.layers.pipeline.counting import LossSum
-from elaswave.engines.layers.pipeline.executor import Executor
 from elaswave.engines.layers.pipeline.mirror import ELSEWHERE, TOO_LATE, Replica
 from elaswave.engines.layers.pretrained import LoadedLM, is_of_transformers, token_collator
 from elaswave.errors import ConfigError, Dismissed
@@ -119,9 +119,9 @@ class ModelHandle:
         self._check_weights()
         self.stage.drop_passes()
         self.stage.gradients.exponents = step.scales.of(squared=self.stage.sums_squares(member.step + 1))
+        step.sends_through_host = choose_transport(engine)
         engine.rechecks.before_step()
-        executor = Executor(self.stage, member.world(), member.step + 1, member.part, engine.poll, step.computed_passes)
-        executor.run(step.operations)
+        engine.compute(step.agenda, member.part, step.computed_passes)
         engine.pacing.choose_clocks()  # in case this worker had no operations, which would have done it
         return sum(self.losses.values())
 

@@ -23,7 +23,6 @@ from elaswave.core.recheck.operations import OperationLog
 from elaswave.core.recheck.referee import Evidence, Referee, Ruling
 from elaswave.core.recheck.schedule import chance_of_check, drawn_batch, is_drawn
 from elaswave.core.recheck.verdict import Cause, Verdict, outvoted_owner
-from elaswave.engines.layers.pipeline.executor import Executor
 from elaswave.engines.layers.planner.plan import Task
 from elaswave.links.group import Group
 from elaswave.run.event_fields import RecheckFields
@@ -203,10 +202,9 @@ class LayersRechecks:
         stage = engine.stage
         gradients = stage.gradients
         stage.meter.begin(is_whole_step=False)  # a stage that waits for a single micro-batch is not slow
-        executor = Executor(stage, member.world(), member.step + 1, self._unrecorded_part, engine.poll)
         try:
             with log.recording() if log else nullcontext():
-                executor.run(engine.operations_for((task,)))
+                engine.compute(engine.agenda_for((task,)), self._unrecorded_part)
             by_unit = {}
             for key, accumulator in gradients.sums.items():
                 for unit in key:

@@ -13,10 +13,12 @@ import torch
 
 from elaswave.base.device import CPU, copy_to_device, finish_reads, retain_freed_memory
 from elaswave.base.ranges import count as num_elements
+from elaswave.config import Collectives
 from elaswave.core.carrier import Via
 from elaswave.core.engine import StepResult
 from elaswave.core.step import exchange_reports
 from elaswave.engines.layers import rescaling
+from elaswave.engines.layers.exchange import UpdateExchange, carried_groups
 from elaswave.engines.layers.gathering import gather_weights
 from elaswave.engines.layers.sharded_state import ShardDigests, select_ranges
 from elaswave.engines.layers.vote import (
@@ -32,11 +34,10 @@ from elaswave.engines.layers.vote import (
     encode_renormalized_rows,
 )
 from elaswave.links.device_group import block_elements
-from elaswave.links.group import Group
 from elaswave.links.reports import digest_sums, digests_by_rank, exchange, sparse_rows
-from elaswave.links.spans import Messages, Spans, blocks, spread
+from elaswave.links.spans import Spans, blocks, spread
 from elaswave.run import event_fields
-from elaswave.run.event_fields import Commit
+from elaswave.run.event_fields import Commit, CommitFields
 from elaswave.run.events import StepPart
 from elaswave.state.numerics.audit import SumAudit
 from elaswave.state.numerics.digests import Digests
@@ -95,7 +96,7 @@ class LayersStep:
         with member.part(StepPart.STEP):
             adjusted = adjusted_shard(engine.stage, shards, self._accepted.vote)
             scalars = engine.open_step.scales.to_scalars()
-            updates = _UpdateExchange(engine) if member.carrier.expects_nccl() else None
+            updates = UpdateExchange(engine) if member.carrier.expects_nccl() else None
             state, digest_before, self._new_digests = shards.step(
                 gradient, self._gradient_scale, engine.stage, snapshot, adjusted, scalars, updates
             )
@@ -164,7 +165,7 @@ class LayersStep:
             **engine.governor.energy(engine.open_step.busy_s, result.seconds),
             **engine.rechecks.event_fields(),
             **member.device_usage(),
-            **member.carrier.event_fields(),
+            **_transport_fields(engine),
         )
         pool.bytes_sent = 0
         engine.stage.gradients.forget_records()
@@ -184,34 +185,17 @@ class LayersStep:
         engine.pacing.learn(member, member.step, self._speed_reports)
 
 
-def _groups(engine: "LayersEngine") -> list[Group]:
-    """Those that need a process group: of each bucket, and of all members if updates travel between devices."""
-    groups = [group for *_, group in engine.buckets()]
-    sends_updates = isinstance(engine.shards.optimizer, DeviceOptimizer) and engine.member.config.snapshot.copies > 0
-    return [*groups, engine.member.world()] if sends_updates else groups
-
-
-class _UpdateExchange:
-    """Carries updates to the holders of copies by NCCL, and over the links while that forms."""
-
-    def __init__(self, engine: "LayersEngine") -> None:
-        self._engine = engine
-        self._carrier = engine.member.carrier
-        self._world = engine.member.world()
-
-    def shift(self, sends: Messages, receives: Messages) -> None:
-        engine = self._engine
-        world = self._world
-        self._carrier.order(world, _groups(engine), engine.stage.device, lambda via: via(world).shift(sends, receives))
-
-    def confirm(self) -> None:
-        self._carrier.confirm(self._world)
+def _transport_fields(engine: "LayersEngine") -> CommitFields:
+    """A step counts as carried by NCCL only if its activations were, too."""
+    carrier = engine.member.carrier
+    return {} if carrier.used is Collectives.NCCL and engine.open_step.sends_through_host else carrier.event_fields()
 
 
 def _reduce_and_vote(engine: "LayersEngine") -> tuple[torch.Tensor, Vote]:
     with engine.member.part(StepPart.REDUCE):
         work = partial(_reduce_audited, engine, engine.migration.take_sums())
-        carry = partial(engine.member.carrier.carry, engine.member.world(), _groups(engine), engine.stage.device, work)
+        groups = carried_groups(engine)
+        carry = partial(engine.member.carrier.carry, engine.member.world(), groups, engine.stage.device, work)
         gradient, audit = carry()
         while engine.rechecks.rejects_sums(audit):
             del gradient  # the next try needs its memory

@@ -27,18 +27,18 @@ def test_a_member_has_the_micro_batches_of_which_it_computes_some_part():
 def test_the_operations_are_those_of_the_tasks():
     for member in range(4):
         step = step_of(member)
-        forwards = sorted(op.micro_batch for op in step.operations if op.kind == "F")
+        forwards = sorted(op.micro_batch for op in step.agenda.operations if op.kind == "F")
         assert tuple(forwards) == step.micro_batches
     assert operations_of(PLAN, (), 0, PARALLEL, COSTS) == ()
 
 
 def test_operations_are_made_again_only_for_other_tasks():
     step = step_of(0)
-    before = step.operations
+    before = step.agenda.operations
     step.set_tasks(PLAN, PLAN.tasks, 0, PARALLEL, COSTS)
-    assert step.operations is before
+    assert step.agenda.operations is before
     step.set_tasks(PLAN, retask(PLAN, {3: [2]}, COSTS), 0, PARALLEL, COSTS)
-    assert step.operations is not before
+    assert step.agenda.operations is not before
 
 
 def test_all_that_lost_members_were_to_compute_counts_as_begun():

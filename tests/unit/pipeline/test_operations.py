@@ -11,7 +11,8 @@ from elaswave.base.ranges import within
 from elaswave.base.topology import View
 from elaswave.config import Config, Schedule
 from elaswave.core.profile import Profile
-from elaswave.engines.layers.pipeline.executor import LEGS_MAX, TAG_BASE, Operation, operations
+from elaswave.engines.layers.pipeline.executor import Operation, operations
+from elaswave.engines.layers.pipeline.messages import LEGS_MAX, TAG_BASE
 from elaswave.engines.layers.planner.dataflow import retask
 from elaswave.engines.layers.planner.plan import Leg, Plan, Task
 from elaswave.engines.layers.planner.scheduler import make_plan

@@ -6,7 +6,6 @@ from contextlib import AbstractContextManager, contextmanager
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from itertools import product, zip_longest
-from math import prod
 from typing import Any
 
 import torch
@@ -14,17 +13,26 @@ import torch
 from elaswave.base.device import CPU, begin_to_fetch, record_event
 from elaswave.base.ranges import Ranges, ranges_of, within
 from elaswave.engines.layers.pipeline.counting import TargetCount, describe_micro_batch
+from elaswave.engines.layers.pipeline.device_messages import DeviceMessages
+from elaswave.engines.layers.pipeline.messages import (
+    HEADER_WORDS,
+    SENT_AT,
+    Received,
+    Shapes,
+    allocate_for_header,
+    allocate_payload,
+    encode_header,
+    message_tag,
+    pack,
+    shapes_of,
+)
 from elaswave.engines.layers.pipeline.stage import Stage, Tensors
 from elaswave.engines.layers.planner.plan import FORWARD, INPUT, PASSES, WEIGHTS, Task
 from elaswave.engines.layers.planner.timetable import Op, OpKind
-from elaswave.errors import ConfigError, NumericsError, PeerLost, ProtocolError
+from elaswave.errors import NumericsError, PeerLost
 from elaswave.links.group import Group
 from elaswave.links.inbox import PendingMessage
 from elaswave.run.events import StepPart
-from elaswave.state.mapped_tensors import bytes_of
-
-TAG_BASE = 1 << 20
-LEGS_MAX = 1 << 12
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -46,11 +54,7 @@ class Operation:
         return self.previous_member is not None and self.missing[0][0] < self.start
 
     def tag(self, edge: int, *, back: bool) -> int:
-        """The tag of a message between the legs `edge` and `edge` + 1: equal at both ends, and unique in the attempt.
-
-        It is even; an activation's header has this tag, and its payload the next one.
-        """
-        return TAG_BASE + ((self.micro_batch * LEGS_MAX + edge) * 2 + back) * 2
+        return message_tag(self.micro_batch, edge, back=back)
 
 
 def operations(tasks: Sequence[Task], order: Sequence[Op]) -> tuple[Operation, ...]:
@@ -112,92 +116,6 @@ def repeated_costs(tasks: Sequence[Task], computed_passes: Passes, costs: Sequen
     return by_micro_batch
 
 
-# The receiver of an activation needs a header to know its shape; the gradient that goes back needs none.
-
-DTYPES = (
-    torch.float32, torch.bfloat16, torch.float16, torch.float64, torch.int64, torch.int32, torch.int16, torch.int8,
-    torch.uint8, torch.bool,
-)  # fmt: skip
-TENSORS_MAX = 16
-DIMS_MAX = 8
-ALIGNMENT = 64
-HEADER_WORDS = 2 + TENSORS_MAX * (3 + DIMS_MAX)
-SENT_AT = HEADER_WORDS - 1  # index of the header's word with the time of sending
-PAYLOAD_BYTES_MAX = 1 << 34
-
-Received = tuple[torch.Tensor, ...]
-Shapes = Sequence[tuple[torch.dtype, tuple[int, ...]]]
-
-
-def encode_header(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
-    """The header, (HEADER_WORDS,) int64: count, then per tensor dtype, whether it takes a gradient, dims and shape."""
-    if len(tensors) > TENSORS_MAX:
-        raise ConfigError("model", f"{len(tensors)} tensors", f"a layer may pass at most {TENSORS_MAX} to the next")
-    words = [len(tensors)]
-    for tensor in tensors:
-        if tensor.dtype not in DTYPES or tensor.dim() > DIMS_MAX:
-            kind = f"{tensor.dtype} of {tensor.dim()} dims"
-            raise ConfigError("model", kind, "such an output of a layer can't be sent")
-        shape = [*tensor.shape, *[0] * (DIMS_MAX - tensor.dim())]
-        words += [DTYPES.index(tensor.dtype), int(tensor.requires_grad), tensor.dim(), *shape]
-    words += [0] * (HEADER_WORDS - len(words))
-    return torch.tensor(words, dtype=torch.int64)
-
-
-def allocate_for_header(
-    header: torch.Tensor, *, pinned: bool = False
-) -> tuple[torch.Tensor, Received, tuple[bool, ...]]:
-    """A payload for what a header describes, (bytes,) uint8; views of it as tensors; and which take a gradient."""
-    words = header.tolist()
-    layout = []
-    takes_gradient = []
-    if not 0 <= words[0] <= TENSORS_MAX:
-        raise ProtocolError(f"a message of {words[0]} tensors")
-    for number in range(words[0]):
-        kind, flag, dims, *shape = words[1 + number * (3 + DIMS_MAX) : 1 + (number + 1) * (3 + DIMS_MAX)]
-        if not (0 <= kind < len(DTYPES) and 0 <= dims <= DIMS_MAX and all(size >= 0 for size in shape)):
-            raise ProtocolError(f"a message with a tensor of kind {kind} and shape {shape}")
-        if not 0 <= flag <= DTYPES[kind].is_floating_point:
-            raise ProtocolError(f"a message with a tensor of {DTYPES[kind]} that takes a gradient: {flag}")
-        layout.append((DTYPES[kind], tuple(shape[:dims])))
-        takes_gradient.append(bool(flag))
-    payload, views = allocate_payload(layout, pinned=pinned)
-    return payload, views, tuple(takes_gradient)
-
-
-def shapes_of(tensors: Sequence[torch.Tensor]) -> Shapes:
-    return [(tensor.dtype, tuple(tensor.shape)) for tensor in tensors]
-
-
-def allocate_payload(shapes: Shapes, *, pinned: bool = False) -> tuple[torch.Tensor, Received]:
-    starts = []
-    total = 0
-    for dtype, shape in shapes:
-        total = -(-total // ALIGNMENT) * ALIGNMENT
-        starts.append(total)
-        if prod(max(size, 1) for size in shape) > PAYLOAD_BYTES_MAX:  # also for a shape without elements
-            raise ProtocolError(f"a message with a tensor of shape {shape}; the bound is {PAYLOAD_BYTES_MAX} bytes")
-        total += prod(shape) * dtype.itemsize
-    if total > PAYLOAD_BYTES_MAX:
-        raise ProtocolError(f"a message of {total} bytes; the bound is {PAYLOAD_BYTES_MAX}")
-    payload = torch.empty(total, dtype=torch.uint8, pin_memory=pinned and total > 0)
-    views = tuple(
-        payload[start : start + prod(shape) * dtype.itemsize].view(dtype).view(shape)
-        for start, (dtype, shape) in zip(starts, shapes, strict=True)
-    )
-    return payload, views
-
-
-def pack(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
-    """The payload; for a single contiguous tensor its own memory, which must not change until it is sent."""
-    if len(tensors) == 1 and tensors[0].is_contiguous():
-        return bytes_of(tensors[0])
-    payload, views = allocate_payload(shapes_of(tensors))
-    for view, tensor in zip(views, tensors, strict=True):
-        view.copy_(tensor.detach())
-    return payload
-
-
 LegKey = tuple[int, int]  # micro-batch, and the first layer of a leg
 
 
@@ -206,7 +124,10 @@ MarkPart = Callable[..., AbstractContextManager[None]]
 
 
 class Executor:
-    """One worker's computation in one attempt; `poll` raises PeerLost when a member was lost."""
+    """One worker's computation in one attempt; `poll` raises PeerLost when a member was lost.
+
+    Tensors travel between devices by `device_messages`; without these, over the links of the `group`.
+    """
 
     def __init__(
         self,
@@ -216,6 +137,7 @@ class Executor:
         mark_part: MarkPart,
         poll: Callable[[], None],
         computed_passes: Passes | None = None,
+        device_messages: DeviceMessages | None = None,
     ) -> None:
         self._stage = stage
         self._group = group
@@ -223,6 +145,7 @@ class Executor:
         self._mark_part = mark_part
         self._poll = poll
         self._computed_passes = Passes() if computed_passes is None else computed_passes
+        self._device_messages = device_messages
         self._is_interrupted = False
         self._awaiting_host: deque[tuple[torch.Event, Callable[[], None]]] = deque()
         self._sends: list[PendingMessage] = []
@@ -241,8 +164,7 @@ class Executor:
             for operation in operations:
                 actions[operation.kind](operation)
                 done += 1
-            self._send_arrived(wait=True)
-            self._group.wait(self._sends)
+            self._finish_sending()
             if self._losses_arrived is not None:  # the device is still computing the last backward pass
                 self._group.mesh.await_device(self._losses_arrived)
                 self._stage.read_arriving_losses(self._step)
@@ -287,9 +209,7 @@ class Executor:
         self._note_computed(FORWARD, op, range(op.start, op.stop))
         self._between_operations()
         if op.next_member is not None:
-            self._send_tensors(outputs, op.next_member, op.tag(op.leg, back=False) + 1, encode_header(outputs))
-            with_gradient = [tensor for tensor in outputs if tensor.requires_grad]
-            self._gradient_shapes[op.micro_batch, op.start] = shapes_of(with_gradient)
+            self._send_activation(op, op.next_member, outputs)
 
     def _backward_input(self, op: Operation) -> None:
         gradients = () if op.next_member is None else self._receive_gradient(op, op.next_member)
@@ -307,7 +227,7 @@ class Executor:
         self._note_computed(INPUT, op, range(max(op.start, op.missing[0][0]), op.stop))
         self._between_operations()
         if op.previous_member is not None and op.sends_gradient:
-            self._send_tensors(input_gradients, op.previous_member, op.tag(op.leg - 1, back=True))
+            self._send_gradient(op, op.previous_member, input_gradients)
 
     def _backward_weight(self, op: Operation) -> None:
         """Compute the postponed gradients of weights up to this one, unless that was done while waiting."""
@@ -361,14 +281,19 @@ class Executor:
         """Called between operations: make progress on messages, and detect lost members."""
         self._send_arrived(wait=False)
         self._sends = [handle for handle in self._sends if not handle.done]
-        if not self._is_interrupted:
-            self._poll()
+        if self._is_interrupted:
+            return
+        self._poll()
+        if self._device_messages is not None:
+            self._device_messages.progress()
 
     # -- messages ----------------------------------------------------------------------------------------------
 
     def _receive_activation(self, op: Operation, peer: int) -> tuple[Received, tuple[bool, ...]]:
-        header = torch.empty(HEADER_WORDS, dtype=torch.int64)
         tag = op.tag(op.leg - 1, back=False)
+        if self._device_messages is not None:
+            return self._receive_on_device(self._device_messages, tag)
+        header = torch.empty(HEADER_WORDS, dtype=torch.int64)
         was_idle = self._wait(self._group.irecv(header, peer, tag))
         payload, views, takes_gradient = allocate_for_header(header, pinned=self._stage.host_copies is not None)
         self._wait(self._group.irecv(payload, peer, tag + 1))
@@ -377,11 +302,40 @@ class Executor:
         return views, takes_gradient
 
     def _receive_gradient(self, op: Operation, peer: int) -> Received:
+        tag = op.tag(op.leg, back=True)
+        if self._device_messages is not None:
+            return self._receive_on_device(self._device_messages, tag)[0]
         payload, views = allocate_payload(
             self._gradient_shapes.pop((op.micro_batch, op.start)), pinned=self._stage.host_copies is not None
         )
-        self._wait(self._group.irecv(payload, peer, op.tag(op.leg, back=True)))
+        self._wait(self._group.irecv(payload, peer, tag))
         return views
+
+    def _receive_on_device(self, messages: DeviceMessages, tag: int) -> tuple[Received, tuple[bool, ...]]:
+        self._between_operations()
+        while self._postponed and not messages.has_arrived(tag):
+            self._compute_postponed()
+        return messages.receive(tag)
+
+    def _send_activation(self, op: Operation, peer: int, outputs: Tensors) -> None:
+        tag = op.tag(op.leg, back=False)
+        if self._device_messages is not None:
+            self._device_messages.send(outputs, peer, tag)
+            return
+        self._send_tensors(outputs, peer, tag + 1, encode_header(outputs))
+        with_gradient = [tensor for tensor in outputs if tensor.requires_grad]
+        self._gradient_shapes[op.micro_batch, op.start] = shapes_of(with_gradient)
+
+    def _send_gradient(self, op: Operation, peer: int, gradients: Tensors) -> None:
+        send = self._send_tensors if self._device_messages is None else self._device_messages.send
+        send(gradients, peer, op.tag(op.leg - 1, back=True))
+
+    def _finish_sending(self) -> None:
+        if self._device_messages is not None:
+            self._device_messages.finish()
+            return
+        self._send_arrived(wait=True)
+        self._group.wait(self._sends)
 
     def _send_tensors(self, tensors: Tensors, peer: int, tag: int, header: torch.Tensor | None = None) -> None:
         """Send tensors once the host has them; the header, if any, has the previous tag."""

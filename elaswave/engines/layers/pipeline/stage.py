@@ -91,6 +91,7 @@ class Stage:
         self._seeded_layers = SeededLayers(layers.seed)
         self._device_weights: DeviceWeights | None = None
         self.host_copies: HostCopies | None = None  # copies activations to the host; None if they are there
+        self.message_stream: torch.Stream | None = None  # on which they go to other devices instead
         self.mirror = Mirror(layers.listed, layers.table)
         self._mirrored_layers: tuple[int, ...] | None = None
         self._modules: dict[int, nn.Module] = {}
@@ -101,12 +102,13 @@ class Stage:
         self._sum_targets = lru_cache(maxsize=256)(self._find_sum_targets)
 
     def set_device(self, device: torch.device) -> None:
-        """Compute on a device, before any layer is held; messages and the optimizer's weights stay on the host."""
+        """Compute on a device, before any layer is held; the optimizer's weights stay on the host."""
         if device == CPU:
             return
         self.device = device
         self._device_weights = DeviceWeights()
         self.host_copies = HostCopies(device)
+        self.message_stream = torch.Stream(device)
         self.loss.set_device(device)
         self.meter = DeviceMeter(self.layers.num_layers, device)
         self._seeded_layers = SeededLayers(self.layers.seed, generators(device))

@@ -5,7 +5,7 @@ from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
-from itertools import accumulate
+from itertools import accumulate, pairwise
 
 import numpy as np
 
@@ -110,6 +110,14 @@ class Plan:
 
     def stage_of(self) -> dict[int, int]:
         return {member: stage for stage, members in enumerate(self.stages) for member in members}
+
+    @property
+    def has_transfers(self) -> bool:
+        return any(len(task.legs) > 1 for task in self.tasks)
+
+    def routes(self) -> set[tuple[int, int]]:
+        """Pairs of members, of which the first sends activations to the second."""
+        return {(leg.member, next_leg.member) for task in self.tasks for leg, next_leg in pairwise(task.legs)}
 
     def index_of(self, worker_id: str) -> int:
         return self.worker_ids.index(worker_id)

@@ -295,6 +295,14 @@ def step_time_function(
     table: Timetable, tasks: Sequence[Task], costs: Sequence[float], message: float = 0.0
 ) -> Callable[[Sequence[float]], float]:
     """Members' slowdowns -> the end of a step, its longest path, if it takes `message` to send a result."""
+    ends = _ends_function(table, tasks, costs, message)
+    return lambda slowdowns: max(ends(slowdowns), default=0.0)
+
+
+def _ends_function(
+    table: Timetable, tasks: Sequence[Task], costs: Sequence[float], message: float = 0.0
+) -> Callable[[Sequence[float]], list[float]]:
+    """Members' slowdowns -> the end of each operation in `table.order`."""
     cost_below = prefix_sums(costs)
     missing = {task.micro_batch: task.missing for task in tasks}
     position: dict[OpKey, int] = {}
@@ -304,16 +312,50 @@ def step_time_function(
         position[op.kind, op.micro_batch, op.leg] = len(rows)
         rows.append((member, work, position.get(_sender_of(op))))
 
-    def step_end(slowdowns: Sequence[float]) -> float:
+    def all_ends(slowdowns: Sequence[float]) -> list[float]:
         free_at = [0.0] * len(table.busy)
         ends = list[float]()
         for member, work, sender in rows:
             begin = free_at[member] if sender is None else max(free_at[member], ends[sender] + message)
             free_at[member] = begin + work * slowdowns[member]
             ends.append(free_at[member])
-        return max(free_at)
+        return ends
 
-    return step_end
+    return all_ends
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Transfer:
+    """Activations that go from the leg `edge` of a micro-batch to the next one, or their gradients that come back."""
+
+    sender: int
+    receiver: int
+    micro_batch: int
+    edge: int
+    is_gradient: bool
+
+
+def transfer_order(
+    table: Timetable, tasks: Sequence[Task], costs: Sequence[float], speeds: Sequence[float] = ()
+) -> tuple[Transfer, ...]:
+    """All transfers, by the end of the operations that compute them: on time, none waits for another.
+
+    Members that post their sends and receives in this order can't deadlock, even if each blocks until its other end is
+    posted. Take the first unfinished transfer. Its operation, and those before it on that member, need only results
+    that end earlier in this order, which have arrived. So it is computed, and is the next one to post at both ends.
+    """
+    slowdowns = [1 / speed for speed in speeds] or [1.0] * len(table.busy)
+    ends = _ends_function(table, tasks, costs)(slowdowns)
+    position = {(op.kind, op.micro_batch, op.leg): number for number, (_, op) in enumerate(table.order)}
+    by_source: dict[int, Transfer] = {}
+    for receiver, op in table.order:
+        if op.kind != "W" and (source := position.get(_sender_of(op))) is not None:
+            sender, computing = table.order[source]
+            edge = min(op.leg, computing.leg)
+            by_source[source] = Transfer(
+                sender=sender, receiver=receiver, micro_batch=op.micro_batch, edge=edge, is_gradient=op.kind == "I"
+            )
+    return tuple(by_source[source] for source in sorted(by_source, key=lambda source: (ends[source], source)))
 
 
 def _sender_of(op: Op) -> OpKey:

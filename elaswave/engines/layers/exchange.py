@@ -1,0 +1,84 @@
+"""The process groups of a job of layers, and what travels between single devices: activations, and updates."""
+
+from functools import partial
+from typing import TYPE_CHECKING
+
+from elaswave.base.device import CPU
+from elaswave.engines.layers.pipeline.device_messages import DeviceMessages
+from elaswave.links.group import Group
+from elaswave.links.spans import Messages
+from elaswave.links.torch_group import TorchGroup
+from elaswave.state.zero.optimizer import DeviceOptimizer
+
+if TYPE_CHECKING:
+    from elaswave.engines.layers.engine import Agenda, LayersEngine
+
+
+def carried_groups(engine: "LayersEngine") -> list[Group]:
+    """Those that need a process group: of each bucket, and of all members if tensors travel between single devices."""
+    groups = [group for *_, group in engine.buckets()]
+    return [*groups, engine.member.world()] if _sends_updates(engine) or _sends_activations(engine) else groups
+
+
+def _sends_updates(engine: "LayersEngine") -> bool:
+    return isinstance(engine.shards.optimizer, DeviceOptimizer) and engine.member.config.snapshot.copies > 0
+
+
+def _sends_activations(engine: "LayersEngine") -> bool:
+    """Whether any member does so, from a device."""
+    return engine.stage.device != CPU and engine.plan.has_transfers
+
+
+def partners_in(engine: "LayersEngine", group: Group) -> list[int]:
+    """The members of a group with which this one exchanges activations or updates, in either direction."""
+    if group.members != engine.member.world().members:
+        return []
+    pairs = engine.plan.routes()
+    if _sends_updates(engine):
+        pairs |= {(owner, holder) for owner, holders in enumerate(engine.shards.pool.holders) for holder in holders}
+    return sorted({member for pair in pairs if group.rank in pair for member in pair} - {group.rank})
+
+
+def choose_transport(engine: "LayersEngine") -> bool:
+    """Before an attempt, all members switch to NCCL if it has formed; returns whether activations need the host.
+
+    Collective. After a recovery NCCL only begins to form, so the rest of a step needs no routes that the plan lacks.
+    """
+    if not _sends_activations(engine):
+        return False
+    engine.member.carrier.prepare(engine.member.world(), carried_groups(engine), engine.stage.device)
+    return _device_group(engine) is None
+
+
+def _device_group(engine: "LayersEngine") -> Group | TorchGroup | None:
+    device = engine.stage.device
+    group = engine.member.carrier.present(engine.member.world(), device)
+    return group if group.device == device else None
+
+
+def device_messages(engine: "LayersEngine", agenda: "Agenda") -> DeviceMessages | None:
+    """None if the links carry the activations."""
+    if not _sends_activations(engine) or (device_group := _device_group(engine)) is None:
+        return None
+    world = engine.member.world()
+    stream = engine.stage.message_stream
+    assert stream is not None
+    interrupt = partial(engine.member.carrier.interrupt, world)
+    return DeviceMessages(agenda.transfers, world, stream, shift=device_group.shift, interrupt=interrupt)
+
+
+class UpdateExchange:
+    """Carries updates to the holders of copies by NCCL, and over the links while that forms."""
+
+    def __init__(self, engine: "LayersEngine") -> None:
+        self._engine = engine
+        self._carrier = engine.member.carrier
+        self._world = engine.member.world()
+
+    def shift(self, sends: Messages, receives: Messages) -> None:
+        world = self._world
+        groups = carried_groups(self._engine)
+        self._carrier.order(world, groups, self._engine.stage.device, lambda via: via(world).shift(sends, receives))
+
+    def confirm(self) -> None:
+        self._carrier.confirm(self._world)

@@ -1,0 +1,126 @@
+"""Transfers between stages on one communicator without tags, where each send blocks until its receive is posted."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+from itertools import pairwise
+
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from support.planning import config_of, jobs, plan_of
+
+from elaswave.base.topology import View
+from elaswave.config import Config, Schedule
+from elaswave.core.profile import Profile
+from elaswave.engines.layers.engine import Agenda
+from elaswave.engines.layers.pipeline.executor import Operation
+from elaswave.engines.layers.planner.dataflow import retask
+from elaswave.engines.layers.planner.scheduler import make_plan
+from elaswave.engines.layers.planner.timetable import Transfer
+
+
+def needed_by(op: Operation, member: int) -> Transfer | None:
+    sender = {"F": op.previous_member, "I": op.next_member, "W": None}[op.kind]
+    if sender is None:
+        return None
+    edge = op.leg - (op.kind == "F")
+    return Transfer(sender=sender, receiver=member, micro_batch=op.micro_batch, edge=edge, is_gradient=op.kind == "I")
+
+
+def sent_by(op: Operation, member: int) -> Transfer | None:
+    receiver = {"F": op.next_member, "I": op.previous_member if op.sends_gradient else None, "W": None}[op.kind]
+    if receiver is None:
+        return None
+    edge = op.leg - (op.kind == "I")
+    return Transfer(sender=member, receiver=receiver, micro_batch=op.micro_batch, edge=edge, is_gradient=op.kind == "I")
+
+
+def own_transfers(agenda: Agenda, member: int) -> list[Transfer]:
+    return [transfer for transfer in agenda.transfers if member in (transfer.sender, transfer.receiver)]
+
+
+def is_finished(lists: Sequence[Sequence[Operation]], orders: Sequence[Sequence[Transfer]], *, is_eager: bool) -> bool:
+    """Run members that do nothing while a transfer is posted; `is_eager`: they post as soon as it is computed.
+
+    Otherwise they post only when they can't compute. A send meets whatever its peer has posted for it.
+    """
+    ops, queues = [[*reversed(ops)] for ops in lists], [[*reversed(order)] for order in orders]
+    computed: set[Transfer | None] = set()
+    arrived: set[Transfer | None] = {None}
+    posted: dict[int, Transfer] = {}
+
+    def advance(member: int) -> bool:
+        if (own := posted.get(member)) is not None:
+            other = posted.get(own.receiver)
+            if own.sender != member or other is None or other.sender != member:
+                return False
+            assert own == other, "a receive would get the bytes of another send"
+            arrived.add(own)
+            del posted[member], posted[own.receiver]
+            return True
+        can_compute = bool(ops[member]) and needed_by(ops[member][-1], member) in arrived
+        if queues[member] and queues[member][-1] in computed and (is_eager or not can_compute):
+            posted[member] = queues[member].pop()
+            return True
+        if can_compute:
+            computed.add(sent_by(ops[member].pop(), member))
+        return can_compute
+
+    while sum(map(advance, range(len(lists)))):
+        pass
+    return not (posted or any(ops) or any(queues))
+
+
+@settings(max_examples=150, deadline=None)
+@given(jobs(), st.data())
+def test_no_timetable_deadlocks_if_sends_block(job: tuple[Config, View, Profile], data: st.DataObject):
+    """Whole steps, also with stragglers; what is left of one after a failure; and the single tasks of rechecks."""
+    config, view, profile = job
+    slowdowns = data.draw(st.dictionaries(st.sampled_from(view.worker_ids()), st.sampled_from([1.3, 4.0]), max_size=2))
+    plan = make_plan(config, None, view, profile, slowdowns)
+    layers = st.lists(st.integers(0, profile.num_layers - 1), unique=True)
+    missing = data.draw(st.dictionaries(st.integers(0, config.micro_batches - 1), layers))
+    members = range(len(plan.worker_ids))
+    for tasks in plan.tasks, retask(plan, missing, profile.costs), (data.draw(st.sampled_from(plan.tasks)),):
+        agendas = [Agenda(plan, tasks, member, config.parallelism, profile.costs) for member in members]
+        lists = [agenda.operations for agenda in agendas]
+        orders = [*map(own_transfers, agendas, members)]
+        for member, ops, order in zip(members, lists, orders, strict=True):
+            ends = [end for op in ops for end in (needed_by(op, member), sent_by(op, member)) if end is not None]
+            assert sorted(order, key=repr) == sorted(ends, key=repr)
+        assert is_finished(lists, orders, is_eager=True)
+        assert is_finished(lists, orders, is_eager=False)
+
+
+@settings(max_examples=50, deadline=None)
+@given(jobs())
+def test_a_plan_names_the_routes_of_all_its_transfers(job: tuple[Config, View, Profile]):
+    config, view, profile = job
+    plan = make_plan(config, None, view, profile)
+    members = range(len(plan.worker_ids))
+    agendas = [Agenda(plan, plan.tasks, member, config.parallelism, profile.costs) for member in members]
+    used = {(one.sender, one.receiver) for agenda in agendas for one in agenda.transfers if not one.is_gradient}
+    assert plan.routes() == used
+    assert plan.has_transfers == bool(used)
+
+
+def agendas_of_two_stages(costs: tuple[float, float], speeds: tuple[float, ...] = ()) -> list[Agenda]:
+    plan = replace(plan_of(range(2), costs, 4, stages=2, fluid=False), speeds=speeds)
+    parallelism = config_of(stages=2, schedule=Schedule.ONE_F_ONE_B).parallelism
+    return [Agenda(plan, plan.tasks, member, parallelism, costs) for member in range(2)]
+
+
+def test_members_that_post_in_the_order_of_their_own_operations_would_deadlock():
+    """One sends its second activation, while the other sends its first gradient."""
+    lists = [agenda.operations for agenda in agendas_of_two_stages((1.0, 1.0))]
+    orders = [
+        [end for op in ops for end in (needed_by(op, member), sent_by(op, member)) if end is not None]
+        for member, ops in enumerate(lists)
+    ]
+    assert not is_finished(lists, orders, is_eager=False)
+
+
+def test_no_result_waits_for_one_that_began_earlier_and_takes_longer():
+    """The first stage's second forward begins before the first backward of the second stage, and ends after it."""
+    for agendas in agendas_of_two_stages((9.0, 1.0)), agendas_of_two_stages((1.0, 1.0), speeds=(1 / 9, 1.0)):
+        names = [("gradient" if one.is_gradient else "activation", one.micro_batch) for one in agendas[0].transfers]
+        assert (("gradient", 0), ("activation", 1)) in pairwise(names)
