@@ -1,10 +1,11 @@
 """Checks from its run folder alone that a run kept all promises; shares no code with the job."""
 
+from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence, Sized
 from dataclasses import dataclass
 from enum import StrEnum
-from itertools import pairwise
+from itertools import accumulate, pairwise
 from pathlib import Path
 
 from elaswave.base.clock import SYSTEM
@@ -133,6 +134,8 @@ def _lost_commits(record: RunRecord) -> Iterator[str]:
     newest: dict[int, int] = {}
     for event in record.commits:
         newest[event["epoch"]] = max(event["step"], newest.get(event["epoch"], 0))
+    epochs = sorted(newest)
+    newest_before = [*accumulate((newest[epoch] for epoch in epochs), max, initial=0)]
     for worker_id, events in record.workers.items():
         last_step = None
         adopted_step = None  # that others had committed when this worker recovered; it may record that afterwards
@@ -147,7 +150,7 @@ def _lost_commits(record: RunRecord) -> Iterator[str]:
                     adopted_step = event["step"]
                 last_step = event["step"]
                 epoch = event["epoch"]
-                before = max((step for its_epoch, step in newest.items() if its_epoch < epoch), default=0)
+                before = newest_before[bisect_left(epochs, epoch)]
                 if last_step < before - 1:
                     problem = f"step {before} was committed, epoch {epoch} begins from step {last_step}"
                     yield f"{problem} on worker {worker_id}"

@@ -163,8 +163,15 @@ class RunRecord:
         return replace(self, files=files)
 
     def all(self, kind: str) -> list[Event]:
-        of_kind = [event for events in self.files.values() for event in events if event["kind"] == kind]
-        return sorted(of_kind, key=lambda event: event["t"])
+        return sorted(self._by_kind.get(kind, ()), key=lambda event: event["t"])
+
+    @cached_property
+    def _by_kind(self) -> Mapping[str, Sequence[Event]]:
+        by_kind: dict[str, list[Event]] = {}
+        for events in self.files.values():
+            for event in events:
+                by_kind.setdefault(event["kind"], []).append(event)
+        return by_kind
 
 
 def read_record(folder: Path) -> RunRecord:
