@@ -72,9 +72,9 @@ def test_layers_with_lost_workers_and_flipped_bits_have_the_bits_of_the_cpu(
 @pytest.mark.parametrize(
     "layout",
     [
-        ["--parallelism.stages=2", "--parallelism.fluid=false"],
+        ["--parallelism.stages=2"],
         pytest.param(["--parallelism.stages=2", "--parallelism.virtual_stages=2"], marks=pytest.mark.slow),
-        pytest.param(["--parallelism.stages=4", "--parallelism.schedule=gpipe"], marks=pytest.mark.slow),
+        pytest.param(["--parallelism.stages=4", "--parallelism.fluid=true"], marks=pytest.mark.slow),
     ],
     ids=["uneven", "interleaved", "deep"],
 )
@@ -82,11 +82,12 @@ def test_activations_stay_on_the_devices_and_no_broken_transfer_counts(
     there: Starter, tmp_path: Path, layout: list[str]
 ):
     """One transfer is garbled, and a sender dies in a later one; three workers go on with other layers."""
-    with MiniJob(there, tmp_path / "cpu", workers=1, steps=STEPS, overrides=["--training.device=cpu"]) as job:
+    plain = "--model.dropout=0"  # its masks come from the host
+    with MiniJob(there, tmp_path / "cpu", workers=1, steps=STEPS, overrides=[plain, "--training.device=cpu"]) as job:
         expected = digests(job.wait())
     for order in ("garble", "die"):
         (tmp_path / order).touch()
-    overrides = [*layout, "--elasticity.collectives=nccl", "--elasticity.recheck=1"]
+    overrides = [*layout, plain, "--elasticity.collectives=nccl", "--elasticity.recheck=1"]
     variables = {"WATCHED_STAGES": str(tmp_path), "FAILS_IN_NCCL": "/"}
     with MiniJob(there, tmp_path / "far", steps=STEPS, overrides=overrides, variables=variables, replace=False) as job:
         history = job.wait()

@@ -1,13 +1,14 @@
 """What pipelines on the stand-in for NCCL import to be measured and disturbed; it acts if WATCHED_STAGES is a folder.
 
 Each worker adds a line to `copies.jsonl` there for every list of operations that it has finished. In a group's
-transfers between stages after the first few, member 1 removes one of these files, the first that exists:
+transfers between stages after its first steps, member 1 removes the first of these files that exists, once:
 
     garble  and receives wrong bytes without any error, as from a sender that has been aborted
     die     and dies in place of a send, for which the receiver goes on waiting
 """
 
 import json
+import math
 import os
 import signal
 import threading
@@ -23,7 +24,8 @@ from support.gloo_for_nccl import Nccl
 from elaswave.engines.layers.pipeline.executor import Executor
 from elaswave.links.torch_group import TorchGroup
 
-UNDISTURBED = 25  # transfers of a group: more than two steps have
+CALM_BATCHES = 3  # with sends and receives: that of connecting, and the updates of two steps
+CALM_TRANSFERS = 9  # after those, so that some gradients have been summed
 _of_stand_in = Counter[str]()
 _run, _shift, _end_coalescing = Executor.run, TorchGroup.shift, Nccl._end_coalescing
 
@@ -71,12 +73,13 @@ def _disturbed_batch(self: Any) -> Any:
         self.connected, self.transfers = routes, 0
         return _end_coalescing(self)
     assert routes <= self.connected, "NCCL would connect them now, and could not be aborted meanwhile"
-    self.transfers += len(routes) == 1
+    self.transfers += len(routes) == 1 and self._batches >= CALM_BATCHES
     order = next((path for path in (folder / "garble", folder / "die") if path.exists()), None)
-    is_due = self._rank == 1 and len(routes) == 1 and self.transfers > UNDISTURBED
+    is_due = self._rank == 1 and len(routes) == 1 and self.transfers > CALM_TRANSFERS
     if order is None or not is_due or (order.name == "die") != any(self._sends):
         return _end_coalescing(self)
     order.unlink()
+    self.transfers = -math.inf
     if order.name == "die":
         os.kill(os.getpid(), signal.SIGKILL)
     target, work = next(chain(*self._receives)), _end_coalescing(self)

@@ -3,7 +3,9 @@
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import pairwise
+from unittest.mock import Mock
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.planning import config_of, jobs, plan_of
@@ -11,7 +13,7 @@ from support.planning import config_of, jobs, plan_of
 from elaswave.base.topology import View
 from elaswave.config import Config, Schedule
 from elaswave.core.profile import Profile
-from elaswave.engines.layers.engine import Agenda
+from elaswave.engines.layers.engine import Agenda, LayersEngine
 from elaswave.engines.layers.pipeline.executor import Operation
 from elaswave.engines.layers.planner.dataflow import retask
 from elaswave.engines.layers.planner.scheduler import make_plan
@@ -124,3 +126,16 @@ def test_no_result_waits_for_one_that_began_earlier_and_takes_longer():
     for agendas in agendas_of_two_stages((9.0, 1.0)), agendas_of_two_stages((1.0, 1.0), speeds=(1 / 9, 1.0)):
         names = [("gradient" if one.is_gradient else "activation", one.micro_batch) for one in agendas[0].transfers]
         assert (("gradient", 0), ("activation", 1)) in pairwise(names)
+
+
+@pytest.mark.parametrize(("by_nccl", "has_new_routes"), [(True, True), (True, False), (False, True)])
+def test_nccl_forms_again_only_if_moved_micro_batches_need_new_connections(by_nccl: bool, has_new_routes: bool):
+    before = plan_of(range(4), (1.0, 1.0), 4, stages=2)
+    first, *others = before.tasks
+    crossing = replace(first, legs=(first.legs[0], others[0].legs[1]))
+    better = replace(before, tasks=(crossing if has_new_routes else replace(others[0], micro_batch=0), *others))
+    engine = Mock(plan=before)
+    engine.member.carrier.expects_nccl.return_value = by_nccl
+    engine.pacing.better_plan.return_value = better
+    needs_recovery = LayersEngine.rebalance(engine) is not None
+    assert needs_recovery == (by_nccl and has_new_routes) != (engine.pacing.present_plan is better)
