@@ -54,7 +54,7 @@ for epoch in range(2):
     total = torch.zeros(1)
     for x in by_next(iter(loader)) if FORM == "next" else loader:
         bodies += 1
-        print("BODY;", flush=True)
+        print("BODY;", flush=True)  # noqa: T201
         shift = 0.1 * next(shifts) if FORM == "shifts" else 0.0
         with accelerator.accumulate(model):
             die("batch")
