@@ -287,9 +287,10 @@ LIGHTNING_INTERNALS = Patch(
         "lightning.pytorch.loops.fit_loop:_FitLoop.{_combined_loader, _combined_loader_states_to_load, _data_fetcher}",
         "lightning.pytorch.loops.training_epoch_loop:_TrainingEpochLoop.{_results, _broadcast_sigterm_tensor}",
         "lightning.pytorch.loops.optimization.automatic:_AutomaticOptimization.{_optimizer_step, _optimizer_zero_grad}",
-        "lightning.pytorch.loops.evaluation_loop:_EvaluationLoop.{_results, _combined_loader, _max_batches, "
+        "lightning.pytorch.loops.evaluation_loop:_EvaluationLoop.{_results, _combined_loader, _stage, "
         "_seen_batches_per_dataloader, _on_evaluation_model_eval, _on_evaluation_model_train, _on_evaluation_start, "
-        "_on_evaluation_end}",
+        "_on_evaluation_end, _print_results}",
+        "lightning.pytorch.callbacks.early_stopping:EarlyStopping._evaluate_stopping_criteria",
         "lightning.pytorch.trainer.connectors.logger_connector.logger_connector:_LoggerConnector.{_callback_metrics, "
         "_logged_metrics, _progress_bar_metrics}",
         "lightning.pytorch.utilities.data:{_is_dataloader_shuffled, _update_dataloader}",

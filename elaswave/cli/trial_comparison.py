@@ -112,13 +112,11 @@ def _loss_of(name: str, training: Training) -> Series:
 
 
 def _evaluations(runs: Trainings) -> Iterator[tuple[str, Row]]:
-    """Each on its own. With a sharded model, an elastic job leaves out Lightning's sanity check."""
-    has_first = any(0 in series for series in runs.ours.evaluations.values())
+    """Each on its own."""
     for name, series in runs.stock.evaluations.items():
         for step in series:
-            if step or has_first:
-                row = _compared_report(runs, partial(_evaluation_of, name, step), runs.excuse, has_steps=False)
-                yield f"{name} after step {step}" if step else f"{name} before step 1", row
+            row = _compared_report(runs, partial(_evaluation_of, name, step), runs.excuse, has_steps=False)
+            yield f"{name} after step {step}" if step else f"{name} before step 1", row
 
 
 def _evaluation_of(name: str, step: int, training: Training) -> Series:

@@ -8,9 +8,10 @@ from typing import Any
 import torch
 from accelerate.state import AcceleratorState, DistributedType, PartialState
 from accelerate.utils import operations
+from torch.distributed import distributed_c10d
 
 from elaswave.base.patches import Patch
-from elaswave.integrations.world import World, with_rows_of
+from elaswave.integrations.world import World, is_script_reading, with_rows_of
 from elaswave.launch.import_hooks import replace_everywhere
 
 OPERATIONS = ("gather", "gather_object", "reduce", "broadcast", "broadcast_object_list")
@@ -28,7 +29,8 @@ ACCELERATE_WORLD = Patch(
     ),
     reason=(
         "Accelerate makes no process group here, so it would report one process, and gather from one. The state's "
-        "`num_processes`, `process_index` and `local_process_index` become properties. A Trainer's prepared loaders "
+        "`num_processes`, `process_index` and `local_process_index` become properties, and so does `distributed_type`, "
+        "which tells only the script's own code of several processes. A Trainer's prepared loaders "
         "get a subclass, in whose loops a worker is the only process."
     ),
     tested="accelerate",
@@ -59,9 +61,19 @@ def install(world: World) -> None:
             with world.evaluating():
                 yield inputs
 
+    def type_under_torchrun(self: Any) -> DistributedType:
+        """A sharded model has a process group, and none of the attributes that a script expects beside `FSDP`."""
+        own_type = vars(self)["distributed_type"]
+        if own_type is not DistributedType.NO or world.size == 1 or distributed_c10d.is_initialized():
+            return own_type
+        device_name = "GPU" if self.device.type == "cuda" else self.device.type.upper()
+        return DistributedType.__members__.get(f"MULTI_{device_name}", own_type)
+
     state._prepare_backend = prepare_no_backend
-    for kind in (state, AcceleratorState):
+    kinds: tuple[Any, ...] = state, AcceleratorState
+    for kind in kinds:
         kind.num_processes = answered_by(lambda: world.size)
+        kind.distributed_type = distributed_type_for_script(type_under_torchrun)
         kind.process_index = answered_by(world.claim_rank)
         kind.local_process_index = answered_by(world.claim_local_rank)
     state.use_distributed = property(lambda _: world.size > 1)
@@ -73,6 +85,20 @@ def install(world: World) -> None:
 def answered_by(answer: Callable[[], int]) -> property:
     """In place of an attribute that a framework's constructor sets for a single process."""
     return property(lambda _: answer(), lambda *_: None)
+
+
+def distributed_type_for_script(answer: Callable[[Any], DistributedType]) -> property:
+    """For a state of Accelerate. Libraries get its true value, as they would use a process group or DeepSpeed."""
+
+    def read(state: Any) -> DistributedType:
+        if "distributed_type" not in vars(state):  # the state has been reset
+            raise AttributeError("distributed_type")
+        return answer(state) if is_script_reading("distributed_type") else vars(state)["distributed_type"]
+
+    def write(state: Any, value: DistributedType) -> None:
+        vars(state)["distributed_type"] = value
+
+    return property(read, write)
 
 
 class Operations:

@@ -23,13 +23,13 @@ WRITTEN_BYTES_PER_S = 1e8
 WEIGHTS_FILE = "weights.pt"
 
 
-def adopt_weights_of_main(module: torch.nn.Module, number: int, rank: int, ranks: int) -> None:
-    """`number`: of the module, among those that the script has prepared."""
+def adopt_weights_of_main(module: torch.nn.Module, number: int | str, rank: int, ranks: int) -> None:
+    """`number`: of the module, among those that the script has prepared; or another name that all workers give it."""
     run = arrival.first_folder()
     assert run is not None
     folder = run / exchange.FOLDER / f"model-{number}"
     path = folder / WEIGHTS_FILE
-    tensors = {name: tensor.detach() for name, tensor in (*module.named_parameters(), *module.named_buffers())}
+    tensors = _tensors_of(module)
     if not (path.exists() or has_begun(run)):
         folder.mkdir(parents=True, exist_ok=True)
         write_file(folder / str(rank), json.dumps({name: _digest_of(tensor) for name, tensor in tensors.items()}))
@@ -39,6 +39,17 @@ def adopt_weights_of_main(module: torch.nn.Module, number: int, rank: int, ranks
     exchange.await_files(run, [path], "an evaluation")
     for name, weight in torch.load(path, mmap=True, weights_only=True).items() if path.exists() else ():
         tensors[name].copy_(weight)
+
+
+def digest_of(module: torch.nn.Module) -> int:
+    return sum(map(_digest_of, _tensors_of(module).values()))
+
+
+def _tensors_of(module: torch.nn.Module) -> dict[str, torch.Tensor]:
+    """Those that have all their numbers in one piece."""
+    named = (*module.named_parameters(), *module.named_buffers())
+    made = {name: tensor.detach() for name, tensor in named if not torch.nn.parameter.is_lazy(tensor)}
+    return {name: tensor for name, tensor in made.items() if tensor.layout is torch.strided and not tensor.is_meta}
 
 
 def _digest_of(tensor: torch.Tensor) -> int:

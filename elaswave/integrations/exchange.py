@@ -41,6 +41,7 @@ FILES_MAX = 1000  # collectives outside of trainings whose values stay there, fo
 FILE_BYTES_MAX = 16 << 20
 SHARE_FILES_MAX = 100_000  # the same, once the ranks have divided an evaluation
 SHARE_BYTES_MAX = 256 << 20  # of all these files of a rank
+BLOCK_BYTES = 4096  # what a small file takes
 FIRST_POLL_S = 1e-3
 DIVIDED = "divided"  # in the journal, the key of the values of a collective in or behind an evaluation by shares
 LACKS_SHARE = (
@@ -151,6 +152,7 @@ class BeforeTraining:
         self._numbers = itertools.count(1)
         self._num_exchanges = 0
         self._share_bytes_left: int | None = None
+        self._offer_bytes_left = SHARE_BYTES_MAX
 
     def begin_share(self) -> None:
         """Of an evaluation, which may gather in every batch."""
@@ -171,6 +173,17 @@ class BeforeTraining:
         ranks = self._ranks_of_node() if source is None else [source]
         files = self._meet(folder, call, self._text_of(call, value), ranks, job)
         return {rank: states.from_text(path.read_text(), _device()) for rank, path in files.items()} or None
+
+    def offer(self, call: str, parts: list[Any], job: Job | None) -> Values:
+        """See `World.offer`. These have a limit of their own, so that they leave room for the script's collectives."""
+        folder = arrival.first_folder()
+        assert folder is not None
+        text = states.as_text(parts, self._offer_bytes_left) or ""
+        self._offer_bytes_left -= max(len(text), BLOCK_BYTES)
+        texts = {
+            rank: path.read_text() for rank, path in self._meet(folder, call, text, self._ranks_of_node(), job).items()
+        }
+        return {rank: states.from_text(text, _device()) if text else [] for rank, text in texts.items()}
 
     def _text_of(self, call: str, value: Any) -> str:
         if self._share_bytes_left is None:
@@ -232,6 +245,14 @@ class AfterTraining:
                 path.parent.mkdir(exist_ok=True)
                 write_file(path, text)
         return dict(pairs)
+
+
+def offer_after_training(stay: Stay, call: str, rank: int, parts: list[Any]) -> Values:
+    """See `World.offer`. Later workers don't come here, so nothing is counted or left for them."""
+    text = states.as_text([rank, parts], VALUE_BYTES_MAX) or _text_of(call, [rank, []], VALUE_BYTES_MAX)
+    return dict(
+        states.from_text(text.decode(), _device()) for text in main_tasks.meetings(stay).gather(call, text.encode())
+    )
 
 
 def check_none_has_failed() -> None:

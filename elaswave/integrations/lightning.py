@@ -107,17 +107,19 @@ def asks_for_sharding(strategy: Any) -> bool:
 
 def devices_of_worker(devices: Any, nodes: int) -> Any:
     """What a worker passes to Lightning, which sees one device, when a script says how many the whole job has."""
-    text = str(devices)
-    if isinstance(devices, list | tuple):
-        count = len(devices)
-    elif text.lstrip("-").isdecimal():
-        count = int(text)
-    else:
-        count = 1  # "auto"
+    count = _count_of(devices)
     if count == -1 or count * nodes in (1, launched.initial_workers()):
         return devices if count == 1 else "auto"
     why = f"the job has {launched.initial_workers()} workers with a device each; start as many, or write devices='auto'"
     raise ConfigError("devices", devices, f"{why}, and leave num_nodes out" if nodes > 1 else why)
+
+
+def _count_of(devices: Any) -> int:
+    """1 for "auto"."""
+    if isinstance(devices, list | tuple):
+        return len(devices)
+    text = str(devices)
+    return int(text) if text.lstrip("-").isdecimal() else 1
 
 
 def _adapt_connector(connector: Any, kind: type) -> None:
@@ -126,6 +128,7 @@ def _adapt_connector(connector: Any, kind: type) -> None:
 
     @wraps(plain_init)
     def init(self: Any, *, strategy: Any = "auto", devices: Any = "auto", num_nodes: int = 1, **more: Any) -> None:
+        has_one_device = strategy == "auto" and num_nodes == 1 and _count_of(devices) == 1 and devices != "auto"
         if launched.has_launcher() or launched.unedited_script:
             if asks_for_sharding(strategy):
                 strategy = sharded_strategy(strategy, kind, more.get("precision"))
@@ -134,6 +137,8 @@ def _adapt_connector(connector: Any, kind: type) -> None:
                 devices = devices_of_worker(devices, num_nodes)
                 num_nodes = 1
         plain_init(self, strategy=strategy, devices=devices, num_nodes=num_nodes, **more)
+        if isinstance(self.strategy, TrainerStrategy):
+            self.strategy.has_one_device = has_one_device
 
     connector.__init__ = init
 

@@ -145,10 +145,9 @@ class BatchOptions:
 
 @contextmanager
 def evaluating_for_all(trainer: Any, workers: int) -> Iterator[None]:
-    """A limit counts the batches of one rank, but here a worker evaluates those of all."""
+    """A limit counts the batches of one rank, but with the named strategy a worker evaluates those of all."""
     ranks = workers if trainer._accelerator_connector.use_distributed_sampler else 1
-    names = ("limit_val_batches", "limit_test_batches", *["num_sanity_val_steps"] * bool(launched.unedited_script))
-    limits = {name: getattr(trainer, name) for name in names}
+    limits = {name: getattr(trainer, name) for name in ("limit_val_batches", "limit_test_batches")}
     vars(trainer).update({name: limit * ranks for name, limit in limits.items() if isinstance(limit, int)})
     try:
         yield
@@ -210,6 +209,7 @@ class Epoch:
             data_parallel.SHORT_STEP: has_short_step,
         }
         reordered = partial(_shuffled, self._loader) if self._is_shuffled_by_lightning else None
+        validates = bool(launched.unedited_script) and self._trainer.enable_validation
         return Corrections(
             loader=self._loader,
             # Lightning leaves that to the script's hooks, which can't tell where a pass over a stream begins here
@@ -217,7 +217,8 @@ class Epoch:
             changes=[change for change in applies if applies[change]],
             world_changes=[*data_parallel.world_changes(self._workers), *size_changes],
             workers=self._workers,
-            evaluates=bool(launched.unedited_script) and self._trainer.enable_validation,
+            evaluates=validates,
+            validates=validates,
             reordered=reordered,
         )
 

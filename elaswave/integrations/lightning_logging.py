@@ -30,8 +30,8 @@ LOGGER_PLACES = ("_save_dir", "_root_dir", "_version")  # attributes of Lightnin
 
 
 def update_role() -> bool:
-    """Tell Lightning whether this is the main worker, and return that."""
-    is_main = role.is_main()
+    """Tell Lightning whether this is the main worker, and return that. It is not while it acts as another rank."""
+    is_main = role.is_main() and world.imitated_rank == 0
     vars(rank_zero_only)["rank"] = 0 if is_main else 1
     return is_main
 

@@ -14,7 +14,6 @@ from elaswave.state.numerics.digests import digest_of_all, flat
 from elaswave.state.states import storable
 
 KEPT_BY_JOB = frozenset({"loops", "optimizer_states", "lr_schedulers"})  # parts of a checkpoint
-GATHERS = "validation_gathers"  # in the state; a new worker may have skipped all validations
 WEIGHT_REFERENCE = "elaswave.kept"  # key of a dict that stands for a weight of the module, which is kept, too
 
 
@@ -26,7 +25,7 @@ class Progress:
 
     def __init__(self, trainer: Any, *, is_sharded: bool = False) -> None:
         self._trainer = trainer
-        self._by_ranks = trainer.strategy.by_ranks
+        self._monitors = trainer.strategy.by_ranks.monitors
         self._is_sharded = is_sharded  # then weights have no address to know them by, and no hook swaps them
         self.is_running = False
         self._pending_loop_state = dict[str, Any]()
@@ -36,19 +35,19 @@ class Progress:
     def state_dict(self) -> dict[str, Any]:
         if not self.is_running:
             return self._loaded_state  # a worker that has resumed passes it on, before its Trainer runs
-        return self.counters() | {"checkpoint": self._reduced_checkpoint(), GATHERS: self._by_ranks.has_gathered}
+        return self.counters() | {"checkpoint": self._reduced_checkpoint()}
 
     def counters(self) -> dict[str, Any]:
         loops = self._trainer.fit_loop.state_dict()
         loops.pop("state_dict", None)  # the loader's state; the job knows its position
-        return {"inside": True, "loops": loops}
+        return {"inside": True, "loops": loops} | self._monitors.state()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Take the state of a running Trainer; counters within its epoch follow in `resume`."""
         if not state["inside"]:
             return
         self._loaded_state = dict(state)
-        self._by_ranks.has_gathered |= state.get(GATHERS, False)
+        self._monitors.load(state)
         self._pending_loop_state = dict(state["loops"])
         _clear_restart_flags(self._trainer.fit_loop)  # it may have loaded an older checkpoint
         epochs = self._trainer.fit_loop.epoch_progress

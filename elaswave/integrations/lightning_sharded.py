@@ -21,7 +21,8 @@ from elaswave.integrations.launched import role
 from elaswave.integrations.lightning_fabric import FabricStrategy
 from elaswave.integrations.lightning_package import ProgressBar, TrainerFn, is_overridden
 from elaswave.integrations.lightning_progress import Progress
-from elaswave.integrations.lightning_trainer import StepLoader, TrainerStrategy, seed_of_lightning
+from elaswave.integrations.lightning_steps import StepLoader
+from elaswave.integrations.lightning_trainer import TrainerStrategy, seed_of_lightning
 from elaswave.integrations.runtime import Runtime, ShardedRuntime
 from elaswave.integrations.sharding.exports import prepare_exports
 from elaswave.integrations.sharding.model import job_for_sharded_models
@@ -111,6 +112,8 @@ class ShardedFabricStrategy(FabricStrategy):
 class ShardedTrainerStrategy(TrainerStrategy):
     """Until `fit`, each worker has the whole model. From then on the job lasts as long as the script."""
 
+    is_sharded = True
+
     def __init__(self, asked: ShardingStrategy) -> None:
         check_script_state(None, is_sharded=True)
         super().__init__()
@@ -132,11 +135,6 @@ class ShardedTrainerStrategy(TrainerStrategy):
         super().barrier(name, *args, **more)
         if name == "run-stage" and self.trainer.state.fn == TrainerFn.FITTING and not self.runtime.has_begun_with_all:
             self.trainer.num_sanity_val_steps = 0  # a new worker would do that check alone
-
-    @property
-    def can_validate_by_ranks(self) -> bool:
-        """Every forward pass needs all workers, so none can run the validation of a missing rank."""
-        return False
 
     def tensor_init_context(self, empty_init: bool | None = None) -> Any:
         return _init_context(self.precision_plugin.tensor_init_context(), is_empty=bool(empty_init))
@@ -181,6 +179,8 @@ class ShardedTrainerStrategy(TrainerStrategy):
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
         if self._mesh is None:
             super().save_checkpoint(checkpoint, filepath, storage_options)
+        elif (validation := self.by_ranks.present) is not None:  # all workers write, and some may run further ranks
+            validation.deferred.append(partial(self.save_checkpoint, checkpoint, filepath, storage_options))
         elif self._asked.sharding.sharded_checkpoints:
             owners = {"model": self.lightning_module} | (self._optimizers_by_key() if OPTIMIZERS in checkpoint else {})
             rest = {key: value for key, value in checkpoint.items() if key not in (WEIGHTS, OPTIMIZERS)}

@@ -43,7 +43,8 @@ from elaswave.integrations.lightning_package import (
 )
 from elaswave.integrations.lightning_progress import Progress
 from elaswave.integrations.lightning_ranks import ValidationByRanks
-from elaswave.integrations.lightning_validation import GATHERS_ALONE, RoundLog, limiting_rounds, with_batches_of_ranks
+from elaswave.integrations.lightning_steps import StepLoader
+from elaswave.integrations.lightning_validation import divided
 from elaswave.integrations.lightning_world import DividedPrediction, InWorld
 from elaswave.integrations.runtime import Runtime
 from elaswave.integrations.shared_outputs import PLAIN, SharedOutputs, callable_modules
@@ -60,8 +61,8 @@ LIGHTNING_LOOPS = Patch(
     replaces=("lightning.fabric.utilities.rank_zero:rank_zero_only.rank",),
     reason=(
         "The worker that logs changes after a failure, and loggers write each row at once. Copies of validation "
-        "loaders have the batches of all ranks, and a subclass that shares them out. The evaluation loops get a `run` "
-        "that begins again with each rank's batches if the module gathers."
+        "loaders have a rank's sampler, or a subclass that shares them out. The evaluation loops get a `run` that a "
+        "survivor can repeat for other ranks, and EarlyStopping and ModelCheckpoint decide for all ranks."
     ),
     tested="lightning",
     switch=(
@@ -76,6 +77,10 @@ REFUSED_CALLBACKS: dict[type, str] = {  # not elastic, and what to do
     callbacks.BatchSizeFinder: "run it with another strategy before",
     callbacks.LearningRateFinder: "run it with another strategy before",
 }
+OWN_DECISION = (
+    "the script calls reduce_boolean_decision, and the ranks have logged different values of {names}. Here its "
+    "callbacks get those of rank 0 on every rank; if it decides by them, log them with sync_dist=True"
+)
 SEED_VARIABLE = "PL_GLOBAL_SEED"  # where `seed_everything` stores its seed
 
 
@@ -119,6 +124,9 @@ def _length_of_fit(trainer: Any, epoch: Epoch) -> dict[str, int]:
 class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
     """Makes a Trainer elastic; `job`: by default a new one, which ends with `fit`."""
 
+    is_sharded = False
+    has_one_device = False  # as the script has asked; under torchrun, such a Trainer evaluates in one process
+
     def __init__(self, job: Job | None = None, **more: Any) -> None:
         LIGHTNING_LOOPS.check()
         launched.check_launcher()
@@ -127,7 +135,6 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
         self.__owns_job = False
         self.options: Any = None  # the `BatchOptions` of the Trainer that fits
         self.workers = launched.initial_workers()
-        self.sanity_steps = 0  # of one rank
         self.step_size = step_size.StepSize(1)
         self.__limits = ExitStack()
         self.__error: BaseException | None = None
@@ -142,7 +149,7 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
         self.__log: Any = None
         self.__rows: Any = None  # `DirectRows`, once a Trainer runs
         self.__evaluation = ExitStack()
-        self.by_ranks = ValidationByRanks(self, self.__evaluation.close)
+        self.by_ranks = ValidationByRanks(is_sharded=self.is_sharded)
         self.__prediction: DividedPrediction | None = None
         role.pass_barrier()
         update_role()
@@ -172,8 +179,8 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
     @property
     def is_global_zero(self) -> bool:
         """A running Trainer doesn't wait for the main worker: it asks at every batch, and writes no files itself."""
-        if self.by_ranks.is_in_round:
-            return world.rank == 0 and role.is_main()
+        if self.by_ranks.present is not None:
+            return (role.claim_main_task() if role.is_script_asking() else role.is_main()) and world.rank == 0
         is_running = self.lightning_module is not None and self.trainer.state.status == TrainerStatus.RUNNING
         if is_running and not role.is_script_asking():
             return role.is_main()
@@ -182,11 +189,7 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
     @property
     def is_distributed(self) -> bool:
         """Lightning asks whether `self.log` is to reduce. Elsewhere the job does that, and shares out the batches."""
-        return self.by_ranks.is_in_rank
-
-    @property
-    def can_validate_by_ranks(self) -> bool:
-        return self.__evaluates_by_ranks
+        return self.by_ranks.present is not None
 
     @property
     def root_device(self) -> torch.device:
@@ -236,22 +239,13 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
     @property
     def __evaluates_by_ranks(self) -> bool:
         """Programs that name this strategy expect each sample once, and logged values over all of them."""
-        return bool(launched.unedited_script) and self.workers > 1
-
-    def all_gather(self, tensor: torch.Tensor, *args: Any, **more: Any) -> torch.Tensor:
-        if self.__evaluates_by_ranks and self.lightning_module is not None and world.size == 1:
-            self.by_ranks.note_gather()
-            difference = ConfigError("self.all_gather", "in a validation or test", GATHERS_ALONE)
-            launched.fall_back_or_warn(difference, is_resumed=self.trainer.ckpt_path is not None)
-        return super().all_gather(tensor, *args, **more)
+        is_alone = self.has_one_device and self.job is None
+        return bool(launched.unedited_script) and world.job_size > 1 and not is_alone
 
     def on_validation_start(self) -> None:
-        """Every worker has all batches, up to the hooks at their end."""
-        if self.by_ranks.is_on:
-            return
-        self.__evaluation.enter_context(world.alone())
-        if self.__evaluates_by_ranks:
-            self.__evaluation.enter_context(RoundLog(self.trainer).installed())
+        """Without ranks every worker has all batches, up to the hooks at their end."""
+        if not self.__evaluates_by_ranks:
+            self.__evaluation.enter_context(world.alone())
 
     def on_validation_end(self) -> None:
         self.__evaluation.close()
@@ -284,17 +278,16 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
         states = checkpoint.get("loops", {}).get("fit_loop", {}).get("state_dict", {}).get("combined_loader", ())
         for saved in (state for state in states if "workers" in state):
             self.workers = saved["workers"]
-            launched.show_size(self.workers)
             if self.__is_fitting:
+                launched.show_size(self.workers)
                 self.__keep_step_size(saved, checkpoint)
             if runs := saved.get("trackers"):
                 self.runtime.trackers.resume(runs, logs=role.is_main())
                 take_over_logs(trainer.loggers if role.is_main() else (), runs)
-        self.sanity_steps = trainer.num_sanity_val_steps
-        self.__limits.enter_context(limiting_rounds(trainer))
-        self.__limits.enter_context(evaluating_for_all(trainer, self.workers))
-        if self.can_validate_by_ranks:
+        if self.__evaluates_by_ranks:
             self.__limits.enter_context(self.by_ranks.installed(trainer))
+        elif not launched.unedited_script:
+            self.__limits.enter_context(evaluating_for_all(trainer, self.workers))
         offer_module(self.lightning_module, replaces_model=False)  # as `trainer.model`
         super().setup(trainer)
 
@@ -365,14 +358,14 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
         """Whether epochs may have other loaders; each is a loop of the job then."""
         return bool(self.trainer.reload_dataloaders_every_n_epochs)
 
-    def __training_loader(self) -> "StepLoader":
+    def __training_loader(self) -> StepLoader:
         loaders = self.trainer.fit_loop._combined_loader.flattened
         if len(loaders) != 1:
             why = "pair the data sets in one loader, by torch.utils.data.StackDataset"
             raise ConfigError("train_dataloader", f"{len(loaders)} loaders", why)
         return loaders[0]
 
-    def __begin_loop(self, loader: "StepLoader", **extent: Any) -> None:
+    def __begin_loop(self, loader: StepLoader, **extent: Any) -> None:
         trainer = self.trainer
         progress = self.__progress
         batches_per_step = self.options.accumulate * self.workers
@@ -410,6 +403,7 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
         if (before := saved.get("accumulate", accumulate)) != accumulate:
             why = f"the checkpoint was saved with {before}, and a run keeps the size of its steps"
             raise ConfigError("Trainer(accumulate_grad_batches)", accumulate, why)
+        self.by_ranks.monitors.load(saved)
         position_of_older_checkpoint = {
             "loop": 0,
             "before": 0,
@@ -451,7 +445,7 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
         if self.__is_fitting and self.trainer.training:
             return StepLoader(self, dataloader)
         if self.__evaluates_by_ranks and not self.trainer.predicting:
-            dataloader = with_batches_of_ranks(self.trainer, dataloader, self.workers)
+            return divided(self.trainer, dataloader, world.rank % world.job_size, world.job_size)
         can_share = self.__is_fitting and isinstance(dataloader, DataLoader) and has_len(dataloader)
         return shared_loader(self, dataloader) if can_share else dataloader
 
@@ -485,7 +479,7 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
         return self.__outputs.iterate(batches)
 
     def validation_step(self, batch: Any, *args: Any, **more: Any) -> Any:
-        outputs = None if self.by_ranks.is_on else self.__outputs
+        outputs = None if self.by_ranks.present else self.__outputs
         with nullcontext() if outputs is None else outputs.for_batch(batch):
             return super().validation_step(batch, *args, **more)
 
@@ -525,7 +519,7 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
         """The main worker's value, such as whether a file exists, or time is up."""
-        if self.by_ranks.is_in_round:
+        if self.by_ranks.present is not None:
             return world.broadcast("strategy.broadcast", obj, src)
         is_between_batches = self.job is not None and self.runtime.is_between_batches
         if is_between_batches and isinstance(obj, PLAIN) and src == 0:
@@ -537,11 +531,19 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
 
     def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
         """Lightning itself reduces the lengths of loaders, which are the same on all workers."""
-        is_reduced = self.by_ranks.is_in_rank or is_script_calling()
+        is_reduced = self.by_ranks.present is not None or is_script_calling()
         return self.all_reduce(tensor, group, reduce_op) if is_reduced else tensor
 
     def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:
-        return self.broadcast(decision)
+        """Lightning's own callbacks decide on every worker for all ranks, or by the files of the main one."""
+        monitors = self.by_ranks.monitors
+        combine = min if all else max
+        is_in_round = self.by_ranks.present is not None
+        if not (is_in_round or (self.__evaluates_by_ranks and is_script_calling())):
+            return self.broadcast(combine([decision, *monitors.votes]))
+        if monitors.values and not is_in_round:
+            world.tell(OWN_DECISION.format(names=", ".join(monitors.values)))
+        return combine(world.gather("reduce_boolean_decision", bool(decision)))
 
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
         """The main worker writes for all; if it is lost meanwhile, the next one does."""
@@ -559,9 +561,9 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
                 self.runtime.confirm_owner()
             write()
 
-        if self.by_ranks.is_in_round:
+        if (validation := self.by_ranks.present) is not None:
             if self.is_global_zero:
-                write_as_owner()
+                validation.write_when_certain(write_as_owner)
         elif self.job is not None and self.runtime.is_between_batches:
             self.job.on_main(write_as_owner)
         elif role.claim_main_task():
@@ -574,76 +576,3 @@ def shared_loader(strategy: TrainerStrategy, loader: DataLoader) -> DataLoader:
     shared = copy.copy(loader)
     shared.__class__ = type(kind.__name__, (kind,), {"__iter__": lambda self: strategy.evaluate(kind.__iter__(self))})
     return shared
-
-
-class StepLoader:
-    """The training loader that a Trainer sees: one batch of each step, epoch by epoch."""
-
-    def __init__(self, strategy: TrainerStrategy, loader: DataLoader) -> None:
-        if not isinstance(loader, DataLoader):
-            raise ConfigError("train_dataloader", type(loader).__name__, "use a DataLoader")
-        find_planned_steps = partial(strategy.runtime.planned_steps_of_run, [strategy.trainer.lightning_module])
-        self.loader = strategy.step_size.loader_for(loader, find_planned_steps, strategy.options.loop_limits)
-        self._strategy = strategy
-        self.epoch = Epoch(strategy.trainer, self.loader, strategy.options, strategy.workers)
-        self._steps: Iterator[Step] = iter(())
-        self._first_step: Step | None = None
-        self._progress: Progress | None = None
-
-    @property
-    def dataset(self) -> Any:
-        """For scripts that ask the Trainer's loader for it."""
-        return self.loader.dataset
-
-    def __len__(self) -> int:
-        options = self._strategy.options
-        shows_batches = options.shows_batches or (options.for_script and is_script_calling())
-        return self.epoch.rounds if shows_batches else self.epoch.steps
-
-    def begin(self, steps: Iterator[Step], progress: Progress) -> None:
-        """Set the steps, and wait for the first one together with the other workers."""
-        self._steps = steps
-        self._progress = progress
-        self._first_step = next(steps, None)
-
-    def __iter__(self) -> Iterator[Any]:
-        if self._first_step is None:
-            self._strategy.end_epoch()
-        assert self._progress is not None
-        while True:
-            self._progress.is_running = True
-            if (step := self._take_step()) is None:
-                return
-            step_in_epoch = self._strategy.trainer.fit_loop.epoch_loop.batch_progress.current.ready + 1
-            yield self._strategy.open_step(step)
-            if step.ends_epoch or (self.epoch.is_stream and step_in_epoch >= self.epoch.steps):
-                return
-
-    def _take_step(self) -> Step | None:
-        assert self._progress is not None
-        step = self._first_step or next(self._steps, None)
-        self._first_step = None
-        if step is not None:
-            self._progress.resume()
-        return step
-
-    def compare_weights(self) -> None:
-        if self._progress is not None and self._strategy.runtime.is_between_batches:
-            self._progress.compare_weights(self._strategy.job)
-
-    def finish_loop(self) -> None:
-        """The last step of an epoch counts now. If a hook has ended the epoch early, the rest of it is left out."""
-        next(self._steps, None)
-        self._steps = iter(())
-
-    def end(self) -> None:
-        """The training is over: leave the loop, as the job may have further ones."""
-        self.compare_weights()
-        self._steps = iter(())
-
-    def state_dict(self) -> dict[str, Any]:
-        sizes = {"workers": self._strategy.workers, "accumulate": self._strategy.options.accumulate}
-        return sizes | {step_size.KEY: self._strategy.step_size.kept} | self._strategy.runtime.state()
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Does nothing: the strategy has read it before."""

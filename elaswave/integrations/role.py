@@ -99,6 +99,10 @@ class Role:
         engine = None if (job := self._job()) is None else job.member.engine
         return engine.note_answer(is_main) if isinstance(engine, LoopEngine) else is_main
 
+    def pass_point(self, name: str) -> None:
+        """If the main worker's successor is on its way, it gets the state here, and does the tasks that follow."""
+        main_tasks.pass_point(name)
+
     def pass_barrier(self) -> None:
         """All workers pass this place of the script, without waiting: the main worker's tasks before it are done."""
         main_tasks.pass_barrier()

@@ -1,7 +1,7 @@
 """A framework's evaluation in rounds, each of which has one batch for every rank.
 
 While each rank has a worker, that computes its batch, and collectives are exchanged as they come. Otherwise the workers
-compute the round in `passes`, which give the same values. Outside of a training a worker does so alone.
+compute the round in `passes`, which give the same values. Outside of a training each does that alone.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -13,7 +13,8 @@ import torch
 from torch.utils.data import DataLoader
 
 from elaswave.errors import ConfigError, PeerLost
-from elaswave.integrations.launched import initial_workers, world
+from elaswave.integrations.launched import world
+from elaswave.integrations.rounds_outside import OutsideRanks
 from elaswave.integrations.world import ImitatedRank
 from elaswave.job import Job, loop_of
 from elaswave.script.data.batches import Batches
@@ -42,35 +43,49 @@ class Rounds:
     """Those of one evaluation.
 
     Args:
-        job: whose workers share them; with None, this worker computes all.
+        job: whose workers share them; with None, this worker computes all, unless they are `shared_outside`.
         as_sent: what all ranks get in place of a value that one has given to a collective.
     """
 
     def __init__(self, job: Job | None, as_sent: Callable[[Any], Any] = lambda value: value) -> None:
         self._as_sent = as_sent
-        self.ranks = world.resumed_size or initial_workers()
+        self.ranks = world.job_size
         self._loop = loop = None if job is None else loop_of(job)
+        self._outside = OutsideRanks()
         self._number = -1
+        self._present: Attempt | None = None
         if loop is None:
             self._seed = int(torch.empty((), dtype=torch.int64).random_())  # as a loader draws it
-            self._rank_alone = world.rank
         else:
             loop.num_evaluations += 1
             self._seed = rng.key_of(loop.cursor.seed, loop.member.step, EVALUATION, loop.num_evaluations)
             loop.seed_generators(self._seed, DATA)  # a stream or sampler must draw the same on all workers
 
+    @contextmanager
+    def shared_outside(self, *, data: Any = None, model: torch.nn.Module | None = None) -> Iterator[None]:
+        """Around the rounds of an evaluation before or after a training; see `OutsideRanks.meet`."""
+        if self._loop is None:
+            self._seed = self._outside.meet(self._seed, data, model)
+        yield
+        self._outside.leave()
+
     # -- data --------------------------------------------------------------------------------------------------
+
+    @property
+    def seed(self) -> int:
+        """Outside of a training it is drawn, so it tells whether the generators of two workers are alike."""
+        return self._seed
 
     @property
     def own_rank(self) -> int:
         """The side effects of its batches stay."""
-        return (self._rank_alone if self._loop is None else self._loop.workers.turn_after_main) % self.ranks
+        return (self._outside.rank if self._loop is None else self._loop.workers.turn_after_main) % self.ranks
 
     @property
     def own_ranks(self) -> Sequence[int]:
         """Those that this worker computes, unless another one fails."""
         if self._loop is None:
-            return range(self.ranks)
+            return [self.own_rank] if self._outside.are_real else range(self.ranks)
         return range(self.own_rank, self.ranks, len(self._loop.workers.ids))
 
     @contextmanager
@@ -93,6 +108,11 @@ class Rounds:
     def may_be_abandoned(self) -> bool:
         return self._loop is not None and not self._loop.engine.computes_alone
 
+    @property
+    def has_guessed(self) -> bool:
+        """Whether the batch that is being computed may have got a wrong answer, and so may not count."""
+        return self._present is not None and bool(self._present.calls)
+
     def compute_next(self, work: Round) -> list[Any] | None:
         """The results of all ranks; None if a worker of a sharded model has failed, and the step is abandoned."""
         self._number += 1
@@ -100,7 +120,8 @@ class Rounds:
         knowledge = Knowledge()
         while True:
             if self._loop is None:
-                reports = [self._attempt(work, rank, knowledge) for rank in range(self.ranks)]
+                with self._outside.unrecorded():
+                    reports = self._pass_outside(work, knowledge)
             else:
                 reports = self._shared_pass(self._loop, work, knowledge)
                 if self._loop.step_is_abandoned:
@@ -110,7 +131,7 @@ class Rounds:
             undo()
 
     def _attempt(self, work: Round, rank: int, knowledge: Knowledge) -> Report:
-        attempt = Attempt(rank, self.ranks, knowledge)
+        attempt = self._present = Attempt(rank, self.ranks, knowledge)
         undo = work.mark() if rank != self.own_rank else lambda: None
         with self._as_rank(rank, attempt.gather):
             report = attempt.run(partial(work.compute, rank, attempt.without_guesses))
@@ -131,13 +152,25 @@ class Rounds:
             with self._loop.generators.seeded(*position), place:
                 yield
 
+    def _pass_outside(self, work: Round, knowledge: Knowledge) -> list[Report]:
+        """Empty if the workers have given up within it."""
+        outside = self._outside
+        if not outside.are_real:
+            outside.go_on_alone()
+            return [self._attempt(work, rank, knowledge) for rank in range(self.ranks)]
+        report = self._with_others(work, self.own_rank, outside.exchange)
+        return [Report((), True, result) for result in outside.exchange("the end of a round", report.result) or ()]
+
     def _shared_pass(self, loop: Loop, work: Round, knowledge: Knowledge) -> list[Report]:
         """Empty if a failure has left some ranks with exchanged values, and others without."""
         complete_view = self._view_with_all_ranks(loop)
         shared = share_list(loop, range(self.ranks))
         for rank in shared:
             is_exchanged = complete_view is not None and loop.member.view is complete_view
-            report = self._with_others(loop, work, rank) if is_exchanged else self._attempt(work, rank, knowledge)
+            if is_exchanged:
+                report = self._with_others(work, rank, partial(_exchange, loop, rank))
+            else:
+                report = self._attempt(work, rank, knowledge)
             shared.collect([is_exchanged, [[*call] for call in report.calls], report.finished, report.result])
         reports = [Report([*map(Call._make, calls)], *rest) for _, calls, *rest in shared.collected]
         exchanged = [is_exchanged and finished for is_exchanged, _, finished, _ in shared.collected]
@@ -150,20 +183,27 @@ class Rounds:
             return view if workers == self.ranks and loop.assignment.partners == 1 else None
         return None
 
-    def _with_others(self, loop: Loop, work: Round, rank: int) -> Report:
+    def _with_others(self, work: Round, rank: int, exchange: Callable[[str, Any], list[Any] | None]) -> Report:
+        """After a failure the batch runs to its end with guesses: it may have swapped weights, or gathered shards."""
+        attempt = self._present = Attempt(rank, self.ranks, Knowledge())
+
         def gather(name: str, value: Any) -> list[Any]:
-            if not states.is_storable(value):
-                raise ConfigError("a collective", name, UNSENDABLE)
-            try:
-                values = dict(loop.workers.gather_by_rank(f"calls {name} in an evaluation", rank, value))
-            except PeerLost as failure:
-                raise _Interrupted from failure
+            with torch.inference_mode(False), torch.no_grad():  # links keep their buffers
+                values = None if attempt.calls else exchange(name, value)
+            if values is None:
+                return attempt.gather(name, value)
             return [value if other == rank else values[other] for other in range(self.ranks)]
 
-        with suppress(_Interrupted), self._as_rank(rank, gather):  # the job notices the failure after the batch
-            return Report((), True, work.compute(rank, nullcontext))
-        return Report((), False)
+        with self._as_rank(rank, gather):
+            report = attempt.run(partial(work.compute, rank, nullcontext))
+        return Report((), False) if report.calls else report
 
 
-class _Interrupted(BaseException):
-    """A worker has failed in a collective; no handler of the script may take it for an error."""
+def _exchange(loop: Loop, rank: int, name: str, value: Any) -> list[Any] | None:
+    """None if a worker has failed, which the job notices after the batch."""
+    if not states.is_storable(value):
+        raise ConfigError("a collective", name, UNSENDABLE)
+    if not loop.step_is_abandoned:
+        with suppress(PeerLost):
+            return [part for _, part in loop.workers.gather_by_rank(f"calls {name} in an evaluation", rank, value)]
+    return None

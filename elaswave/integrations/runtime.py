@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Self, cast
 
 from torch import nn
@@ -116,7 +116,11 @@ class Runtime:
     @property
     def has_begun_with_all(self) -> bool:
         """Whether it has begun the training with the others, who are so at the same line. It has a step by now."""
-        return self._loop.has_founded and not self._loop.replay.has_replayed
+        loop = self._loop
+        if not loop.engine.computes_alone:  # a first step may be offered again, with new workers
+            return loop.has_founded and not loop.replay.has_replayed
+        is_first_step = self._member.step == loop.cursor.steps_before + loop.request.after
+        return loop.is_in_step and is_first_step and not loop.is_catching_up
 
     @property
     def is_between_batches(self) -> bool:
@@ -170,6 +174,15 @@ class Runtime:
             result = evaluate()
         replay.record(ReplayKind.EVALUATION, lambda: replay.encode(result, bytes_max))
         return result
+
+    @contextmanager
+    def unrecorded(self) -> Iterator[None]:
+        """For an evaluation that a new worker or a repeated step leaves out, or does in another way."""
+        loop = self._loop
+        evaluations_before = loop.num_evaluations
+        with loop.replay.unrecorded():
+            yield
+        loop.num_evaluations = evaluations_before
 
     def leave_loop(self) -> None:
         """The framework has stopped, although the job has offered a further step."""

@@ -10,7 +10,6 @@ evaluation in rounds. Where ranks are imitated, the rest depends on where the sc
 
 import copy
 import os
-import sys
 import threading
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
@@ -30,7 +29,7 @@ from elaswave.core.stay import Stay, current_stay
 from elaswave.errors import ConfigError
 from elaswave.integrations import exchange
 from elaswave.integrations.role import Role
-from elaswave.job import loop_of
+from elaswave.job import Job, loop_of
 from elaswave.launch import arrival, successor
 from elaswave.launch.arrival import hidden_variables
 from elaswave.launch.exit_report import is_worker
@@ -39,6 +38,7 @@ from elaswave.script.loop import corrections
 from elaswave.script.loop.gathered_gradients import gather_with_gradients
 from elaswave.script.loop.loop import Loop
 from elaswave.script.loop.main_tasks import main_tasks
+from elaswave.script.variables.objects import is_of_script
 
 # These pass a script's collective on.
 RELAYS = ("elaswave", "accelerate", *lightning_names.PACKAGES, "lightning_utilities", "torch")
@@ -50,6 +50,10 @@ REDUCTIONS: dict[str, Callable[[torch.Tensor], torch.Tensor]] = {
 }
 BETWEEN_BATCHES = "{call} comes between two batches while a rank has no worker, so it repeats this worker's value"
 HAS_ALL = "{call} follows an evaluation of which every worker has seen all batches, so it returns this worker's value"
+MAY_REPEAT = (
+    "{call} follows an evaluation of which every worker has seen all batches. If it adds up or gathers what the script "
+    "has counted there, it has each batch once for every worker"
+)
 FILLED = "{call} lacks {ranks}, and repeats the values of other ranks in place"
 INCOMPLETE = "lacks {ranks}, and the script may have divided its work by rank; run that part again with all workers"
 
@@ -86,6 +90,7 @@ class World:
         self._evaluations = set[object]()  # a mark for each that is under way
         self._has_gathered = False  # in the last of them
         self._has_all_batches = False  # the script's variables have all of the last one, and nothing has gathered them
+        self._follows_imitation = False  # of an evaluation, since the last batch or share
         self._knows_rank = False  # the script has asked for it since the last batch or collective
         self._told = set[str]()
         self._imitated: ImitatedRank | None = None
@@ -126,6 +131,7 @@ class World:
             if mark in self._evaluations:
                 self._evaluations.remove(mark)
                 self._has_all_batches = not self._has_gathered
+                self._follows_imitation = True
 
     def evaluate(self, batches: Iterable[Any]) -> Generator[Any, None, None]:
         """Each in the context of `evaluating`: a script may keep its iterator, and train before the next."""
@@ -138,7 +144,7 @@ class World:
 
     def load_as_rank(self, stream: Iterable[Any], rank: int) -> Iterator[Any]:
         """Its code sees this rank and the world size, also in the processes of a loader."""
-        reader = ImitatedRank(rank, lambda _, value: [value] * self._job_size)
+        reader = ImitatedRank(rank, lambda _, value: [value] * self.job_size)
         return _loaded_within(partial(self.as_rank, reader), stream)
 
     def divides_work(self) -> bool:
@@ -153,7 +159,7 @@ class World:
         """Each rank goes through its own part of an evaluation."""
         self.begin_batch()
         self.has_shares = True
-        if self._loop is None and (stay := self._stay) is not None:
+        if self._loop is None and (stay := self.stay) is not None:
             self._after.begin_share(stay)
         elif self._loop is None:
             self._before.begin_share()
@@ -162,6 +168,7 @@ class World:
         """Of a training. An iterator over an evaluation's batches may have been left open."""
         self.has_shares = False
         self._evaluations.clear()
+        self._follows_imitation = False
         self._has_all_batches = False
         self._knows_rank = False
         if (loop := self._loop) is not None:
@@ -173,7 +180,12 @@ class World:
         return loop_of(job) if job is not None and job._has_begun else None
 
     @property
-    def _stay(self) -> Stay | None:
+    def job_in_training(self) -> Job | None:
+        """From its first loop on. That of a sharded model lasts as long as the script."""
+        return None if self._loop is None else self._role.job
+
+    @property
+    def stay(self) -> Stay | None:
         """After a training, also if the script has joined the next one."""
         job = self._role.job
         return current_stay() if job is None else job.member.stay
@@ -182,7 +194,13 @@ class World:
     def are_all_after_training(self) -> bool:
         """Whether the workers of all ranks have ended one together, and no further one has begun."""
         stay = current_stay()
-        return stay is not None and stay.has_state and len(stay.worker_ids) == self._job_size
+        return stay is not None and stay.has_state and len(stay.worker_ids) == self.job_size
+
+    @property
+    def can_meet_outside(self) -> bool:
+        """Whether this is a place before or after a training at which the script may call a collective."""
+        is_with_others = not main_tasks.is_alone and threading.current_thread() is threading.main_thread()
+        return bool(hidden_variables) and self._loop is None and is_with_others and self.place is Place.OUTSIDE
 
     @property
     def is_in_child(self) -> bool:
@@ -193,7 +211,7 @@ class World:
 
     @property
     def place(self) -> Place:
-        if getattr(self._thread, "is_alone", False) or self.is_in_child or self._job_size == 1:
+        if getattr(self._thread, "is_alone", False) or self.is_in_child or self.job_size == 1:
             return Place.ALONE
         if self._imitated is not None:
             return Place.BATCH
@@ -218,12 +236,12 @@ class World:
     # -- size and rank -----------------------------------------------------------------------------------------
 
     @property
-    def _job_size(self) -> int:
+    def job_size(self) -> int:
         return self.resumed_size or arrival.initial_workers()
 
     @property
     def size(self) -> int:
-        return 1 if self.place is Place.ALONE else self._job_size
+        return 1 if self.place is Place.ALONE else self.job_size
 
     def claim_rank(self) -> int:
         """Scripts save on rank 0. So if one asks, that is the main worker, and its successor if it fails."""
@@ -231,7 +249,7 @@ class World:
             return self.rank
         self._knows_rank = True
         self._has_all_batches = False
-        if arrival.is_spare() and self._loop is None and self._stay is None:  # the script may store its rank
+        if arrival.is_spare() and self._loop is None and self.stay is None:  # the script may store its rank
             exchange.wait_for_rank(self._role.job)
         return self._own_rank(is_main=self._role.claim_main_task())
 
@@ -248,11 +266,16 @@ class World:
             return loop.ranks.own
         return 0 if place is Place.ALONE or loop is None else (loop.open_batch or 0) % self.size
 
+    @property
+    def imitated_rank(self) -> int:
+        """That whose batch of a framework's evaluation this worker computes; 0 elsewhere."""
+        return 0 if self._imitated is None else self._imitated.rank
+
     def _membership(self) -> tuple[View, str, str] | None:
         """The view, this worker's id and the main one's; None before this worker has trained."""
         if (loop := self._loop) is not None and loop.member.view is not None:
             return loop.member.view, loop.workers.own_id, loop.main_id
-        if (stay := self._stay) is not None and stay.has_state:
+        if (stay := self.stay) is not None and stay.has_state:
             view = stay.client.newest_view
             return view, stay.client.worker_id, next(filter(view.member, stay.successors), "")
         return None
@@ -316,13 +339,19 @@ class World:
         values = self._collect(name, value, source=source)
         return values[source % len(values)]
 
+    def offer(self, call: str, rank: int, parts: list[Any]) -> exchange.Values:
+        """Where `can_meet_outside`: the lists of the workers that are there. One that can't be sent arrives empty."""
+        if (stay := self.stay) is not None:
+            return exchange.offer_after_training(stay, call, rank, parts)
+        return self._before.offer(call, parts, self._role.job)
+
     def barrier(self) -> None:
         """In a training, workers may have different numbers of batches, so they wait only for the main one."""
         loop = self._loop
         if self._imitated is not None:
             self._imitated.gather("barrier", None)
         elif loop is None:
-            if (stay := self._stay) is None:
+            if (stay := self.stay) is None:
                 self.pass_barrier()
             elif stay.has_state:
                 main_tasks.meetings(stay).barrier()
@@ -341,7 +370,7 @@ class World:
             return
         self._role.pass_barrier()
         self._meets_real_ranks()
-        is_before = self._loop is None and self._stay is None
+        is_before = self._loop is None and self.stay is None
         if is_before and hidden_variables and self.place is Place.OUTSIDE and not main_tasks.is_alone:
             self._before.barrier(self._role.job)
 
@@ -377,6 +406,8 @@ class World:
         if self._has_all_batches and source is None and (not values or exchange.are_equal(values.values())):
             self.tell(HAS_ALL.format(call=call))
             return [value]
+        if self._follows_imitation and source is None and len(values) > 1:
+            self.tell(MAY_REPEAT.format(call=call))
         return self._for_all_ranks(call, values or {rank: value})
 
     def _in_batch(self, call: str, value: Any, *, is_of_script: bool) -> list[Any]:
@@ -409,7 +440,7 @@ class World:
             return exchange.in_training(loop, call, lambda: self.rank, value)
         if not hidden_variables:
             return {rank: value}
-        if (stay := self._stay) is not None:
+        if (stay := self.stay) is not None:
             return self._after.exchange(stay, call, rank, value)
         return self._before.exchange(call, value, self._role.job, source=source)
 
@@ -464,24 +495,31 @@ def reduction_of(operation: Any) -> str:
 
 
 def is_script_calling() -> bool:
-    """Whether the function that asks was called by the script; false if no frame may be read."""
-    return not successor.setup.is_explicit and not _is_framework(sys._getframe(2))
+    """Whether the function that asks was called by the script or a library of it; false if no frame may be read."""
+    caller = successor.find_caller(2)
+    return caller is not None and not _is_framework(caller)
+
+
+def is_script_reading(name: str) -> bool:
+    """The same for the script's own code only, which may also call through functions of this name."""
+    caller = successor.find_caller(2, lambda frame: frame.f_code.co_name == name)
+    if caller is None or successor.package_of(caller) in (*successor.FRAMEWORKS, "peft"):
+        return False
+    return is_of_script(caller.f_globals.get("__name__", ""))
 
 
 def _is_framework(frame: FrameType) -> bool:
-    return _package_of(frame) in (*successor.FRAMEWORKS, "torch")
-
-
-def _package_of(frame: FrameType) -> str:
-    return frame.f_globals.get("__name__", "").partition(".")[0]
+    return successor.package_of(frame) in (*successor.FRAMEWORKS, "torch")
 
 
 def calling_frame() -> FrameType | None:
     """Where the script has called its framework; None if no frame may be read."""
-    frame: FrameType | None = None if successor.setup.is_explicit else sys._getframe(1)
-    while frame is not None and _package_of(frame) in RELAYS:
-        frame = frame.f_back
-    return frame
+    caller = successor.find_caller(1, _is_relay)
+    return None if caller is None or _is_relay(caller) else caller
+
+
+def _is_relay(frame: FrameType) -> bool:
+    return successor.package_of(frame) in RELAYS
 
 
 def _stand_in(present: list[Any], rank: int) -> Any:

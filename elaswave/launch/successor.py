@@ -99,15 +99,27 @@ def note_answer(is_main: bool, *, is_of_script: bool = False) -> bool:
 
 def is_script_asking() -> bool:
     """Whether the question for the main worker that is being answered is the script's, and not a framework's own."""
+    caller = find_caller(1, _passes_on)
+    return caller is None or package_of(caller) not in FRAMEWORKS
+
+
+def _passes_on(frame: FrameType) -> bool:
+    return package_of(frame) in FRAMEWORKS and frame.f_code.co_name.startswith(PASSING_ON)
+
+
+def find_caller(depth: int, is_relay: Callable[[FrameType], bool] = lambda _: False) -> FrameType | None:
+    """The frame so far above the one that asks, or the next above it that is no relay; None if none may be read."""
     if setup.is_explicit:
-        return True
+        return None
     MAIN_WORKER_QUESTIONS.check()
-    frame: FrameType = sys._getframe(1)
-    while frame.f_globals.get("__name__", "").partition(".")[0] in FRAMEWORKS:
-        if frame.f_back is None or not frame.f_code.co_name.startswith(PASSING_ON):
-            return False
+    frame = sys._getframe(depth + 1)
+    while frame.f_back is not None and is_relay(frame):
         frame = frame.f_back
-    return True
+    return frame
+
+
+def package_of(frame: FrameType) -> str:
+    return frame.f_globals.get("__name__", "").partition(".")[0]
 
 
 class Answer(int):

@@ -1,4 +1,4 @@
-"""Each rank of a sharded script, and of a Lightning module that gathers, evaluates its own share as under torchrun."""
+"""Each rank of a sharded script, of Lightning and of the Trainer evaluates its own share as under torchrun."""
 
 import json
 import re
@@ -39,11 +39,15 @@ def check(output: str, stock: dict[str, list[float]]) -> None:
         assert results.get(key) == pytest.approx(numbers, rel=2e-5), f"{key}\n{output}"
 
 
-def run_stock(folder: Path, script: str, **variables: str) -> dict[str, list[float]]:
+def output_of_stock(folder: Path, script: str, **variables: str) -> str:
     with closing(TrainJob(folder)) as job:
         agent = job.stock_torchrun(WORKERS, [script], variables)
         assert job.ended(agent, 120) == 0, job.story()
-        return results_in(job.output(agent))
+        return job.output(agent)
+
+
+def run_stock(folder: Path, script: str, **variables: str) -> dict[str, list[float]]:
+    return results_in(output_of_stock(folder, script, **variables))
 
 
 @pytest.fixture(scope="module")
@@ -89,29 +93,120 @@ def test_a_kill_within_a_step_restarts_nobody(kill, stock, tmp_path):
         assert results_in(output)[key][:17] == pytest.approx(stock[key][:17], rel=2e-5), output
 
 
+@pytest.fixture(scope="module")
+def ddp(tmp_path_factory) -> str:
+    output = output_of_stock(tmp_path_factory.mktemp("ddp"), LIGHTNING)
+    results = results_in(output)
+    assert {"validate validate 0", "fit sanity_check 0", "logged 3", "test test 4", "tested"} <= results.keys()
+    assert results["best"] == [3, 4], "rank 1 has kept the second epoch from being saved, and rank 2 has stopped"
+    return output
+
+
+def case(kill: str = "", *, in_ci: bool = False, **variables: str):
+    variables |= {"DIE": kill} if kill else {}
+    return pytest.param(variables, marks=() if in_ci else slow, id=" ".join(variables.values()) or "ddp")
+
+
+@pytest.mark.parametrize("variables", [case(in_ci=True), case(STRATEGY="fsdp")])
+def test_each_rank_of_lightning_runs_the_batches_and_hooks_that_it_runs_with_ddp(variables, ddp, tmp_path):
+    output = run(tmp_path, LIGHTNING, **variables)
+    check(output, results_in(ddp))
+    assert sorted(re.findall("BATCH [^;]*;", output)) == sorted(re.findall("BATCH [^;]*;", ddp))
+    assert output.count("RESULT") == ddp.count("RESULT")
+
+
 @pytest.mark.parametrize(
     "variables",
     [
-        {"DIE": "evaluation:1:1", "IN_BATCHES": "1"},
-        pytest.param({"DIE": "end:0:0", "SANITY_STEPS": "0"}, marks=slow),
-        pytest.param({"DIE": "batch:2:1", "ELASWAVE_SPARES": "1"}, marks=slow),
-        pytest.param({}, marks=slow),
+        case("evaluation:2:fit 2", in_ci=True),
+        case("evaluation:1:fit 1", STRATEGY="fsdp", in_ci=True),
+        case("evaluation:0:test 4", in_ci=True),
+        case("end:0:fit 0"),
+        case("batch:2:fit 1", ELASWAVE_SPARES="1"),
+        case("evaluation:1:validate 0"),
+        case("evaluation:1:sanity 0"),
+        case("evaluation:0:fit 1", SEEDS_BY_RANK="successor"),
+        case("evaluation:0:test 4", SEEDS_BY_RANK="successor"),
+        case("end:0:fit 2", STRATEGY="fsdp"),
+        case("evaluation:1:test 4", STRATEGY="fsdp"),
     ],
-    ids=["in a batch", "at the end", "in the training", "healthy"],
 )
-def test_a_module_that_gathers_has_the_numbers_of_ddp_through_a_kill(variables, tmp_path):
-    stock = run_stock(tmp_path / "stock", LIGHTNING, **variables | {"DIE": ""})
-    assert {"validate 2", "logged 2", "test 3", "tested"} <= stock.keys()
-    check(run(tmp_path / "elastic", LIGHTNING, **variables), stock)
+def test_lightning_has_the_numbers_of_ddp_through_a_kill(variables, ddp, tmp_path):
+    output = run(tmp_path, LIGHTNING, **variables)
+    assert "diverged" not in output, output
+    check(output, results_in(ddp))
 
 
 @slow
-def test_so_it_has_after_a_resume_and_without_a_replacement(tmp_path):
-    stock = run_stock(tmp_path / "stock", LIGHTNING)
-    shrunk = run(tmp_path / "shrunk", LIGHTNING, restarts=0, DIE="evaluation:2:0")
-    check(shrunk, {key: numbers for key, numbers in stock.items() if not key.startswith("test")})
-    resumed = run(tmp_path / "resumed", LIGHTNING, RESUME=str(tmp_path / "shrunk/saved/epoch=1.ckpt"))
-    check(resumed, {key: stock[key] for key in ("validate 2", "logged 2", "test 3", "tested")})
+def test_so_it_has_after_a_resume_and_without_a_replacement(ddp, tmp_path):
+    stock = results_in(ddp)
+    check(run(tmp_path / "shrunk", LIGHTNING, restarts=0, DIE="evaluation:2:fit 0"), stock)
+    resumed = run(tmp_path / "resumed", LIGHTNING, RESUME=str(tmp_path / "shrunk/saved/epoch=2.ckpt"))
+    check(resumed, {key: stock[key] for key in ("fit validate 3", "logged 3", "test test 4", "tested")})
+
+
+@slow
+def test_averaged_weights_are_swapped_back_after_a_kill_in_their_validation(tmp_path):
+    stock = run_stock(tmp_path / "stock", LIGHTNING, AVERAGES="1")
+    check(run(tmp_path / "elastic", LIGHTNING, AVERAGES="1", DIE="evaluation:1:fit 1"), stock)
+
+
+COUNTING = """
+import json, os, signal, torch
+from pathlib import Path
+from transformers import Trainer, TrainingArguments
+
+def say(key, value):
+    os.write(1, f"RESULT {key} = {json.dumps(value)};\\n".encode())
+
+class Model(torch.nn.Linear):
+    def forward(self, x, labels):
+        outputs = super().forward(x)
+        return {"loss": (outputs - labels).square().mean(), "outputs": outputs}
+
+class Counting(Trainer):
+    def prediction_step(self, model, inputs, *more, **options):
+        if f"{self.args.process_index}:{len(seen)}" == os.environ.get("DIE") and not Path("died").exists():
+            Path("died").touch()
+            os.kill(os.getpid(), signal.SIGKILL)
+        seen.append(self.accelerator.gather(inputs["x"].sum()).tolist())
+        return super().prediction_step(model, inputs, *more, **options)
+
+seen = []
+torch.manual_seed(0)
+rows = [{"x": x, "labels": x[:1]} for x in torch.randn(11, 4)]
+sizes = {"per_device_train_batch_size": 2, "per_device_eval_batch_size": 2, "max_steps": 2}
+arguments = TrainingArguments("out", eval_strategy="steps", eval_steps=1, save_strategy="no", use_cpu=True, **sizes)
+trainer = Counting(Model(4, 1), arguments, train_dataset=rows[:1] * 12, eval_dataset=rows)
+numbers = [trainer.evaluate()["eval_loss"], trainer.accelerator.distributed_type == "MULTI_CPU"]
+trainer.train()
+numbers += [trainer.evaluate()["eval_loss"], trainer.predict(rows).predictions.tolist()]
+say(f"seen by {arguments.process_index}", seen)
+if trainer.is_world_process_zero():
+    say("numbers", numbers)
+"""
+
+
+@pytest.fixture(scope="module")
+def counting(tmp_path_factory) -> tuple[str, dict[str, list[float]]]:
+    """The script, and its results under torchrun."""
+    folder = tmp_path_factory.mktemp("counting")
+    (script := folder / "train.py").write_text(COUNTING)
+    stock = run_stock(folder / "stock", str(script))
+    assert len(stock["seen by 2"]) == 10 * WORKERS
+    return str(script), stock
+
+
+def test_a_trainer_repeats_no_batch_of_an_evaluation_before_in_or_after_its_training(counting, tmp_path):
+    script, stock = counting
+    check(run(tmp_path, script), stock)
+
+
+@slow
+@pytest.mark.parametrize("kill", ["1:1", "0:7", "2:9"])
+def test_a_kill_in_an_evaluation_outside_of_a_trainers_training_changes_no_number(kill, counting, tmp_path):
+    script, stock = counting
+    check(run(tmp_path, script, DIE=kill), {"numbers": stock["numbers"]})
 
 
 STREAM = """

@@ -1,6 +1,7 @@
-"""An unedited Lightning script whose validation and test gather, over uneven rows.
+"""An unedited Lightning script whose validations and test collect, gather and synchronize, over uneven rows.
 
-IN_BATCHES=1 gathers in each batch, too. DIE=place:rank:epoch kills a rank once; RESUME names a checkpoint.
+DIE="place:rank:call epoch" kills a rank once; RESUME names a checkpoint. With SEEDS_BY_RANK the first weights differ,
+and the main worker needs a successor, as the script has read its rank. AVERAGES validates averaged weights.
 """
 
 import json
@@ -10,10 +11,12 @@ from pathlib import Path
 
 import lightning
 import torch
-from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.callbacks import EarlyStopping, EMAWeightAveraging, ModelCheckpoint
 from torch import nn
 from torch.utils.data import DataLoader
 from torchmetrics import MeanSquaredError
+
+SCORES = [[5.0, 5.0, 5.0], [4.0, 6.0, 4.0], [3.0, 4.0, 4.5], [2.0, 3.0, 4.7], [1.0, 2.0, 3.0]]  # by epoch and rank
 
 
 def say(key, value):
@@ -25,12 +28,14 @@ class Module(lightning.LightningModule):
         super().__init__()
         self.net = nn.Sequential(nn.Linear(6, 6), nn.Tanh(), nn.Linear(6, 6))
         self.metric = MeanSquaredError()
+        self.register_buffer("total", torch.zeros(()))
         self.errors = []
         self.largest = []
 
     def die(self, place):
-        order = f"{place}:{self.global_rank}:{self.current_epoch}"
-        if order == os.environ.get("DIE") and not (self.trainer.sanity_checking or Path("died").exists()):
+        call = "sanity" if self.trainer.sanity_checking else self.trainer.state.fn.value
+        order = f"{place}:{self.global_rank}:{call} {self.current_epoch}"
+        if order == os.environ.get("DIE") and not Path("died").exists():
             Path("died").touch()
             os.kill(os.getpid(), signal.SIGKILL)
 
@@ -39,6 +44,7 @@ class Module(lightning.LightningModule):
         return (self.net(x) - x.sin()).square().mean()
 
     def validation_step(self, x, index):
+        os.write(1, f"BATCH {index} of {self.global_rank} of {self.trainer.world_size}: {x[:, 0].tolist()};\n".encode())
         output = self.net(x)
         errors = (output - x.sin()).square().mean(1)
         self.errors.append(errors + index)
@@ -47,47 +53,58 @@ class Module(lightning.LightningModule):
         self.log("own", errors.mean())
         self.log("metric", self.metric)
         self.die("evaluation")
-        if os.environ.get("IN_BATCHES"):
-            self.largest.append(self.all_gather(errors.max()).tolist())
+        self.largest.append(self.all_gather(errors.max()).tolist())
 
     def on_validation_epoch_end(self):
         self.die("end")
+        self.log("spread", torch.cat(self.errors).std(), sync_dist=True)
+        self.log("scripted", SCORES[self.current_epoch][self.global_rank])
         errors = self.all_gather(torch.cat(self.errors))
         self.log("score", errors[-1].mean())
+        self.total += errors.mean()
         if self.trainer.is_global_zero:
-            say(f"{self.trainer.state.stage.value} {self.current_epoch}", [errors.tolist(), self.largest])
+            state = self.trainer.state
+            say(f"{state.fn.value} {state.stage.value} {self.current_epoch}", [errors.tolist(), self.largest])
         self.errors.clear()
         self.largest = []
 
     test_step = validation_step
     on_test_epoch_end = on_validation_epoch_end
 
+    def on_validation_end(self):
+        assert self.metric.update_called, "Lightning resets it after this hook"
+
     def on_train_epoch_end(self):
         if self.trainer.is_global_zero:
             metrics = self.trainer.callback_metrics
-            say(f"logged {self.current_epoch}", [metrics[name].item() for name in ("error", "own", "metric", "score")])
+            names = ("error", "own", "metric", "score", "spread")
+            say(f"logged {self.current_epoch}", [metrics[name].item() for name in names])
 
     def configure_optimizers(self):
         return torch.optim.SGD(self.parameters(), 0.1)
 
 
-torch.manual_seed(0)
+torch.manual_seed(int(os.environ["RANK"]) if "SEEDS_BY_RANK" in os.environ else 0)
 module = Module()
+torch.manual_seed(1)
 loader = DataLoader(torch.randn(1, 6).repeat(36, 1), 4)  # so that their order, which is not DDP's, has no effect
 validation = DataLoader(torch.randn(29, 6), 4)
-saving = ModelCheckpoint("saved", "{epoch}", "score", save_top_k=-1)
+saving = ModelCheckpoint("saved", "{epoch}", "scripted")
+averaging = [EMAWeightAveraging(decay=0.9)] if "AVERAGES" in os.environ else []
 trainer = lightning.Trainer(
     accelerator="cpu",
     devices=3,
-    strategy="ddp",
-    max_epochs=3,
-    num_sanity_val_steps=int(os.environ.get("SANITY_STEPS", "2")),
-    callbacks=[saving],
+    strategy=os.environ.get("STRATEGY", "ddp"),
+    max_epochs=len(SCORES),
+    callbacks=[saving, EarlyStopping("scripted", patience=2), *averaging],
     enable_progress_bar=False,
     enable_model_summary=False,
 )
+(validated,) = trainer.validate(module, validation, verbose=False)
 trainer.fit(module, loader, validation, ckpt_path=os.environ.get("RESUME"))
 (tested,) = trainer.test(module, validation, verbose=False)
 if trainer.is_global_zero:
+    say("validated", [validated[name] for name in sorted(validated)])
     say("tested", [tested[name] for name in sorted(tested)])
-    say("best", saving.best_model_score.item())
+    say("total", module.total.item())
+    say("best", [saving.best_model_score.item(), trainer.current_epoch])

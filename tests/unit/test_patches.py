@@ -27,7 +27,6 @@ PARTS = {
     "base/heap.py": "its callers declare what they do with it",
     "base/plugins.py": "finds only elaswave's own modules, under their old names",
     "integrations/batch_route.py": "script-loop",
-    "integrations/world.py": "default-group",
     "launch/import_hooks.py": "its callers declare what they do with it",
     "launch/seal/descriptors.py": "write-sandbox",
     "launch/unedited/safe_restarts.py": "atomic-save",

@@ -1,6 +1,5 @@
 """What scripts ask of DeepSpeed's engine, and of their framework about it. The frameworks themselves see none."""
 
-import sys
 import weakref
 from collections.abc import Callable
 from functools import cache, partial
@@ -14,15 +13,14 @@ from torch import nn
 from elaswave.base.patches import Patch
 from elaswave.engines.deepspeed.config import ZeroConfig
 from elaswave.errors import ConfigError
+from elaswave.integrations.accelerate_state import distributed_type_for_script
 from elaswave.integrations.launched import role
 from elaswave.integrations.sharding.added_attributes import NOT_OFFERED, add_attribute, refuse_call
 from elaswave.integrations.sharding.exports import write_whole_model
 from elaswave.integrations.sharding.variables import show_plugins
 from elaswave.integrations.sharding.zero_parameters import show_parameters
 from elaswave.job import Job, loop_of
-from elaswave.launch import successor
 from elaswave.script.loop.main_tasks import JointTask, main_tasks
-from elaswave.script.variables.objects import is_of_script
 
 ZERO_ENGINE = Patch(
     name="zero-engine",
@@ -159,25 +157,5 @@ def _of_engine(name: str, model: nn.Module) -> Any:
     return getattr(_engines[model], name)
 
 
-def is_script_reading(name: str) -> bool:
-    """Whether the script's own code asks the caller, directly or through functions of this name."""
-    if successor.setup.is_explicit:
-        return False
-    ZERO_ENGINE.check()
-    frame = sys._getframe(2)
-    while frame.f_code.co_name == name and frame.f_back is not None:
-        frame = frame.f_back
-    module = frame.f_globals.get("__name__", "")
-    return is_of_script(module) and module.partition(".")[0] not in (*successor.FRAMEWORKS, "peft")
-
-
 def show_distributed_type(accelerator: Any) -> None:
-    def read(state: Any) -> DistributedType:
-        if "distributed_type" not in vars(state):  # the state has been reset
-            raise AttributeError("distributed_type")
-        return DistributedType.DEEPSPEED if is_script_reading("distributed_type") else vars(state)["distributed_type"]
-
-    def write(state: Any, value: DistributedType) -> None:
-        vars(state)["distributed_type"] = value
-
-    show_plugins(accelerator, distributed_type=property(read, write))
+    show_plugins(accelerator, distributed_type=distributed_type_for_script(lambda _: DistributedType.DEEPSPEED))

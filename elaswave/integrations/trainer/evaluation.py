@@ -119,8 +119,9 @@ class _Evaluation:
         trainer = self._trainer
         undo = mark_attributes(trainer)
         replacements = {"prediction_step": self._predict_round, "preprocess_logits_for_metrics": None}
+        shared = self._rounds.shared_outside(data=self.loader.identity)
         try:
-            with replaced(trainer, **replacements), world.alone():
+            with shared, replaced(trainer, **replacements), world.alone():
                 return plain_loop(self.loader)
         except StepAbandoned:
             undo()

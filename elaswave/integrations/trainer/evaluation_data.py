@@ -2,6 +2,7 @@
 
 import copy
 import math
+import zlib
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence, Sized
 from contextlib import closing
 from functools import cache, partial
@@ -69,6 +70,11 @@ class RoundLoader:
             return len(self._indices[0])
         rounds = len(self._loader) / (self._rounds.ranks if self._is_divided_stream else 1)
         return math.floor(rounds) if getattr(self._loader, "drop_last", False) else math.ceil(rounds)
+
+    @property
+    def identity(self) -> int:
+        """Workers that have the same read the same batches. A stream may be shuffled by the global generators."""
+        return self._rounds.seed if self._indices is None else zlib.crc32(repr(self._indices).encode())
 
     @property
     def _is_divided_stream(self) -> bool:

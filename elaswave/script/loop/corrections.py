@@ -23,7 +23,8 @@ EVALUATIONS = 5  # the one that gives each rank its own batches in a framework's
 RANKS = 6  # the one in which a rank of Accelerate or Fabric adds up its own gradients as floats
 COLLECTIVES = 7  # the one in which those in a batch have the values of all ranks, with every framework and engine
 PARALLEL_MODE = 8  # the one in which the arguments of a Trainer say that it is distributed
-NEWEST = PARALLEL_MODE
+VALIDATIONS = 9  # the one in which each rank of Lightning runs its own validation, and has its say in callbacks
+NEWEST = VALIDATIONS
 UNKNOWN_SIZE = (
     "the checkpoint is of a release that showed scripts a world size of 1, and its batch size {doubt}. The run goes "
     "on with {size}. If the script divides a batch size by the world size, samples may be repeated or lost: stop, "
@@ -44,6 +45,10 @@ EVALUATES_BY_RANKS = (
     "an evaluation has the batches and the world size of all ranks, so its numbers may not be comparable with the best "
     "one so far"
 )
+VALIDATES_BY_RANKS = (
+    "each rank runs its own validation, so a number from collected outputs or from a stream may not be comparable with "
+    "the best one so far, and callbacks that monitor a value without sync_dist decide by those of all ranks"
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -60,6 +65,7 @@ class Corrections:
         workers: the world size that the script sees since then.
         evaluates: the framework evaluates during this loop.
         divides_more: it evaluates a stream or a sharded model, whose ranks have had shares since `COLLECTIVES`.
+        validates: that is Lightning's, whose ranks have had their own validations since `VALIDATIONS`.
         ranks: each batch belongs to one of so many ranks, which adds up its own gradients as floats; 0: to none.
         has_told_mode: the script, or a library of it, has read the `parallel_mode` of a Trainer with several ranks.
         reordered: given a seed, a loader whose sampler replaces that of the script's; only its order is used.
@@ -73,6 +79,7 @@ class Corrections:
     workers: int = 1
     evaluates: bool = False
     divides_more: bool = False
+    validates: bool = False
     ranks: int = 0
     has_told_mode: bool = False
     reordered: Callable[[int], DataLoader] | None = None
@@ -90,6 +97,8 @@ class Corrections:
         )
         if has_other_batches and self.workers > 1:
             changes.append(EVALUATES_BY_RANKS)
+        elif revision < VALIDATIONS and self.validates and self.workers > 1:
+            changes.append(VALIDATES_BY_RANKS)
         if revision < RANKS:
             changes += self.rank_changes
         if revision < PARALLEL_MODE and self.has_told_mode:

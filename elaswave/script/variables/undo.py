@@ -37,14 +37,14 @@ def belongs_to_script(thing: Any) -> bool:
 class Undo:
     """What the script holds now; `left_out`: ids of objects. Of a long container, only which objects are in it."""
 
-    def __init__(self, roots: Roots, left_out: Collection[int] = ()) -> None:
+    def __init__(self, roots: Roots, left_out: Collection[int] = (), copied_max: int = COPIED_MAX) -> None:
         self.roots = roots
         self._objects: list[Reached] = []
         self._empty_dicts: list[Reached] = []  # every module has a dozen of them
         self._copies: list[tuple[Reached, Any]] = []
         self._versions: list[tuple[Reached, int]] = []  # of tensors that are too large to be copied
         self._iterators: list[tuple[str, Any, Any]] = []  # each with its path and its position
-        self._bytes_left = COPIED_MAX
+        self._bytes_left = copied_max
         for reached in objects.walk(roots, PARTS_MAX, left_out, is_entered=_is_entered):
             if type(reached.thing) in (dict, OrderedDict):  # most are, so they come first
                 (self._objects if reached.entries else self._empty_dicts).append(reached)

@@ -100,7 +100,7 @@ def test_the_number_of_updates_must_be_equal(stock, ours, shown, is_problem):
         ({0: 1, 4: 1.2}, "error after step 4: within a factor of 1.5"),
         ({0: 1, 4: 2}, "error after step 4: DIFFERS (1 of 2 numbers)"),
         ({0: 1, 3: 1}, "error after step 4: DIFFERS, as only torchrun has it"),
-        ({4: 1}, "error after step 4: agrees"),
+        ({4: 1}, "error before step 1: DIFFERS, as only torchrun has it"),
     ],
 )
 def test_each_evaluation_is_compared_on_its_own(values, remark):

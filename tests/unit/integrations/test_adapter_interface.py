@@ -17,6 +17,7 @@ INTERFACE += (
     "batch_route.py",
     "shared_outputs.py",
     "rounds.py",
+    "rounds_outside.py",
     "single_gpu.py",
     "wrapped_models.py",
 )

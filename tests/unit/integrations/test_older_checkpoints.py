@@ -355,6 +355,16 @@ def test_only_an_older_run_that_evaluates_on_several_ranks_is_told_of_other_numb
     assert ("best one so far" in notice) == (revision < corrections.EVALUATIONS and evaluates and workers > 1)
 
 
+@pytest.mark.parametrize("revision", [corrections.COLLECTIVES, corrections.PARALLEL_MODE, corrections.VALIDATIONS])
+@pytest.mark.parametrize("applies", [False, True])
+def test_only_an_older_run_that_is_concerned_is_told_of_the_parallel_mode_and_of_validations(revision, applies):
+    saved = corrections.marks(0) | {corrections.REVISION_KEY: revision}
+    rules = corrections.Corrections(workers=2, has_told_mode=applies, validates=applies)
+    notice = rules.notice_for(saved, has_zero=False)
+    assert (corrections.TELLS_MODE in notice) == (applies and revision < corrections.PARALLEL_MODE)
+    assert (corrections.VALIDATES_BY_RANKS in notice) == (applies and revision < corrections.VALIDATIONS)
+
+
 def test_a_validation_within_a_step_is_refused(tmp_path):
     with pytest.raises(ConfigError, match="use a multiple of accumulate_grad_batches, 2"):
         fit(tmp_path, accumulate_grad_batches=2, val_check_interval=3)
