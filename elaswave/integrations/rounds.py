@@ -116,6 +116,7 @@ class Rounds:
     def compute_next(self, work: Round) -> list[Any] | None:
         """The results of all ranks; None if a worker of a sharded model has failed, and the step is abandoned."""
         self._number += 1
+        self._outside.find_main()  # first, as a successor gets other values there
         undo = work.mark()
         knowledge = Knowledge()
         while True:
@@ -129,6 +130,7 @@ class Rounds:
             if reports and (knowledge := after_pass(reports)).is_final:
                 return [report.result for report in reports]
             undo()
+            self._outside.find_main()
 
     def _attempt(self, work: Round, rank: int, knowledge: Knowledge) -> Report:
         attempt = self._present = Attempt(rank, self.ranks, knowledge)
@@ -156,7 +158,6 @@ class Rounds:
         """Empty if the workers have given up within it."""
         outside = self._outside
         if not outside.are_real:
-            outside.go_on_alone()
             return [self._attempt(work, rank, knowledge) for rank in range(self.ranks)]
         report = self._with_others(work, self.own_rank, outside.exchange)
         return [Report((), True, result) for result in outside.exchange("the end of a round", report.result) or ()]

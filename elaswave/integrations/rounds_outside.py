@@ -106,15 +106,15 @@ class OutsideRanks:
             self.are_real = False
             world.offer("the end of an evaluation", self.rank, GIVES_UP)
 
-    def go_on_alone(self) -> None:
-        """If the main worker has failed, the next one is rank 0. A successor gets the weights here."""
-        point = self._point
+    def find_main(self) -> None:
+        """Once all go on alone: if the main worker has failed, the next is rank 0, or a successor gets the state."""
+        if self.are_real or not self._point or (stay := world.stay) is None:
+            return
+        if stay.has_state:
+            main_tasks.takes_lead(stay)
+        role.pass_point(self._point)
         self._point = ""
-        if point and (stay := world.stay) is not None:
-            if stay.has_state:
-                main_tasks.takes_lead(stay)
-            role.pass_point(point)
-            self.rank = world.rank
+        self.rank = world.rank
 
     def unrecorded(self) -> AbstractContextManager[None]:
         """A replay computes all ranks, so the numbers that one of them has read from its tensors don't fit there."""
