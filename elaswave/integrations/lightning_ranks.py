@@ -28,12 +28,12 @@ class ValidationByRanks:
     def __init__(self, *, is_sharded: bool) -> None:
         self._is_sharded = is_sharded
         self.monitors = Monitors()
-        self._validation: Validation | None = None
+        self.validation: Validation | None = None
 
     @property
     def present(self) -> Validation | None:
         """While this worker runs it as some rank, perhaps not for the first time."""
-        validation = self._validation
+        validation = self.validation
         return validation if validation is not None and validation.is_running else None
 
     @contextmanager
@@ -58,7 +58,7 @@ class ValidationByRanks:
             loop._on_evaluation_model_eval()
             loop._on_evaluation_start()
             validation = Validation(loop)
-            with replaced(self, _validation=validation):
+            with replaced(self, validation=validation):
                 logged = _logged_outside(validation) if job is None else _logged_in_training(validation, job)
             update_role()
             self._show(loop, logged)

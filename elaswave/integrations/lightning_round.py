@@ -162,8 +162,14 @@ class Validation:
         for loader in combined.flattened:
             _set_sampler_epoch(loader, self._trainer.fit_loop.epoch_progress.current.processed)
         skipped = dict.fromkeys(("setup_data", *AROUND_ROUND), _skip)
-        with replaced(loop, _combined_loader=combined, verbose=False, **skipped):
+        with replaced(loop, _combined_loader=combined, verbose=False, on_iteration_done=self._end_batch, **skipped):
             yield
+
+    def _end_batch(self) -> None:
+        loop = self._evaluation_loop
+        type(loop).on_iteration_done(loop)
+        if self.rounds is not None:
+            self.rounds.note_progress()
 
     @contextmanager
     def _keeping(self, rows: list[Any]) -> Iterator[None]:

@@ -17,6 +17,7 @@ from elaswave.integrations.launched import world
 from elaswave.integrations.rounds_outside import OutsideRanks
 from elaswave.integrations.world import ImitatedRank
 from elaswave.job import Job, loop_of
+from elaswave.run.events import StepPart
 from elaswave.script.data.batches import Batches
 from elaswave.script.data.epochs import BatchPosition
 from elaswave.script.data.seeds import DATA, EVALUATION, seed_all
@@ -112,6 +113,13 @@ class Rounds:
     def has_guessed(self) -> bool:
         """Whether the batch that is being computed may have got a wrong answer, and so may not count."""
         return self._present is not None and bool(self._present.calls)
+
+    def note_progress(self) -> None:
+        """Within a long batch, so that the workers that wait for this one don't take it for hung."""
+        if self._loop is not None:
+            member = self._loop.member
+            member.liveness.note_point(member.step, StepPart.SNAPSHOT)
+            member.mesh.announce_progress()
 
     def compute_next(self, work: Round) -> list[Any] | None:
         """The results of all ranks; None if a worker of a sharded model has failed, and the step is abandoned."""

@@ -15,7 +15,7 @@ from elaswave.integrations.sharding.pretrained import keep_weights_in_files
 from elaswave.integrations.sharding.zero_functions import serve_deepspeed
 from elaswave.integrations.trainer.request import take_sharding
 from elaswave.integrations.trl.schedule import check_generation_batch
-from elaswave.launch import successor
+from elaswave.integrations.world import calling_package
 
 TRAINING_ARGUMENTS = Patch(
     name="training-arguments",
@@ -67,8 +67,7 @@ def post_init(args: Any) -> None:
 def parallel_mode(args: Any) -> ParallelMode:
     """Scripts and libraries decide by it what they train, as sentence-transformers drops an incomplete round."""
     mode = _parallel_mode.__get__(args)
-    caller = successor.find_caller(1)
-    if launched.world.size == 1 or caller is None or successor.package_of(caller) == "transformers":
+    if launched.world.size == 1 or calling_package() in (None, "transformers"):
         return mode
     launched.world.has_told_mode = True
     return ParallelMode.DISTRIBUTED

@@ -508,6 +508,12 @@ def is_script_reading(name: str) -> bool:
     return is_of_script(caller.f_globals.get("__name__", ""))
 
 
+def calling_package() -> str | None:
+    """Whose code has called the function that asks; None if no frame may be read."""
+    caller = successor.find_caller(2)
+    return None if caller is None else successor.package_of(caller)
+
+
 def _is_framework(frame: FrameType) -> bool:
     return successor.package_of(frame) in (*successor.FRAMEWORKS, "torch")
 

@@ -151,6 +151,44 @@ def test_averaged_weights_are_swapped_back_after_a_kill_in_their_validation(tmp_
     check(run(tmp_path / "elastic", LIGHTNING, AVERAGES="1", DIE="evaluation:1:fit 1"), stock)
 
 
+ONE_DEVICE = """
+import lightning, torch
+from torch.utils.data import DataLoader, IterableDataset
+
+class Stream(IterableDataset):
+    def __iter__(self):
+        return iter(torch.arange(29.0)[torch.distributed.get_rank() :: torch.distributed.get_world_size(), None])
+
+class Module(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.net = torch.nn.Linear(1, 1)
+    def training_step(self, x):
+        return self.net(x).mean()
+    def validation_step(self, x):
+        self.log("mean", x.mean(), sync_dist=True)
+    test_step = validation_step
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.1)
+
+module, loader = Module(), DataLoader(torch.arange(24.0)[:, None], 4)
+trainer = lightning.Trainer(accelerator="cpu", devices=3, max_epochs=2, limit_val_batches=2)
+trainer.fit(module, loader, DataLoader(Stream(), 4))
+if trainer.is_global_zero:
+    validated = trainer.callback_metrics["mean"].item()
+    (tested,) = lightning.Trainer(accelerator="cpu", devices=1, limit_test_batches=2).test(module, loader)
+    print(f"RESULT means = {[validated, tested['mean']]};", flush=True)
+"""
+
+
+@slow
+def test_each_rank_reads_its_own_stream_and_a_trainer_with_one_device_tests_alone(tmp_path):
+    (script := tmp_path / "train.py").write_text(ONE_DEVICE)
+    means = {"means": [11.5, 3.5]}
+    assert run_stock(tmp_path / "stock", str(script)) == means
+    check(run(tmp_path / "elastic", str(script)), means)
+
+
 COUNTING = """
 import json, os, signal, torch
 from pathlib import Path

@@ -4,6 +4,7 @@ DIE="place:rank:call epoch" kills a rank once; RESUME names a checkpoint. With S
 and the main worker needs a successor, as the script has read its rank. AVERAGES validates averaged weights.
 """
 
+import csv
 import json
 import os
 import signal
@@ -12,6 +13,7 @@ from pathlib import Path
 import lightning
 import torch
 from lightning.pytorch.callbacks import EarlyStopping, EMAWeightAveraging, ModelCheckpoint
+from lightning.pytorch.loggers import CSVLogger
 from torch import nn
 from torch.utils.data import DataLoader
 from torchmetrics import MeanSquaredError
@@ -65,6 +67,9 @@ class Module(lightning.LightningModule):
         if self.trainer.is_global_zero:
             state = self.trainer.state
             say(f"{state.fn.value} {state.stage.value} {self.current_epoch}", [errors.tolist(), self.largest])
+        if self.trainer.validating and self.trainer.state.fn == "fit":
+            self.logger.log_metrics({"direct": errors.mean().item()}, self.current_epoch)
+            self.trainer.save_checkpoint(f"own/{errors.mean():.3f}.ckpt")
         self.errors.clear()
         self.largest = []
 
@@ -97,6 +102,7 @@ trainer = lightning.Trainer(
     strategy=os.environ.get("STRATEGY", "ddp"),
     max_epochs=len(SCORES),
     callbacks=[saving, EarlyStopping("scripted", patience=2), *averaging],
+    logger=CSVLogger("logs", version=0),
     enable_progress_bar=False,
     enable_model_summary=False,
 )
@@ -106,5 +112,8 @@ trainer.fit(module, loader, validation, ckpt_path=os.environ.get("RESUME"))
 if trainer.is_global_zero:
     say("validated", [validated[name] for name in sorted(validated)])
     say("tested", [tested[name] for name in sorted(tested)])
+    rows = [*csv.DictReader(Path("logs/lightning_logs/version_0/metrics.csv").read_text().splitlines())]
+    say("rows", [[float(row[name]) for row in rows if row.get(name)] for name in ("direct", "spread")])
+    say("saved", sorted(float(path.stem) for path in Path("own").glob("*.ckpt")))
     say("total", module.total.item())
     say("best", [saving.best_model_score.item(), trainer.current_epoch])
