@@ -90,6 +90,7 @@ class Carrier:
         self._is_blocked = False  # by too many of these
         self._staging: HostStaging | None = None
         self._unconfirmed: list[TorchGroup] = []  # those that were in use since the last `confirm`
+        self._has_staged = False  # tensors of a device have taken the built-in transport since the last commit
         self._agreed = False
         self._failures = 0
         self._successes = 0
@@ -113,16 +114,19 @@ class Carrier:
         return work(lambda group: self._for_device(group, device))
 
     def order(
-        self, everyone: Group, groups: Sequence[Group], device: torch.device, work: Callable[[Via], Result]
+        self, everyone: Group, groups: Sequence[Group] | None, device: torch.device, work: Callable[[Via], Result]
     ) -> Result:
         """Like `carry`, but asynchronous once process groups have formed: no message between hosts, no device sync.
 
         `work` is called once, and enqueues its collectives on the current stream. Its results are valid here after
         `confirm`, and for the job after a vote that follows every member's `confirm`. Raises PeerLost, also if a
         process group fails while all members live: a view with the same members follows then.
+
+        Without `groups`, none begin to form, so only the members that `work` needs have to call this.
         """
         self.used = Collectives.LINKS
-        if not self._has_process_groups(everyone, groups, device):
+        have_formed = self._agreed and self._edits == self._mesh.edit_count
+        if not (have_formed if groups is None else self._has_process_groups(everyone, groups, device)):
             return work(lambda group: self._for_device(group, device))
         self.used = self._kind
         self._unconfirmed = self._unconfirmed or [*(self._groups or {}).values()]  # earlier ones may have failed
@@ -224,6 +228,7 @@ class Carrier:
             return group
         if self._staging is None:
             self._staging = HostStaging(device, self._mesh)
+        self._has_staged |= isinstance(group, Group) and group.size > 1
         return DeviceGroup(group, self._staging)
 
     def _run_checked(
@@ -340,7 +345,10 @@ class Carrier:
         self._recorder.emit(Error, message=f"{fails}. The job falls back to the built-in transport, and {then}")
 
     def event_fields(self) -> CommitFields:
-        return {} if self.used is Collectives.LINKS else {"collectives": str(self.used)}
+        """For a commit. A step counts for a process group only if that has carried all of it."""
+        has_staged = self._has_staged
+        self._has_staged = False
+        return {} if has_staged or self.used is Collectives.LINKS else {"collectives": str(self.used)}
 
     def end(self) -> None:
         """Abandon all process groups, without waiting."""

@@ -116,13 +116,17 @@ class ElasticProcessGroup(dist.ProcessGroup):
     def alltoall_base(
         self, output: torch.Tensor, input: torch.Tensor, output_sizes: Any = (), input_sizes: Any = (), opts: Any = None
     ) -> dist.Work:
-        """For equal parts, as DTensor needs them among tensor-parallel workers on a device."""
-        if len({*output_sizes, *input_sizes}) > 1:
-            raise NotImplementedError("all_to_all_single with parts of different sizes, as for expert parallelism")
+        """The sizes are those of the ranks' parts along the first dimension; by default they are equal."""
         group = self.group
-        parts = input.new_empty(group.size, group.size, input.numel() // group.size)
-        group.all_gather(input.contiguous().view(-1), parts.view(-1))
-        output.copy_(parts[:, group.rank].reshape(output.shape))
+        sources = _parts(input.detach().contiguous(), input_sizes, group.size)
+        peers = [rank for rank in range(group.size) if rank != group.rank]
+
+        def exchange(whole: torch.Tensor) -> None:
+            targets = _parts(whole.detach(), output_sizes, group.size)
+            targets[group.rank].view(-1).copy_(sources[group.rank].view(-1))
+            group.shift([(peer, sources[peer]) for peer in peers], [(peer, targets[peer]) for peer in peers])
+
+        _in_place(output, exchange)
         return completed_work([output])
 
     def _reduce_scatter_base(
@@ -209,6 +213,10 @@ def _is_average(opts: Any) -> bool:
     if operation != ReduceOp.SUM:
         raise ValueError(f"reduce operation {operation} is not supported; use SUM, AVG, MAX or MIN")
     return False
+
+
+def _parts(whole: torch.Tensor, sizes: Sequence[int], num_ranks: int) -> Sequence[torch.Tensor]:
+    return whole.split_with_sizes(sizes or [len(whole) // num_ranks] * num_ranks)
 
 
 def _in_place(tensor: torch.Tensor, operation: Callable[[torch.Tensor], object]) -> None:

@@ -154,7 +154,6 @@ def test_a_lost_worker_takes_only_its_tensor_parallel_partners_along(
     agent = job.torchrun(4, command=command, environment=short | wounding)
     assert job.ended(agent) == 0, job.story()
     assert "keeps its own" not in job.output(agent)
-    assert "pass through host memory" not in job.output(agent), "on CPUs they do under torchrun, too"
     assert TOLD.findall(job.output(agent)) == expected[4:]
     assert main(["export", f"{tmp_path}/step-00000004", str(tmp_path / "model.safetensors")]) == 0
     assert load_file(tmp_path / "model.safetensors")["layers.0.feed_forward.w2.weight"].shape == (32, 88)

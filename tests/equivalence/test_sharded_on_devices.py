@@ -10,7 +10,6 @@ import pytest
 from support import pretended, warm
 from support.torchrun_job import ROOT, TrainJob
 
-from elaswave.engines.sharded.engine import THROUGH_HOST
 from elaswave.faults.checker import check, violations
 from elaswave.run.monitor.recoveries import recoveries
 
@@ -54,7 +53,6 @@ def test_snapshots_outlive_their_owners_whenever_these_die(job: TrainJob, tmp_pa
     saving = ["--checkpoint.every_steps=7", f"--checkpoint.folder={tmp_path / 'saved'}"]  # when no writer dies any more
     output = run(job, tmp_path, 4, ["shards", WAITING, *saving], 8, mishaps, ELASWAVE_SPARES="0")
     assert RESULT.findall(output) == alone(8) != [], job.story()
-    assert "pass through host memory" not in output
     assert violations(check(job.run_folder)) == []
     resuming = [SCRIPT, "shards", f"--checkpoint.resume={tmp_path}/saved/step-00000007"]
     resumed = warm.run(resuming, timeout_s=150, STEPS="8", **pretended.environment())
@@ -110,10 +108,17 @@ def test_a_step_that_is_offered_again_counts_before_a_new_worker_joins(job: Trai
     assert (workers_by_step[6], workers_by_step[9]) == (2, 3)
 
 
-def test_tensor_parallelism_says_what_it_costs_before_the_first_step(job: TrainJob, tmp_path: Path):
-    output = run(job, tmp_path, 2, ["partners"], 2, ELASWAVE_SPARES="0")
-    assert output.count(THROUGH_HOST.format(partners=2)) == 1, output
-    assert output.index("4 to 21 times") < output.index("step 1/2"), output
+def test_collectives_of_a_model_parallel_group_stay_on_the_device_and_have_the_bits_of_the_links(job: TrainJob):
+    command = [str(ROOT / "tests/support/carried_collectives_script.py")]
+    environment = {"GLOO_FOR_NCCL": "apart", "ELASWAVE_SPARES": "0"}
+    agent = job.torchrun(3, command=command, environment=pretended.environment() | environment)
+    assert job.ended(agent) == 0, job.story()
+    (costs,) = map(json.loads, re.findall(r"^costs (.*)", job.output(agent), re.MULTILINE))
+    assert costs["by the links"]["bytes to the host"] > 0
+    assert costs["by NCCL"]["bytes to the host"] == costs["by NCCL"]["hidden waits"] == 0
+    assert costs["by NCCL"]["beside"] == costs["by NCCL"]["operations"] > 0, "DTensor's collectives are asynchronous"
+    carriers = [commit.collectives for commit in job.history().commits if commit.step in (1, costs["last step"])]
+    assert Counter(map(bool, carriers)) == {False: 3, True: 3}, "a step counts for NCCL if that has carried all of it"
 
 
 @pytest.mark.slow
@@ -121,7 +126,6 @@ def test_tensor_parallel_partners_step_the_rows_of_other_partners(job: TrainJob,
     healthy = run(job, tmp_path, 2, ["partners"], 9, ELASWAVE_SPARES="0")
     wounded = run(job, tmp_path, 4, ["partners"], 9, "4:optimizer:1 8:backward:2", WORKERS="4")
     assert RESULT.findall(wounded) == RESULT.findall(healthy) != [], job.story()
-    assert wounded.count(THROUGH_HOST.format(partners=2)) == 1, "replacements don't repeat it"
 
 
 @pytest.mark.slow

@@ -18,7 +18,6 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
 from elaswave.base.device import CPU, PendingRead
-from elaswave.base.log import worker_log
 from elaswave.core.engine import StepResult
 from elaswave.core.joining import SoloClient
 from elaswave.core.member import Member
@@ -37,6 +36,7 @@ from elaswave.engines.sharded.rows import CommittedRows
 from elaswave.engines.sharded.script_tensors import ScriptTensors
 from elaswave.engines.sharded.served_check import ServedCheck, ServedGather
 from elaswave.engines.sharded.shards import copy_routes, split_state
+from elaswave.engines.sharded.side_stream import PostedMessages
 from elaswave.engines.sharded.sums import Reduce
 from elaswave.engines.sharded.swap import Swap
 from elaswave.engines.sharded.torch_fsdp import Unit
@@ -56,11 +56,6 @@ from elaswave.state.numerics.collectives import CollectiveGroup
 from elaswave.state.numerics.digests import Digests
 
 Result = TypeVar("Result")
-THROUGH_HOST = (
-    "the collectives of tensor parallelism (tp={partners}) pass through host memory, not through NCCL. By estimate, a "
-    "step takes 4 to 21 times as long as under plain torchrun. If the model fits, shard it without tensor parallelism; "
-    "otherwise consider training without elaswave. See docs/sharded.md"
-)
 
 
 class ShardedEngine(LoopEngine):
@@ -72,6 +67,7 @@ class ShardedEngine(LoopEngine):
         wants_only_shapes: see `for_shapes`.
         syncs_within_batch: modules for which `set_requires_gradient_sync` counts, as each batch ends with it true.
         save_together: in place of `Job.on_stop` and the job's own checkpoint; all workers call it at a stop.
+        posted: by axes, the last sends and receives that a batch has begun.
         has_lost_member: a member was lost, and what the script computes now is worthless.
     """
 
@@ -88,6 +84,7 @@ class ShardedEngine(LoopEngine):
         self.wants_only_shapes = False
         self.save_together: Callable[[], str] | None = None
         self.syncs_within_batch = set[Any]()
+        self.posted = dict[str, PostedMessages]()
         self.rows = CommittedRows(self)
         self.ahead = RunAhead(self)
         self.neighbours = Neighbours(self)
@@ -322,12 +319,6 @@ class ShardedEngine(LoopEngine):
         self._first_step = self.member.step + 1
         if is_first_step:
             self.loop.workers.run_together(self._copy_first_rows)
-        if self.loop.is_founder and self.loop.workers.is_first and self._has_partners_on_devices:
-            worker_log.warning(THROUGH_HOST.format(partners=self.script_grid.partners))
-
-    @property
-    def _has_partners_on_devices(self) -> bool:
-        return self.script_grid.partners > 1 and any(unit.device != CPU for _, unit in self.kept.units)
 
     def _copy_first_rows(self) -> None:
         self.whole_weights.after_restoring()
@@ -377,6 +368,7 @@ class ShardedEngine(LoopEngine):
         return step._weight if step and self.rounds.adds_gradients else None
 
     def after_batch(self) -> None:
+        self.launch_posted()
         self.whole_weights.after_batch()
         self.ahead.after_batch()
         if self.gradients.sharded_sums is not None:
@@ -557,8 +549,12 @@ class ShardedEngine(LoopEngine):
         self.member.carrier.order(group, self.carried_groups(), device, lambda via: via(group).shift(sends, receives))
 
     def carried_groups(self) -> list[Group]:
-        replicas = ["replicas"] if self.grid.replicas > 1 else []
-        return [self.group_along(axes) for axes in ("shards", *replicas, ALL)]
+        return [*map(self.group_along, self.grid.carried_axes)]
+
+    def launch_posted(self) -> None:
+        """Something follows that waits for other workers, which may be waiting for these messages."""
+        while self.posted:
+            self.posted.popitem()[1].launch()
 
     @property
     def is_on_device(self) -> bool:
@@ -595,6 +591,7 @@ class ShardedEngine(LoopEngine):
 
     def check_lockstep(self, activity: str) -> None:
         """In loops over batches, check that the workers' next collective is for the same block."""
+        self.launch_posted()
         if self.rounds.all_batches:
             self.communicate(lambda: check_same_block(self.loop, activity))
 

@@ -32,6 +32,12 @@ class Grid:
     def num_parts(self) -> int:
         return self.shards * self.partners
 
+    @property
+    def carried_axes(self) -> list[str]:
+        """Those along which NCCL connects the workers: what the engine needs, and the dimensions of usual meshes."""
+        wanted = "shards", "replicas", "partners", "replicas shards"
+        return [*(axes for axes in wanted if self.stride(axes)[0] > 1), ALL]
+
     def coordinates(self, rank: int) -> tuple[int, int, int]:
         """Numbers of the replica, the shard and the partner."""
         unit, partner = divmod(rank, self.partners)

@@ -223,8 +223,10 @@ class ShardedGradients(Gradients):
         return self._on_one_node[members]
 
     def _is_all_to_all(self, group: Group) -> bool:
-        """Whether these are the workers among which the receiver rounds; see `sums`."""
+        """Whether these workers compute a batch together, or are those among which the receiver rounds; see `sums`."""
         engine = self._engine
+        if engine.grid.partners > 1 and group.members == engine.group_along("partners").members:
+            return True
         if engine.grid.shards == 1 or not engine.member.is_exact:
             return False
         return group.members == engine.group_along("shards").members and self._are_shards_on_one_node()

@@ -1,20 +1,22 @@
-"""torch's default process group on the links of a job."""
+"""torch's default process group on the transports of a job."""
 
 import pickle
 import threading
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
 
-from elaswave.base.device import fetch_all
+from elaswave.engines.sharded.carried_group import CarriedGroup
 from elaswave.engines.sharded.grid import ALL, ALONG
+from elaswave.engines.sharded.side_stream import PostedMessages, run_beside
 from elaswave.engines.sharded.torch_fsdp import in_backward, name_of
 from elaswave.errors import ConfigError, PeerLost
-from elaswave.links.group import Group
-from elaswave.links.process_group import OPERATIONS, AnyDeviceProcessGroup, completed_work
+from elaswave.links.process_group import OPERATIONS, ElasticProcessGroup, completed_work
+from elaswave.links.spans import Messages
 
 if TYPE_CHECKING:
     from elaswave.engines.sharded.engine import ShardedEngine
@@ -50,6 +52,15 @@ class Alone:
         else:
             x.fill_(len(NOTHING))  # perhaps the size of an object
 
+    def shift(self, sends: Messages, receives: Messages) -> None:
+        """A worker gets back what it has sent, if that fits: so its counts of tokens fit the tokens that it gets."""
+        sent = dict(sends)
+        for rank, target in receives:
+            if rank in sent and sent[rank].numel() == target.numel():
+                target.view(-1).copy_(sent[rank].view(-1))
+            else:
+                target.zero_()
+
     def all_reduce(self, x: torch.Tensor) -> None:
         """The sum is worthless in any case."""
 
@@ -60,7 +71,7 @@ class Alone:
         """Nobody waits."""
 
 
-class JobGroup(AnyDeviceProcessGroup):
+class JobGroup(ElasticProcessGroup):
     """All members with the state, as torch sees them, or those along some `axes` of their `Grid`.
 
     Within a step, operations never fail: if a member is lost, they return at once with worthless values, see `Alone`.
@@ -80,8 +91,11 @@ class JobGroup(AnyDeviceProcessGroup):
         return engine
 
     @property
-    def group(self) -> "Group | Alone":  # pyrefly: ignore [bad-override]
-        return self._engine.group_along(self._axes) if self._engine.is_live and self._axes is not None else self._alone
+    def group(self) -> CarriedGroup | Alone:  # pyrefly: ignore [bad-override]
+        engine = self._engine
+        if not (engine.is_live and self._axes and self._alone.size > 1):
+            return self._alone
+        return CarriedGroup(engine, engine.group_along(self._axes))
 
     def new_group(self, ranks: list[int], group_desc: str | None = None, **_: Any) -> "JobGroup | None":
         """torch calls this for a group of some members, such as those of a mesh's dimension."""
@@ -109,18 +123,53 @@ class JobGroup(AnyDeviceProcessGroup):
     # pyrefly: ignore [bad-override]
     def allgather_into_tensor_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> dist.Work:
         """DTensor gathers by this one."""
-        for output, part in zip(outputs, inputs, strict=True):
-            self._allgather_base(output, part)
-        return completed_work(list(outputs))
+        self.check("allgather_base")
+        return self.run(partial(_for_each, ElasticProcessGroup._allgather_base), (outputs, inputs, opts))
 
     # pyrefly: ignore [bad-override]
     def reduce_scatter_tensor_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> dist.Work:
-        for output, whole in zip(outputs, inputs, strict=True):
-            self._reduce_scatter_base(output, whole, opts)
-        return completed_work(list(outputs))
+        self.check("reduce_scatter_base")
+        return self.run(partial(_for_each, ElasticProcessGroup._reduce_scatter_base), (outputs, inputs, opts))
 
-    def read(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-        return self._engine.member.mesh.read(tensors) if self._engine.is_live else fetch_all(tensors)
+    def send(self, tensors: Any, dstRank: int, tag: int = 0) -> dist.Work:
+        return self._post("send", tensors, dstRank, tag)
+
+    def recv(self, tensors: Any, srcRank: int, tag: int = 0) -> dist.Work:
+        return self._post("recv", tensors, srcRank, tag)
+
+    def _post(self, name: str, tensors: Any, rank: int, tag: int) -> dist.Work:
+        """In a batch, messages of a model-parallel group are matched by their order, as NCCL does it."""
+        self.check(name)
+        engine = self._engine
+        if not (engine.is_live and engine.rounds.all_batches and self._axes == "partners"):
+            return self.run(getattr(ElasticProcessGroup, name), (tensors, rank, tag))
+        posted = engine.posted.get(self._axes)
+        if posted is None or posted.work is not None:
+            posted = engine.posted[self._axes] = PostedMessages(lambda *messages: self._survive(_shift, messages))
+        for tensor in tensors:
+            posted.add(rank, tensor, is_sent=name == "send")
+        return posted
+
+    def run(self, operation: Callable[..., dist.Work], arguments: tuple[Any, ...]) -> dist.Work:
+        """One of `ElasticProcessGroup`, whose last argument may be torch's options."""
+        engine = self._engine
+        if not (engine.is_live and engine.rounds.all_batches):
+            return self._survive(operation, arguments)
+        engine.launch_posted()
+        tensor = _first_tensor(arguments)
+        if tensor is None or tensor.is_cpu or not getattr(arguments[-1], "asyncOp", False):
+            return self._survive(operation, arguments)
+        return run_beside(tensor.device, partial(self._survive, operation, arguments), arguments)
+
+    @torch.no_grad()
+    def _survive(self, operation: Callable[..., dist.Work], arguments: tuple[Any, ...]) -> dist.Work:
+        try:
+            return operation(self, *arguments)
+        except PeerLost:
+            self._engine.note_loss()
+            if self._engine.whole_tensors.writes:
+                raise
+            return operation(self, *arguments)
 
     def check(self, operation: str) -> None:
         if self._thread != threading.get_ident() and not in_backward():
@@ -153,21 +202,34 @@ class JobGroup(AnyDeviceProcessGroup):
             raise ConfigError("torch.distributed", operation, why)
 
 
-def _surviving_operation(name: str) -> Callable[..., dist.Work]:
-    through_host = getattr(AnyDeviceProcessGroup, name)
+def _for_each(operation: Callable[..., dist.Work], group: JobGroup, outputs: Any, inputs: Any, opts: Any) -> dist.Work:
+    for output, given in zip(outputs, inputs, strict=True):
+        operation(group, output, given, opts)
+    return completed_work(list(outputs))
 
-    def method(self: JobGroup, *args: Any, **options: Any) -> dist.Work:
+
+def _shift(group: JobGroup, sends: Messages, receives: Messages) -> dist.Work:
+    group.group.shift(sends, receives)
+    return completed_work([])
+
+
+def _first_tensor(value: Any) -> torch.Tensor | None:
+    for item in value if isinstance(value, list | tuple) else ():
+        if (tensor := item if isinstance(item, torch.Tensor) else _first_tensor(item)) is not None:
+            return tensor
+    return None
+
+
+def _surviving_operation(name: str) -> Callable[..., dist.Work]:
+    operation = getattr(ElasticProcessGroup, name)
+
+    def method(self: JobGroup, *arguments: Any, **options: Any) -> dist.Work:
         self.check(name.strip("_"))
-        try:
-            return through_host(self, *args, **options)
-        except PeerLost:
-            self._engine.note_loss()
-            if self._engine.whole_tensors.writes:
-                raise
-            return through_host(self, *args, **options)
+        return self.run(partial(operation, **options), arguments)
 
     return method
 
 
 for _name in OPERATIONS:
-    setattr(JobGroup, _name, _surviving_operation(_name))
+    if _name not in vars(JobGroup):
+        setattr(JobGroup, _name, _surviving_operation(_name))

@@ -1,0 +1,126 @@
+"""The collectives of a script, and of its tensor parallelism, on the transport that carries the job's gradients.
+
+That transport only moves bytes. Each worker then adds in order of rank, as the links do, so the bits are the same with
+NCCL and without it, whichever GPUs a group has.
+"""
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import TYPE_CHECKING
+
+import torch
+
+from elaswave.core.carrier import Carrying, Via
+from elaswave.links.group import Group
+from elaswave.links.spans import Messages
+from elaswave.links.torch_group import TorchGroup
+
+if TYPE_CHECKING:
+    from elaswave.engines.sharded.engine import ShardedEngine
+
+GATHERED_BYTES_MAX = 1 << 20  # up to this size of all addends, one gather is faster than the two halves of a sum
+
+Combine = Callable[[Sequence[torch.Tensor], torch.Tensor], None]  # makes its second argument of a row from each rank
+
+
+def _add_in_order(rows: Sequence[torch.Tensor], out: torch.Tensor) -> None:
+    first, second, *others = rows
+    torch.add(first, second, out=out)
+    for other in others:
+        out += other
+
+
+def _take_row(rank: int, rows: Sequence[torch.Tensor], out: torch.Tensor) -> None:
+    out.copy_(rows[rank])
+
+
+class CarriedGroup:
+    """The operations of a `Group` of several workers, for contiguous tensors on any device. They raise PeerLost."""
+
+    def __init__(self, engine: "ShardedEngine", group: Group) -> None:
+        self._engine = engine
+        self._group = group
+        self.rank = group.rank
+        self.size = group.size
+
+    def all_gather(self, x: torch.Tensor, out: torch.Tensor) -> None:
+        if x.numel():
+            self._carry(x.device, x.is_floating_point(), lambda group: group.all_gather(x, out))
+
+    def shift(self, sends: Messages, receives: Messages) -> None:
+        if tensors := [tensor for _, tensor in (*sends, *receives)]:
+            are_floats = all(map(torch.is_floating_point, tensors))
+            self._carry(tensors[0].device, are_floats, lambda group: group.shift(sends, receives))
+
+    def reduce_scatter(self, x: torch.Tensor, out: torch.Tensor) -> None:
+        if x.is_cpu:
+            self._group.reduce_scatter(x, out)
+        else:
+            _add_in_order(self._own_parts(x), out)
+
+    def all_reduce(self, x: torch.Tensor) -> None:
+        if x.is_cpu:
+            self._group.all_reduce(x)
+        else:
+            self._combine(x.view(-1), _add_in_order)
+
+    def broadcast(self, x: torch.Tensor, src: int) -> None:
+        if x.is_cpu:
+            self._group.broadcast(x, src)
+        else:
+            self._combine(x.view(-1), partial(_take_row, src))
+
+    def send(self, x: torch.Tensor, dst: int, tag: int) -> None:
+        """By the links: NCCL connects two workers at their first message, and can't hear of a failure meanwhile."""
+        (on_host,) = self._group.mesh.read([x])
+        self._group.send(on_host, dst, tag)
+
+    def recv(self, x: torch.Tensor, src: int, tag: int) -> None:
+        on_host = x if x.is_cpu else torch.empty_like(x, device="cpu")
+        self._group.recv(on_host, src, tag)
+        x.copy_(on_host)
+
+    def barrier(self) -> None:
+        self._group.barrier()
+
+    def _combine(self, x: torch.Tensor, combine: Combine) -> None:
+        """In place. After a failure, integers are what they were."""
+        if self.size == 2 or self.size * x.nbytes <= GATHERED_BYTES_MAX:
+            rows = x.new_empty(self.size, len(x))
+            self.all_gather(x, rows.view(-1))
+            combine(rows.unbind(), x)
+            return
+        padding = -len(x) % self.size
+        whole = x if x.is_floating_point() and not padding else torch.cat([x, x.new_zeros(padding)])
+        own_part = x.new_empty(len(whole) // self.size)
+        combine(self._own_parts(whole), own_part)
+        self.all_gather(own_part, whole)
+        if whole is not x:
+            x.copy_(whole[: len(x)])
+
+    def _own_parts(self, x: torch.Tensor) -> Sequence[torch.Tensor]:
+        """This worker's part of the flat tensor of each rank."""
+        outgoing = x.view(self.size, len(x) // self.size)
+        incoming = torch.empty_like(outgoing).unbind()
+        incoming[self.rank].copy_(outgoing[self.rank])
+        peers = self._group.peer_ranks
+        self.shift([(peer, outgoing[peer]) for peer in peers], [(peer, incoming[peer]) for peer in peers])
+        return incoming
+
+    def _carry(self, device: torch.device, are_floats: bool, work: Callable[[Carrying], None]) -> None:
+        """An aborted operation leaves arbitrary bytes, so the host waits for it unless they can do no harm.
+
+        They can't as floats in a loop over batches, which ends with a vote. Integers may become sizes and indices.
+        """
+        engine = self._engine
+        if device.type == "cpu":
+            work(self._group)
+            return
+
+        def run(via: Via) -> None:
+            transport = via(self._group)
+            work(transport)
+            if isinstance(transport, TorchGroup) and not (are_floats and engine.rounds.all_batches):
+                transport.confirm()
+
+        engine.member.carrier.order(engine.loop.workers.group, None, device, run)

@@ -1,0 +1,111 @@
+"""Asynchronous collectives of a batch run in a stream of their own, beside the kernels that follow them."""
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from datetime import timedelta
+from functools import cache
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.futures import Future
+
+from elaswave.base.device import CPU, record_event
+from elaswave.links.process_group import completed_work
+
+
+@cache
+def _stream_of(device: torch.device) -> torch.Stream:
+    return torch.Stream(device, priority=-1)
+
+
+class QueuedWork(dist.Work):
+    """Keeps the tensors of an operation until the stream that has made them is ordered behind it.
+
+    `record_stream` would keep them for as long as the host runs ahead of the device, which may be a whole batch.
+    """
+
+    def __init__(self, tensors: Any, result: list[torch.Tensor], origin: torch.Stream, done: torch.Event) -> None:
+        super().__init__()
+        self._tensors = tensors
+        self._result = result
+        self._origin = origin
+        self._done = done
+
+    def wait(self, timeout: timedelta = timedelta(0)) -> bool:
+        present = torch.accelerator.current_stream()
+        present.wait_event(self._done)
+        if present != self._origin:
+            self._origin.wait_event(self._done)
+        self._tensors = None
+        return True
+
+    def is_completed(self) -> bool:
+        return self._done.query()
+
+    def result(self) -> list[torch.Tensor]:
+        self.wait()
+        return self._result
+
+    def get_future(self) -> Future[list[torch.Tensor]]:
+        return completed_work(self.result()).get_future()
+
+    def __del__(self) -> None:
+        if self._tensors is not None:
+            with suppress(RuntimeError):  # of a device that has failed
+                self._origin.wait_event(self._done)
+
+
+def run_beside(
+    device: torch.device, operation: Callable[[], dist.Work], tensors: Any, ready: torch.Event | None = None
+) -> dist.Work:
+    """`tensors`: all that the operation uses; they are `ready` by default when the present stream has come to here."""
+    origin = torch.accelerator.current_stream()
+    stream = _stream_of(device)
+    if origin == stream:  # as part of another operation
+        return operation()
+    stream.wait_event(ready or record_event(device))
+    with stream:
+        result = operation().result()
+        return QueuedWork(tensors, result, origin, record_event(device))
+
+
+class PostedMessages(dist.Work):
+    """Sends and receives that a batch has begun. Single ones would wait for each other in a ring.
+
+    So they travel together when the script first waits for one. The host runs ahead of a device, where they still
+    overlap with what was queued in between.
+    """
+
+    def __init__(self, shift: Callable[[Sequence[Any], Sequence[Any]], dist.Work]) -> None:
+        super().__init__()
+        self._shift = shift
+        self._sends = list[tuple[int, torch.Tensor]]()
+        self._receives = list[tuple[int, torch.Tensor]]()
+        self._device = CPU
+        self._ready: torch.Event | None = None
+        self.work: dist.Work | None = None
+
+    def add(self, rank: int, tensor: torch.Tensor, *, is_sent: bool) -> None:
+        if not (is_sent or tensor.is_contiguous()):
+            raise ValueError("Tensors for P2P must be non-overlapping and dense")
+        (self._sends if is_sent else self._receives).append((rank, tensor.detach().contiguous()))
+        self._device = tensor.device
+        self._ready = None if tensor.is_cpu else record_event(tensor.device)
+
+    def launch(self) -> dist.Work:
+        if self.work is None:
+            messages = self._sends, self._receives
+            self._sends = []
+            self._receives = []
+            if self._ready is None:
+                self.work = self._shift(*messages)
+            else:
+                self.work = run_beside(self._device, lambda: self._shift(*messages), messages, self._ready)
+        return self.work
+
+    def wait(self, timeout: timedelta = timedelta(0)) -> bool:
+        return self.launch().wait()
+
+    def is_completed(self) -> bool:
+        return self.launch().is_completed()
