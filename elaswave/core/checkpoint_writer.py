@@ -145,7 +145,13 @@ class CheckpointWriter:
             if job.save is not None:
                 parts[job.save.step] = PartReport(job.save.step, state, self._worker)
         is_writing = is_copying or self._writer.save is not None
-        return SaveReport(int(is_writing), self._interrupted_step, self.saved_step, [*parts.values()])
+        further = [
+            parts[step]._replace(number=number)
+            for step, (_, outcome) in self._parts.items()
+            if outcome.part is not None
+            for number in outcome.part.further
+        ]
+        return SaveReport(int(is_writing), self._interrupted_step, self.saved_step, [*parts.values(), *further])
 
     def _report_of(self, outcome: Outcome) -> PartReport:
         if outcome.part is None:

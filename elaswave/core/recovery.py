@@ -141,7 +141,7 @@ def _compare_measurements(member: Member, recovery: Recovery, view: View) -> Vie
         member.timings.is_loop_left = True
     recovery.choice, recovery.reason_of_choice = choose_replacement(timings, recovery.before, view)
     if recovery.choice is Choice.WAIT:
-        newer_view = wait_for_replacements(member, view, PATIENCE * (timings.arrival_s or 0.0), if_coming=True)
+        newer_view = wait_for_replacements(member, view, PATIENCE * (timings.arrival_s or 0.0))
         if newer_view is not None:
             return newer_view
     if is_plan_stale:

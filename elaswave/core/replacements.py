@@ -128,13 +128,13 @@ def choose_replacement(timings: MedianTimings, before: View | None, view: View) 
     return decide(outlook)
 
 
-def wait_for_replacements(member: "Member", view: View, limit_s: float, *, if_coming: bool = False) -> View | None:
-    """Wait for the view with the replacements; None after the timeout, or `if_coming` and none is. Collective."""
+def wait_for_replacements(member: "Member", view: View, limit_s: float) -> View | None:
+    """Wait for the view with the replacements; None after the timeout, or if none is coming. Collective."""
     limit_us = round(1e6 * limit_s)
     began_s = member.recorder.clock.monotonic()
     while True:
         waited_us = round(1e6 * (member.recorder.clock.monotonic() - began_s))
-        is_in_vain = if_coming and not member.client.coming_ranks
+        is_in_vain = not member.client.coming_ranks
         rows = gather_rows(member.world(), [member.newest_epoch(), waited_us, is_in_vain])
         member.agreed_epoch = min(row[0] for row in rows)
         target = at_boundary(view, member.newer_views, member.agreed_epoch)
@@ -155,7 +155,7 @@ def wait_for_standby(member: "Member", view: View) -> View | None:
         return None
     own_row = [member.liveness.losses_after(member.step), round(1e6 * member.engine.patience_for_standby_s())]
     losses, limits_us = zip(*gather_rows(member.world(), own_row), strict=True)
-    return wait_for_replacements(member, view, min(limits_us) / 1e6, if_coming=True) if max(losses) <= 1 else None
+    return wait_for_replacements(member, view, min(limits_us) / 1e6) if max(losses) <= 1 else None
 
 
 def make_room_if_chosen(client: "Client", *, is_last: bool, at_once: bool) -> None:

@@ -140,7 +140,7 @@ def test_the_main_worker_stays_rank_0_of_torch_when_the_first_rank_is_back(what,
         pytest.param([([3], "restore", 1), ([1], "forward", 5), ([2], "reduce", 6)], "5", marks=pytest.mark.slow),
     ],
 )
-def test_a_lost_worker_takes_only_its_tensor_parallel_partners_along(
+def test_tensor_parallel_groups_resume_on_more_workers_and_survive_losses(
     faults, complete_at, job: TrainJob, tmp_path: Path
 ):
     command, short = [SCRIPT, "partners"], {"STEPS": "6"}

@@ -5,7 +5,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import accumulate
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 
@@ -37,6 +37,13 @@ NOW_COMPACT = (
     "the checkpoint is of a release that gave sharded parameters exact sums in spite of training.numerics = 'compact'; "
     "from here on they are compact, so the last digits differ"
 )
+
+
+class ServedParts(NamedTuple):
+    """The `numbers` of those that a worker writes in place of its own, as agreed in the view with this `epoch`."""
+
+    numbers: Sequence[int]
+    epoch: int
 
 
 def _spans(layout: Layout) -> list[Span]:
@@ -89,6 +96,13 @@ def _with_frozen_shards(snapshot: ShardVersion) -> torch.Tensor:
     return extended
 
 
+def _write_parts(parts: Sequence[CheckpointPart], shards: Mapping[int, torch.Tensor], path: Path) -> Outcome:
+    outcomes = [write(part, {MASTER: shards[part.index]}, path) for part in parts]
+    first = next((outcome for outcome in outcomes if outcome.path), outcomes[0])
+    written = first.part and first.part._replace(further=tuple(part.index for part in parts[1:]))
+    return replace(first, part=written, num_bytes=sum(outcome.num_bytes for outcome in outcomes))
+
+
 class RowSaver(checkpoints.StateSaver):
     """Checkpoints of one worker's part.
 
@@ -97,6 +111,7 @@ class RowSaver(checkpoints.StateSaver):
         stored: returns what a checkpoint has besides.
         digest: returns that of all weights, if known.
         script_grid: returns the grid that the script has asked for.
+        served: returns what this worker writes while a model-parallel group is incomplete; otherwise None.
     """
 
     in_background = True
@@ -109,6 +124,7 @@ class RowSaver(checkpoints.StateSaver):
         stored: Callable[[], Mapping[str, Any]],
         digest: Callable[[], str],
         script_grid: Callable[[], Grid],
+        served: Callable[[], ServedParts | None],
     ) -> None:
         super().__init__(member, kept, dict)
         self._sharded_kept = kept
@@ -116,6 +132,7 @@ class RowSaver(checkpoints.StateSaver):
         self._stored = stored
         self._digest = digest
         self._script_grid = script_grid
+        self._served = served
         self._of_script = member.checkpoints.of_script
 
     @property
@@ -124,7 +141,8 @@ class RowSaver(checkpoints.StateSaver):
 
     @property
     def has_part(self) -> bool:
-        return self._sharded_kept.is_first_replica
+        served = self._served()
+        return self._sharded_kept.is_first_replica if served is None else bool(served.numbers)
 
     def start_script_checkpoint(self, step: int, write_part: Callable[[], Outcome], on_complete: OnComplete) -> None:
         """Write in the background where the script's framework wants it."""
@@ -212,5 +230,9 @@ class RowSaver(checkpoints.StateSaver):
         unsharded, leaves = _with_frozen_leaves(snapshot)
         state = {**unsharded, **self._stored(), KNOWS_COMPACT: True}
         manifest = self._manifest(int(digest or "0", 16), state)
+        if (served := self._served()) is not None:
+            writers = f"{snapshot.writers} {served.epoch}"  # the failed worker may have begun a part of this step
+            parts = [checkpoint_part(state, leaves, snapshot.grid, part, writers, manifest) for part in served.numbers]
+            return partial(_write_parts, parts, snapshot.shards)
         part = checkpoint_part(state, leaves, snapshot.grid, snapshot.own_part, snapshot.writers, manifest)
         return lambda path: write(part, {MASTER: _with_frozen_shards(snapshot)}, path)

@@ -40,6 +40,7 @@ from elaswave.engines.sharded.side_stream import PostedMessages
 from elaswave.engines.sharded.sums import Reduce
 from elaswave.engines.sharded.swap import Swap
 from elaswave.engines.sharded.torch_fsdp import Unit
+from elaswave.engines.sharded.vacancy import Vacancy
 from elaswave.engines.sharded.whole_steps import WholeSteps
 from elaswave.engines.sharded.whole_tensors import WholeTensors
 from elaswave.engines.sharded.whole_weights import WholeWeights
@@ -91,6 +92,7 @@ class ShardedEngine(LoopEngine):
         self.swap = Swap(self)
         self.served_check = ServedCheck(self)
         self.headroom = Headroom(self)
+        self.vacancy = Vacancy(self)
         self.whole_tensors = WholeTensors(self, self.kept)
         self.whole_steps = WholeSteps(self)
         self.whole_weights = WholeWeights(self)
@@ -109,6 +111,7 @@ class ShardedEngine(LoopEngine):
             lambda: script_state_of(loop),
             lambda: loop.weights_digest,
             lambda: self.script_grid,
+            self.vacancy.served_parts,
         )
         self._keep_calls: list[tuple[Any, int | None]] = []
         self._first_step = 0  # of this worker in the present loop
@@ -252,7 +255,10 @@ class ShardedEngine(LoopEngine):
         self.rows.load_checkpoint(stored)
 
     def save(self, timeout_s: float | None = None) -> None:
-        if self.save_together is None:
+        if self.has_vacancy:  # the script's own ways to save need its model
+            self.rows.save_before_end()
+            self.loop.stop_advice = self.member.checkpoints.advice()
+        elif self.save_together is None:
             super().save(timeout_s)
         else:
             self.loop.stop_advice = self.save_together()
@@ -502,7 +508,7 @@ class ShardedEngine(LoopEngine):
     def secure_step(self) -> None:
         super().secure_step()
         steps_here = self.member.step - self._first_step + 1
-        if steps_here.bit_count() == 1:  # ever more rarely, as it takes a while
+        if steps_here.bit_count() == 1 and not self.has_vacancy:  # ever more rarely, as it takes a while
             self.unkept.watch(self.rows.tensors(), refuses=steps_here == 1)
             self.script_tensors.inspect()
 
@@ -630,9 +636,12 @@ class ShardedEngine(LoopEngine):
 
         The step is abandoned if the script has changed the rows since the last step, as in a second pass; if it holds
         further rows, which it may have made for this step; or if others have passed its batches.
-        So it is in the loop of a framework's script, which keeps what it has made of the interrupted batch.
+        So it is in the loop of a framework's script, which keeps what it has made of the interrupted batch; and
+        with model-parallel groups, which may have to wait between two steps.
         """
         loop = self.loop
+        if self.script_grid.partners > 1:
+            return not self.abandon_step()
         self.whole_weights.adopt_changes()
         state = self.rows.present_state()
         awaits_main = self.member.client.newest_view.successor is not None  # who is to take part in this step
@@ -654,23 +663,32 @@ class ShardedEngine(LoopEngine):
     @property
     def is_repeating_step(self) -> bool:
         """Only once for a step: if it keeps losing workers, they must be replaced."""
-        return self._num_repeats == 1 and self.headroom.fit is Fit.STEP
+        return self._num_repeats == 1 and self.headroom.fit is Fit.STEP and not self.has_vacancy
+
+    @property
+    def has_vacancy(self) -> bool:
+        return self.vacancy.is_open
 
     def must_wait_for_workers(self) -> bool:
-        return self.headroom.must_wait()
+        return self.vacancy.must_wait() or self.headroom.must_wait()
 
-    def begin_resharding(self) -> None:
-        """Process groups form meanwhile. Copies to the host that were queued before a failure must have ended."""
-        member = self.member
+    def drop_interrupted_work(self) -> None:
+        """Copies to the host that were queued before a failure must have ended."""
+        self.neighbours.forget()
         if self.gradients.sharded_sums is not None:
             self.gradients.sharded_sums.drop_totals()
         self.rows.snapshots.abort_transit()
+
+    def begin_resharding(self) -> None:
+        """Process groups form meanwhile."""
+        self.drop_interrupted_work()
         _, first_unit = self.kept.units[0]
-        member.carrier.prepare(self.loop.workers.group, self.carried_groups(), first_unit.device)
+        self.member.carrier.prepare(self.loop.workers.group, self.carried_groups(), first_unit.device)
 
     def wait_for_copies(self) -> None:
-        self.ahead.wait()
-        self.rows.complete_copies()
+        if not self.has_vacancy:
+            self.ahead.wait()
+            self.rows.complete_copies()
 
     def patience_for_standby_s(self) -> float:
         return self.swap.patience_s()
@@ -697,7 +715,7 @@ class ShardedEngine(LoopEngine):
         return worker_ids
 
     def able_to_compute(self, worker_ids: Sequence[str]) -> list[str]:
-        """Those whose tensor-parallel partners are there, too."""
+        """Those whose model-parallel groups are whole."""
         view = self.member.view
         by_worker = view.ranks_by_worker() if view else {}
         ranks = [by_worker.get(worker_id, 0) for worker_id in worker_ids]
@@ -716,6 +734,8 @@ class ShardedEngine(LoopEngine):
         return {axes: GroupSpec(tuple(worker_ids[peer] for peer in grid.ranks_along(axes, rank))) for axes in needed}
 
     def holders_of_state(self) -> list[list[str]]:
+        if self.vacancy.plan is not None:
+            return [*map(list, self.vacancy.plan.holders)]
         workers = self.loop.workers
         grid = self.grid
         routes = copy_routes(workers.domains_of(workers.ids), self.rows.copies, grid)
@@ -731,7 +751,8 @@ class ShardedEngine(LoopEngine):
             self.swap.admit_standbys()
         else:
             self.rows.note_first_batch()
-        if is_new_view or self.rows.cut_for != self.loop.workers.ids:
+        settled_for = self.vacancy.members if self.has_vacancy else self.rows.cut_for
+        if is_new_view or settled_for != self.loop.workers.ids:
             self.whole_weights.adopt_changes()
             with as_shards():
                 self.rows.recut()

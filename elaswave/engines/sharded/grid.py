@@ -85,7 +85,14 @@ def fit_grid(wanted: Grid, workers: int) -> Grid:
 
 
 def have_partners(ranks: Sequence[int], partners: int) -> list[bool]:
-    """Whether all tensor-parallel partners of each worker are among them, too."""
+    """Whether the whole model-parallel group of each worker is among them."""
     units = [rank // partners for rank in ranks]
     sizes = Counter(units)
     return [sizes[unit] == partners for unit in units]
+
+
+def lacking_ranks(ranks: Sequence[int], partners: int) -> list[list[int]]:
+    """For each model-parallel group of which some workers are among these, and others not: the ranks of the others."""
+    present = {*ranks}
+    firsts = sorted({rank - rank % partners for rank in ranks})
+    return [*filter(None, (sorted({*range(first, first + partners)} - present) for first in firsts))]

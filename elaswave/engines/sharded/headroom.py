@@ -6,7 +6,7 @@ failure. They wait between two steps, where a replacement joins as it always doe
 
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING
 
 from elaswave.base.device import CPU, memory, peak_memory, usable_memory
 from elaswave.base.formatting import counted
@@ -14,7 +14,6 @@ from elaswave.core.carrier import gather_json
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.shards import ShardVersion, largest_shard
 from elaswave.engines.sharded.torch_fsdp import leaf_of
-from elaswave.errors import LaunchError
 from elaswave.script.kept import is_sharded
 from elaswave.state.numerics.flat_sums import dtype_of_sums
 
@@ -114,15 +113,5 @@ class Headroom:
             return False
         reason = f"the larger shards of {counted(len(self._loop.workers.ids), 'worker')} would not fit in device memory"
         if why_over := self._loop.waiting.review_between_steps(reason).why_over:
-            self._give_up(f"{reason}, and {why_over}")
+            self._engine.rows.save_and_end(f"{reason}, and {why_over}")
         return True
-
-    def _give_up(self, why: str) -> NoReturn:
-        self._loop.waiting.end()
-        self._engine.save()
-        if self._engine.save_together is None:
-            self._engine.rows.save_before_end()
-        else:
-            self._loop.workers.agree()  # the first one that ends takes the others along
-        advice = self._loop.stop_advice or self._member.checkpoints.advice()
-        raise LaunchError(f"{why}. The job ends after step {self._member.step}. {advice}")

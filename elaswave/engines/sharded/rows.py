@@ -10,12 +10,8 @@ import torch
 import torch.distributed as dist
 
 from elaswave.base.device import CPU, finish_reads
-from elaswave.base.formatting import duration
-from elaswave.base.log import worker_log
 from elaswave.core.carrier import gather_json
 from elaswave.core.checkpoints import writers_of
-from elaswave.core.ending import note_departure
-from elaswave.core.replacements import wait_for_replacements
 from elaswave.engines.sharded import torch_fsdp
 from elaswave.engines.sharded.checkpoints import SHARD_READER
 from elaswave.engines.sharded.frozen import FrozenShard, FrozenWeights, changed_numbers
@@ -40,9 +36,9 @@ from elaswave.engines.sharded.shards import (
 )
 from elaswave.engines.sharded.snapshots import Snapshots
 from elaswave.engines.sharded.torch_patches import detaching_by_row
-from elaswave.errors import ConfigError, Fenced, LaunchError, PeerLost, Unrecoverable
+from elaswave.errors import ConfigError, LaunchError, PeerLost, Unrecoverable
 from elaswave.links.reports import Summary, concatenation, digest_sums, exchange, sparse_rows
-from elaswave.script.loop.state import load_state, state_of
+from elaswave.script.loop.state import adopt_position, load_state, state_of
 from elaswave.state import states
 from elaswave.state.checkpoint import folders
 from elaswave.state.numerics.digests import Digests
@@ -60,10 +56,8 @@ LACKS_FIRST_SHARD = (
     "resume from their checkpoints, or are repeated"
 )
 LEFT_TOO_SOON = "a worker has failed while the script left its loop, before the snapshot of the last step had arrived"
-WAITS_FOR_SHARDS = (
-    "waiting up to %s for the failed workers' replacements, as no snapshot or checkpoint has their initial shards; "
-    "to train with fewer workers, start the job again"
-)
+NEEDS_FIRST_SHARDS = "no snapshot or checkpoint has the initial shards of the failed workers"
+LOST_WITH_HOLDERS = "a worker has failed together with all that had snapshots of its shard"
 
 
 class _StepDigests(NamedTuple):
@@ -99,6 +93,11 @@ class _FrozenChanged(Exception):
 def _in_files_of_all(reports: Sequence[dict[str, Any]]) -> list[int]:
     """The frozen parameters of which every worker that begins the job has found its shard in a file."""
     return sorted(set.intersection(*({*report["in_files"]} for report in reports if report["in_files"] is not None)))
+
+
+def _have_snapshots(reports: Sequence[dict[str, Any]]) -> bool:
+    """Whether some state is more than what each script has made for itself."""
+    return any(cut >= 0 for report in reports for _, cut in report["agreed"])
 
 
 def _whole_digest(of_shard: int, grid: Grid) -> Summary:
@@ -319,13 +318,15 @@ class CommittedRows:
     def recut(self) -> None:
         """Restore the newest state that the members have together, cut for their present number."""
         loop = self._loop
-        self._leave_without_partners()
-        is_inside_step = loop.is_in_step or loop.step_is_abandoned or loop.is_ending
+        vacancy = self._engine.vacancy
+        if vacancy.lacking:
+            self._keep_places()
+            return
+        is_inside_step = loop.is_in_step or loop.step_is_abandoned or loop.is_ending or vacancy.is_open
         is_outside_steps = bool(self.cut_for) and self.have_copies and not is_inside_step
         if all(gather_json(loop.workers.group, is_outside_steps and self._is_intact)):
             return  # only members without the state have come or gone
         self._is_installed = False
-        self._engine.neighbours.forget()
         self._engine.begin_resharding()
         if self._committed is None and (loop.is_founder or self._begins_later_training):
             self._equal_to_files = self._frozen_weights.equal_to_files()
@@ -335,14 +336,9 @@ class CommittedRows:
         step_before = self._member.step
         reports = self._restore_snapshot(own_state, is_outside_steps=is_outside_steps)
         snapshot = self.committed()
-        can_go_on = self._engine.ahead.after_restoring(snapshot.step, reports)
         if snapshot.frozen.keys() != frozen_before:
             own_state = self.present_state()
-        if script_errors := [report["error"] for report in reports if report["error"]]:
-            self._restart_from_snapshot(script_errors[0])
-        if not can_go_on:
-            loop.script.return_to_step()
-            self._save_and_restart(LEFT_TOO_SOON)
+        self._return_to(snapshot.step, reports)
         if any(report["needs_all_ranks"] for report in reports):
             self.restart_for_evaluation()
         if any(report["stranded"] for report in reports):
@@ -357,17 +353,75 @@ class CommittedRows:
             self._go_live()
         elif goes_on_here or (is_outside_steps and step_before == snapshot.step):
             self._install(own_state.unsharded, own_state)
+        elif vacancy.is_open:  # the loop may have begun an epoch since
+            self._install({**snapshot.unsharded, "place": loop.cursor.next_batch}, own_state)
         elif step_fits or not self.is_within_batches:  # otherwise the rest of the step needs the smaller shards
             self._install(snapshot.unsharded, own_state)
         self.is_restored = self.is_within_batches and not step_goes_on
         loop.step_is_abandoned = self.is_restored
         self._is_installed = True
+        vacancy.close()
+
+    def _return_to(self, step: int, reports: Sequence[dict[str, Any]]) -> None:
+        """All have the state after this step; they restart from it if some script can't go on from there."""
+        can_go_on = self._engine.ahead.after_restoring(step, reports)
+        if script_errors := [report["error"] for report in reports if report["error"]]:
+            self._restart_from_snapshot(script_errors[0])
+        if not can_go_on:
+            self._loop.script.return_to_step()
+            self._save_and_restart(LEFT_TOO_SOON)
+
+    def _keep_places(self) -> None:
+        """A model-parallel group is incomplete: agree on the state to go back to, and leave it as it is cut.
+
+        Where no replacement can join, that group leaves. If the job can't do without it, all restart.
+        """
+        engine = self._engine
+        loop = self._loop
+        vacancy = engine.vacancy
+        self._is_installed = False
+        engine.drop_interrupted_work()
+        own_report = {**self._report(), **vacancy.report()}
+        reports = gather_json(loop.workers.group, own_report)
+        if not _have_snapshots(reports):
+            self._begin_with_whole_groups()
+        plan = self._choose_state(reports, LOST_WITH_HOLDERS)
+        can_wait = vacancy.can_wait(plan, reports)
+        if not can_wait and vacancy.can_shrink(plan):
+            vacancy.leave()
+        if not (can_wait or any(report["has_trained"] for report in reports)):  # the snapshot may lack a checkpoint
+            error = LaunchError(f"{vacancy.reason}. {self._member.checkpoints.advice()}")
+            self._member.restart.go_back(vacancy.reason, error, num_coming=self._num_coming)
+
+        self.snapshots.adopt((plan.version, plan.layout_epoch))
+        vacancy.open(plan)
+        engine.has_lost_member = True
+        if self._committed is not None and (loop.step_is_abandoned or self._member.step != plan.version):
+            adopt_position(loop, self._committed.unsharded)
+            loop.weight_digests = Digests()
+        self._return_to(plan.version, reports)
+        if can_wait or all(report["is_ending"] for report in reports):
+            return
+        if loop.step_is_abandoned:
+            loop.script.return_to_step()
+        why = f"{vacancy.reason} outside of the script's steps"
+        if all(report["awaits_new"] for report in reports):
+            self._save_and_restart(why)
+        self.save_and_end(f"{why}, and no replacement is coming")
+
+    def _begin_with_whole_groups(self) -> NoReturn:
+        workers = self._loop.workers
+        if workers.all_begin and not self._member.restart.checkpoint:
+            self._loop.waiting.await_view(NEEDS_FIRST_SHARDS)
+        if not self._engine.able_to_compute(workers.ids):
+            raise Unrecoverable(f"{self._engine.vacancy.reason}. {self._member.checkpoints.advice()}")
+        self._engine.vacancy.leave()
 
     def _restore_snapshot(self, own_state: SplitState, *, is_outside_steps: bool) -> list[dict[str, Any]]:
         """Make the committed snapshot one of the present members, on the host; returns their reports."""
         snapshots = self.snapshots
         workers = self._loop.workers
-        why_lost = "a worker has failed together with all that had snapshots of its shard"
+        why_lost = LOST_WITH_HOLDERS
         while True:
             reports = self._exchange_reports(own_state, is_outside_steps=is_outside_steps)
             decision = self._choose_state(reports, why_lost)
@@ -420,37 +474,6 @@ class CommittedRows:
             return False
         return (self.committed().step, self.committed().routes) == (self._member.step, self._routes())
 
-    def _leave_without_partners(self) -> None:
-        """A worker whose tensor-parallel partner is lost makes room for a new one; the others wait until it is gone."""
-        workers = self._loop.workers
-        member = self._member
-        able = self._engine.able_to_compute(workers.ids)
-        if len(able) == len(workers.ids):
-            return
-        if workers.all_begin and not self._member.restart.checkpoint:
-            self._wait_for_rows()
-        if not able:
-            why = "of each group of tensor-parallel partners, a worker has failed"
-            raise Unrecoverable(f"{why}. {member.checkpoints.advice()}")
-        if workers.own_id not in able:
-            why = "a tensor-parallel partner of this worker has failed; a new worker takes its place"
-            member.client.depart()
-            note_departure(member, why)
-            raise Fenced(why)
-        raise PeerLost(member.newest_epoch() + 1)
-
-    def _wait_for_rows(self) -> None:
-        """A worker was lost before the first copies were complete: wait for a new one, which makes the same rows."""
-        member = self._member
-        settings = member.config.elasticity
-        assert member.view is not None
-        limit_s = settings.wait_for_workers_s + settings.start_timeout_s
-        if self._loop.workers.is_first:
-            worker_log.warning(WAITS_FOR_SHARDS, duration(limit_s))
-        member.views.agreed_next = wait_for_replacements(member, member.view, limit_s)
-        if member.views.agreed_next is not None:
-            raise PeerLost(member.views.agreed_next.epoch)
-
     def _as_script_made_it(self, frozen: Collection[int]) -> ShardVersion:
         """The state with which the job begins, as it is on this worker; `frozen`: see `_in_files_of_all`."""
         grid = torch_fsdp.grid_of(self._engine.kept.units)
@@ -473,16 +496,18 @@ class CommittedRows:
             frozen={},
         )
 
+    def _report(self) -> dict[str, Any]:
+        """For `_choose_state` and `_return_to`."""
+        return {**self.snapshots.report(), **self._engine.ahead.report(), "error": self.script_error[:ERROR_MAX]}
+
     def _exchange_reports(self, own_state: SplitState, *, is_outside_steps: bool) -> list[dict[str, Any]]:
         workers = self._loop.workers
         has_lost_receiver = not self._engine.whole_tensors.receivers <= {*workers.ids}
         own_report = {
+            **self._report(),
             **self._engine.swap.report(),
             "stranded": is_outside_steps and (self.is_stranded or has_lost_receiver or self.has_changed(own_state)),
             "needs_all_ranks": is_outside_steps and self.needs_all_ranks,
-            **self.snapshots.report(),
-            **self._engine.ahead.report(),
-            "error": self.script_error[:ERROR_MAX],
             "commits_next": self._commits_next,
             "in_files": None if self.have_copies or self._committed is None else self._equal_to_files,
         }
@@ -492,8 +517,8 @@ class CommittedRows:
         decision = newest(self._loop.workers.ids, reports)
         if isinstance(decision, ring.LostState):
             if self._loop.workers.all_begin:
-                self._wait_for_rows()
-            if self._member.training_index and not any(cut >= 0 for report in reports for _, cut in report["agreed"]):
+                self._loop.waiting.await_view(NEEDS_FIRST_SHARDS)  # a new worker makes the same rows
+            if self._member.training_index and not _have_snapshots(reports):
                 # The model may depend on the results of earlier trainings, which a replay doesn't compute.
                 self._member.restart.go_back(LACKS_FIRST_SHARD, LaunchError(why_lost))
             raise Unrecoverable(f"{why_lost}. {self._member.checkpoints.advice()}")
@@ -530,6 +555,18 @@ class CommittedRows:
             self._loop.saver.settle(self._loop.workers.group)
             self._loop.workers.group.barrier()  # the first one that ends takes the others along
 
+    def save_and_end(self, why: str) -> NoReturn:
+        """The members are too few to go on, and wait no longer. Collective."""
+        engine = self._engine
+        self._loop.waiting.end()
+        engine.save()
+        if engine.save_together is None or engine.has_vacancy:
+            self.save_before_end()
+        else:
+            self._loop.workers.agree()  # the first one that ends takes the others along
+        advice = self._loop.stop_advice or self._member.checkpoints.advice()
+        raise LaunchError(f"{why}. The job ends after step {self._member.step}. {advice}")
+
     def _restart_from_snapshot(self, script_error: str) -> NoReturn:
         """No script can go on after an error has left its loop; but no step is lost."""
         self._loop.script.return_to_step()
@@ -537,13 +574,18 @@ class CommittedRows:
 
     def restart_for_evaluation(self) -> NoReturn:
         """No survivor can run a failed rank's part of it, and a replacement can't compute without the others."""
-        client = self._member.client
-        view = self._member.view
-        assert view is not None
-        coming = {*client.coming_ranks, *client.newest_view.ranks()} - {*view.ranks()}
-        self._save_and_restart(LACKS_SHARE, num_coming=len(coming))
+        self._save_and_restart(LACKS_SHARE, needs_all=True)
 
-    def _save_and_restart(self, why: str, num_coming: int = 0) -> NoReturn:
+    @property
+    def _num_coming(self) -> int:
+        """Replacements that are no members of this view."""
+        client = self._member.client
+        assert self._member.view is not None
+        return len({*client.coming_ranks, *client.newest_view.ranks()} - {*self._member.view.ranks()})
+
+    def _save_and_restart(self, why: str, *, needs_all: bool = False) -> NoReturn:
+        """`needs_all`: the new workers must not begin without the replacements; nor can they with a vacancy."""
+        num_coming = self._num_coming if needs_all or self._engine.has_vacancy else 0
         checkpoints = self._member.checkpoints
         self.save_before_end()
         error = LaunchError(f"{why}. {checkpoints.advice()}")

@@ -293,18 +293,20 @@ def newest(worker_ids: Sequence[str], rows: Sequence[Mapping[str, Any]]) -> ring
 
 
 def holders(domains: Sequence[str], copies: int, grid: Grid) -> list[tuple[int, ...]]:
-    """Who keeps copies of each worker's shard: partners, who are lost together, count as one; replicas are copies, too.
+    """Who keeps copies of each worker's shard; replicas are copies, too. `domains`: of each worker.
 
-    `domains`: of each worker.
+    A model-parallel group may be lost or leave as a whole, so its own workers keep only those that no other group can.
     """
     shard_numbers = (
         [grid.coordinates(rank)[1] for rank in range(0, grid.size, grid.partners)] if grid.replicas > 1 else None
     )
     units = ring.holders(domains[:: grid.partners], max(0, copies + 1 - grid.replicas), shard_numbers)
-    return [
-        tuple(unit * grid.partners + rank % grid.partners for unit in units[rank // grid.partners])
-        for rank in range(grid.size)
-    ]
+    num_within = max(0, copies + 1 - len(units))
+    chosen = list[tuple[int, ...]]()
+    for first, others in zip(range(0, grid.size, grid.partners), units, strict=True):
+        for place, places in enumerate(ring.holders(domains[first : first + grid.partners], num_within)):
+            chosen.append((*(unit * grid.partners + place for unit in others), *(first + other for other in places)))
+    return chosen
 
 
 class CopyRoute(NamedTuple):

@@ -102,7 +102,7 @@ class Swap:
             return False
         if member.client.newest_view.successor is not None:  # it comes only when all wait between two steps
             return False
-        if self._engine.grid.partners > 1:  # a failed main worker's partner would follow it, and not be torch's rank 0
+        if self._engine.grid.partners > 1:  # they wait between two steps; see `vacancy`
             return False
         snapshot = rows.committed()
         return snapshot.step + 1 == self._step.number and snapshot.layout.size(0) >= SHARD_BYTES_MIN

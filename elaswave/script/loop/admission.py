@@ -374,7 +374,8 @@ class Admission:
         data = gather_json(world, own_data)
         admitted = {world.members[peer] for peer in joining if data[peer] == data[source]}
         with_state = [worker_id for worker_id in world.members if worker_id in (*workers.ids, *admitted)]
-        active = loop.engine.able_to_compute(with_state)
+        staying = {*workers.ids, *loop.engine.able_to_compute(with_state)}  # others may wait for their groups
+        active = [*filter(staying.__contains__, with_state)]
         workers.regroup(workers.in_order(active, workers.main_among(active, workers.ids[0])))
         loop.choose_main()
         workers.loop_index = loop.index

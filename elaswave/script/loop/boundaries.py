@@ -48,6 +48,7 @@ class BetweenTrainings:
 class Boundaries:
     """Attributes:
     is_between_steps: the script asks for a step, and the workers have not agreed on who computes it.
+    is_one_ahead: the script is in a loop, so it comes to a boundary at which new workers join, unless it breaks out.
     """
 
     def __init__(self, loop: "Loop") -> None:
@@ -55,6 +56,7 @@ class Boundaries:
         self._member = loop.member
         self._workers = loop.workers
         self.is_between_steps = False
+        self.is_one_ahead = False
         self._begins_later_training = False  # with the next loop, whose state only the first worker makes
         self._has_started_training = False
         self._awaits_main = False  # as all have agreed
@@ -140,6 +142,7 @@ class Boundaries:
 
     def between_steps(self) -> None:
         """Let members leave and join, until all agree on who computes the next step."""
+        self.is_one_ahead = True
         catch_up = self._loop.ranks.catch_up
         if catch_up.is_behind:
             catch_up.is_behind = False
@@ -152,18 +155,22 @@ class Boundaries:
             checkpoints.save_step(self._loop)
 
     def after_steps(self) -> None:
-        """The code after a loop needs a main worker, too: wait for its successor, if it has failed."""
+        """The code after a loop needs a main worker and whole model-parallel groups, too: wait for what has failed."""
+        loop = self._loop
 
         def decide(are_new_members_ready: bool) -> bool:
-            return self._change_members(are_new_members_ready) if self._awaits_main else self._loop.engine.agree()
+            must_wait = self._awaits_main or loop.engine.has_vacancy
+            return self._change_members(are_new_members_ready) if must_wait else loop.engine.agree()
 
-        can_join_here = not self._loop.epochs.ends_with_data  # a new worker must know that the loop is over
-        if can_join_here and self._loop.ranks.size > 1:
+        self.is_one_ahead = not loop.epochs.ends_with_data  # a new worker must know that the loop is over
+        has_main = self._member.view is not None and self._member.view.main
+        if self.is_one_ahead and loop.ranks.size > 1:
             self.between_steps()
-        elif can_join_here and self._member.view is not None and self._member.view.main:
-            self._until_agreed("continues", decide)
+        elif self.is_one_ahead and (has_main or loop.assignment.partners > 1):
+            self._until_agreed("continues", decide, is_last=True)
+        self.is_one_ahead = False
 
-    def _until_agreed(self, activity: str, decide: Callable[[bool], bool]) -> None:
+    def _until_agreed(self, activity: str, decide: Callable[[bool], bool], *, is_last: bool = False) -> None:
         """Exchange reports, and call `decide` with whether all new members are ready, until that returns true."""
         while True:
             self._loop.ranks.wait()
@@ -175,15 +182,18 @@ class Boundaries:
                 if self._loop.engine.is_step_under_way or decide(self._exchange_reports(activity)):
                     return
             except PeerLost:
-                if self._have_others_gone_on():
+                if self._have_others_gone_on(is_last=is_last):
                     return
 
-    def _have_others_gone_on(self) -> bool:
-        """Recover from a failure in an exchange; true if others have completed it, and found nothing to do."""
+    def _have_others_gone_on(self, *, is_last: bool) -> bool:
+        """Recover from a failure in an exchange; true if others have completed it, and found nothing to do.
+
+        Those that share a model come back from their next step; but after the last one of a loop they don't.
+        """
         loop = self._loop
         agreements_before = self._workers.agreements
         self._workers.recover()
-        if not loop.engine.computes_alone or self._workers.agreements == agreements_before:
+        if not (loop.engine.computes_alone or is_last) or self._workers.agreements == agreements_before:
             return False
         loop.script.main_values.learn({})
         return True
@@ -250,7 +260,7 @@ class Boundaries:
     @property
     def _has_new_members(self) -> bool:
         admissible = self._loop.ranks.admissible(self._member.world().members)
-        return len(self._workers.ids) < len(self._loop.engine.able_to_compute(admissible))
+        return not {*self._workers.ids}.issuperset(self._loop.engine.able_to_compute(admissible))
 
     def _change_members(self, are_new_members_ready: bool) -> bool:
         """Make one change; true if none was to be made, and all agree on that."""

@@ -249,6 +249,11 @@ class LoopEngine(Engine):
         """Whether the next step is offered again after a loss; new members then wait until it counts."""
         return False
 
+    @property
+    def has_vacancy(self) -> bool:
+        """Whether a model-parallel group is incomplete, so that the script can't use its model. The same on all."""
+        return False
+
     def must_wait_for_workers(self) -> bool:
         """Between two steps: whether the members are too few to compute the next. Collective."""
         return False

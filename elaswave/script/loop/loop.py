@@ -225,6 +225,7 @@ class Loop:
             note_dismissal(self.member, dismissed)
             sys.exit(exit_status(self.member))  # it has no trained weights
         finally:
+            self.boundaries.is_one_ahead = False
             self._note_computed_step()
             self.batches.close()
 

@@ -5,8 +5,10 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from elaswave.base.formatting import duration
 from elaswave.core.carrier import gather_json
+from elaswave.errors import PeerLost
 from elaswave.launch.command import tell_user
 from elaswave.run.event_fields import Waiting
+from elaswave.script.loop.succession import wait_a_moment
 
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
@@ -43,9 +45,19 @@ class ReplacementWait:
         """Collective; raises PeerLost. `reason`: for what the survivors need further workers."""
         return self._review(reason, is_coming=is_coming, is_leaving=self._loop.member.client.is_leaving)
 
-    def review_between_steps(self, reason: str) -> Review:
-        """For a wait that only its limit ends: a new node may join, and the step boundary lets workers leave."""
-        return self._review(reason, is_coming=True, is_leaving=False)
+    def review_between_steps(self, reason: str, *, is_coming: bool = True) -> Review:
+        """For a wait that no stop ends, as the step boundary lets workers leave. By default a new node may join."""
+        return self._review(reason, is_coming=is_coming, is_leaving=False)
+
+    def await_view(self, reason: str) -> None:
+        """In a recovery: raises PeerLost to enter a view with further members; returns if none comes. Collective."""
+        member = self._loop.member
+        while not (review := self.review_between_steps(reason)).why_over:
+            if (view := member.views.at_boundary(review.newest_epoch)) is not None and not view.paused:
+                member.views.agreed_next = view
+                raise PeerLost(view.epoch)
+            wait_a_moment(self._loop)
+        self.end()
 
     def _review(self, reason: str, *, is_coming: bool, is_leaving: bool) -> Review:
         member = self._loop.member

@@ -133,8 +133,11 @@ class ActiveWorkers:
         ranks = self._loop.ranks
         if ranks.are_several:
             earlier_mains = *(worker_id for worker_id in worker_ids if ranks.rank_of(worker_id) == 0), *earlier_mains
-        candidates = member.view.main if member.view else "", *earlier_mains, *worker_ids
-        return next(filter(worker_ids.__contains__, candidates))
+        candidates = [*earlier_mains, *worker_ids]
+        if member.view is not None and (partners := self._loop.assignment.partners) > 1:
+            by_worker = member.view.ranks_by_worker()  # only the first of a model-parallel group can be torch's rank 0
+            candidates.sort(key=lambda worker_id: bool(by_worker.get(worker_id, 0) % partners))
+        return next(filter(worker_ids.__contains__, (member.view.main if member.view else "", *candidates)))
 
     def in_order(self, worker_ids: Sequence[str], main_id: str) -> tuple[str, ...]:
         """By rank; but where torch has these workers as its group, the main one is its rank 0, as libraries save there.

@@ -113,6 +113,7 @@ class WrittenPart(NamedTuple):
     number: int
     num_parts: int
     complete: Callable[[], "Outcome"]  # for when all are written; raises UnseenPart
+    further: tuple[int, ...] = ()  # numbers of later parts that it has written, too
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -114,7 +114,7 @@ def job_of(epochs: list[int], monkeypatch: pytest.MonkeyPatch) -> Any:
         if not job.newer_views:
             raise DeadlineExceeded("not yet")
 
-    job.client = SimpleNamespace(wait_view=look)
+    job.client = SimpleNamespace(wait_view=look, coming_ranks=(2,))
     monkeypatch.setattr(replacements, "gather_rows", lambda group, row: [row, [next(told), 0, False]])
     return job
 
@@ -131,16 +131,15 @@ def test_nobody_waits_for_ever(monkeypatch: pytest.MonkeyPatch):
 
 
 @pytest.mark.parametrize(
-    ("coming", "is_in_vain_for_other", "if_coming", "expected"),
-    [((), True, True, None), ((2,), True, True, BACK), ((), False, True, BACK), ((), False, False, BACK)],
+    ("coming", "is_in_vain_for_other", "expected"), [((), True, None), ((2,), True, BACK), ((), False, BACK)]
 )
 def test_a_wait_for_a_coming_rank_ends_once_all_know_that_it_is_not(
-    coming, is_in_vain_for_other, if_coming, expected, monkeypatch: pytest.MonkeyPatch
+    coming, is_in_vain_for_other, expected, monkeypatch: pytest.MonkeyPatch
 ):
     job = job_of([], monkeypatch)
     job.client.coming_ranks = coming
     monkeypatch.setattr(replacements, "gather_rows", lambda group, row: [row, [row[0], 0, is_in_vain_for_other]])
-    assert wait_for_replacements(job, LOST, limit_s=10.0, if_coming=if_coming) == expected
+    assert wait_for_replacements(job, LOST, limit_s=10.0) == expected
 
 
 def test_waiting_is_weighed_against_steps_that_are_longer_by_the_share_of_the_missing():

@@ -12,15 +12,20 @@ from elaswave.engines.sharded.twins import StepDigests, outvoted
 from elaswave.state.states import ShardedLeaf
 
 
-@pytest.mark.parametrize("grid", [Grid(1, 1), Grid(1, 2), Grid(1, 5), Grid(2, 2), Grid(2, 3, 2), Grid(4, 2), Grid(3)])
+@pytest.mark.parametrize(
+    "grid",
+    [Grid(1, 1), Grid(1, 2), Grid(1, 5), Grid(2, 2), Grid(2, 3, 2), Grid(4, 2), Grid(3), Grid(1, 1, 4), Grid(1, 2, 2)],
+)
 @pytest.mark.parametrize("copies", [0, 1, 2])
 def test_enough_workers_have_each_shard_and_none_gets_one_twice(grid: Grid, copies: int):
     routes = copy_routes(("host",) * grid.size, copies, grid)
     held = [(rank, grid.part_of(rank)) for rank in range(grid.size)]
     held += [(holder, grid.part_of(owner)) for owner, holder in routes]
     assert len({*held}) == len(held)
+    groups = grid.size // grid.partners
     for part in range(grid.num_parts):
-        assert sum(its_part == part for _, its_part in held) >= min(copies + 1, grid.size // grid.partners)
+        assert sum(its_part == part for _, its_part in held) >= min(copies + 1, groups + grid.partners - 1)
+        assert len({rank // grid.partners for rank, its_part in held if its_part == part}) >= min(copies + 1, groups)
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,144 @@
+"""A model-parallel group has lost a worker: all others keep their processes and snapshots, and wait between two steps.
+
+Nothing is cut anew meanwhile, so the replacement fetches only its own shard. If none comes, the rest of that group
+leaves; or the job saves and ends, if it can't do without them.
+"""
+
+import sys
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any, NoReturn
+
+from elaswave.base.clock import Deadline
+from elaswave.base.log import worker_log
+from elaswave.core.ending import note_departure
+from elaswave.core.joining import patience_for_others_s
+from elaswave.core.views import first_interrupting
+from elaswave.engines.sharded.checkpoints import ServedParts
+from elaswave.engines.sharded.grid import lacking_ranks
+from elaswave.errors import Fenced, PeerLost
+from elaswave.state.zero.ring import RestorePlan
+
+if TYPE_CHECKING:
+    from elaswave.engines.sharded.engine import ShardedEngine
+
+LEAVES = "this worker's model-parallel group is incomplete; a new worker takes its place"
+
+
+class Vacancy:
+    """Attributes:
+    plan: while it is open, the state that all go back to, and who has which shard of it.
+    members: ids of the workers that have agreed on that plan.
+    """
+
+    def __init__(self, engine: "ShardedEngine") -> None:
+        self._engine = engine
+        self._loop = engine.loop
+        self._member = engine.member
+        self.plan: RestorePlan | None = None
+        self.members: tuple[str, ...] = ()
+        self._node_ids = set[str]()  # when all groups were last whole
+
+    @property
+    def is_open(self) -> bool:
+        """The script's tensors are worthless meanwhile."""
+        return self.plan is not None
+
+    def open(self, plan: RestorePlan) -> None:
+        self.plan = plan
+        self.members = self._loop.workers.ids
+
+    def close(self) -> None:
+        if self.is_open:
+            self._loop.waiting.end()
+        self.plan = None
+        self._node_ids = {*self._engine.rows.snapshots.nodes()}
+
+    def served_parts(self) -> ServedParts | None:
+        if self.plan is None:
+            return None
+        numbers = [part for part, server in enumerate(self.plan.servers) if server == self._loop.workers.own_id]
+        return ServedParts(numbers, self._member.entered_epoch)
+
+    # -- what is missing ---------------------------------------------------------------------------------------
+
+    @property
+    def lacking(self) -> list[list[int]]:
+        """For each incomplete group, the ranks that it lacks."""
+        view = self._member.view
+        ranks = view.ranks_by_worker() if view else {}
+        present = [ranks.get(worker_id, 0) for worker_id in self._loop.workers.ids]
+        return lacking_ranks(present, self._engine.script_grid.partners)
+
+    @property
+    def reason(self) -> str:
+        lacking = self.lacking
+        groups = "a model-parallel group lacks" if len(lacking) == 1 else "model-parallel groups lack"
+        return f"{groups} rank {', '.join(str(rank) for ranks in lacking for rank in ranks)}"
+
+    @property
+    def _is_one_completed_soon(self) -> bool:
+        client = self._member.client
+        return any(map({*client.coming_ranks, *client.newest_view.ranks()}.issuperset, self.lacking))
+
+    def can_shrink(self, plan: RestorePlan) -> bool:
+        """Whether the whole groups have all shards."""
+        staying = {*self._engine.able_to_compute(self._loop.workers.ids)}
+        return not any(map(staying.isdisjoint, plan.holders))
+
+    def report(self) -> dict[str, Any]:
+        """`waits_until`: the last step behind which this worker comes to a place where new ones join."""
+        loop = self._loop
+        rows = self._engine.rows
+        has_left_steps = loop.is_left or loop.is_ending or not loop.boundaries.is_one_ahead
+        if rows.cut_for and (has_left_steps or rows.is_stranded or self._engine.whole_tensors.repeats):
+            last_step = -1
+        else:
+            last_step = loop.epochs.last_step - 1 if loop.epochs.ends_with_data else sys.maxsize
+        return {
+            "waits_until": last_step,
+            "is_ending": loop.is_ending,
+            "has_trained": self._member.has_committed_step,
+            "awaits_new": self._is_one_completed_soon and not self._member.client.is_leaving,
+        }
+
+    @staticmethod
+    def can_wait(plan: RestorePlan, reports: Sequence[Mapping[str, Any]]) -> bool:
+        return all(plan.version <= report["waits_until"] for report in reports)
+
+    # -- the wait, and its ends --------------------------------------------------------------------------------
+
+    def must_wait(self) -> bool:
+        """Between two steps. Collective; raises what `leave` does, or LaunchError when the state is saved."""
+        if self.plan is None:
+            return False
+        can_shrink = self.can_shrink(self.plan)
+        has_lost_node = not self._node_ids <= {peer.node_id for peer in self._member.client.newest_view.members}
+        is_coming = self._is_one_completed_soon or (has_lost_node and not can_shrink)  # nobody announces a new node
+        if why_over := self._loop.waiting.review_between_steps(self.reason, is_coming=is_coming).why_over:
+            self._give_up(f"{self.reason}, and {why_over}", can_shrink=can_shrink)
+        return True
+
+    def _give_up(self, why: str, *, can_shrink: bool) -> NoReturn:
+        if not can_shrink:
+            self._engine.rows.save_and_end(why)
+        self._loop.waiting.end()
+        if self._loop.workers.is_first:
+            worker_log.warning(f"{why}. The job goes on with its whole groups")
+        self.leave()
+
+    def leave(self) -> NoReturn:
+        """The workers of incomplete groups make room for new ones. The others raise PeerLost when all are gone."""
+        member = self._member
+        workers = self._loop.workers
+        leaving = {*workers.ids} - {*self._engine.able_to_compute(workers.ids)}
+        if workers.own_id in leaving:
+            member.client.depart()
+            note_departure(member, LEAVES)
+            raise Fenced(LEAVES)
+        assert member.view is not None
+        deadline = Deadline(patience_for_others_s(member.config), member.recorder.clock)
+        while leaving & {*member.client.newest_view.worker_ids()}:
+            if first_interrupting(member.view, member.newer_views, is_recovered=True):
+                break  # after that failure, they may not know that they are to leave
+            member.client.wait_view(member.newest_epoch(), deadline)
+        raise PeerLost(member.newest_epoch())
