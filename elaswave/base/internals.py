@@ -115,7 +115,7 @@ FSDP_INTERNALS = Patch(
     reads=(
         "torch:{Tensor._make_subclass, UntypedStorage._cdata, _C._current_graph_task_id, _C._swap_tensor_impl}",
         "torch.nn:Module.{_state_dict_hooks, _load_state_dict_pre_hooks}",
-        "torch.distributed.distributed_c10d:_world",
+        "torch.distributed.distributed_c10d:{_world, _register_process_group}",
         "torch.distributed._mesh_layout:{_FlatLayout, _MeshLayout}",
         "torch.distributed.device_mesh:DeviceMesh.{_layout, _rank_map, _root_mesh, _get_root_mesh, _flatten, "
         "_flatten_mapping, _mesh_dim_names, _dim_group_names, _pg_registry}",
@@ -131,7 +131,8 @@ FSDP_INTERNALS = Patch(
         "torch.distributed.fsdp._fully_shard._fsdp_common:{FSDPMeshInfo, HSDPMeshInfo}",
         "torch.distributed.fsdp._fully_shard._fsdp_state:FSDPState.{_fsdp_param_groups, _is_root, _reset_iter_state, "
         "_lazy_init}",
-        "torch.distributed.fsdp._fully_shard._fsdp_param_group:FSDPParamGroup.{_init_mp_dtypes, _to_sharded}",
+        "torch.distributed.fsdp._fully_shard._fsdp_param_group:FSDPParamGroup.{_init_mp_dtypes, _to_sharded, "
+        "_all_gather_comm, _reduce_scatter_comm, _all_reduce_hook}",
         "torch.distributed.fsdp._fully_shard._fsdp_param:FSDPParam.{_orig_size, _sharding_spec, _sharded_param_data, "
         "_sharded_local_tensor, _unsharded_param, _unsharded_dtensor_spec}",
     ),

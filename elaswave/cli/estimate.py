@@ -131,7 +131,7 @@ def _about_waits(cost: Cost) -> str:
 def _about_experts(job: JobSize) -> str:
     traffic = expert_traffic(job)
     return (
-        f"Experts are sharded like all other weights, so a worker receives {_gb(traffic.sharded)} GB for them in a "
+        f"If experts are sharded like all other weights, a worker receives {_gb(traffic.sharded)} GB for them in a "
         f"step, where expert parallelism would need {_gb(traffic.parallel)} GB. Both are equal with batches of "
         f"{format_amount(traffic.equal_at_tokens)} tokens."
     )

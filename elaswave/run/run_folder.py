@@ -37,6 +37,7 @@ LATER_TRAINING = "-training-"
 CONFIG_FILE = "config.json"
 EVENTS_FOLDER = "events"
 PROBATION_FILE = "probation"  # exists until the second step is committed: so long a failed job may fall back
+FIXED_PLACES_FILE = "fixed_places"  # see `fix_places`
 BEGAN_FILE = "began"  # a file that marks that the job has committed a step, so that it never silently starts over
 GOING_BACK_FILE = "going_back.json"  # while the workers are restarted, to resume from a checkpoint
 LOST_STATES_FOLDER = "lost_states"  # a file for each restart after a failure that the snapshots did not cover
@@ -252,6 +253,16 @@ def read_config(folder: Path) -> Mapping[str, Any]:
 def write_config(folder: str | Path, config: Mapping[str, Any]) -> None:
     Path(folder).mkdir(parents=True, exist_ok=True)
     write_file(Path(folder) / CONFIG_FILE, json.dumps(config, indent=1) + "\n")
+
+
+def fix_places(folder: Path | None) -> None:
+    """The job's scripts may remember their places in a model-parallel group, so a spare must wait for its rank."""
+    if folder is not None:
+        patient_reads.wait_out((folder / FIXED_PLACES_FILE).touch)
+
+
+def has_fixed_places(folder: Path | None) -> bool:
+    return folder is not None and patient_reads.wait_out(partial(patient_reads.exists, folder / FIXED_PLACES_FILE))
 
 
 def has_begun(folder: Path | None) -> bool:

@@ -13,7 +13,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 import elaswave as ew
 from elaswave.base.kernels import in_torch
-from elaswave.engines.sharded.grid import Grid
+from elaswave.engines.sharded.grid import Degrees, Grid
 from elaswave.engines.sharded.shards import ShardVersion, pieces_of, split_state
 from elaswave.job import loop_of
 from elaswave.script.kept import Kept
@@ -68,7 +68,7 @@ def test_shards_take_one_launch_for_the_weights_and_one_for_the_state(count: int
         kept = loop_of(job).kept
 
         def digest_both():
-            state = split_state(kept.states(), 1)
+            state = split_state(kept.states(), Degrees())
             empty = {"step": 0, "cut": 0, "own_part": 0, "unsharded": None, "shards": {}, "frozen": {}}
             ShardVersion(grid=Grid(), leaves=state.leaves, **empty).start_digest(0, pieces_of(state.tensors))
             kept.start_digest()
@@ -97,8 +97,8 @@ def test_a_state_is_split_with_as_many_calls_whatever_its_number_of_tensors():
             parameter.grad = torch.ones_like(parameter)
         optimizer.step()
         state = [model.state_dict(keep_vars=True), optimizer.state_dict()]
-        assert len(split_state(state, 1).tensors) == 6 * count
-        return python_calls_of(lambda: split_state(state, 1))
+        assert len(split_state(state, Degrees()).tensors) == 6 * count
+        return python_calls_of(lambda: split_state(state, Degrees()))
 
     with ew.join(ew.load_config(None, ["--run.progress=false"])):
         few, many = calls_for(2), calls_for(30)

@@ -53,6 +53,7 @@ def test_without_a_replacement_the_whole_groups_go_on(healthy: str, job: TrainJo
     assert "lacks rank 1, and no replacement is coming. The job goes on with its whole groups" in job.output(agent)
 
 
+@slow
 def test_without_a_replacement_the_only_group_saves_the_missing_shard_too(healthy: str, job: TrainJob, tmp_path):
     agent = start(job, 2, restarts=0, TP=2, KILLS="4:optimizer:0")
     assert job.ended(agent) != 0

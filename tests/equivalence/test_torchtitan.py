@@ -85,7 +85,7 @@ def test_the_main_worker_is_killed_and_nothing_differs_from_one_worker(tmp_path:
     [
         ("llama", "--parallelism.data_parallel_replicate_degree=2", 1),
         ("llama", "--parallelism.tensor_parallel_degree=2", 2),
-        ("experts", "--parallelism.expert_parallel_degree=2", 1),
+        ("four_experts", "--parallelism.expert_parallel_degree=2", 2),
         ("experts", "--parallelism.tensor_parallel_degree=2", 2),
     ],
 )
@@ -94,7 +94,6 @@ def test_other_layouts_survive_and_resume_on_other_workers(config, option, least
     expected = logged(titan.train("few", least))
     shown = titan.train("hit", 4, faults=[([1], "forward", 2)], ELASWAVE_SPARES="0")
     assert logged(shown) == expected
-    assert shown.count("times as much. To keep expert parallelism") == ("expert_parallel" in option)
     titan.check_same("hit", "few", step=7)
     titan.train("few", 2, "--checkpoint.load_step=5")
     titan.check_same("hit", "few", step=7)
@@ -112,6 +111,38 @@ def test_checkpoints_samples_and_routers_are_those_of_plain_torchtitan(tmp_path:
     source = f"--checkpoint.initial_load_path={tmp_path}/elastic/checkpoint/step-6"
     titan.train("back", 2, source, full, ELASWAVE_OWN_PROCESSES="1")
     titan.check_same("back", "elastic", step=7, tolerance=5e-3)
+
+
+@slow
+@pytest.mark.parametrize(
+    ("config", "options"),
+    [
+        ("four_experts", ["--training.global_batch_size=4"]),
+        ("four_experts", ["--training.global_batch_size=2", "--parallelism.tensor_parallel_degree=2"]),
+        ("experts_in_pieces", ["--training.global_batch_size=2", "--parallelism.context_parallel_degree=2"]),
+    ],
+    ids=["ep", "ep-tp", "ep-cp"],
+)
+def test_one_model_parallel_group_survives_and_trains_as_plain_torchtitan(config, options, tmp_path: Path, data: Path):
+    common = "--parallelism.expert_parallel_degree=2", "--training.mixed_precision_param=float32", "--training.steps=7"
+    titan = Titan(tmp_path, data, config, *PLAIN, *common, *options, "--checkpoint.interval=3", "--validator.enable")
+    plain = titan.train("plain", 2, ELASWAVE_OWN_PROCESSES="1")
+    loading = (
+        f"--checkpoint.initial_load_path={tmp_path}/plain/checkpoint/step-3",
+        "--checkpoint.no-initial-load-model-only",
+    )
+    shown = titan.train("elastic", 2, *loading, faults=[([1], "forward", 5)], ELASWAVE_SPARES="0")
+    assert "a model-parallel group lacks rank 1, so the job waits" in shown
+    titan.check_same("plain", "elastic", step=7, tolerance=1e-3)
+    assert titan.checkpoint("elastic", 7)["tensors"]["layers.0.moe.expert_bias_E"].abs().max() > 0
+    assert {line for line in logged(plain) if "step:  4" in line} <= logged(shown)
+
+
+@slow
+def test_a_checkpoint_with_sharded_experts_resumes_with_expert_parallelism(tmp_path: Path, data: Path):
+    titan = Titan(tmp_path, data, "four_experts", "--parallelism.expert_parallel_degree=2", "--training.steps=7")
+    assert "experts are sharded like all other weights, as 2 doesn't divide 1" in titan.train("run", 1)
+    assert titan.train("run", 2, "--checkpoint.load_step=5").count("another expert parallelism, or none") == 1
 
 
 @slow

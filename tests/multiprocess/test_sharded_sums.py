@@ -121,7 +121,7 @@ def test_rounding_on_a_device_takes_no_more_operations_with_more_shards():
     def count_operations(shards):
         parameter = torch.nn.Parameter(torch.zeros(WIDTH))
         part = SimpleNamespace(sharded_param=parameter, _unsharded_param=parameter)
-        sums = ShardedSums(Numerics.EXACT, [part], [0], None, None, None, None, None)
+        sums = ShardedSums(Numerics.EXACT, [part], [0], None, Grid, None, None, None)
         sums._magnitudes = SimpleNamespace(add=lambda *_: None)
         with Counting() as counting:
             sums._rounded(torch.empty(shards, WIDTH, device="meta"), [Columns(0, 0, WIDTH)], torch.int64, 0)

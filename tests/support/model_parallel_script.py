@@ -68,8 +68,8 @@ class Experts(nn.Module):
     def forward(self, tokens, counts):
         """`counts`: (senders, own experts). Each expert multiplies the tokens of all senders at once."""
         up, down = (self.up.to_local(), self.down.to_local()) if EP > 1 else (self.up, self.down)
-        owners = torch.arange(len(up)).repeat(len(counts)).repeat_interleave(counts.flatten())
-        order = owners.argsort(stable=True).to(tokens.device)
+        owners = [at % len(up) for at, count in enumerate(counts.flatten().tolist()) for _ in range(count)]
+        order = torch.tensor(owners, dtype=torch.int64).argsort(stable=True).to(tokens.device)
         parts = tokens[order].split(counts.sum(0).tolist())
         return torch.cat([functional.gelu(part @ up[at]) @ down[at] for at, part in enumerate(parts)])[order.argsort()]
 

@@ -4,8 +4,11 @@ The environment has TITAN_DATA, a folder from `write_data`. Flex attention has n
 """
 
 import os
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
+import torch
+import torch.distributed as dist
+from torch.nn.functional import scaled_dot_product_attention
 from torchtitan.components.checkpoint import CheckpointManager
 from torchtitan.components.loss import ChunkedLossWrapper, CrossEntropyLoss
 from torchtitan.components.metrics import MetricsProcessor
@@ -17,9 +20,25 @@ from torchtitan.models import llama3, qwen3
 from torchtitan.models.common import ComplexRoPE, CosSinRoPE
 from torchtitan.models.common.attention import FlexAttention, ScaledDotProductAttention
 from torchtitan.models.common.moe import MoE
+from torchtitan.protocols.module import Module
 from torchtitan.trainer import Trainer
 
 WORDS, WIDTH = 64, 32
+
+
+class PieceAttention(FlexAttention):
+    """Gets the keys of all context-parallel workers as flex attention does, for pieces that follow each other."""
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(Module.Config):
+        kernel_options: None = None
+
+    def forward(self, q_BLNH, k_BLNH, v_BLNH, *, scale=None, enable_gqa=False, **_):
+        length, whole_length = q_BLNH.shape[1], k_BLNH.shape[1]
+        first = dist.get_rank() % (whole_length // length) * length
+        is_seen = torch.arange(whole_length) <= first + torch.arange(length)[:, None]
+        heads_first = (part.transpose(1, 2) for part in (q_BLNH, k_BLNH, v_BLNH))
+        return scaled_dot_product_attention(*heads_first, is_seen, scale=scale, enable_gqa=enable_gqa).transpose(1, 2)
 
 
 def _recipe(spec, layers):
@@ -58,14 +77,26 @@ def llama():
     return _recipe(llama3.model_registry("debugmodel"), layers)
 
 
-def experts():
+def experts(count=3):
     """Fewer experts than some tests have workers; the routers are balanced by their biases."""
     rope = CosSinRoPE.Config(dim=8, max_seq_len=64, theta=10000)
     sizes = {"n_layers": 1, "dim": WIDTH, "n_heads": 4, "n_kv_heads": 2, "head_dim": 8, "moe_hidden_dim": 32}
     layers = qwen3._build_qwen3_moe_layers(
-        **sizes, num_experts=3, top_k=2, rope=rope, attn_backend="flex", moe_comm_backend="standard"
+        **sizes, num_experts=count, top_k=2, rope=rope, attn_backend="flex", moe_comm_backend="standard"
     )
     config = _recipe(qwen3.model_registry("debugmodel_moe"), layers)
     for _, moe, _, _ in config.model_spec.model.traverse(MoE.Config):
         moe.load_balance_coeff = 0.01
+    return config
+
+
+def four_experts():
+    return experts(4)
+
+
+def experts_in_pieces():
+    config = experts(4)
+    config.parallelism.context_parallel_load_balancer = None
+    for _, _, parent, name in [*config.model_spec.model.traverse(ScaledDotProductAttention.Config)]:
+        setattr(parent, name, PieceAttention.Config())
     return config

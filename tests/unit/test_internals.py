@@ -50,6 +50,7 @@ NOT_RELIED_ON = {
     "engines/layers/pipeline/weights.py": "_memory _allocate _aligns _units",
     "engines/sharded/checkpoints.py": "_checkpoints _manifest _member",
     "engines/sharded/engine.py": "_weight",
+    "engines/sharded/mixed_gradients.py": "_weight",
     "engines/sharded/process_group.py": "_engine",
     "engines/sharded/served_check.py": "_count_of",
     "integrations/lightning_package.py": "_update_fabric_loader",

@@ -146,8 +146,7 @@ class RunAhead:
         if transit is None or may_be_recorded:
             return
         self._num_passed += 1
-        num_rounds = math.ceil(len(rounds.all_batches) * rounds.partners / len(loop.workers.ids))
-        num_due = chunks_due(transit.num_chunks, self._num_passed, self._num_per_batch * num_rounds)
+        num_due = chunks_due(transit.num_chunks, self._num_passed, self._num_per_batch * rounds.num_rounds)
         self._engine.communicate(lambda: transit.queue(num_due))
 
     def after_batch(self) -> None:

@@ -15,10 +15,12 @@ from elaswave.core.checkpoint_writer import CheckpointWriter, OnComplete
 from elaswave.core.checkpoints import Content
 from elaswave.core.shared_reads import read_once
 from elaswave.engines.sharded.frozen import replace_frozen_marks
-from elaswave.engines.sharded.grid import Grid, fit_grid
+from elaswave.engines.sharded.grid import NOW_DIVIDED, Grid, fit_grid
 from elaswave.engines.sharded.kept import ShardedKept
-from elaswave.engines.sharded.resharding import layout
+from elaswave.engines.sharded.resharding import divided_anew, layout, unit_sizes
 from elaswave.engines.sharded.shards import ShardVersion
+from elaswave.engines.sharded.torch_fsdp import leaf_of
+from elaswave.errors import ConfigError
 from elaswave.links.group import Group
 from elaswave.script.loop import checkpoints
 from elaswave.state import states
@@ -46,16 +48,18 @@ class ServedParts(NamedTuple):
     epoch: int
 
 
-def _spans(layout: Layout) -> list[Span]:
+def _spans(sizes: Sequence[int]) -> list[Span]:
     """The sharded tensors, in bytes, by number."""
-    starts = [*accumulate(layout.unit_sizes, initial=0)]
+    starts = [*accumulate(sizes, initial=0)]
     return [(str(number), start, starts[number + 1]) for number, start in enumerate(starts[:-1])]
 
 
-def read_rows(folder: Path, layout: Layout, index: int, table: PieceTable | None = None) -> torch.Tensor:
-    """The shard of one worker in a layout, from a checkpoint of any."""
+def read_rows(
+    folder: Path, layout: Layout, index: int, table: PieceTable | None = None, stored_sizes: Sequence[int] = ()
+) -> torch.Tensor:
+    """The shard of one worker in a layout, from a checkpoint of any; `stored_sizes`: its `unit_sizes`, if others."""
     rows = torch.empty(layout.size(index), dtype=torch.uint8)
-    read_into(folder, [*pieces(_spans(layout), layout.ranges(index), {MASTER: rows})], table)
+    read_into(folder, [*pieces(_spans(stored_sizes or layout.unit_sizes), layout.ranges(index), {MASTER: rows})], table)
     return rows
 
 
@@ -67,7 +71,7 @@ def checkpoint_part(
     return CheckpointPart(
         index=index,
         writers=writers,
-        spans=_spans(cut_as),
+        spans=_spans(cut_as.unit_sizes),
         ranges=cut_as.ranges(index),
         manifest=replace(manifest, num_parts=cut_as.num_shards),
         files={folders.KEPT_FILE: partial(torch.save, states.storable(unsharded))},
@@ -192,12 +196,29 @@ class RowSaver(checkpoints.StateSaver):
             and self.informs_user
         ):
             log.info(NOW_COMPACT)
-        if readers is not None and (leaves := states.marked_leaves(state)):
-            state[SHARD_READER] = self._shard_reader(folder, leaves, readers)
+        if readers is not None and (stored := states.marked_leaves(state)):
+            leaves = self._divided_as_model(folder, stored)
+            if leaves != stored:
+                state = states.replace_marks(state, lambda number, _: leaves[number].mark(number))
+                if self.informs_user:
+                    log.info(NOW_DIVIDED)
+            state[SHARD_READER] = self._shard_reader(folder, leaves, unit_sizes(stored), readers)
         return state
 
+    def _divided_as_model(self, folder: Path, stored: Sequence[states.ShardedLeaf]) -> tuple[states.ShardedLeaf, ...]:
+        degrees = self._script_grid().degrees
+        parts = (part for _, unit in self._sharded_kept.units for part in unit.fsdp_params)
+        parameters = [*{leaf_of(part.sharded_param, degrees) for part in parts}]
+        leaves = list[states.ShardedLeaf]()
+        for leaf in stored:
+            if (divided := divided_anew(leaf, parameters)) is None:
+                why = f"has layers that are divided by {leaf.partners}; use as many partners, or its weights"
+                raise ConfigError("checkpoint.resume", str(folder), f"{why}: elaswave export")
+            leaves.append(divided)
+        return tuple(leaves)
+
     def _shard_reader(
-        self, folder: Path, leaves: tuple[states.ShardedLeaf, ...], readers: Group
+        self, folder: Path, leaves: tuple[states.ShardedLeaf, ...], stored_sizes: Sequence[int], readers: Group
     ) -> Callable[[Grid, int], torch.Tensor]:
         """Replicas share their shard now, while a failure makes all of them begin again. Later, each loads alone."""
         table = read_once(readers, partial(read_table, folder))
@@ -206,10 +227,10 @@ class RowSaver(checkpoints.StateSaver):
         def read_shard(grid: Grid, part: int) -> torch.Tensor:
             if (grid, part) in shared:
                 return shared.pop((grid, part))
-            return read_rows(folder, layout(leaves, grid), part, table)
+            return read_rows(folder, layout(leaves, grid), part, table, stored_sizes)
 
         wanted = self._script_grid()
-        if wanted.replicas > 1 and wanted.partners == leaves[0].partners and readers.size % wanted.partners == 0:
+        if wanted.replicas > 1 and readers.size % wanted.partners == 0:
             grid = fit_grid(wanted, readers.size)
             part = grid.part_of(readers.rank)
             replicas = grid.ranks_along("replicas", readers.rank)

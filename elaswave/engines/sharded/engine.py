@@ -25,11 +25,12 @@ from elaswave.engines.sharded import memory_check, torch_fsdp, torch_patches
 from elaswave.engines.sharded.ahead import RunAhead
 from elaswave.engines.sharded.checkpoints import RowSaver
 from elaswave.engines.sharded.gathered import as_shards
-from elaswave.engines.sharded.grid import ALL, ALONG, Grid, fit_grid, have_partners
+from elaswave.engines.sharded.grid import ALL, Grid, fit_grid, have_partners
 from elaswave.engines.sharded.guards import UnkeptTensors, check_same_block, refuse_global_batch
 from elaswave.engines.sharded.headroom import Fit, Headroom
 from elaswave.engines.sharded.kept import RoundAssignment, ShardedGradients, ShardedKept
 from elaswave.engines.sharded.master_weights import Bucket
+from elaswave.engines.sharded.mixed_gradients import MixedGradients
 from elaswave.engines.sharded.neighbours import Neighbours
 from elaswave.engines.sharded.process_group import JobGroup
 from elaswave.engines.sharded.rows import CommittedRows
@@ -44,11 +45,11 @@ from elaswave.engines.sharded.vacancy import Vacancy
 from elaswave.engines.sharded.whole_steps import WholeSteps
 from elaswave.engines.sharded.whole_tensors import WholeTensors
 from elaswave.engines.sharded.whole_weights import WholeWeights
-from elaswave.errors import ConfigError, ElasWaveError, PeerLost
+from elaswave.errors import ConfigError, Differs, ElasWaveError, PeerLost
 from elaswave.launch.exit_report import this_worker
 from elaswave.links.group import Group, GroupSpec
 from elaswave.links.spans import Messages
-from elaswave.run.run_folder import has_begun
+from elaswave.run.run_folder import fix_places, has_begun, has_fixed_places
 from elaswave.script.loop.engine import LoopEngine
 from elaswave.script.loop.state import adopt_position, script_state_of
 from elaswave.script.loop.step import SideReport, Step
@@ -96,6 +97,7 @@ class ShardedEngine(LoopEngine):
         self.whole_tensors = WholeTensors(self, self.kept)
         self.whole_steps = WholeSteps(self)
         self.whole_weights = WholeWeights(self)
+        self.mixed_gradients = MixedGradients(self)
         self.script_tensors = ScriptTensors(self)
         self.kept.whole_steps = self.whole_steps
         self.unkept = UnkeptTensors(self.kept, lambda: loop.is_in_step and self.is_live)
@@ -119,6 +121,8 @@ class ShardedEngine(LoopEngine):
 
         # until the job has begun, the rows of a spare must be the right ones
         member.client.wait_for_local_rank(until=lambda: has_begun(member.run_folder))
+        if has_fixed_places(member.run_folder):
+            member.wait_for_local_rank()
         if not this_worker.lacks_gpu:  # such a spare's GPU will have index 0
             _ = member.device  # a spare waits for its GPU here: `fully_shard` binds a model to the current one for good
         rank, size = (int(torch_fsdp.launched(name)) for name in ("RANK", "WORLD_SIZE"))
@@ -163,6 +167,7 @@ class ShardedEngine(LoopEngine):
         self.kept.by_row.close()
         self.whole_steps.close()
         self.whole_weights.close()
+        self.mixed_gradients.close()
         self.gradients.close()
         self.rows.snapshots.memory.release()
         super().close()
@@ -229,7 +234,7 @@ class ShardedEngine(LoopEngine):
     def share_unsharded(self, *, source: int, takes: bool, start: int = 0) -> None:
         """Broadcast all but the sharded tensors of the kept objects from number `start` on; `takes`: and load it."""
         group = self.loop.workers.group
-        unsharded, tensors, _ = split_state(self.kept.states(start), self.grid.partners)
+        unsharded, tensors, _ = split_state(self.kept.states(start), self.grid.degrees)
         unsharded = states.broadcast(group, unsharded if group.rank == source else None, source)
         if takes:
             self.kept.load(states.replace_marks(unsharded, lambda number, _: tensors[number]), start)
@@ -291,14 +296,18 @@ class ShardedEngine(LoopEngine):
         if unkept_name:
             why = "is sharded, but not kept: call job.keep with it, too; or delete it, if its training is over"
             raise ConfigError("job.keep", unkept_name, why)
-        grid = torch_fsdp.grid_of(kept.units)
+        grid = torch_fsdp.grid_of(kept.units, torch_fsdp.context_of(meshes, kept.units))
         self.meshes.learn(meshes, kept.units, grid)
         if not self.has_begun:
             self.script_grid = grid
         block_names = torch_fsdp.block_names(kept.modules)
-        for module, unit in kept.units:
-            if id(unit) not in known_units and not isinstance(unit, Bucket):
-                self._take_over(module, unit, block_names[module])
+        new_units = [pair for pair in kept.units if id(pair[1]) not in known_units and not isinstance(pair[1], Bucket)]
+        for module, unit in new_units:
+            self._take_over(module, unit, block_names[module])
+        for module, _ in new_units:  # only now, as a module may have a second unit for its experts
+            module.unshard()  # makes the parameters that backward fills; nothing is sent yet
+            module.reshard()
+        self.mixed_gradients.before_loop()
         self.whole_weights.before_loop()
 
     def _take_over(self, module: Any, unit: Unit, name: str) -> None:
@@ -312,17 +321,15 @@ class ShardedEngine(LoopEngine):
             torch_fsdp.accumulate_within_batch(unit)
         if unit.mesh_info.is_spmd_mesh and module in self.kept.modules:
             module.register_forward_hook(partial(refuse_global_batch, unit.mesh_info.dp_mesh_dims))
-        module.set_custom_all_gather(ServedGather(self, module, name))
-        module.set_custom_reduce_scatter(reduce)
-        module.set_all_reduce_hook(reduce.alone)
+        torch_fsdp.take_collectives(unit, ServedGather(self, module, name), reduce, reduce.alone)
         module.set_gradient_divide_factor(1.0)  # float16 would be divided before it is summed
         module.set_reduce_scatter_unused_params(True)  # nothing else tells which are left out
-        module.unshard()  # makes the parameters that backward fills; nothing is sent yet
-        module.reshard()
 
     def enter_loop(self, *, is_first_step: bool) -> None:
         self.has_begun = True
         self._first_step = self.member.step + 1
+        if self.loop.is_founder and self.script_grid.exchanges_tokens:
+            fix_places(self.member.run_folder)
         if is_first_step:
             self.loop.workers.run_together(self._copy_first_rows)
 
@@ -348,6 +355,7 @@ class ShardedEngine(LoopEngine):
         return [*gathered, *(parameter for parameter in self.kept.parameters() if not self.kept.is_sharded(parameter))]
 
     def before_batches(self) -> None:
+        self.mixed_gradients.before_batches()
         self.whole_weights.before_batches()
         self.swap.before_batches()
         self.served_check.before_batches()
@@ -371,10 +379,13 @@ class ShardedEngine(LoopEngine):
     def batch_weight(self) -> float | None:
         """That of the batch that the script computes; None if another worker counts it."""
         step = self.loop.present_step
-        return step._weight if step and self.rounds.adds_gradients else None
+        if step is None or not self.rounds.adds_gradients:
+            return None
+        return self.mixed_gradients.batch_weight() if self.grid.mixes_gradients else step._weight
 
     def after_batch(self) -> None:
         self.launch_posted()
+        self.mixed_gradients.after_batch()
         self.whole_weights.after_batch()
         self.ahead.after_batch()
         if self.gradients.sharded_sums is not None:
@@ -707,9 +718,20 @@ class ShardedEngine(LoopEngine):
     def adopt_layout(self, layout: Any) -> None:
         grid, snapshot_sizes = layout
         self.script_grid = Grid(*grid)
-        self.rounds.partners = self.script_grid.partners
+        self.rounds.adopt(self.script_grid)
+        if self.script_grid.exchanges_tokens and not (self.rows.cut_for or self.loop.script.is_explicit):
+            self._check_place()
         if snapshot_sizes and not self.loop.workers.has_state:
             self.rows.snapshots.memory.prepare(snapshot_sizes)
+
+    def _check_place(self) -> None:
+        """A script may remember which piece of a sequence it has, and which experts."""
+        partners = self.script_grid.partners
+        if dist.get_rank() % partners != self.member.rank % partners:
+            raise Differs(
+                f"has built its model as rank {dist.get_rank()}, but is needed as rank {self.member.rank}, at another "
+                "place of a model-parallel group"
+            )
 
     def founders(self, worker_ids: tuple[str, ...]) -> tuple[str, ...]:
         return worker_ids
@@ -729,8 +751,8 @@ class ShardedEngine(LoopEngine):
         self.grid = grid
         self.kept.grid = grid
         self.kept.rank = rank
-        self.rounds.partners = grid.partners
-        needed = () if grid.shards == grid.size else [axes for axes in ALONG if axes != ALL]
+        self.rounds.adopt(grid)
+        needed = () if grid.shards == grid.size else [axes for axes in grid.all_axes if axes != ALL]
         return {axes: GroupSpec(tuple(worker_ids[peer] for peer in grid.ranks_along(axes, rank))) for axes in needed}
 
     def holders_of_state(self) -> list[list[str]]:

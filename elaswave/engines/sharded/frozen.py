@@ -197,7 +197,7 @@ class FrozenWeights:
             expected = by_replica[0] if (known := whole_digests[number]) is None else known
             if set(by_replica) != {expected}:
                 self._refuse_other_files(group, parts[number], expected)
-            leaf = leaf_of(parts[number].sharded_param, grid.partners)
+            leaf = leaf_of(parts[number].sharded_param, grid.degrees)
             shards[number] = FrozenShard(
                 leaf=leaf, source=sources[number], own_digest=own_digest, whole_digest=expected
             )

@@ -1,13 +1,25 @@
-"""How workers share a model: replicas of shards, each of which belongs to tensor-parallel partners (pure)."""
+"""How workers share a model: replicas of shards, each of which belongs to a model-parallel group (pure)."""
 
+import math
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
+from typing import NamedTuple
 
-AXES = ("replicas", "shards", "partners")
 ALL = "replicas shards partners"
 ALONG = ("partners", "shards", "replicas", "replicas shards", "shards partners", ALL)
+WITHIN_GROUP = ("tensor", "context", "experts")
+ACROSS_GROUPS = ("dense shards", "expert shards", "batch shards", "dense", "batches")
+AXES_BY_NAME = {"cp": "context", "sp": "context", "ep": "experts"}  # of a mesh's dimensions
+NOW_DIVIDED = "the checkpoint is of a run with another expert parallelism, or none; from here on the last digits differ"
+
+
+class Degrees(NamedTuple):
+    """The neighbours that divide a tensor before its rows are cut: one of the experts, and any other."""
+
+    tensor: int = 1
+    experts: int = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -16,13 +28,24 @@ class Grid:
 
     Attributes:
         replicas: workers that have the same part of the state.
-        shards: parts into which the rows are cut.
-        partners: workers that compute each layer together (tensor parallelism), on the same batch.
+        shards: model-parallel groups in a replica.
+        partners: workers of such a group, which compute each layer together.
+        context: pieces into which a group cuts the sequences of a batch.
+        experts: neighbours among which the experts of a layer are divided.
+        batches: different ones that a group computes at once, as its experts span more workers than a batch does.
     """
 
     replicas: int = 1
     shards: int = 1
     partners: int = 1
+    context: int = 1
+    experts: int = 1
+    batches: int = 1
+
+    @classmethod
+    def of_one_group(cls, tensor: int, context: int, experts: int) -> "Grid":
+        partners = math.lcm(tensor * context, experts)
+        return cls(1, 1, partners, context, experts, partners // (tensor * context))
 
     @property
     def size(self) -> int:
@@ -33,10 +56,32 @@ class Grid:
         return self.shards * self.partners
 
     @property
-    def carried_axes(self) -> list[str]:
-        """Those along which NCCL connects the workers: what the engine needs, and the dimensions of usual meshes."""
-        wanted = "shards", "replicas", "partners", "replicas shards"
-        return [*(axes for axes in wanted if self.stride(axes)[0] > 1), ALL]
+    def tensor(self) -> int:
+        """The degree of tensor parallelism."""
+        return self.partners // (self.context * self.batches)
+
+    @property
+    def degrees(self) -> Degrees:
+        return Degrees(self.tensor, self.experts)
+
+    @property
+    def exchanges_tokens(self) -> bool:
+        """Whether it has context or expert parallelism."""
+        return self.context > 1 or self.experts > 1
+
+    @property
+    def mixes_gradients(self) -> bool:
+        """Whether a worker's gradients come from the losses of others, too."""
+        return self.tensor < self.partners
+
+    def num_addends(self, num_batches: int) -> int:
+        """The most gradients that a step adds up for one parameter."""
+        fewest_partners = min(self.degrees) if self.experts > 1 else self.tensor
+        return math.ceil(num_batches / self.batches) * self.partners // fewest_partners
+
+    def divided_by(self, partners: int) -> "Grid":
+        """The same workers, as they share a tensor that so many neighbours have divided."""
+        return Grid(self.replicas, self.num_parts // partners, partners)
 
     def coordinates(self, rank: int) -> tuple[int, int, int]:
         """Numbers of the replica, the shard and the partner."""
@@ -47,32 +92,72 @@ class Grid:
         """Number of the part of the state that a worker has."""
         return rank % self.num_parts
 
-    def ranks_along(self, axes: str, rank: int) -> tuple[int, ...]:
-        """The ranks of those that differ from a worker only along some axes."""
-        fixed = [number for number, axis in enumerate(AXES) if axis not in axes.split()]
-        coordinates = self.coordinates(rank)
-        return tuple(
-            peer
-            for peer in range(self.size)
-            if all(self.coordinates(peer)[axis] == coordinates[axis] for axis in fixed)
-        )
+    # -- axes: the ways in which the workers of a process group may differ -----------------------------------------
+
+    @property
+    def inner_axes(self) -> tuple[str, ...]:
+        """Those that keep their sizes when groups come and go."""
+        return (*WITHIN_GROUP, "partners") if self.exchanges_tokens else ("partners",)
+
+    @property
+    def all_axes(self) -> tuple[str, ...]:
+        return (*WITHIN_GROUP, *ALONG, *ACROSS_GROUPS) if self.exchanges_tokens else ALONG
+
+    def rows_axes(self, num_shards: int) -> str:
+        """Those along which the rows of a tensor are cut into so many shards."""
+        if not self.exchanges_tokens:
+            return "shards"
+        return "dense shards" if num_shards * self.tensor == self.num_parts else "expert shards"
+
+    @property
+    def all_rows_axes(self) -> list[str]:
+        degrees = self.degrees if self.experts > 1 else [self.tensor]
+        return [self.rows_axes(self.num_parts // partners) for partners in degrees]
+
+    @property
+    def carried_axes(self) -> list[str]:
+        """Those along which NCCL connects the workers: what the engine needs, and the dimensions of usual meshes."""
+        of_data = ("batches", "dense") if self.exchanges_tokens else ("replicas shards",)
+        wanted = *self.all_rows_axes, "replicas", *self.inner_axes, *of_data
+        return [*{self.stride(axes): axes for axes in wanted if self.stride(axes)[0] > 1}.values(), ALL]
 
     def stride(self, axes: str) -> tuple[int, int]:
-        """Size of a mesh's dimension along neighbouring axes, and the distance of its ranks."""
-        sizes = (self.replicas, self.shards, self.partners)
-        chosen = axes.split()
-        size = 1
-        distance = 1
-        for axis, axis_size in zip(reversed(AXES), reversed(sizes), strict=True):
-            if axis in chosen:
-                size *= axis_size
-            elif size == 1 and not any(later_axis in chosen for later_axis in AXES[AXES.index(axis) :]):
-                distance *= axis_size
-        return size, distance
+        """Size of a mesh's dimension along some axes, and the distance of its ranks."""
+        of_batch = self.tensor * self.context
+        distance, span = {
+            "": (self.size, self.size),
+            "partners": (1, self.partners),
+            "shards": (self.partners, self.num_parts),
+            "replicas": (self.num_parts, self.size),
+            "replicas shards": (self.partners, self.size),
+            "shards partners": (1, self.num_parts),
+            ALL: (1, self.size),
+            "tensor": (1, self.tensor),
+            "context": (self.tensor, of_batch),
+            "experts": (1, self.experts),
+            "dense shards": (self.tensor, self.num_parts),
+            "expert shards": (self.experts, self.num_parts),
+            "batch shards": (of_batch, self.num_parts),
+            "dense": (self.tensor, self.size),
+            "batches": (of_batch, self.size),
+        }[axes]
+        return span // distance, distance
 
-    def axes_of(self, size: int, distance: int) -> str:
-        """The axes that a dimension of a mesh stands for, given `stride`; empty if there are none."""
-        return next((axes for axes in ALONG if self.stride(axes) == (size, distance)), "")
+    def ranks_along(self, axes: str, rank: int) -> tuple[int, ...]:
+        """The ranks of those that differ from a worker only along some axes."""
+        size, distance = self.stride(axes)
+        first = rank - rank // distance % size * distance
+        return tuple(range(first, first + size * distance, distance))
+
+    def axes_of(self, size: int, distance: int, name: str | None = None) -> str:
+        """The axes that a dimension of a mesh stands for, given `stride`; empty if there are none.
+
+        In a job of one group, only its name tells a dimension within the group from one that grows with the job.
+        """
+        candidates = ALONG
+        if self.exchanges_tokens:
+            candidates = AXES_BY_NAME.get(name or "", "tensor"), "tensor", "replicas", *ACROSS_GROUPS, *reversed(ALONG)
+        return next((axes for axes in candidates if self.stride(axes) == (size, distance)), "")
 
 
 @lru_cache(maxsize=16)

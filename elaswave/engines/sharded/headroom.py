@@ -94,15 +94,15 @@ class Headroom:
             spare_bytes = min(spare_bytes, int(UNMEASURED_SHARE * total_bytes))
         trained = [weight for weight in engine.kept.parameters() if is_sharded(weight) and weight.requires_grad]
         dtype = dtype_of_sums(engine.gradients.numerics, device)
-        sums = tuple(leaf_of(weight, engine.grid.partners)._replace(dtype=dtype) for weight in trained)
+        sums = tuple(leaf_of(weight, engine.grid.degrees)._replace(dtype=dtype) for weight in trained)
         is_offloaded = engine.kept.device == CPU
         state = () if is_offloaded else (*snapshot.leaves, *(shard.leaf for shard in snapshot.frozen.values()))
 
         def footprint(grid: Grid) -> Footprint:
             return Footprint(
-                state_bytes=largest_shard(state, grid.shards),
-                sums_bytes=largest_shard(sums, grid.shards),
-                accumulates=self._loop.request.batches_per_step > grid.size // grid.partners,
+                state_bytes=largest_shard(state, grid.num_parts),
+                sums_bytes=largest_shard(sums, grid.num_parts),
+                accumulates=self._loop.request.batches_per_step > grid.size // grid.partners * grid.batches,
             )
 
         return fit_of(footprint(engine.grid), footprint(self._proven_grid or engine.script_grid), spare_bytes)

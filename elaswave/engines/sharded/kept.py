@@ -15,7 +15,7 @@ from elaswave.engines.sharded.master_weights import master_of, showing_masters
 from elaswave.engines.sharded.module_states import ModuleStates
 from elaswave.engines.sharded.optimizers import RowwiseSteps
 from elaswave.engines.sharded.sums import MixedSums, ShardedSums
-from elaswave.engines.sharded.torch_fsdp import Unit, leaf_for, leaf_of, local_of, own_rows, rows_of, sharding_of
+from elaswave.engines.sharded.torch_fsdp import Unit, leaf_for, leaf_of, local_of, own_rows, rows_in, sharding_of
 from elaswave.links.group import Group
 from elaswave.script.kept import Kept, is_sharded
 from elaswave.script.loop.assignment import BatchAssignment
@@ -31,48 +31,77 @@ if TYPE_CHECKING:
 class RoundAssignment(BatchAssignment):
     """All workers compute equally many batches. Who has none in the last round repeats one, which counts as nothing.
 
-    Tensor-parallel partners compute the same batch, and the first of them reports it.
+    A model-parallel group gets consecutive batches, whichever group it is: its experts see their tokens together. Of
+    the tensor-parallel workers that compute the same piece of a batch, the first reports it.
 
     Attributes:
         adds_gradients: the gradients of the present batch count.
         is_recheck: those of no worker do in this round.
+        is_padding: the pass has no batch for this worker, but its experts must serve the others of its group.
     """
 
     adds_gradients = True
     is_recheck = False
+    is_padding = False
     _is_idle = False
+
+    def adopt(self, grid: Grid) -> None:
+        self.partners = grid.partners
+        self.pieces = grid.context
+        self.batches_at_once = grid.batches
+
+    @property
+    def _sharers(self) -> int:
+        """The workers that get the same batch."""
+        return self.partners // self.batches_at_once
+
+    @property
+    def _round_size(self) -> int:
+        return len(self._workers.ids) // self._sharers
+
+    @property
+    def num_rounds(self) -> int:
+        return math.ceil((len(self.all_batches) + self.num_fillers) / self._round_size)
 
     def own_batches(self) -> Iterator[bool]:
         size = len(self.all_batches)
-        own_numbers = self.even_share(size + self.num_fillers)
-        num_teams = len(self._workers.ids) // self.partners
-        rounds = math.ceil((size + self.num_fillers) / num_teams)
+        offset = self.turn % self.batches_at_once
+        firsts_of_group = range(self.turn - offset, size + self.num_fillers, self._round_size)
+        reports = self._own_index() % (self._sharers // self.pieces) == 0
+        rounds = self.num_rounds
         self.is_recheck = False
         for number in range(rounds):
-            self._is_idle = number >= len(own_numbers)
-            self.current = max(own_numbers, default=0) if self._is_idle else own_numbers[number]
-            self.adds_gradients = not self._is_idle and self.current < size
-            self.counts = self.adds_gradients and self._own_index() % self.partners == 0
+            self._is_idle = number >= len(firsts_of_group)
+            first = max(firsts_of_group, default=0) if self._is_idle else firsts_of_group[number]
+            self.is_padding = first + offset >= size + self.num_fillers
+            self.current = first if self.is_padding else first + offset
+            self.adds_gradients = not self._is_idle and first < size
+            self.counts = self.adds_gradients and reports and not self.is_padding
             yield number + 1 == rounds
 
     @property
     def is_own(self) -> bool:
-        return not (self._is_idle or self.is_recheck)
+        return not (self._is_idle or self.is_recheck or self.is_padding)
 
     def repeat(self, number: int) -> None:
         super().repeat(number)
         self.adds_gradients = False
         self.is_recheck = True
+        self.is_padding = False
 
     def _own_index(self) -> int:
         return self._workers.ids.index(self._workers.own_id)
 
     @property
     def turn(self) -> int:
-        return self._own_index() // self.partners
+        return self._own_index() // self._sharers
+
+    @property
+    def piece(self) -> int:
+        return self._own_index() % self._sharers * self.pieces // self._sharers
 
     def even_share(self, batches: int) -> range:
-        return range(self.turn, batches, len(self._workers.ids) // self.partners)
+        return range(self.turn, batches, self._round_size)
 
     def redistribute(self, reports: Mapping[str, Any]) -> None:
         self.done = {}  # their gradients are gone with the rows of the lost worker
@@ -162,7 +191,8 @@ class ShardedKept(Kept):
         if replica or not self.rank:
             return [] if replica else [*tensors]
         sharded = filter(is_sharded, tensors)
-        return [tensor for tensor in sharded if not partner or leaf_of(tensor, self.grid.partners).is_divided]
+        degrees = self.grid.degrees
+        return [tensor for tensor in sharded if not partner or _speaks_for(leaf_of(tensor, degrees), partner)]
 
     def start_digest(self, read: Read = fetch_all) -> Digests:
         """Its `total` is this worker's part of the digest of all weights."""
@@ -180,22 +210,26 @@ class ShardedKept(Kept):
         return digests
 
 
+def _speaks_for(leaf: states.ShardedLeaf, partner: int) -> bool:
+    return leaf.is_divided or partner % leaf.partners == 0
+
+
 @lru_cache(maxsize=4)
 def _pieces_of_weights(names: tuple[str, ...], shardings: tuple[Any, ...], grid: Grid, rank: int) -> tuple[Piece, ...]:
     """Those for which a worker speaks; the placements of a weight that isn't sharded are None."""
-    replica, index, partner = grid.coordinates(rank)
+    replica, _, partner = grid.coordinates(rank)
     pieces = list[Piece]()
     for name, sharding in zip(names, shardings, strict=True):
-        placements, shape, dtype = sharding
+        placements, shape, dtype, *_ = sharding
         if placements is None:
             pieces += [whole_piece(name, (shape, dtype), as_float32=True)] if rank == 0 else []
             continue
-        leaf = leaf_for(sharding, grid.partners)
-        if not replica and (not partner or leaf.is_divided):
+        leaf = leaf_for(sharding, grid.degrees)
+        if not replica and _speaks_for(leaf, partner):
             length, *others = leaf.partner_shape
-            rows = rows_of(length, grid.shards, index)
+            rows = rows_in(leaf, grid, rank)
             width = math.prod(others)
-            position = (partner * length + rows.start) * width
+            position = (partner % leaf.partners * length + rows.start) * width
             pieces.append(Piece("", name, dtype, position, len(rows) * width, as_float32=True))
     return tuple(pieces)
 
@@ -218,18 +252,18 @@ class ShardedGradients(Gradients):
         members = engine.loop.workers.ids
         if members not in self._on_one_node:
             nodes = engine.rows.snapshots.nodes()
-            of_shards = {nodes[rank] for rank in engine.grid.ranks_along("shards", engine.kept.rank)}
+            axes = "shards partners" if engine.grid.exchanges_tokens else "shards"
+            of_shards = {nodes[rank] for rank in engine.grid.ranks_along(axes, engine.kept.rank)}
             self._on_one_node = {members: len(of_shards) == 1}
         return self._on_one_node[members]
 
     def _is_all_to_all(self, group: Group) -> bool:
         """Whether these workers compute a batch together, or are those among which the receiver rounds; see `sums`."""
         engine = self._engine
-        if engine.grid.partners > 1 and group.members == engine.group_along("partners").members:
-            return True
-        if engine.grid.shards == 1 or not engine.member.is_exact:
-            return False
-        return group.members == engine.group_along("shards").members and self._are_shards_on_one_node()
+        grid = engine.grid
+        receiver_rounds = engine.member.is_exact and self._are_shards_on_one_node()
+        wanted = *grid.inner_axes, *(grid.all_rows_axes if receiver_rounds else ())
+        return any(grid.stride(axes)[0] > 1 and group.members == engine.group_along(axes).members for axes in wanted)
 
     def _make_sums(self, parameters: Sequence[nn.Parameter], exponents: Sequence[int]) -> Sums:
         parts = {id(part.sharded_param): part for _, unit in self._units() for part in unit.fsdp_params}

@@ -42,7 +42,7 @@ def filled(kept: ShardedKept, unsharded: Mapping[str, Any], rows: ShardRows) -> 
 
     weights = dict[int, torch.Tensor]()
     for weight, (number, leaf) in _marked_weights(kept, unsharded):
-        if memory_of(weight) in memories and leaf == leaf_of(weight, leaf.partners):
+        if memory_of(weight) in memories and leaf == leaf_of(weight, kept.grid.degrees):
             weights[number] = with_rows(own_rows(weight).copy_(rows[number]), weight)
     return states.replace_marks(
         unsharded, lambda number, leaf: weights[number] if number in weights else new_tensor(number, leaf)

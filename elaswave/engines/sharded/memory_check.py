@@ -97,7 +97,10 @@ def _carry_out(engine: "ShardedEngine", judge: Callable[[ModelSize], Verdict]) -
 
 
 def _elements(engine: "ShardedEngine", parameter: torch.Tensor) -> int:
-    return math.prod(leaf_of(parameter, engine.script_grid.partners).partner_shape)
+    """As a share of each worker of a model-parallel group."""
+    grid = engine.script_grid
+    leaf = leaf_of(parameter, grid.degrees)
+    return math.prod(leaf.partner_shape) * leaf.partners // grid.partners
 
 
 def size_of_weights(engine: "ShardedEngine") -> ModelSize:

@@ -46,7 +46,7 @@ class Neighbours:
             if holder == rank
         }
         own_gradients = [parameter.grad for parameter in parameters if parameter.grad is not None]
-        leaves = [leaf_of(gradient, grid.partners) for gradient in own_gradients]
+        leaves = [leaf_of(gradient, grid.degrees) for gradient in own_gradients]
         gradients = {owner: ShardRows.empty(leaves, grid, owner, device) for owner in copies}
         if snapshot.routes:
             own_shard = packed_on_device(own_gradients)

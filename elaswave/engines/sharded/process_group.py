@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 
 from elaswave.engines.sharded.carried_group import CarriedGroup
-from elaswave.engines.sharded.grid import ALL, ALONG
+from elaswave.engines.sharded.grid import ALL
 from elaswave.engines.sharded.side_stream import PostedMessages, run_beside
 from elaswave.engines.sharded.torch_fsdp import in_backward, name_of
 from elaswave.errors import ConfigError, PeerLost
@@ -104,7 +104,12 @@ class JobGroup(ElasticProcessGroup):
         grid = self._engine.grid
         rank = self.getRank()
         axes = next(
-            (axes for axes in ("", *ALONG) if grid.size > rank and grid.ranks_along(axes, rank) == tuple(ranks)), None
+            (
+                axes
+                for axes in ("", *grid.all_axes)
+                if grid.size > rank and grid.ranks_along(axes, rank) == tuple(ranks)
+            ),
+            None,
         )
         return JobGroup(self._engine, ranks.index(rank), len(ranks), axes)
 
@@ -141,7 +146,7 @@ class JobGroup(ElasticProcessGroup):
         """In a batch, messages of a model-parallel group are matched by their order, as NCCL does it."""
         self.check(name)
         engine = self._engine
-        if not (engine.is_live and engine.rounds.all_batches and self._axes == "partners"):
+        if not (engine.is_live and engine.rounds.all_batches and self._axes and self._axes in engine.grid.inner_axes):
             return self.run(getattr(ElasticProcessGroup, name), (tensors, rank, tag))
         posted = engine.posted.get(self._axes)
         if posted is None or posted.work is not None:
@@ -187,7 +192,7 @@ class JobGroup(ElasticProcessGroup):
             self._engine.check_not_ended(f"torch.distributed.{operation}")
         if self._engine.loop.replay.is_on:
             return  # nobody hears it, and the others have passed these checks with their own meshes
-        if self._engine.loop.is_computing and self._axes not in ("", "partners"):
+        if self._engine.loop.is_computing and self._axes not in ("", *self._engine.grid.inner_axes):
             why = (
                 "communicates in the loop over the step's batches, where the result would depend on the number of "
                 "workers. Move it after that loop; use step.weigh(tokens) to divide by the tokens of all batches, and "

@@ -18,14 +18,19 @@ from elaswave.state.states import ShardedLeaf
 from elaswave.state.zero.layout import Layout, Transfer
 
 
+def unit_sizes(leaves: Sequence[ShardedLeaf]) -> tuple[int, ...]:
+    """The bytes of what each partner has of each tensor."""
+    return tuple(leaf.num_bytes for leaf in leaves for _ in range(leaf.partners))
+
+
 class RowShards(Sequence[Ranges]):
     """The ranges of bytes of each part, which are computed when they are first needed."""
 
     def __init__(self, leaves: Sequence[ShardedLeaf], grid: Grid) -> None:
         self._grid = grid
-        self.unit_sizes = tuple(leaf.num_bytes for leaf in leaves for _ in range(grid.partners))
-        self._offsets = [*accumulate(self.unit_sizes, initial=0)]
-        self._matrices = [(leaf.partner_shape[0], leaf.row_bytes) for leaf in leaves]
+        self.unit_sizes = unit_sizes(leaves)
+        self._offsets = [*accumulate((leaf.num_bytes * leaf.partners for leaf in leaves), initial=0)]
+        self._matrices = [(leaf.partner_shape[0], leaf.row_bytes, leaf.partners) for leaf in leaves]
         self._known = dict[int, Ranges]()
 
     def __len__(self) -> int:
@@ -40,16 +45,17 @@ class RowShards(Sequence[Ranges]):
     def overlaps(self, part: int, num_shards: int) -> Iterator[tuple[int, Range]]:
         """The bytes of a part, ascending, each range with the part that has it among another number of shards."""
         grid = self._grid
-        _, index, partner = grid.coordinates(part)
-        for (num_rows, row_bytes), offset in zip(self._matrices, self._offsets[partner :: grid.partners], strict=False):
-            rows = rows_of(num_rows, grid.shards, index)
+        for (num_rows, row_bytes, partners), first in zip(self._matrices, self._offsets, strict=False):
+            index, partner = divmod(part, partners)
+            rows = rows_of(num_rows, grid.num_parts // partners, index)
             if not (rows and row_bytes):
                 continue
-            width = len(rows_of(num_rows, num_shards, 0))
+            offset = first + partner * num_rows * row_bytes
+            width = len(rows_of(num_rows, num_shards * grid.partners // partners, 0))
             for other in range(rows[0] // width, rows[-1] // width + 1):
                 start = max(rows.start, other * width)
                 stop = min(rows.stop, (other + 1) * width)
-                yield other * grid.partners + partner, (offset + start * row_bytes, offset + stop * row_bytes)
+                yield other * partners + partner, (offset + start * row_bytes, offset + stop * row_bytes)
 
 
 @lru_cache(maxsize=4)
@@ -63,6 +69,18 @@ def layout(leaves: tuple[ShardedLeaf, ...], grid: Grid) -> Layout:
         buckets=((tuple(range(len(shards.unit_sizes))), tuple(range(grid.num_parts))),),
         shards=shards,
     )
+
+
+def divided_anew(stored: ShardedLeaf, parameters: Sequence[ShardedLeaf]) -> ShardedLeaf | None:
+    """How to cut a checkpoint's tensor for a model with these parameters; None if its bytes would have to move.
+
+    They needn't where partners divide the first dimension, as those of experts do.
+    """
+    alike = {leaf._replace(dtype=stored.dtype) for leaf in parameters if leaf.shape == stored.shape}
+    if any(leaf.partners == stored.partners for leaf in alike or parameters):
+        return stored
+    is_in_order = all(leaf.partners == 1 or leaf.divided_dim == 0 for leaf in (stored, *alike))
+    return alike.pop() if is_in_order and len(alike) == 1 else None
 
 
 def grid_of_parts(num_parts: int, partners: int) -> Grid:

@@ -165,7 +165,7 @@ class CommittedRows:
     def _split(self, frozen: Collection[int], grid: Grid) -> SplitState:
         with detaching_by_row():
             state = state_of(self._loop)
-            return split_state(state, grid.partners, self._frozen_weights.numbers_by_memory(frozen))
+            return split_state(state, grid.degrees, self._frozen_weights.numbers_by_memory(frozen))
 
     def has_changed(self, state: SplitState) -> bool:
         """Whether the script has changed sharded tensors since they were copied.
@@ -300,9 +300,6 @@ class CommittedRows:
         assert folder is not None
         if not leaves:
             why = "is of a model that wasn't sharded; resume it with that script, or load its weights: elaswave export"
-            raise ConfigError("checkpoint.resume", str(folder), why)
-        if (partners := leaves[0].partners) != grid.partners:
-            why = f"has layers that are divided by {partners}; use as many partners, or its weights: elaswave export"
             raise ConfigError("checkpoint.resume", str(folder), why)
         own_part = grid.part_of(self._loop.workers.group.rank)
         self._load(stored, leaves, stored[SHARD_READER](grid, own_part))
@@ -476,7 +473,7 @@ class CommittedRows:
 
     def _as_script_made_it(self, frozen: Collection[int]) -> ShardVersion:
         """The state with which the job begins, as it is on this worker; `frozen`: see `_in_files_of_all`."""
-        grid = torch_fsdp.grid_of(self._engine.kept.units)
+        grid = torch_fsdp.grid_of(self._engine.kept.units, self._engine.script_grid.context)
         unsharded, tensors, leaves = self._split(frozen, grid)
         own_part = grid.part_of(dist.get_rank())
         shards = {own_part: packed(tensors)}
@@ -624,7 +621,7 @@ class CommittedRows:
         torch_fsdp.end_passes(engine.kept.units)
         device = CPU if engine.headroom.fit is Fit.NOTHING else engine.kept.device
         free_shards(engine.kept, [tensor for tensor, _ in aliases], device)
-        torch_fsdp.make_group(JobGroup(engine, group.rank, group.size))
+        torch_fsdp.make_group(JobGroup(engine, group.rank, group.size), engine.meshes.first_name)
         engine.meshes.renew(engine.grid, group.rank)
         torch_fsdp.recut(engine.kept.units)
         self._go_live()

@@ -18,7 +18,7 @@ from torch.distributed.tensor import DTensor
 from elaswave.base.device import CPU, Read, fetch_all, scratch
 from elaswave.base.ranges import Ranges
 from elaswave.engines.sharded.frozen import FROZEN, FrozenShard
-from elaswave.engines.sharded.grid import Grid
+from elaswave.engines.sharded.grid import Degrees, Grid
 from elaswave.engines.sharded.memory import shards_of_buffers
 from elaswave.engines.sharded.resharding import layout
 from elaswave.engines.sharded.torch_fsdp import (
@@ -30,6 +30,7 @@ from elaswave.engines.sharded.torch_fsdp import (
     local_of,
     memory_of,
     own_rows,
+    rows_in,
     rows_of,
     sharding_of,
 )
@@ -56,12 +57,12 @@ class SplitState(NamedTuple):
 
 
 @lru_cache(maxsize=1 << 15)
-def _leaf_and_mark(sharding: Sharding, partners: int, number: int) -> tuple[ShardedLeaf, Any]:
-    leaf = leaf_for(sharding, partners)
+def _leaf_and_mark(sharding: Sharding, degrees: Degrees, number: int) -> tuple[ShardedLeaf, Any]:
+    leaf = leaf_for(sharding, degrees)
     return leaf, leaf.mark(number)
 
 
-def split_state(state: Any, partners: int, frozen: Mapping[Hashable, int] | None = None) -> SplitState:
+def split_state(state: Any, degrees: Degrees, frozen: Mapping[Hashable, int] | None = None) -> SplitState:
     """A copy of a state with a mark in place of each sharded tensor, and these tensors in order.
 
     `frozen`: the numbers of parameters that are read from their files, by `memory_of`; these are only marked.
@@ -71,7 +72,7 @@ def split_state(state: Any, partners: int, frozen: Mapping[Hashable, int] | None
 
     def marks_of(sharded: list[DTensor]) -> Iterable[Any]:
         numbers = count(len(tensors))
-        new_leaves, marks = zip(*map(_leaf_and_mark, map(sharding_of, sharded), repeat(partners), numbers), strict=True)
+        new_leaves, marks = zip(*map(_leaf_and_mark, map(sharding_of, sharded), repeat(degrees), numbers), strict=True)
         tensors.extend(sharded)
         leaves.extend(new_leaves)
         return marks
@@ -91,14 +92,14 @@ def split_state(state: Any, partners: int, frozen: Mapping[Hashable, int] | None
 
 
 @lru_cache(maxsize=8)
-def largest_shard(leaves: tuple[ShardedLeaf, ...], num_shards: int) -> int:
+def largest_shard(leaves: tuple[ShardedLeaf, ...], num_parts: int) -> int:
     """In bytes; it is the first one."""
-    return sum(len(rows_of(leaf.partner_shape[0], num_shards, 0)) * leaf.row_bytes for leaf in leaves)
+    return sum(len(rows_of(leaf.partner_shape[0], num_parts // leaf.partners, 0)) * leaf.row_bytes for leaf in leaves)
 
 
-def buffer_bytes(leaves: tuple[ShardedLeaf, ...], num_shards: int) -> int:
-    """The host memory for one snapshot of a shard."""
-    return largest_shard(leaves, shards_of_buffers(num_shards))
+def buffer_bytes(leaves: tuple[ShardedLeaf, ...], num_shards: int, partners: int = 1) -> int:
+    """The host memory for one snapshot of a shard; `partners`: the workers of a model-parallel group."""
+    return largest_shard(leaves, shards_of_buffers(num_shards) * partners)
 
 
 class RowBytes(Sequence[torch.Tensor]):
@@ -153,10 +154,7 @@ def packed_on_device(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
 
 
 def _shapes_of_rows(leaves: Sequence[ShardedLeaf], grid: Grid, rank: int) -> list[tuple[int, ...]]:
-    index = grid.coordinates(rank)[1]
-    return [
-        (len(rows_of(shape[0], grid.shards, index)), *shape[1:]) for shape in (leaf.partner_shape for leaf in leaves)
-    ]
+    return [(len(rows_in(leaf, grid, rank)), *leaf.partner_shape[1:]) for leaf in leaves]
 
 
 def _bytes_of_rows(leaves: Sequence[ShardedLeaf], shapes: Sequence[tuple[int, ...]]) -> list[int]:

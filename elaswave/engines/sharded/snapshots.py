@@ -107,7 +107,8 @@ class Snapshots:
     # -- a new snapshot ----------------------------------------------------------------------------------------
 
     def empty(self, draft: ShardVersion, part: int) -> torch.Tensor:
-        return self.memory.empty(draft.layout.size(part), buffer_bytes(draft.leaves, draft.grid.shards))
+        grid = draft.grid
+        return self.memory.empty(draft.layout.size(part), buffer_bytes(draft.leaves, grid.shards, grid.partners))
 
     def reshard(
         self, old: ShardVersion | None, draft: ShardVersion, decision: RestorePlan, offered: Sequence[list[int] | None]

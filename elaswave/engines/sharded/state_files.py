@@ -98,7 +98,7 @@ def _copy_part(
     weights = _state_without(model, digests)
     of_others = {name: _state_without(other, digests) for name, other in others.items()}
     kept = [weights, *(optimizer.state_dict() for optimizer in optimizers)]
-    state = split_state({"kept": kept, "frozen": frozen, "others": of_others}, engine.grid.partners)
+    state = split_state({"kept": kept, "frozen": frozen, "others": of_others}, engine.grid.degrees)
     shapes = {f"0.{name}": tuple(parameter.shape) for name, parameter in parameters.items() if name in weights}
     manifest = member.checkpoints.manifest(member, step, 0, shapes)
     own_part = engine.grid.part_of(engine.kept.rank)

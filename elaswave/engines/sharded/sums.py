@@ -41,6 +41,7 @@ from elaswave.state.numerics.scales import Scaled
 from elaswave.state.numerics.sums import Sums
 
 CONVERSIONS = 8  # of sums to gradients, each of which frees its sums
+WEIGHED_TOO_LATE = "must come before backward(), which reduces the gradients of a sharded model at once"
 
 
 class Columns(NamedTuple):
@@ -160,10 +161,12 @@ class ShardedSums(Scaled):
         for parameter in self.parameters:
             parameter.grad = None
 
+    def _set_limits(self, num_batches: int) -> None:
+        super()._set_limits(self._grid().num_addends(num_batches))
+
     def accumulate(self, weight: float) -> None:
-        if any(used != weight for used in self._used_weights):
-            why = "must come before backward(), which reduces the gradients of a sharded model at once"
-            raise ConfigError("step.weigh", weight, why)
+        if any(used != weight for used in self._used_weights) and not self._grid().mixes_gradients:
+            raise ConfigError("step.weigh", weight, WEIGHED_TOO_LATE)
         self._used_weights = []
 
     def pending_reads(self) -> list[PendingRead]:
@@ -210,7 +213,7 @@ class ShardedSums(Scaled):
         def reduce_replicas(replicas: CollectiveGroup) -> None:
             results[1:] = [UnitSums(self._summed_over_replicas(replicas, results[0].values))]
 
-        if not self._carry(rows.device, reduce, "shards"):
+        if not self._carry(rows.device, reduce, self._grid().rows_axes(len(rows))):
             return
         if self._grid().replicas > 1 and not self._carry(rows.device, reduce_replicas, "replicas"):
             return
@@ -270,7 +273,7 @@ class ShardedSums(Scaled):
             addends = rows.new_zeros(rows.shape, dtype=dtype)
         if workers.size == 1:
             return UnitSums(addends[0].clone() if addends is rows else addends[0], has_totals)
-        return UnitSums(self._reduce_scatter(workers, addends, "shards"), has_totals)
+        return UnitSums(self._reduce_scatter(workers, addends, self._grid().rows_axes(workers.size)), has_totals)
 
     def _summed_on_receipt(
         self, workers: CollectiveGroup, rows: torch.Tensor, columns: Sequence[Columns], weight: float | None

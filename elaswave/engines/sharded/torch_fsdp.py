@@ -5,7 +5,7 @@ stands here, field by field; `tests/unit/sharded/test_torch_fsdp.py` names the f
 """
 
 import os
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import lru_cache
@@ -33,7 +33,7 @@ from torch.utils.hooks import RemovableHandle
 
 from elaswave.base.heap import live_instances
 from elaswave.base.patches import Patch
-from elaswave.engines.sharded.grid import ALONG, Grid
+from elaswave.engines.sharded.grid import AXES_BY_NAME, Degrees, Grid
 from elaswave.errors import ConfigError
 from elaswave.state.states import WHOLE, ShardedLeaf
 
@@ -62,11 +62,16 @@ def rows_of(length: int, parts: int, index: int) -> range:
     return range(min(index * width, length), min((index + 1) * width, length))
 
 
+def rows_in(leaf: ShardedLeaf, grid: Grid, rank: int) -> range:
+    """A worker's rows of what its partners have left it of a tensor."""
+    return rows_of(leaf.partner_shape[0], grid.num_parts // leaf.partners, grid.part_of(rank) // leaf.partners)
+
+
 # -- the default process group -------------------------------------------------------------------------------------
 
 
-def make_group(group: dist.ProcessGroup) -> None:
-    """Make this torch's default process group; that takes no messages."""
+def make_group(group: dist.ProcessGroup, first_name: int = 0) -> None:
+    """Make this torch's default process group; that takes no messages. torch names groups by counting them."""
     FSDP_RESHARDING.check()
     if dist.is_initialized():
         dist.destroy_process_group()
@@ -75,6 +80,7 @@ def make_group(group: dist.ProcessGroup) -> None:
         dist.Backend.register_backend(BACKEND, lambda *_: _making[-1], extended_api=True, devices=devices)
     _clear_sharding_prop_cache()  # to torch, meshes of one size are equal whatever rank this worker has there
     _making[:] = [group]
+    distributed_c10d._world.group_count = first_name
     _init_process_group(BACKEND, store=dist.HashStore(), rank=group.rank(), world_size=group.size())
 
 
@@ -125,18 +131,26 @@ def own_rows(tensor: torch.Tensor) -> torch.Tensor:
 local_of: Callable[[Any], torch.Tensor] = attrgetter("_local_tensor")
 """As `own_rows`, but the very tensor that a sharded one holds: that is quicker, but its shape must not be changed."""
 
-Sharding = tuple[tuple[Placement, ...], torch.Size, torch.dtype]
-sharding_of: Callable[[Any], Sharding] = attrgetter("_spec.placements", "shape", "dtype")
+Sharding = tuple[tuple[Placement, ...], torch.Size, torch.dtype, tuple[str, ...] | None]
+sharding_of: Callable[[Any], Sharding] = attrgetter("_spec.placements", "shape", "dtype", "_spec.mesh._mesh_dim_names")
 
 
-def leaf_of(tensor: torch.Tensor, partners: int) -> ShardedLeaf:
+def _is_of_experts(dimension_names: tuple[str, ...] | None) -> bool:
+    """Whether a tensor on such a mesh is divided by expert parallelism, and then sharded."""
+    return (
+        dimension_names is not None and len(dimension_names) > 1 and AXES_BY_NAME.get(dimension_names[-1]) == "experts"
+    )
+
+
+def leaf_of(tensor: torch.Tensor, degrees: Degrees) -> ShardedLeaf:
     """How a tensor is cut that belongs to a sharded model."""
-    return leaf_for(sharding_of(tensor), partners)
+    return leaf_for(sharding_of(tensor), degrees)
 
 
 @lru_cache(maxsize=1 << 10)
-def leaf_for(sharding: Sharding, partners: int) -> ShardedLeaf:
-    placements, shape, dtype = sharding
+def leaf_for(sharding: Sharding, degrees: Degrees) -> ShardedLeaf:
+    placements, shape, dtype, dimension_names = sharding
+    partners = degrees.experts if _is_of_experts(dimension_names) else degrees.tensor
     rows, *more = [*dropwhile(lambda placement: placement == Replicate(), placements)] or [None]
     if not isinstance(rows, Shard | _StridedShard) or rows.dim or len(more) > 1:
         why = "is a DTensor that isn't sharded on dimension 0; keep its full_tensor()"
@@ -235,7 +249,7 @@ def _check(module: FSDPModule, unit: Unit) -> None:
     elif not isinstance(unit.mesh_info, FSDPMeshInfo):
         why = "has a mesh without shards, which is not supported: shard it over some workers"
     elif (dims := unit.mesh_info.dp_mesh_dims) and max(len(dims.shard_names), len(dims.replicate_names)) > 1:
-        why = "has several dimensions of one kind in dp_mesh_dims, as for context parallelism: give one of each"
+        why = "has several dimensions of one kind in dp_mesh_dims: give one of each, or a flattened mesh in their place"
     elif unit.post_forward_mesh_info not in (None, unit.mesh_info):
         why = "has a number as reshard_after_forward: give True or False"
     elif any(part.fsdp_placement.dim for part in unit.fsdp_params):
@@ -322,59 +336,104 @@ def dtype_if_reduced(unit: Unit, num_elements: int | torch.SymInt) -> torch.dtyp
     return trained[0].orig_dtype if is_output else None  # FSDP2 allows only one among those that are trained
 
 
-def grid_of(units: Sequence[tuple[Any, Unit]]) -> Grid:
-    """How the script has divided its workers; all units must agree."""
-    grids = set[Grid]()
+def take_collectives(
+    unit: Unit, gather: AllGather, reduce: ReduceScatter, after_reduction: Callable[..., None]
+) -> None:
+    """torch's setters refuse a module that has a second unit for its experts."""
+    unit._all_gather_comm = gather
+    unit._reduce_scatter_comm = reduce
+    unit._all_reduce_hook = after_reduction
+
+
+def grid_of(units: Sequence[tuple[Any, Unit]], context: int = 1) -> Grid:
+    """How the script has divided its workers; all units must agree, but for those of experts."""
+    workers = dist.get_world_size()
+    replicas = set[int]()
+    tensor = set[int]()
+    experts = set[int]()
     for _, unit in units:
         info = unit.mesh_info
-        replicas = 1 if info.replicate_mesh_dim is None else info.mesh.size(info.replicate_mesh_dim)
-        grids.add(Grid(replicas, info.shard_mesh_size, dist.get_world_size() // info.mesh.size()))
-    if len(grids) > 1:
-        raise ConfigError("fully_shard", "the models", "have different meshes: use one for all")
-    return grids.pop()
+        replicas.add(1 if info.replicate_mesh_dim is None else info.mesh.size(info.replicate_mesh_dim))
+        for part in unit.fsdp_params:
+            degrees = experts if _is_of_experts(part.sharded_param.device_mesh.mesh_dim_names) else tensor
+            degrees.add(workers // info.mesh.size())
+    if max(len(replicas), len(tensor), len(experts)) > 1:
+        raise ConfigError("fully_shard", "the models", "have different meshes: use one for all, and one for experts")
+    group = Grid.of_one_group(max(tensor, default=1), context, max(experts, default=1))
+    return replace(group, replicas=max(replicas), shards=workers // (max(replicas) * group.partners))
+
+
+def context_of(meshes: Sequence[DeviceMesh], units: Sequence[tuple[Any, Unit]]) -> int:
+    """The degree of context parallelism: that of a dimension with such a name, right before tensor parallelism's."""
+    grid = grid_of(units)
+    sizes = [
+        size
+        for mesh in meshes
+        for name, size, distance in _dimensions_of(mesh)
+        if AXES_BY_NAME.get(name or "") == "context" and distance == grid.tensor
+    ]
+    context = max(sizes, default=1)
+    if grid.num_parts % (context * grid.tensor):
+        raise ConfigError("fully_shard", f"cp={context}", "must shard over the context-parallel workers, too")
+    return context
+
+
+def _dimensions_of(mesh: DeviceMesh) -> Iterator[tuple[str | None, int, int]]:
+    """The name and the size of each, and the distance of its ranks."""
+    for name, dimension in zip(mesh.mesh_dim_names or [None] * mesh.ndim, mesh._layout, strict=True):
+        yield name, dimension.numel(), dimension.stride[0] if dimension.stride else 0
 
 
 class Meshes:
-    """The device meshes of a script, which remain the same objects when the members change."""
+    """The device meshes of a script, which remain the same objects when the members change.
+
+    Attributes:
+        first_name: for the process groups of the present members; lower ones stay those of the script's own.
+    """
 
     def __init__(self) -> None:
         self._known: list[tuple[DeviceMesh, list[str]]] = []
         self._groups = dict[dist.ProcessGroup, str]()  # as the script has made them, with their axes; layers keep them
+        self._names = dict[str, dist.ProcessGroup]()  # that these had; model-parallel layers may keep only them
+        self.first_name = 0
 
     def learn(self, meshes: Sequence[DeviceMesh], units: Sequence[tuple[Any, Unit]], grid: Grid) -> None:
         """Find out what the dimensions stand for; `grid`: that of the present members."""
         names: dict[str | None, str] = {None: "shards"}
         for _, unit in units:
             info = unit.mesh_info
-            for axis, number in (("replicas", info.replicate_mesh_dim), ("shards", info.shard_mesh_dim)):
+            of_rows = grid.rows_axes(info.shard_mesh_size)
+            for axis, number in (("replicas", info.replicate_mesh_dim), (of_rows, info.shard_mesh_dim)):
                 if number is not None:
                     names[(info.mesh.mesh_dim_names or [None] * info.mesh.ndim)[number]] = axis
+        if grid.partners > 1 and not self._known:
+            self.first_name = distributed_c10d._world.group_count
         known = {id(mesh) for mesh, _ in self._known}
         for mesh in meshes:
-            if id(mesh) in known:
-                continue
-            axes = []
-            for name, dimension in zip(mesh.mesh_dim_names or [None] * mesh.ndim, mesh._layout, strict=True):
-                place = (dimension.numel(), dimension.stride[0] if dimension.stride else 0)
-                axes.append(names.get(name, "") if place[0] == 1 else grid.axes_of(*place))
-                if place[0] > 1 and not axes[-1]:
-                    why = (
-                        "is neither that of replicas, shards, nor tensor-parallel partners, which must be the last one"
-                    )
-                    raise ConfigError("init_device_mesh", f"dimension {name or len(axes) - 1}", why)
-            self._known.append((mesh, axes))
-            for name, dimension in zip(getattr(mesh, "_dim_group_names", ()), axes, strict=False):
-                group = mesh._get_root_mesh()._pg_registry.get(name)
-                if dimension and group is not None and dist.get_backend(group) == BACKEND:
-                    self._groups[group] = dimension
+            if id(mesh) not in known:
+                axes = [_axes_of(grid, names, *dimension) for dimension in _dimensions_of(mesh)]
+                self._known.append((mesh, axes))
+                self._learn_groups(mesh, axes, grid)
+
+    def _learn_groups(self, mesh: DeviceMesh, axes: Sequence[str], grid: Grid) -> None:
+        """Dimensions that span all workers share the default group; in a batch it stands for the inner one."""
+        for name, dimension in zip(getattr(mesh, "_dim_group_names", ()), axes, strict=False):
+            group = mesh._get_root_mesh()._pg_registry.get(name)
+            is_ours = dimension and group is not None and dist.get_backend(group) == BACKEND
+            if is_ours and self._groups.get(group) not in grid.inner_axes:
+                self._groups[group] = dimension
+                self._names[name] = group
 
     def renew(self, grid: Grid, rank: int) -> None:
         """Let all meshes contain the present members."""
         groups = {
-            axes: cast(dist.ProcessGroup, dist.new_group([*grid.ranks_along(axes, rank)])) for axes in ("", *ALONG)
+            axes: cast(dist.ProcessGroup, dist.new_group([*grid.ranks_along(axes, rank)]))
+            for axes in ("", *grid.all_axes)
         }
         for group, axes in self._groups.items():
             _stand_for(group, groups[axes])
+        for name in self._names.keys() - distributed_c10d._world.pg_names.values() if self.first_name else ():
+            distributed_c10d._register_process_group(cast(Any, name), groups[self._groups[self._names[name]]])
         ranks = torch.arange(grid.size, dtype=torch.int)
         for mesh, axes in self._known:
             flat = mesh._flatten_mapping
@@ -386,6 +445,16 @@ class Meshes:
             mesh._flatten_mapping = flat
             mesh._dim_group_names = [groups[dimension].group_name for dimension in axes]
             mesh._pg_registry = {group.group_name: group for group in groups.values()}
+
+
+def _axes_of(grid: Grid, of_units: Mapping[str | None, str], name: str | None, size: int, distance: int) -> str:
+    """Those of a mesh's dimension; `of_units`: by name, those of the dimensions that `fully_shard` was given."""
+    if size == 1 or (name in of_units and grid.stride(of_units[name]) == (size, distance)):
+        return of_units.get(name, "")
+    if axes := grid.axes_of(size, distance, name):
+        return axes
+    why = "is none of replicas, shards, `cp` and tensor parallelism, in this order; nor `ep`, as the last of its mesh"
+    raise ConfigError("init_device_mesh", f"dimension {name or f'of size {size}'}", why)
 
 
 def _stand_for(old: dist.ProcessGroup, new: dist.ProcessGroup) -> None:
@@ -404,6 +473,10 @@ def end_passes(units: Sequence[tuple[Any, Unit]]) -> None:
         if (state := module._get_fsdp_state())._is_root:
             state._reset_iter_state()
         unit._to_sharded()
+        for part in unit.fsdp_params:  # what an error in backward has left would become part of the next gradients
+            part.unsharded_accumulated_grad = None
+            if hasattr(part, "_unsharded_param"):
+                part._unsharded_param.grad = None
 
 
 def recut(units: Sequence[tuple[Any, Unit]]) -> None:
@@ -467,13 +540,23 @@ def _again(spec: DTensorSpec) -> DTensorSpec:
     return DTensorSpec(spec.mesh, spec.placements, tensor_meta=spec.tensor_meta)
 
 
-Kinds = dict[int | None, DTensorSpec]
+Kinds = dict[Hashable, DTensorSpec]
 
 
 def kinds_of(units: Sequence[tuple[Any, Unit]]) -> Kinds:
-    """How sharded tensors lie on their meshes, by `ShardedLeaf.divided_dim`."""
-    every = (parameter.sharded_param for _, unit in units for parameter in unit.fsdp_params)
-    return {leaf_of(parameter, 1).divided_dim: parameter._spec for parameter in every}
+    """How sharded tensors lie on their meshes: those of experts by `_kind_of_experts`, others by `divided_dim`."""
+    kinds = Kinds()
+    for parameter in (part.sharded_param for _, unit in units for part in unit.fsdp_params):
+        mesh = parameter.device_mesh
+        if _is_of_experts(mesh.mesh_dim_names):
+            kinds[_kind_of_experts(leaf_of(parameter, Degrees(experts=mesh.size(-1))))] = parameter._spec
+        else:
+            kinds[leaf_of(parameter, Degrees()).divided_dim] = parameter._spec
+    return kinds
+
+
+def _kind_of_experts(leaf: ShardedLeaf) -> Hashable:
+    return leaf.shape, leaf.partners, leaf.divided_dim if leaf.partners > 1 else None
 
 
 @lru_cache(maxsize=1 << 10)
@@ -485,7 +568,7 @@ def cut_as(rows: torch.Tensor, leaf: ShardedLeaf, kinds: Kinds) -> DTensor:
     """This worker's rows of a tensor."""
     size = torch.Size(leaf.shape)
     meta = TensorMeta(size, contiguous_strides(size), rows.dtype)
-    like = kinds[leaf.divided_dim]
+    like = kinds.get(_kind_of_experts(leaf)) or kinds[leaf.divided_dim]
     return DTensor(rows, DTensorSpec(like.mesh, like.placements, tensor_meta=meta), requires_grad=False)
 
 

@@ -59,7 +59,10 @@ def _inner(decorated: Any) -> CellType:
 
 # -- operations on sharded tensors ---------------------------------------------------------------------------------
 
-_handlers = cast(dict[Any, Any], DTensor._op_dispatcher._custom_op_handlers)
+
+def _handlers() -> dict[Any, Any]:
+    """torch's context parallelism puts another dict in its place."""
+    return DTensor._op_dispatcher._custom_op_handlers
 
 
 def _handle(operation: Any, handler: Callable[..., Any]) -> None:
@@ -69,13 +72,13 @@ def _handle(operation: Any, handler: Callable[..., Any]) -> None:
         result = handler(*arguments, **options)
         if result is not NotImplemented:
             return result
-        del _handlers[operation]
+        del _handlers()[operation]
         try:
             return operation(*arguments, **options)
         finally:
-            _handlers[operation] = dispatch
+            _handlers()[operation] = dispatch
 
-    _handlers[operation] = dispatch
+    _handlers()[operation] = dispatch
 
 
 def draw_as_one() -> None:
@@ -144,7 +147,7 @@ def detaching_by_row() -> Iterator[None]:
     try:
         yield
     finally:
-        del _handlers[aten.detach.default]
+        del _handlers()[aten.detach.default]
 
 
 def distribute_alone() -> None:

@@ -93,7 +93,7 @@ class Transit:
         self._digests = Digests(engine.member.mesh.read) if is_checked else None
         self._device = engine.member.device
         self._computing_stream = torch.accelerator.current_stream()
-        largest_bytes = largest_shard(snapshot.leaves, snapshot.grid.shards)
+        largest_bytes = largest_shard(snapshot.leaves, snapshot.grid.num_parts)
         self._chunk_bytes = chunk_bytes_for(largest_bytes)
         self._stage_bytes = min(self._chunk_bytes, largest_bytes)
         self.num_chunks = -(-largest_bytes // self._chunk_bytes)

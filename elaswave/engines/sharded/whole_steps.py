@@ -46,6 +46,7 @@ def assign(sizes: Sequence[int], workers: int) -> list[int]:
 
 def shard_in(whole: torch.Tensor, leaf: ShardedLeaf, grid: Grid, rank: int) -> torch.Tensor:
     """The view of a whole tensor that is the shard of a rank."""
+    grid = grid.divided_by(leaf.partners)
     _, index, partner = grid.coordinates(rank)
     if leaf.is_divided:
         whole = whole.tensor_split(grid.partners, leaf.divided_dim or 0)[partner]
@@ -55,7 +56,7 @@ def shard_in(whole: torch.Tensor, leaf: ShardedLeaf, grid: Grid, rank: int) -> t
 
 def sources(leaf: ShardedLeaf, grid: Grid, rank: int) -> tuple[int, ...]:
     """The ranks in the replica of a worker whose shards make up a whole tensor."""
-    return grid.ranks_along("shards partners" if leaf.is_divided else "shards", rank)
+    return grid.divided_by(leaf.partners).ranks_along("shards partners" if leaf.is_divided else "shards", rank)
 
 
 class WholeSteps:
@@ -257,7 +258,7 @@ class Transfer:
 
     def gather(self, sharded: torch.Tensor, ranks: Sequence[int]) -> torch.Tensor:
         """The whole tensor on these ranks, which `run` fills; an empty one on the others."""
-        leaf = leaf_of(sharded, self._grid.partners)
+        leaf = leaf_of(sharded, self._grid.degrees)
         rows = own_rows(sharded)
         own_sources = sources(leaf, self._grid, self._rank)
         for rank in ranks:
@@ -277,7 +278,7 @@ class Transfer:
             self._receive(rows, source, rows)
             return
         assert whole is not None
-        leaf = leaf_of(sharded, self._grid.partners)
+        leaf = leaf_of(sharded, self._grid.degrees)
         for rank in range(self._grid.size):
             shard = shard_in(whole.detach(), leaf, self._grid, rank)
             if rank == self._rank:

@@ -46,7 +46,8 @@ class Gather(AllGather):
         device = output_tensor.device
         self._engine.check_all_do(f"uses the sharded module {self._name} outside of job.share")
         self._engine.check_lockstep(f"gathers {self._name}")
-        done = self._engine.carry(device, lambda group: group.all_gather(input_tensor, output_tensor), "shards")
+        axes = self._engine.grid.rows_axes(group.size())
+        done = self._engine.carry(device, lambda group: group.all_gather(input_tensor, output_tensor), axes)
         if not done:  # this worker's rows stand in for all: zeros would become NaN where the model normalizes
             output_tensor.view(group.size(), -1).copy_(input_tensor.clone())
 

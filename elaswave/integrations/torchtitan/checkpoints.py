@@ -9,14 +9,19 @@ from typing import Any
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from torchtitan.components.checkpointer.base import DATALOADER, MODEL
+from torchtitan.distributed import ParallelDims
 
+from elaswave.base.log import log
+from elaswave.engines.sharded.grid import NOW_DIVIDED
 from elaswave.errors import ConfigError
 from elaswave.integrations.runtime import Runtime
 from elaswave.integrations.torchtitan.data import SIZE_KEY, RankStream
 from elaswave.job import Job
+from elaswave.launch.arrival import starts_as_main
 from elaswave.state.checkpoint import folders
 
 POSITION = "elaswave"  # key of `Job.position`, as JSON
+EXPERTS = "expert_parallel_degree"  # a key beside those of the position, which older checkpoints lack
 
 
 def _withdraw(checkpoint: str) -> None:
@@ -28,11 +33,12 @@ def _withdraw(checkpoint: str) -> None:
 class Checkpoints:
     """Saves and loads by torchtitan's `manager`, whose data loader is the `stream` from now on."""
 
-    def __init__(self, manager: Any, job: Job, stream: RankStream, partners: int) -> None:
+    def __init__(self, manager: Any, job: Job, stream: RankStream, dims: ParallelDims) -> None:
         self._manager = manager
         self._job = job
         self._stream = stream
-        self._partners = partners
+        self._sharers = dims.tp * dims.cp  # of a loader
+        self._experts = dims.ep
         self._loaders = dict[str, Any]()
         self._position: dict[str, Any] | None = None
         if manager.enable:
@@ -46,6 +52,8 @@ class Checkpoints:
     def start(self, step: int, batches_per_step: int) -> int | dict[str, Any]:
         """Set the stream to what was loaded, which has ended with some step; returns `after` for `Job.steps`."""
         position = self._position if self._position and self._position["step"] == step else None
+        if position and position.pop(EXPERTS, 1) != self._experts and starts_as_main():
+            log.info(NOW_DIVIDED)
         self._stream.start_at(position["place"][1] if position else step * batches_per_step, self._loaders)
         return {**position, "place": tuple(position["place"]), "stream": self._stream.bookmarks} if position else step
 
@@ -68,10 +76,10 @@ class Checkpoints:
         if not manager._should_save(step, is_last):
             return
         position = {key: value for key, value in self._job.position.items() if key != "stream"}
-        teams = dist.get_world_size() // self._partners
-        own_loaders = range(dist.get_rank() // self._partners, self._stream.num_loaders, teams)
+        teams = dist.get_world_size() // self._sharers
+        own_loaders = range(dist.get_rank() // self._sharers, self._stream.num_loaders, teams)
         manager.states[DATALOADER] = self._stream.stored(own_loaders, position["place"][1])
-        manager.states[POSITION] = json.dumps(position)
+        manager.states[POSITION] = json.dumps({**position, EXPERTS: self._experts})
         if dist.get_rank() == 0 and not Runtime(self._job).is_catching_up:  # the others write only by its plan
             Runtime(self._job).confirm_owner()
             _withdraw(manager._create_checkpoint_id(step))

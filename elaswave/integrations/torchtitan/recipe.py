@@ -2,21 +2,18 @@
 
 import copy
 from collections.abc import Iterator
-from dataclasses import fields
+from dataclasses import replace
 from typing import Any
 
-from torch import nn
 from torchtitan.components.checkpointer import CheckpointManager
 from torchtitan.components.dataloader import ParallelAwareDataloader
 from torchtitan.components.quantization.utils import has_quantization
 from torchtitan.components.validate import Validator
-from torchtitan.models.common.moe import MoE
-from torchtitan.models.common.token_dispatcher import LocalTokenDispatcher
+from torchtitan.models.common.attention import ScaledDotProductAttention
+from torchtitan.models.common.token_dispatcher import AllToAllTokenDispatcher, LocalTokenDispatcher
 
-from elaswave.config import Numerics
 from elaswave.engines.sharded.grid import Grid, fit_grid
 from elaswave.errors import ConfigError
-from elaswave.integrations.expert_parallelism import RoutedLayer, traffic_notice
 
 BACKEND = "partial_dtensor"  # in the others, a batch is part of one tensor whose size depends on the workers
 LOOP_METHODS = ("train", "train_step", "batch_generator", "should_continue_training", "init_distributed")
@@ -24,9 +21,15 @@ LOOP_METHODS = ("train", "train_step", "batch_generator", "should_continue_train
 
 def refusals(config: Any, kind: type, elastic: type) -> Iterator[str]:
     """Names what keeps a trainer of some class from being elastic; `elastic` is its base class."""
-    for name in ("pipeline_parallel_degree", "context_parallel_degree"):
-        if (degree := getattr(config.parallelism, name)) > 1:
-            yield f"parallelism.{name} = {degree}"
+    parallelism = config.parallelism
+    model = config.model_spec.model
+    if (degree := parallelism.pipeline_parallel_degree) > 1:
+        yield f"parallelism.pipeline_parallel_degree = {degree}"
+    if parallelism.context_parallel_degree > 1 and [*model.traverse(ScaledDotProductAttention.Config)]:
+        yield "context parallelism with ScaledDotProductAttention"
+    if parallelism.expert_parallel_degree > 1:  # the kernels of the others can't be aborted
+        dispatchers = {type(found) for _, found, _, _ in model.traverse(LocalTokenDispatcher.Config)}
+        yield from sorted(kind._owner.__name__ for kind in dispatchers - {AllToAllTokenDispatcher.Config})
     if config.comm.mode != "default":
         yield f"comm.mode = {config.comm.mode}"
     if config.checkpoint.create_seed_checkpoint:
@@ -51,7 +54,7 @@ def batches_per_step(config: Any, workers: int) -> int:
     """`workers`: that the job has started with."""
     training = config.training
     if training.global_batch_size < 0:
-        grid = _wanted_grid(config, workers)
+        grid = _wanted_grid(config.parallelism, workers, experts=1)
         return grid.replicas * grid.shards
     batches, remainder = divmod(training.global_batch_size, training.local_batch_size)
     if remainder or not batches:
@@ -60,24 +63,24 @@ def batches_per_step(config: Any, workers: int) -> int:
     return batches
 
 
-def _wanted_grid(config: Any, workers: int) -> Grid:
-    parallelism = config.parallelism
+def _wanted_grid(parallelism: Any, workers: int, experts: int) -> Grid:
+    group = Grid.of_one_group(parallelism.tensor_parallel_degree, parallelism.context_parallel_degree, experts)
     replicas = parallelism.data_parallel_replicate_degree
-    partners = parallelism.tensor_parallel_degree
-    shards = parallelism.data_parallel_shard_degree
-    return Grid(replicas, shards if shards > 0 else max(1, workers // (replicas * partners)), partners)
+    given = parallelism.data_parallel_shard_degree
+    shards = given // group.batches if given > 0 else workers // (replicas * group.partners)
+    return replace(group, replicas=replicas, shards=max(1, shards))
 
 
-def adapted(config: Any, workers: int, seed: int) -> tuple[Any, list[str]]:
+def adapted(config: Any, workers: int, initial_workers: int, seed: int) -> tuple[Any, list[str]]:
     """The config with which torchtitan builds its parts for these workers; and the changes that users must know."""
     told = list[str]()
     config = copy.copy(config)
     for name in ("parallelism", "training", "checkpoint", "debug", "metrics"):
         setattr(config, name, copy.copy(getattr(config, name)))
     parallelism = config.parallelism
-    if parallelism.expert_parallel_degree > 1:
+    if initial_workers % (degree := parallelism.expert_parallel_degree):
         parallelism.expert_parallel_degree = 1
-        _dispatch_locally(config.model_spec.model)
+        told.append(f"experts are sharded like all other weights, as {degree} doesn't divide {initial_workers} workers")
     if parallelism.spmd_backend != BACKEND:
         parallelism.spmd_backend = BACKEND
         told.append(f"parallelism.spmd_backend is {BACKEND}")
@@ -93,31 +96,15 @@ def adapted(config: Any, workers: int, seed: int) -> tuple[Any, list[str]]:
     if config.debug.seed is None:
         config.debug.seed = seed
         told.append(f"debug.seed is {seed}")
-    if workers % parallelism.tensor_parallel_degree:
-        why = f"can't divide {workers} workers; give one of their divisors"
-        raise ConfigError("parallelism.tensor_parallel_degree", parallelism.tensor_parallel_degree, why)
-    grid = fit_grid(_wanted_grid(config, workers), workers)
+    wanted = _wanted_grid(parallelism, workers, parallelism.expert_parallel_degree)
+    if workers % wanted.partners:
+        degrees = f"tp={wanted.tensor}, cp={wanted.context}, ep={wanted.experts}"
+        raise ConfigError(
+            "parallelism", degrees, f"needs groups of {wanted.partners}, which can't divide {workers} workers"
+        )
+    grid = fit_grid(wanted, workers)
     parallelism.data_parallel_replicate_degree = grid.replicas
-    parallelism.data_parallel_shard_degree = grid.shards
+    parallelism.data_parallel_shard_degree = grid.shards * grid.batches
     config.training.global_batch_size = -1  # torchtitan demands equally many batches for all workers
     config.metrics.enable_tensorboard = config.metrics.enable_wandb = False  # until a worker is the main one
     return config, told
-
-
-def experts_notice(config: Any, model: nn.Module, numerics: Numerics, workers: int) -> str:
-    """`config`: as it was given."""
-    layers = (
-        RoutedLayer(module.routed_experts, module.router.gate.in_features, module.router.top_k)
-        for module in model.modules()
-        if isinstance(module, MoE)
-    )
-    tokens = config.training.local_batch_size * config.training.seq_len
-    degree = config.parallelism.expert_parallel_degree
-    return traffic_notice(layers, numerics, workers=workers, degree=degree, tokens=tokens)
-
-
-def _dispatch_locally(model_config: Any) -> None:
-    """The dispatchers of DeepEP and others work only among several workers."""
-    names = [field.name for field in fields(LocalTokenDispatcher.Config)]
-    for _, dispatcher, parent, attribute in [*model_config.traverse(LocalTokenDispatcher.Config)]:
-        setattr(parent, attribute, LocalTokenDispatcher.Config(**{name: getattr(dispatcher, name) for name in names}))

@@ -7,13 +7,13 @@ from dataclasses import replace
 from functools import partial
 from itertools import count
 from operator import itemgetter
-from typing import Any
+from typing import Any, cast
 from unittest.mock import patch
 
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch.distributed.tensor import DTensor
+from torch.distributed.tensor import DTensor, Shard
 from torch.utils.data import DataLoader
 from torchtitan.components.loss import IGNORE_INDEX, ChunkedLossWrapper
 from torchtitan.distributed import ParallelDims, fsdp
@@ -55,6 +55,8 @@ TORCHTITAN_TRAINER = Patch(
 TORCHTITAN_INTERNALS.check()
 TORCHTITAN_TRAINER.check()
 
+COUNTS = "tokens_per_expert_E"  # a buffer of each router
+
 
 class SummedDims(ParallelDims):
     """Has no mesh to sum losses and the routers' counts over: a job sums them over the batches of a step."""
@@ -81,17 +83,13 @@ class Trainer(PlainTrainer):
         self._given_config = config
         self._batches_per_step = recipe.batches_per_step(config, initial_workers())
         self._has_metric_logger = False
-        adapted, changes = recipe.adapted(config, workers, self._runtime.config.training.seed)
+        adapted, changes = recipe.adapted(config, workers, initial_workers(), self._runtime.config.training.seed)
         if starts_as_main():
             log.info("; ".join(["torchtitan trains elastically", *changes]))
         parallelize = partial(self._parallelize, config.model_spec.parallelize_fn)
         adapted.model_spec = replace(config.model_spec, parallelize_fn=parallelize)
         with patch.object(utils, "get_local_device", lambda: job.device):  # GPUs may have other indices by now
             super().__init__(adapted)
-        if config.parallelism.expert_parallel_degree > 1 and starts_as_main():
-            log.warning(
-                recipe.experts_notice(config, self.model_parts[0], self._runtime.config.training.numerics, workers)
-            )
         self.config.training.global_batch_size = self._batches_per_step * config.training.local_batch_size
         self.optimizers.param_groups[0]["params"] = []  # it only calls its hooks, and the optimizers in it
 
@@ -114,7 +112,7 @@ class Trainer(PlainTrainer):
             return super().train()
         config = self.config
         stream = self._stream_of(config.dataloader)
-        checkpoints = Checkpoints(self.checkpointer, job, stream, self.parallel_dims.tp)
+        checkpoints = Checkpoints(self.checkpointer, job, stream, self.parallel_dims)
         with job:
             checkpoints.load(config.checkpoint.load_step)
             self._keep(job)
@@ -155,7 +153,7 @@ class Trainer(PlainTrainer):
         (model,) = self.model_parts
         _keep_buffers_plain(model)
         has_experts = any(isinstance(module, MoE) for module in model.modules())
-        counts = {"*.tokens_per_expert_E": "sum"} if has_experts else None
+        counts = {f"*.{COUNTS}": "sum"} if has_experts else None
         job.keep(model, *self.optimizers, *self.lr_schedulers, self, buffers=counts)
         if isinstance(self.loss_fn, ChunkedLossWrapper):
             head: Any = self.loss_fn.lm_head
@@ -164,6 +162,7 @@ class Trainer(PlainTrainer):
 
     def _take_step(self, step: Step, stream: RankStream) -> bool:
         """False if the data has ended."""
+        dims = self.parallel_dims
         self.step = step.number
         structured_logger.set_step(step.number)
         self.gc_handler.run(step.number)
@@ -172,8 +171,10 @@ class Trainer(PlainTrainer):
         tokens_before = self.ntokens_seen
         for batch in step:
             inputs, labels, tokens = self._prepare(batch, stream, step)
-            divisor = torch.full((), max(1, tokens), device=self.device)
+            divisor = torch.full((), tokens or 1, device=self.device)
             loss = self.forward_backward_step(input_dict=inputs, labels=labels, global_valid_tokens=divisor)
+            if dims.ep_enabled and dims.tp_enabled:
+                self._sum_routed_tokens()
             loss = _plain(loss)
             step.log(loss=loss)
             if is_logged:
@@ -182,34 +183,51 @@ class Trainer(PlainTrainer):
             self.optimizers.zero_grad()
             return False
         parameters = [parameter for model in self.model_parts for parameter in model.parameters()]
-        norm = clip_grad_norm_(parameters, self.config.training.max_norm, foreach=True)
+        norm = clip_grad_norm_(parameters, self.config.training.max_norm, foreach=True, ep_enabled=dims.ep_enabled)
         self.optimizers.step()
         self.lr_schedulers.step()
         self.optimizers.zero_grad()
+        ranks = stream.num_loaders * dims.cp  # as in torchtitan's checkpoints, the count is that of one of them
         if not self._runtime.step_is_abandoned:
-            # as in torchtitan's checkpoints, those of one loader
-            self.ntokens_seen = tokens_before + round(step.total("tokens")) // stream.num_loaders
+            self.ntokens_seen = tokens_before + round(step.total("tokens")) // ranks
         if self._runtime.step_is_logged:
             self._count(step, stream)
             if is_logged:
-                self._log(step, norm, {"n_tokens_seen": self.ntokens_seen * stream.num_loaders, **rates})
+                self._log(step, norm, {"n_tokens_seen": self.ntokens_seen * ranks, **rates})
         return True
 
-    def _prepare(self, batch: Any, stream: RankStream, shared: Any) -> tuple[dict[str, Any], torch.Tensor, int]:
-        """Inputs and labels on the device, and the number of valid tokens, by which the batch is weighed."""
+    def _sum_routed_tokens(self) -> None:
+        """Each tensor-parallel worker has routed a part of the batch, and only the first one's counts are kept.
+
+        torchtitan sums them once more, which changes no bias: these follow from signs.
+        """
+        counts = [module._buffers[COUNTS] for module in self.model_parts[0].modules() if isinstance(module, MoE)]
+        if counts:
+            summed = torch.stack(cast(Any, counts))
+            dist.all_reduce(summed, group=self.parallel_dims.get_mesh("tp").get_group())
+            torch._foreach_copy_(cast(Any, counts), [*summed])
+
+    def _prepare(self, batch: Any, stream: RankStream, shared: Any) -> tuple[dict[str, Any], torch.Tensor, float]:
+        """Inputs and labels on the device, and the number of valid tokens, by which the batch is weighed.
+
+        Each context-parallel worker has an equal share of that, and the sum of the losses of its own piece.
+        """
         inputs, labels = batch or stream.any_batch()
+        pieces = self.parallel_dims.cp
         tokens = int((labels != IGNORE_INDEX).sum()) if batch else 0
-        shared.weigh(tokens)
-        shared.log(tokens=labels.numel() if batch else 0, valid_tokens=tokens, missing=not batch)
+        share = tokens / pieces if pieces > 1 else tokens
+        shared.weigh(share)
+        shared.log(tokens=labels.numel() / pieces if batch else 0, valid_tokens=share, missing=not batch)
         moved = {name: value.to(self.device) if torch.is_tensor(value) else value for name, value in inputs.items()}
-        return moved, labels.to(self.device), tokens
+        return moved, labels.to(self.device), share
 
     # -- metrics ---------------------------------------------------------------------------------------------------
 
     def _count(self, shared: Any, stream: RankStream) -> None:
         """Throughput is per device, of those that there are now."""
         metrics = self.metrics_processor
-        metrics.ntokens_since_last_log += shared.total("tokens") * self.parallel_dims.tp / dist.get_world_size()
+        sharers = self.parallel_dims.non_data_parallel_size
+        metrics.ntokens_since_last_log += shared.total("tokens") * sharers / dist.get_world_size()
         metrics.data_loading_times.append(stream.loading_s)
         stream.loading_s = 0.0
 
@@ -236,6 +254,7 @@ class Trainer(PlainTrainer):
         validator: Any = self.validator
         (model,) = self.model_parts
         stream = self._stream_of(validator.dl_config)
+        num_pieces = stream.num_loaders * self.parallel_dims.cp
         loss_sum = valid_tokens = 0.0
         model.eval()
         for number in count() if validator.config.steps == -1 else range(validator.config.steps):
@@ -248,7 +267,7 @@ class Trainer(PlainTrainer):
                 with validator.validation_context():
                     loss, _ = validator.loss_fn(model(inputs, **options), labels)
                 evaluation.log(loss=_plain(loss) if tokens else 0.0)
-            if self._runtime.step_is_abandoned or evaluation.total("missing") == stream.num_loaders:
+            if self._runtime.step_is_abandoned or evaluation.total("missing") == num_pieces:
                 break
             loss_sum += evaluation.total("loss")
             valid_tokens += evaluation.total("valid_tokens")
@@ -270,7 +289,12 @@ def _is_shown(record: logging.LogRecord) -> bool:
 
 def _shard_by_rows(fully_shard: Callable[..., Any], module: Any, shard_placement_fn: Any = None, **options: Any) -> Any:
     """With more workers than experts, torchtitan would shard these along a dimension that only some numbers divide."""
-    return fully_shard(module, **options)
+
+    def by_rows(parameter: nn.Parameter) -> Any:
+        wanted = shard_placement_fn(parameter)
+        return replace(wanted, placement=Shard(0)) if hasattr(wanted, "mesh_info") else None  # that of its experts
+
+    return fully_shard(module, shard_placement_fn=shard_placement_fn and by_rows, **options)
 
 
 def _keep_buffers_plain(model: nn.Module) -> None:

@@ -19,10 +19,14 @@ class BatchAssignment:
         done: this worker's results by number.
         current: number of the batch that the script computes.
         counts: that batch is this worker's own.
-        partners: workers, neighbours by rank, that compute each batch together.
+        partners: workers, neighbours by rank, that compute each layer together: a model-parallel group.
+        batches_at_once: different ones that such a group computes together.
+        pieces: into which it cuts the sequences of a batch; each has its own weight and logged numbers.
     """
 
     partners = 1
+    batches_at_once = 1
+    pieces = 1
 
     def __init__(self, workers: "ActiveWorkers") -> None:
         self._workers = workers
@@ -92,6 +96,15 @@ class BatchAssignment:
     def turn(self) -> int:
         """This worker's place among those that share the batches."""
         return self._workers.turn_after_main
+
+    @property
+    def piece(self) -> int:
+        """This worker's, of each of its batches."""
+        return 0
+
+    def place_of(self, number: int) -> int:
+        """That of this worker's piece of a batch, among the pieces of all."""
+        return number * self.pieces + self.piece
 
     def even_share(self, batches: int) -> Sequence[int]:
         """This worker's share of `batches` batches, if members stay the same: those of whole ranks, if it has ranks."""

@@ -63,12 +63,12 @@ class Rechecks:
 
     @property
     def _can_swap_batches(self) -> bool:
-        """A worker has only its own lanes of a stream."""
-        return not isinstance(self._loop.batches.stream, ShardedStream)
+        """A worker has only its own lanes of a stream, and experts mix the gradients of their group's batches."""
+        return not isinstance(self._loop.batches.stream, ShardedStream) and self._loop.assignment.batches_at_once == 1
 
     @property
     def _num_teams(self) -> int:
-        """A team computes a batch: one worker, or tensor-parallel partners."""
+        """A team computes a batch: one worker, or a model-parallel group."""
         return len(self._loop.workers.ids) // self._loop.assignment.partners
 
     @property

@@ -146,9 +146,8 @@ class SharedBatches:
         loop = self._loop
         values = dict[int, Any]()
         group = loop.workers.group
-        own_values = {
-            number: self._own_collected[number] for number in loop.assignment.done if number in self._own_collected
-        }
+        numbers = filter(self._own_collected.__contains__, loop.assignment.done)
+        own_values = {loop.assignment.place_of(number): self._own_collected[number] for number in numbers}
         for of_worker in states.all_gather(group, own_values, loop.member.device):
             values |= of_worker
         values |= own_values
@@ -156,9 +155,12 @@ class SharedBatches:
 
     def _batch_totals(self, num_batches: int) -> Summary:
         """One worker gets the results of all batches, and the others only their `BatchTotals`."""
-        done = self._loop.assignment.done
-        own_results = [[number, result["weight"], result["logged"]] for number, result in done.items()]
-        summary = concatenation(own_results, lambda results: add_up(results, num_batches))
+        assignment = self._loop.assignment
+        own_results = [
+            [assignment.place_of(number), result["weight"], result["logged"]]
+            for number, result in assignment.done.items()
+        ]
+        summary = concatenation(own_results, lambda results: add_up(results, num_batches * assignment.pieces))
         return summary._replace(decode=BatchTotals._make)
 
     def _adopt_totals(self, of_batches: BatchTotals) -> None:

@@ -436,7 +436,7 @@ class Step(SharedBatches):
         statistics, of_first_batch = self._reduce_buffers(reports)
         collected = self._exchange_collected() if any(report["collects"] for report in reports) else []
         self._once_samples = loop.once.exchange([report["once"] for report in reports])
-        loop.reports.record_ballot(self, sorted(loop.assignment.done))
+        loop.reports.record_ballot(self, [] if loop.assignment.piece else sorted(loop.assignment.done))
         if not loop.engine.agree():  # a worker was lost meanwhile: its batches come to the others
             return False
 
@@ -447,7 +447,7 @@ class Step(SharedBatches):
         self._sparse.make_sparse(used_rows)
         self.has_finite_gradients = math.inf not in largest
         sums.rescale(largest)
-        loop.buffers.commit(statistics, len(self.batches), of_first_batch)
+        loop.buffers.commit(statistics, len(self.batches) * loop.assignment.pieces, of_first_batch)
         loop.rechecks.note_agreed(rechecks)
         self._adopt_totals(of_batches)
         self.collected = collected

@@ -1,8 +1,9 @@
 """The file with all that a training loop keeps, for `torch.load`; of sharded tensors it has only marks."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
+from itertools import accumulate
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -67,7 +68,8 @@ def read(folder: Path, *, fills_marks: bool = True) -> dict[str, Any]:
         return state
     from elaswave.state.checkpoint.tensors import read_table  # takes a second
 
-    return states.replace_marks(state, partial(_read_whole_tensor, folder, read_table(folder)))
+    firsts = [*accumulate((leaf.partners for leaf in states.marked_leaves(state)), initial=0)]
+    return states.replace_marks(state, partial(_read_whole_tensor, folder, read_table(folder), firsts))
 
 
 def loop_index_of(folder: Path) -> int:
@@ -88,14 +90,17 @@ def _load(folder: Path, device: str, convert: Callable[[Any], Any]) -> Any:
         raise ConfigError(RESUME_SETTING, str(folder), f"cannot be read: {error}") from error
 
 
-def _read_whole_tensor(folder: Path, table: "PieceTable", number: int, leaf: states.ShardedLeaf) -> torch.Tensor:
+def _read_whole_tensor(
+    folder: Path, table: "PieceTable", firsts: Sequence[int], number: int, leaf: states.ShardedLeaf
+) -> torch.Tensor:
+    """`firsts`: for each tensor, the number under which its first partner's part is stored."""
     from elaswave.state.checkpoint.tensors import pieces, read_into  # takes a second
     from elaswave.state.zero.schema import MASTER
 
     parts = []
     for partner in range(leaf.partners if leaf.is_divided else 1):
         data = torch.empty(leaf.num_bytes, dtype=torch.uint8)
-        name = str(number * leaf.partners + partner)
+        name = str(firsts[number] + partner)
         read_into(folder, [*pieces([(name, 0, leaf.num_bytes)], [(0, leaf.num_bytes)], {MASTER: data})], table)
         parts.append(data.view(leaf.dtype).view(leaf.partner_shape))
     return torch.cat(parts, leaf.divided_dim or 0) if len(parts) > 1 else parts[0]

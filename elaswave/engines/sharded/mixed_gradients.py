@@ -1,0 +1,117 @@
+"""With context or expert parallelism, a worker's gradients come from the losses of its whole model-parallel group.
+
+They can't be weighed apart afterwards. So each backward pass begins with its loss's share of the group's mean weight,
+and the sums get that mean. With equal weights, the pass is the script's own.
+"""
+
+import statistics
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
+
+import torch
+
+from elaswave.base.patches import Patch
+from elaswave.core.carrier import gather_json
+from elaswave.engines.sharded import torch_fsdp
+from elaswave.engines.sharded.sums import WEIGHED_TOO_LATE
+from elaswave.errors import ConfigError
+from elaswave.script.kept import is_sharded
+
+if TYPE_CHECKING:
+    from elaswave.engines.sharded.engine import ShardedEngine
+
+WEIGHTED_BACKWARD = Patch(
+    name="weighted-backward",
+    replaces=("torch.autograd:backward",),
+    reason=(
+        "With context or expert parallelism, a backward pass mixes the gradients of several batches, so it begins "
+        "with its batch's weight. After a failure its errors are dropped, as it may recompute other shapes."
+    ),
+    tested="torch for fully_shard",
+    switch="Only with a mesh dimension named `cp`, `sp` or `ep`; run the script unedited instead.",
+)
+
+
+class Weights(NamedTuple):
+    """Of the present batch: as the script has given it, the mean in the group, and the factor for its losses."""
+
+    given: float
+    mean: float
+    factor: float
+
+
+class MixedGradients:
+    """The engine calls the methods that have the names of its own."""
+
+    def __init__(self, engine: "ShardedEngine") -> None:
+        self._engine = engine
+        self._loop = engine.loop
+        self._torch_backward: Callable[..., None] | None = None
+        self._weights: Weights | None = None
+
+    def before_loop(self) -> None:
+        engine = self._engine
+        if not engine.script_grid.exchanges_tokens:
+            return
+        for parameter in engine.kept.parameters():
+            if parameter.requires_grad and not is_sharded(parameter):
+                why = "is trained, but not sharded, which context and expert parallelism need: wrap the root last"
+                raise ConfigError("fully_shard", engine.kept.names_by_id().get(id(parameter), "a parameter"), why)
+        if self._torch_backward is None:
+            WEIGHTED_BACKWARD.check()
+            self._torch_backward = torch.autograd.backward
+            torch.autograd.backward = cast(Any, partial(self._backward, self._torch_backward))
+
+    def close(self) -> None:
+        if self._torch_backward is not None:
+            torch.autograd.backward = cast(Any, self._torch_backward)
+            self._torch_backward = None
+
+    def before_batches(self) -> None:
+        self._weights = None
+
+    def batch_weight(self) -> float:
+        if self._weights is None and self._engine.is_live:
+            why = "has begun by another function, which can't weigh it: call loss.backward()"
+            raise ConfigError("context or expert parallelism", "a backward pass", why)
+        return self._weights.mean if self._weights else 1.0
+
+    def after_batch(self) -> None:
+        weights = self._weights
+        self._weights = None
+        if weights is not None and (step := self._loop.present_step) is not None and step._weight != weights.given:
+            raise ConfigError("step.weigh", step._weight, WEIGHED_TOO_LATE)
+
+    def _backward(
+        self, backward: Callable[..., None], tensors: Any, grad_tensors: Any = None, *arguments: Any, **options: Any
+    ) -> None:
+        engine = self._engine
+        if self._loop.open_batch is None or self._loop.replay.is_on or torch_fsdp.in_backward():
+            backward(tensors, grad_tensors, *arguments, **options)
+            return
+        if engine.grid.mixes_gradients and (factor := self._factor()) != 1.0:
+            if grad_tensors is not None and factor:
+                why = "may have the batch's weight in it already, or not: give backward() a loss, or weigh all alike"
+                raise ConfigError("context or expert parallelism", "the gradient that backward() is given", why)
+            with torch.enable_grad():
+                tensors = tensors * factor if torch.is_tensor(tensors) else [loss * factor for loss in tensors]
+        try:
+            backward(tensors, grad_tensors, *arguments, **options)
+        except Exception:
+            engine.communicate(lambda: engine.member.carrier.confirm(self._loop.workers.group))
+            if engine.is_live:
+                raise
+            torch_fsdp.end_passes(engine.kept.units)
+
+    def _factor(self) -> float:
+        """The group's first backward pass of a batch takes one exchange between its hosts."""
+        engine = self._engine
+        step = self._loop.present_step
+        if self._weights is None and step is not None:
+            own = None if engine.rounds.is_padding else step._weight
+            engine.launch_posted()
+            if of_group := engine.communicate(lambda: gather_json(engine.group_along("partners"), own)):
+                mean = statistics.mean(weight for weight in of_group if weight is not None)
+                self._weights = Weights(step._weight, mean, own / mean if own else 0.0)
+        return self._weights.factor if self._weights else 1.0
