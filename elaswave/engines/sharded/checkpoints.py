@@ -5,7 +5,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import accumulate
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 
@@ -15,10 +15,12 @@ from elaswave.core.checkpoint_writer import CheckpointWriter, OnComplete
 from elaswave.core.checkpoints import Content
 from elaswave.core.shared_reads import read_once
 from elaswave.engines.sharded.frozen import replace_frozen_marks
-from elaswave.engines.sharded.grid import Grid, fit_grid
+from elaswave.engines.sharded.grid import NOW_DIVIDED, Grid, fit_grid
 from elaswave.engines.sharded.kept import ShardedKept
-from elaswave.engines.sharded.resharding import layout
+from elaswave.engines.sharded.resharding import divided_anew, layout, unit_sizes
 from elaswave.engines.sharded.shards import ShardVersion
+from elaswave.engines.sharded.torch_fsdp import leaf_of
+from elaswave.errors import ConfigError
 from elaswave.links.group import Group
 from elaswave.script.loop import checkpoints
 from elaswave.state import states
@@ -39,16 +41,25 @@ NOW_COMPACT = (
 )
 
 
-def _spans(layout: Layout) -> list[Span]:
+class ServedParts(NamedTuple):
+    """The `numbers` of those that a worker writes in place of its own, as agreed in the view with this `epoch`."""
+
+    numbers: Sequence[int]
+    epoch: int
+
+
+def _spans(sizes: Sequence[int]) -> list[Span]:
     """The sharded tensors, in bytes, by number."""
-    starts = [*accumulate(layout.unit_sizes, initial=0)]
+    starts = [*accumulate(sizes, initial=0)]
     return [(str(number), start, starts[number + 1]) for number, start in enumerate(starts[:-1])]
 
 
-def read_rows(folder: Path, layout: Layout, index: int, table: PieceTable | None = None) -> torch.Tensor:
-    """The shard of one worker in a layout, from a checkpoint of any."""
+def read_rows(
+    folder: Path, layout: Layout, index: int, table: PieceTable | None = None, stored_sizes: Sequence[int] = ()
+) -> torch.Tensor:
+    """The shard of one worker in a layout, from a checkpoint of any; `stored_sizes`: its `unit_sizes`, if others."""
     rows = torch.empty(layout.size(index), dtype=torch.uint8)
-    read_into(folder, [*pieces(_spans(layout), layout.ranges(index), {MASTER: rows})], table)
+    read_into(folder, [*pieces(_spans(stored_sizes or layout.unit_sizes), layout.ranges(index), {MASTER: rows})], table)
     return rows
 
 
@@ -60,7 +71,7 @@ def checkpoint_part(
     return CheckpointPart(
         index=index,
         writers=writers,
-        spans=_spans(cut_as),
+        spans=_spans(cut_as.unit_sizes),
         ranges=cut_as.ranges(index),
         manifest=replace(manifest, num_parts=cut_as.num_shards),
         files={folders.KEPT_FILE: partial(torch.save, states.storable(unsharded))},
@@ -89,6 +100,13 @@ def _with_frozen_shards(snapshot: ShardVersion) -> torch.Tensor:
     return extended
 
 
+def _write_parts(parts: Sequence[CheckpointPart], shards: Mapping[int, torch.Tensor], path: Path) -> Outcome:
+    outcomes = [write(part, {MASTER: shards[part.index]}, path) for part in parts]
+    first = next((outcome for outcome in outcomes if outcome.path), outcomes[0])
+    written = first.part and first.part._replace(further=tuple(part.index for part in parts[1:]))
+    return replace(first, part=written, num_bytes=sum(outcome.num_bytes for outcome in outcomes))
+
+
 class RowSaver(checkpoints.StateSaver):
     """Checkpoints of one worker's part.
 
@@ -97,6 +115,7 @@ class RowSaver(checkpoints.StateSaver):
         stored: returns what a checkpoint has besides.
         digest: returns that of all weights, if known.
         script_grid: returns the grid that the script has asked for.
+        served: returns what this worker writes while a model-parallel group is incomplete; otherwise None.
     """
 
     in_background = True
@@ -109,6 +128,7 @@ class RowSaver(checkpoints.StateSaver):
         stored: Callable[[], Mapping[str, Any]],
         digest: Callable[[], str],
         script_grid: Callable[[], Grid],
+        served: Callable[[], ServedParts | None],
     ) -> None:
         super().__init__(member, kept, dict)
         self._sharded_kept = kept
@@ -116,6 +136,7 @@ class RowSaver(checkpoints.StateSaver):
         self._stored = stored
         self._digest = digest
         self._script_grid = script_grid
+        self._served = served
         self._of_script = member.checkpoints.of_script
 
     @property
@@ -124,7 +145,8 @@ class RowSaver(checkpoints.StateSaver):
 
     @property
     def has_part(self) -> bool:
-        return self._sharded_kept.is_first_replica
+        served = self._served()
+        return self._sharded_kept.is_first_replica if served is None else bool(served.numbers)
 
     def start_script_checkpoint(self, step: int, write_part: Callable[[], Outcome], on_complete: OnComplete) -> None:
         """Write in the background where the script's framework wants it."""
@@ -174,12 +196,29 @@ class RowSaver(checkpoints.StateSaver):
             and self.informs_user
         ):
             log.info(NOW_COMPACT)
-        if readers is not None and (leaves := states.marked_leaves(state)):
-            state[SHARD_READER] = self._shard_reader(folder, leaves, readers)
+        if readers is not None and (stored := states.marked_leaves(state)):
+            leaves = self._divided_as_model(folder, stored)
+            if leaves != stored:
+                state = states.replace_marks(state, lambda number, _: leaves[number].mark(number))
+                if self.informs_user:
+                    log.info(NOW_DIVIDED)
+            state[SHARD_READER] = self._shard_reader(folder, leaves, unit_sizes(stored), readers)
         return state
 
+    def _divided_as_model(self, folder: Path, stored: Sequence[states.ShardedLeaf]) -> tuple[states.ShardedLeaf, ...]:
+        degrees = self._script_grid().degrees
+        parts = (part for _, unit in self._sharded_kept.units for part in unit.fsdp_params)
+        parameters = [*{leaf_of(part.sharded_param, degrees) for part in parts}]
+        leaves = list[states.ShardedLeaf]()
+        for leaf in stored:
+            if (divided := divided_anew(leaf, parameters)) is None:
+                why = f"has layers that are divided by {leaf.partners}; use as many partners, or its weights"
+                raise ConfigError("checkpoint.resume", str(folder), f"{why}: elaswave export")
+            leaves.append(divided)
+        return tuple(leaves)
+
     def _shard_reader(
-        self, folder: Path, leaves: tuple[states.ShardedLeaf, ...], readers: Group
+        self, folder: Path, leaves: tuple[states.ShardedLeaf, ...], stored_sizes: Sequence[int], readers: Group
     ) -> Callable[[Grid, int], torch.Tensor]:
         """Replicas share their shard now, while a failure makes all of them begin again. Later, each loads alone."""
         table = read_once(readers, partial(read_table, folder))
@@ -188,10 +227,10 @@ class RowSaver(checkpoints.StateSaver):
         def read_shard(grid: Grid, part: int) -> torch.Tensor:
             if (grid, part) in shared:
                 return shared.pop((grid, part))
-            return read_rows(folder, layout(leaves, grid), part, table)
+            return read_rows(folder, layout(leaves, grid), part, table, stored_sizes)
 
         wanted = self._script_grid()
-        if wanted.replicas > 1 and wanted.partners == leaves[0].partners and readers.size % wanted.partners == 0:
+        if wanted.replicas > 1 and readers.size % wanted.partners == 0:
             grid = fit_grid(wanted, readers.size)
             part = grid.part_of(readers.rank)
             replicas = grid.ranks_along("replicas", readers.rank)
@@ -212,5 +251,9 @@ class RowSaver(checkpoints.StateSaver):
         unsharded, leaves = _with_frozen_leaves(snapshot)
         state = {**unsharded, **self._stored(), KNOWS_COMPACT: True}
         manifest = self._manifest(int(digest or "0", 16), state)
+        if (served := self._served()) is not None:
+            writers = f"{snapshot.writers} {served.epoch}"  # the failed worker may have begun a part of this step
+            parts = [checkpoint_part(state, leaves, snapshot.grid, part, writers, manifest) for part in served.numbers]
+            return partial(_write_parts, parts, snapshot.shards)
         part = checkpoint_part(state, leaves, snapshot.grid, snapshot.own_part, snapshot.writers, manifest)
         return lambda path: write(part, {MASTER: _with_frozen_shards(snapshot)}, path)

@@ -18,7 +18,6 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
 from elaswave.base.device import CPU, PendingRead
-from elaswave.base.log import worker_log
 from elaswave.core.engine import StepResult
 from elaswave.core.joining import SoloClient
 from elaswave.core.member import Member
@@ -26,28 +25,31 @@ from elaswave.engines.sharded import memory_check, torch_fsdp, torch_patches
 from elaswave.engines.sharded.ahead import RunAhead
 from elaswave.engines.sharded.checkpoints import RowSaver
 from elaswave.engines.sharded.gathered import as_shards
-from elaswave.engines.sharded.grid import ALL, ALONG, Grid, fit_grid, have_partners
+from elaswave.engines.sharded.grid import ALL, Grid, fit_grid, have_partners
 from elaswave.engines.sharded.guards import UnkeptTensors, check_same_block, refuse_global_batch
 from elaswave.engines.sharded.headroom import Fit, Headroom
 from elaswave.engines.sharded.kept import RoundAssignment, ShardedGradients, ShardedKept
 from elaswave.engines.sharded.master_weights import Bucket
+from elaswave.engines.sharded.mixed_gradients import MixedGradients
 from elaswave.engines.sharded.neighbours import Neighbours
 from elaswave.engines.sharded.process_group import JobGroup
 from elaswave.engines.sharded.rows import CommittedRows
 from elaswave.engines.sharded.script_tensors import ScriptTensors
 from elaswave.engines.sharded.served_check import ServedCheck, ServedGather
 from elaswave.engines.sharded.shards import copy_routes, split_state
+from elaswave.engines.sharded.side_stream import PostedMessages
 from elaswave.engines.sharded.sums import Reduce
 from elaswave.engines.sharded.swap import Swap
 from elaswave.engines.sharded.torch_fsdp import Unit
+from elaswave.engines.sharded.vacancy import Vacancy
 from elaswave.engines.sharded.whole_steps import WholeSteps
 from elaswave.engines.sharded.whole_tensors import WholeTensors
 from elaswave.engines.sharded.whole_weights import WholeWeights
-from elaswave.errors import ConfigError, ElasWaveError, LaunchError, PeerLost
+from elaswave.errors import ConfigError, Differs, ElasWaveError, LaunchError, PeerLost
 from elaswave.launch.exit_report import this_worker
 from elaswave.links.group import Group, GroupSpec
 from elaswave.links.spans import Messages
-from elaswave.run.run_folder import has_begun
+from elaswave.run.run_folder import fix_places, has_begun, has_fixed_places
 from elaswave.script.loop.engine import LoopEngine
 from elaswave.script.loop.state import adopt_position, script_state_of
 from elaswave.script.loop.step import SideReport, Step
@@ -56,11 +58,6 @@ from elaswave.state.numerics.collectives import CollectiveGroup
 from elaswave.state.numerics.digests import Digests
 
 Result = TypeVar("Result")
-THROUGH_HOST = (
-    "the collectives of tensor parallelism (tp={partners}) pass through host memory, not through NCCL. By estimate, a "
-    "step takes 4 to 21 times as long as under plain torchrun. If the model fits, shard it without tensor parallelism; "
-    "otherwise consider training without elaswave. See docs/sharded.md"
-)
 
 
 class ShardedEngine(LoopEngine):
@@ -72,6 +69,7 @@ class ShardedEngine(LoopEngine):
         wants_only_shapes: see `for_shapes`.
         syncs_within_batch: modules for which `set_requires_gradient_sync` counts, as each batch ends with it true.
         save_together: in place of `Job.on_stop` and the job's own checkpoint; all workers call it at a stop.
+        posted: by axes, the last sends and receives that a batch has begun.
         has_lost_member: a member was lost, and what the script computes now is worthless.
     """
 
@@ -88,15 +86,18 @@ class ShardedEngine(LoopEngine):
         self.wants_only_shapes = False
         self.save_together: Callable[[], str] | None = None
         self.syncs_within_batch = set[Any]()
+        self.posted = dict[str, PostedMessages]()
         self.rows = CommittedRows(self)
         self.ahead = RunAhead(self)
         self.neighbours = Neighbours(self)
         self.swap = Swap(self)
         self.served_check = ServedCheck(self)
         self.headroom = Headroom(self)
+        self.vacancy = Vacancy(self)
         self.whole_tensors = WholeTensors(self, self.kept)
         self.whole_steps = WholeSteps(self)
         self.whole_weights = WholeWeights(self)
+        self.mixed_gradients = MixedGradients(self)
         self.script_tensors = ScriptTensors(self)
         self.kept.whole_steps = self.whole_steps
         self.unkept = UnkeptTensors(self.kept, lambda: loop.is_in_step and self.is_live)
@@ -112,6 +113,7 @@ class ShardedEngine(LoopEngine):
             lambda: script_state_of(loop),
             lambda: loop.weights_digest,
             lambda: self.script_grid,
+            self.vacancy.served_parts,
         )
         self._keep_calls: list[tuple[Any, int | None]] = []
         self._first_step = 0  # of this worker in the present loop
@@ -119,6 +121,8 @@ class ShardedEngine(LoopEngine):
 
         # until the job has begun, the rows of a spare must be the right ones
         member.client.wait_for_local_rank(until=lambda: has_begun(member.run_folder))
+        if has_fixed_places(member.run_folder):
+            member.wait_for_local_rank()
         if not this_worker.lacks_gpu:  # such a spare's GPU will have index 0
             _ = member.device  # a spare waits for its GPU here: `fully_shard` binds a model to the current one for good
         rank, size = (int(torch_fsdp.launched(name)) for name in ("RANK", "WORLD_SIZE"))
@@ -163,6 +167,7 @@ class ShardedEngine(LoopEngine):
         self.kept.by_row.close()
         self.whole_steps.close()
         self.whole_weights.close()
+        self.mixed_gradients.close()
         self.gradients.close()
         self.rows.snapshots.memory.release()
         super().close()
@@ -229,7 +234,7 @@ class ShardedEngine(LoopEngine):
     def share_unsharded(self, *, source: int, takes: bool, start: int = 0) -> None:
         """Broadcast all but the sharded tensors of the kept objects from number `start` on; `takes`: and load it."""
         group = self.loop.workers.group
-        unsharded, tensors, _ = split_state(self.kept.states(start), self.grid.partners)
+        unsharded, tensors, _ = split_state(self.kept.states(start), self.grid.degrees)
         unsharded = states.broadcast(group, unsharded if group.rank == source else None, source)
         if takes:
             self.kept.load(states.replace_marks(unsharded, lambda number, _: tensors[number]), start)
@@ -255,7 +260,10 @@ class ShardedEngine(LoopEngine):
         self.rows.load_checkpoint(stored)
 
     def save(self, timeout_s: float | None = None) -> None:
-        if self.save_together is None:
+        if self.has_vacancy:  # the script's own ways to save need its model
+            self.rows.save_before_end()
+            self.loop.stop_advice = self.member.checkpoints.advice()
+        elif self.save_together is None:
             super().save(timeout_s)
         else:
             self.loop.stop_advice = self.save_together()
@@ -288,14 +296,18 @@ class ShardedEngine(LoopEngine):
         if unkept_name:
             why = "is sharded, but not kept: call job.keep with it, too; or delete it, if its training is over"
             raise ConfigError("job.keep", unkept_name, why)
-        grid = torch_fsdp.grid_of(kept.units)
+        grid = torch_fsdp.grid_of(kept.units, torch_fsdp.context_of(meshes, kept.units))
         self.meshes.learn(meshes, kept.units, grid)
         if not self.has_begun:
             self.script_grid = grid
         block_names = torch_fsdp.block_names(kept.modules)
-        for module, unit in kept.units:
-            if id(unit) not in known_units and not isinstance(unit, Bucket):
-                self._take_over(module, unit, block_names[module])
+        new_units = [pair for pair in kept.units if id(pair[1]) not in known_units and not isinstance(pair[1], Bucket)]
+        for module, unit in new_units:
+            self._take_over(module, unit, block_names[module])
+        for module, _ in new_units:  # only now, as a module may have a second unit for its experts
+            module.unshard()  # makes the parameters that backward fills; nothing is sent yet
+            module.reshard()
+        self.mixed_gradients.before_loop()
         self.whole_weights.before_loop()
 
     def _take_over(self, module: Any, unit: Unit, name: str) -> None:
@@ -309,25 +321,17 @@ class ShardedEngine(LoopEngine):
             torch_fsdp.accumulate_within_batch(unit)
         if unit.mesh_info.is_spmd_mesh and module in self.kept.modules:
             module.register_forward_hook(partial(refuse_global_batch, unit.mesh_info.dp_mesh_dims))
-        module.set_custom_all_gather(ServedGather(self, module, name))
-        module.set_custom_reduce_scatter(reduce)
-        module.set_all_reduce_hook(reduce.alone)
+        torch_fsdp.take_collectives(unit, ServedGather(self, module, name), reduce, reduce.alone)
         module.set_gradient_divide_factor(1.0)  # float16 would be divided before it is summed
         module.set_reduce_scatter_unused_params(True)  # nothing else tells which are left out
-        module.unshard()  # makes the parameters that backward fills; nothing is sent yet
-        module.reshard()
 
     def enter_loop(self, *, is_first_step: bool) -> None:
         self.has_begun = True
         self._first_step = self.member.step + 1
+        if self.loop.is_founder and self.script_grid.exchanges_tokens:
+            fix_places(self.member.run_folder)
         if is_first_step:
             self.loop.workers.run_together(self._copy_first_rows)
-        if self.loop.is_founder and self.loop.workers.is_first and self._has_partners_on_devices:
-            worker_log.warning(THROUGH_HOST.format(partners=self.script_grid.partners))
-
-    @property
-    def _has_partners_on_devices(self) -> bool:
-        return self.script_grid.partners > 1 and any(unit.device != CPU for _, unit in self.kept.units)
 
     def _copy_first_rows(self) -> None:
         self.whole_weights.after_restoring()
@@ -351,6 +355,7 @@ class ShardedEngine(LoopEngine):
         return [*gathered, *(parameter for parameter in self.kept.parameters() if not self.kept.is_sharded(parameter))]
 
     def before_batches(self) -> None:
+        self.mixed_gradients.before_batches()
         self.whole_weights.before_batches()
         self.swap.before_batches()
         self.served_check.before_batches()
@@ -374,9 +379,13 @@ class ShardedEngine(LoopEngine):
     def batch_weight(self) -> float | None:
         """That of the batch that the script computes; None if another worker counts it."""
         step = self.loop.present_step
-        return step._weight if step and self.rounds.adds_gradients else None
+        if step is None or not self.rounds.adds_gradients:
+            return None
+        return self.mixed_gradients.batch_weight() if self.grid.mixes_gradients else step._weight
 
     def after_batch(self) -> None:
+        self.launch_posted()
+        self.mixed_gradients.after_batch()
         self.whole_weights.after_batch()
         self.ahead.after_batch()
         if self.gradients.sharded_sums is not None:
@@ -512,7 +521,7 @@ class ShardedEngine(LoopEngine):
     def secure_step(self) -> None:
         super().secure_step()
         steps_here = self.member.step - self._first_step + 1
-        if steps_here.bit_count() == 1:  # ever more rarely, as it takes a while
+        if steps_here.bit_count() == 1 and not self.has_vacancy:  # ever more rarely, as it takes a while
             self.unkept.watch(self.rows.tensors(), refuses=steps_here == 1)
             self.script_tensors.inspect()
 
@@ -559,8 +568,12 @@ class ShardedEngine(LoopEngine):
         self.member.carrier.order(group, self.carried_groups(), device, lambda via: via(group).shift(sends, receives))
 
     def carried_groups(self) -> list[Group]:
-        replicas = ["replicas"] if self.grid.replicas > 1 else []
-        return [self.group_along(axes) for axes in ("shards", *replicas, ALL)]
+        return [*map(self.group_along, self.grid.carried_axes)]
+
+    def launch_posted(self) -> None:
+        """Something follows that waits for other workers, which may be waiting for these messages."""
+        while self.posted:
+            self.posted.popitem()[1].launch()
 
     @property
     def is_on_device(self) -> bool:
@@ -597,6 +610,7 @@ class ShardedEngine(LoopEngine):
 
     def check_lockstep(self, activity: str) -> None:
         """In loops over batches, check that the workers' next collective is for the same block."""
+        self.launch_posted()
         if self.rounds.all_batches:
             self.communicate(lambda: check_same_block(self.loop, activity))
 
@@ -642,9 +656,12 @@ class ShardedEngine(LoopEngine):
 
         The step is abandoned if the script has changed the rows since the last step, as in a second pass; if it holds
         further rows, which it may have made for this step; or if others have passed its batches.
-        So it is in the loop of a framework's script, which keeps what it has made of the interrupted batch.
+        So it is in the loop of a framework's script, which keeps what it has made of the interrupted batch; and
+        with model-parallel groups, which may have to wait between two steps.
         """
         loop = self.loop
+        if self.script_grid.partners > 1:
+            return not self.abandon_step()
         self.whole_weights.adopt_changes()
         state = self.rows.present_state()
         awaits_main = self.member.client.newest_view.successor is not None  # who is to take part in this step
@@ -666,23 +683,32 @@ class ShardedEngine(LoopEngine):
     @property
     def is_repeating_step(self) -> bool:
         """Only once for a step: if it keeps losing workers, they must be replaced."""
-        return self._num_repeats == 1 and self.headroom.fit is Fit.STEP
+        return self._num_repeats == 1 and self.headroom.fit is Fit.STEP and not self.has_vacancy
+
+    @property
+    def has_vacancy(self) -> bool:
+        return self.vacancy.is_open
 
     def must_wait_for_workers(self) -> bool:
-        return self.headroom.must_wait()
+        return self.vacancy.must_wait() or self.headroom.must_wait()
 
-    def begin_resharding(self) -> None:
-        """Process groups form meanwhile. Copies to the host that were queued before a failure must have ended."""
-        member = self.member
+    def drop_interrupted_work(self) -> None:
+        """Copies to the host that were queued before a failure must have ended."""
+        self.neighbours.forget()
         if self.gradients.sharded_sums is not None:
             self.gradients.sharded_sums.drop_totals()
         self.rows.snapshots.abort_transit()
+
+    def begin_resharding(self) -> None:
+        """Process groups form meanwhile."""
+        self.drop_interrupted_work()
         _, first_unit = self.kept.units[0]
-        member.carrier.prepare(self.loop.workers.group, self.carried_groups(), first_unit.device)
+        self.member.carrier.prepare(self.loop.workers.group, self.carried_groups(), first_unit.device)
 
     def wait_for_copies(self) -> None:
-        self.ahead.wait()
-        self.rows.complete_copies()
+        if not self.has_vacancy:
+            self.ahead.wait()
+            self.rows.complete_copies()
 
     def patience_for_standby_s(self) -> float:
         return self.swap.patience_s()
@@ -701,15 +727,26 @@ class ShardedEngine(LoopEngine):
     def adopt_layout(self, layout: Any) -> None:
         grid, snapshot_sizes = layout
         self.script_grid = Grid(*grid)
-        self.rounds.partners = self.script_grid.partners
+        self.rounds.adopt(self.script_grid)
+        if self.script_grid.exchanges_tokens and not (self.rows.cut_for or self.loop.script.is_explicit):
+            self._check_place()
         if snapshot_sizes and not self.loop.workers.has_state:
             self.rows.snapshots.memory.prepare(snapshot_sizes)
+
+    def _check_place(self) -> None:
+        """A script may remember which piece of a sequence it has, and which experts."""
+        partners = self.script_grid.partners
+        if dist.get_rank() % partners != self.member.rank % partners:
+            raise Differs(
+                f"has built its model as rank {dist.get_rank()}, but is needed as rank {self.member.rank}, at another "
+                "place of a model-parallel group"
+            )
 
     def founders(self, worker_ids: tuple[str, ...]) -> tuple[str, ...]:
         return worker_ids
 
     def able_to_compute(self, worker_ids: Sequence[str]) -> list[str]:
-        """Those whose tensor-parallel partners are there, too."""
+        """Those whose model-parallel groups are whole."""
         view = self.member.view
         by_worker = view.ranks_by_worker() if view else {}
         ranks = [by_worker.get(worker_id, 0) for worker_id in worker_ids]
@@ -723,11 +760,13 @@ class ShardedEngine(LoopEngine):
         self.grid = grid
         self.kept.grid = grid
         self.kept.rank = rank
-        self.rounds.partners = grid.partners
-        needed = () if grid.shards == grid.size else [axes for axes in ALONG if axes != ALL]
+        self.rounds.adopt(grid)
+        needed = () if grid.shards == grid.size else [axes for axes in grid.all_axes if axes != ALL]
         return {axes: GroupSpec(tuple(worker_ids[peer] for peer in grid.ranks_along(axes, rank))) for axes in needed}
 
     def holders_of_state(self) -> list[list[str]]:
+        if self.vacancy.plan is not None:
+            return [*map(list, self.vacancy.plan.holders)]
         workers = self.loop.workers
         grid = self.grid
         routes = copy_routes(workers.domains_of(workers.ids), self.rows.copies, grid)
@@ -743,7 +782,8 @@ class ShardedEngine(LoopEngine):
             self.swap.admit_standbys()
         else:
             self.rows.note_first_batch()
-        if is_new_view or self.rows.cut_for != self.loop.workers.ids:
+        settled_for = self.vacancy.members if self.has_vacancy else self.rows.cut_for
+        if is_new_view or settled_for != self.loop.workers.ids:
             self.whole_weights.adopt_changes()
             with as_shards():
                 self.rows.recut()

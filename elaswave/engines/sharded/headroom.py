@@ -6,7 +6,7 @@ failure. They wait between two steps, where a replacement joins as it always doe
 
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING
 
 from elaswave.base.device import CPU, memory, peak_memory, usable_memory
 from elaswave.base.formatting import counted
@@ -14,7 +14,6 @@ from elaswave.core.carrier import gather_json
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.shards import ShardVersion, largest_shard
 from elaswave.engines.sharded.torch_fsdp import leaf_of
-from elaswave.errors import LaunchError
 from elaswave.script.kept import is_sharded
 from elaswave.state.numerics.flat_sums import dtype_of_sums
 
@@ -95,15 +94,15 @@ class Headroom:
             spare_bytes = min(spare_bytes, int(UNMEASURED_SHARE * total_bytes))
         trained = [weight for weight in engine.kept.parameters() if is_sharded(weight) and weight.requires_grad]
         dtype = dtype_of_sums(engine.gradients.numerics, device)
-        sums = tuple(leaf_of(weight, engine.grid.partners)._replace(dtype=dtype) for weight in trained)
+        sums = tuple(leaf_of(weight, engine.grid.degrees)._replace(dtype=dtype) for weight in trained)
         is_offloaded = engine.kept.device == CPU
         state = () if is_offloaded else (*snapshot.leaves, *(shard.leaf for shard in snapshot.frozen.values()))
 
         def footprint(grid: Grid) -> Footprint:
             return Footprint(
-                state_bytes=largest_shard(state, grid.shards),
-                sums_bytes=largest_shard(sums, grid.shards),
-                accumulates=self._loop.request.batches_per_step > grid.size // grid.partners,
+                state_bytes=largest_shard(state, grid.num_parts),
+                sums_bytes=largest_shard(sums, grid.num_parts),
+                accumulates=self._loop.request.batches_per_step > grid.size // grid.partners * grid.batches,
             )
 
         return fit_of(footprint(engine.grid), footprint(self._proven_grid or engine.script_grid), spare_bytes)
@@ -114,15 +113,5 @@ class Headroom:
             return False
         reason = f"the larger shards of {counted(len(self._loop.workers.ids), 'worker')} would not fit in device memory"
         if why_over := self._loop.waiting.review_between_steps(reason).why_over:
-            self._give_up(f"{reason}, and {why_over}")
+            self._engine.rows.save_and_end(f"{reason}, and {why_over}")
         return True
-
-    def _give_up(self, why: str) -> NoReturn:
-        self._loop.waiting.end()
-        self._engine.save()
-        if self._engine.save_together is None:
-            self._engine.rows.save_before_end()
-        else:
-            self._loop.workers.agree()  # the first one that ends takes the others along
-        advice = self._loop.stop_advice or self._member.checkpoints.advice()
-        raise LaunchError(f"{why}. The job ends after step {self._member.step}. {advice}")
