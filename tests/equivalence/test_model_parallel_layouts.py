@@ -94,6 +94,13 @@ def test_a_layout_trains_as_under_torchrun_and_with_the_bits_of_one_healthy_grou
         assert bits(healthy, start(healthy, layout.group_size, **layout._replace(replicas=1).environment)) == wounded
 
 
+def test_a_loss_that_injects_its_gradient_is_refused_before_the_first_step(job: TrainJob):
+    agent = start(job, 2, INJECTS=1, **Layout(ep=2).environment)
+    assert job.ended(agent) != 0, job.story()
+    assert "injects its own gradient" in job.output(agent), job.story()
+    assert not STEP.findall(job.output(agent))
+
+
 @slow
 def test_on_devices_the_bits_depend_neither_on_the_transport_nor_on_the_groups(job: TrainJob, tmp_path: Path):
     on_devices = Layout(ep=2, recomputes=True).environment | pretended.environment()

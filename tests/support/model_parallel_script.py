@@ -6,6 +6,7 @@ Usage: model_parallel_script.py FOLDER [settings]. The final weights go to FOLDE
     BATCHES, STEPS         batches in a step, and steps; an epoch has two
     RECOMPUTES             activation checkpointing
     KILLS                  STEP:PLACE:RANK ..., where a worker is killed once: counted, backward, optimizer or end
+    INJECTS                the auxiliary losses inject their gradients, as Megatron's do
     STALLS                 replacements never get ready
 """
 
@@ -146,6 +147,16 @@ class Block(nn.Module):
         return checkpoint(self.compute, x, use_reentrant=False) if os.environ.get("RECOMPUTES") else self.compute(x)
 
 
+class Injection(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, x, auxiliary):
+        return x.view_as(x)
+
+    @staticmethod
+    def backward(ctx, gradient):
+        return gradient, gradient.new_tensor(0.1)
+
+
 class Model(nn.Module):
     def __init__(self, dense, sparse):
         super().__init__()
@@ -157,7 +168,10 @@ class Model(nn.Module):
         x, loss = self.embedding(text), 0.0
         for block in self.blocks:
             x, auxiliary = block(x)
-            loss = loss + 0.1 * auxiliary
+            if "INJECTS" in os.environ:
+                x = Injection.apply(x, auxiliary)
+            else:
+                loss = loss + 0.1 * auxiliary
         return loss + functional.cross_entropy(self.head(x).flatten(0, 1), labels.flatten())
 
 

@@ -31,6 +31,10 @@ if TYPE_CHECKING:
 
 
 RETAINED_MAX = 1 << 28  # elements of the gradients of a rank's batches in a step, which it keeps until the scales fit
+INJECTED = (
+    "Or a loss injects its own gradient, which context and expert parallelism can't weigh: add it to the loss that "
+    "backward() begins with. "
+)
 RESCALED = (
     "the loop's body runs again for step {step}, as the gradients are too large or too small for the scales of their "
     "exact sums. What it counts is undone, but what it prints appears twice; see docs/ranks.md"
@@ -362,6 +366,10 @@ class ShardedGradients(Gradients):
     def forget_proof(self) -> None:
         super().forget_proof()
         self._compared = []
+
+    @property
+    def _changes(self) -> str:
+        return super()._changes + INJECTED * self._engine.grid.mixes_gradients
 
     def check_proof(self) -> None:
         super().check_proof()

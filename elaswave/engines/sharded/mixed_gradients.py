@@ -2,6 +2,9 @@
 
 They can't be weighed apart afterwards. So each backward pass begins with its loss's share of the group's mean weight,
 and the sums get that mean. With equal weights, the pass is the script's own.
+
+That needs gradients in proportion to the loss. So the proof of a batch begins its first pass with twice the share, and
+halves the weight: the bits are the same, unless some function injects a gradient of its own.
 """
 
 import statistics
@@ -90,7 +93,7 @@ class MixedGradients:
         if self._loop.open_batch is None or self._loop.replay.is_on or torch_fsdp.in_backward():
             backward(tensors, grad_tensors, *arguments, **options)
             return
-        if engine.grid.mixes_gradients and (factor := self._factor()) != 1.0:
+        if engine.grid.mixes_gradients and (factor := self._factor(may_double=grad_tensors is None)) != 1.0:
             if grad_tensors is not None and factor:
                 why = "may have the batch's weight in it already, or not: give backward() a loss, or weigh all alike"
                 raise ConfigError("context or expert parallelism", "the gradient that backward() is given", why)
@@ -104,7 +107,7 @@ class MixedGradients:
                 raise
             torch_fsdp.end_passes(engine.kept.units)
 
-    def _factor(self) -> float:
+    def _factor(self, *, may_double: bool) -> float:
         """The group's first backward pass of a batch takes one exchange between its hosts."""
         engine = self._engine
         step = self._loop.present_step
@@ -113,5 +116,6 @@ class MixedGradients:
             engine.launch_posted()
             if of_group := engine.communicate(lambda: gather_json(engine.group_along("partners"), own)):
                 mean = statistics.mean(weight for weight in of_group if weight is not None)
-                self._weights = Weights(step._weight, mean, own / mean if own else 0.0)
+                scale = 2.0 if self._loop.gradients.is_first_of_proof and may_double else 1.0
+                self._weights = Weights(step._weight, mean / scale, scale * own / mean if own else 0.0)
         return self._weights.factor if self._weights else 1.0

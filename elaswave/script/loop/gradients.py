@@ -29,6 +29,7 @@ class Gradients:
 
     Attributes:
         is_proven: a batch that was computed twice has given the same gradients.
+        is_first_of_proof: the script computes it for the first time.
         carried_values: paths of the script's values that this batch has changed again the second time.
     """
 
@@ -38,6 +39,7 @@ class Gradients:
         self._is_narrowed = False
         self.is_noisy = False  # a proof has failed on a device, here or on another worker
         self.is_proven = False
+        self.is_first_of_proof = False
         self.carried_values: Sequence[str] = ()
         self._sums: Sums | None = None
         self._scales: dict[int, int] = {}

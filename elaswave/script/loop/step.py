@@ -383,7 +383,11 @@ class Step(SharedBatches):
         """The first of two computations of a batch; only the digests of its gradients stay."""
         loop = self._loop
         watcher = loop.gradients.record_flow(loop.rechecks.place_in_script) or self._guard_of_first_batch()
-        yield from self._hand_out(number, batch, watcher)
+        loop.gradients.is_first_of_proof = True
+        try:
+            yield from self._hand_out(number, batch, watcher)
+        finally:
+            loop.gradients.is_first_of_proof = False
         loop.gradients.remember_first_computation()
         loop.buffers.end_batch(None)
 
