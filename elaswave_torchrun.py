@@ -17,16 +17,16 @@ def get_handler() -> Callable[[Any], Any]:
     named = re.search(r"--rdzv[-_]backend[= ](\S+)", " ".join(sys.argv))
     if (named[1] if named else os.environ.get("PET_RDZV_BACKEND")) == "elaswave":
         _wrap_torch_backends()
-    return partial(_create_handler, "elaswave.launch.rendezvous")
+    return partial(_create_handler, "elaswave.launch.agent.rendezvous")
 
 
 def _wrap_torch_backends() -> None:
-    """The patch of `elaswave/launch/standalone.py`: once torchrun has read `--standalone`, it calls nothing of ours."""
+    """The patch of `launch/agent/standalone.py`: once torchrun has read `--standalone`, it calls nothing of ours."""
     from torch.distributed.elastic.rendezvous.api import rendezvous_handler_registry
 
     creators = getattr(rendezvous_handler_registry, "_registry", {})
     for backend in creators.keys() & {"c10d", "static"}:
-        creators[backend] = partial(_create_handler, "elaswave.launch.standalone", creators[backend])
+        creators[backend] = partial(_create_handler, "elaswave.launch.agent.standalone", creators[backend])
 
 
 def _create_handler(module: str, *arguments: Any) -> Any:

@@ -82,8 +82,9 @@ if os.environ.keys().isdisjoint({"CUBLAS_WORKSPACE_CONFIG", "ELASWAVE_UNPATCHED"
     os.environ.update(CUBLAS_WORKSPACE_CONFIG=":4096:8", ELASWAVE_HAS_SET_WORKSPACE="1")
 import_module("elaswave.base.plugins").keep_old_names()
 if "ELASWAVE_NODE_SOCKET" in os.environ:  # in a worker: report errors of the script to the agent from here on
-    import_module("elaswave.launch.exit_report").install()
+    import_module("elaswave.launch.worker.exit_report").install()
     if "ELASWAVE_UNPATCHED" not in os.environ:
-        import_module("elaswave.launch.late_compiler").install()  # now, as scripts create optimizers before they join
+        # now, as scripts create optimizers before they join
+        import_module("elaswave.launch.worker.late_compiler").install()
     if "torch" in sys.modules:
         gc.freeze()  # imported modules are never garbage; collecting them at exit would take half a second

@@ -26,8 +26,8 @@ from elaswave.engines.selection import (
 from elaswave.errors import ConfigError
 from elaswave.faults.injector import open_probe
 from elaswave.handles import FormerNames, Handle, PipelineCalls
-from elaswave.launch import successor
 from elaswave.launch.launch_settings import checkpoint_folder_without_launcher, with_launcher_settings
+from elaswave.launch.worker import successor
 from elaswave.run.events import Recorder
 from elaswave.run.monitor.sinks import Logger
 from elaswave.script.loop.main_tasks import main_tasks

@@ -19,8 +19,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Train; returns the worker's exit status: 0 done, 65 a restart would not help, 66 no longer a member."""
     bootstrap.start()  # before torch is imported
     from elaswave.errors import ElasWaveError
-    from elaswave.launch import exit_report
-    from elaswave.launch.exit_report import exit_status_of
+    from elaswave.launch.worker import exit_report
+    from elaswave.launch.worker.exit_report import exit_status_of
 
     try:
         _train(sys.argv[1:] if argv is None else argv)

@@ -94,7 +94,7 @@ def _a_test_leaves_the_environment_as_it_was() -> Iterator[None]:
 def _every_test_is_a_script_of_its_own() -> Iterator[None]:
     """A job may end with the training of layers; the next test of this process may train again."""
     yield
-    if known := sys.modules.get("elaswave.launch.exit_report"):
+    if known := sys.modules.get("elaswave.launch.worker.exit_report"):
         known.this_worker.has_finished = False
 
 

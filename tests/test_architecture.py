@@ -14,8 +14,10 @@ import grimp
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGE = ROOT / "elaswave"
 MODULES = sorted(PACKAGE.rglob("*.py"))
-FRONT_DOORS = [PACKAGE, PACKAGE / "config", PACKAGE / "launch/seal"]
-"""Packages whose `__init__` names what others may use; `config` and `seal` import it, for nobody needs half of them."""
+FRONT_DOORS = [
+    PACKAGE / name for name in ("", "config", "launch/seal", "integrations/accelerate", "integrations/lightning")
+]
+"""Packages whose `__init__` names what others may use; all but the first import it, for nobody needs half of them."""
 LONG_FILE_LINES = 500
 LONG_FUNCTION_LINES = 60
 CLOCK_READERS = {"time", "time_ns", "monotonic", "monotonic_ns", "perf_counter", "perf_counter_ns"}

@@ -23,11 +23,12 @@ from elaswave.control.protocol.secret import variables_on_one_machine
 from elaswave.faults.hosts import Hosts, address
 from elaswave.faults.nemesis import Nemesis
 from elaswave.faults.scenario import load
-from elaswave.launch import arrival, bootstrap, mailbox, notices
+from elaswave.launch import bootstrap, mailbox
 from elaswave.launch.command import Command, elaswave_command, short_path
-from elaswave.launch.restarts import shell_status
+from elaswave.launch.restarts.policy import shell_status
 from elaswave.launch.stop_deadline import StopDeadline
 from elaswave.launch.unedited import marks
+from elaswave.launch.worker import arrival, notices
 from elaswave.run import run_folder
 from elaswave.run.event_fields import Ended
 from elaswave.run.event_files import Follower, JsonlSink
@@ -39,7 +40,7 @@ from elaswave.run.monitor.state import RunState
 from elaswave.state.checkpoint import folders
 
 if TYPE_CHECKING:
-    from elaswave.launch.launcher.fork_server import ForkServer
+    from elaswave.launch.agent.fork_server import ForkServer
 
 _PER_PROCESS_VARIABLES = (
     "ELASWAVE_NODE_SOCKET",

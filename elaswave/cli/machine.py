@@ -138,7 +138,7 @@ def _torch_facts() -> dict[str, Any]:
         return {}
     except (ImportError, OSError) as error:
         return {"torch_problem": str(error)}
-    from elaswave.launch.launcher import torch_contract
+    from elaswave.launch.agent import torch_contract
 
     facts: dict[str, Any] = {"torch": torch.__version__, "torch_problem": torch_contract.why_too_old()}
     if dist.is_available():

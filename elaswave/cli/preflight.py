@@ -18,7 +18,7 @@ from elaswave.errors import ConfigError
 from elaswave.faults import hosts as virtual_hosts
 from elaswave.faults import scenario
 from elaswave.launch import launch_settings
-from elaswave.launch.launcher.started_script import StartedScript
+from elaswave.launch.agent.started_script import StartedScript
 from elaswave.run.monitor import sinks
 
 PORT_MAX = 65535

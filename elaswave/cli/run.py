@@ -28,7 +28,8 @@ from elaswave.faults import scenario
 from elaswave.launch import launch_settings
 from elaswave.launch.command import Command, program_words, short_path
 from elaswave.launch.launch_settings import variables_for_workers
-from elaswave.launch.unedited import marks, resumes
+from elaswave.launch.restarts import resumes
+from elaswave.launch.unedited import marks
 from elaswave.run import run_folder
 from elaswave.run.run_folder import EVENTS_FOLDER
 

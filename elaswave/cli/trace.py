@@ -30,10 +30,10 @@ from elaswave.run.monitor.summary import trace_text
 from elaswave.state.checkpoint import folders
 
 if TYPE_CHECKING:
-    from elaswave.launch.launcher.fork_server import ForkServer
+    from elaswave.launch.agent.fork_server import ForkServer
 
 POLL_S = 0.03
-AGENT_MODULES = ("elaswave.launch.launcher.local_agent", "torch._dynamo", "torch.distributed.checkpoint")
+AGENT_MODULES = ("elaswave.launch.agent.local_agent", "torch._dynamo", "torch.distributed.checkpoint")
 
 
 def check_replay(replay: TraceReplay, checkpoint: Checkpoint) -> None:
@@ -220,8 +220,8 @@ class Player:
 
 def run_on_trace(config: Config, job: JobSpec, folder: Path, replay: TraceReplay) -> tuple[int, Path]:
     """Run until the trace or the job ends; returns the exit status, and the folder of the last run."""
-    from elaswave.launch.launcher.fork_server import ForkServer  # imports torch
-    from elaswave.launch.launcher.started_script import StartedScript
+    from elaswave.launch.agent.fork_server import ForkServer  # imports torch
+    from elaswave.launch.agent.started_script import StartedScript
 
     player = Player(config, job.workers, replay)
     player.skip_to_machines()

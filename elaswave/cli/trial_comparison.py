@@ -7,8 +7,8 @@ from functools import partial
 from operator import attrgetter
 
 from elaswave.cli.trial_training import Series, Training
-from elaswave.launch.trial import STEPS
-from elaswave.launch.trial_observers import Subject
+from elaswave.launch.worker.trial import STEPS
+from elaswave.launch.worker.trial_observers import Subject
 
 RATE_TOLERANCE = 1e-6
 TOLERANCE = 0.05  # weights are sampled, and 16-bit numbers round differently

@@ -16,11 +16,12 @@ from elaswave.base.process_watch import ProcessWatch
 from elaswave.base.processes import kill_session
 from elaswave.cli.agents import TORCHRUN_MODULE
 from elaswave.cli.trial_training import Training, training_of
-from elaswave.launch import bootstrap, seal, trial_observers
+from elaswave.launch import bootstrap, seal
+from elaswave.launch.agent import started_script
+from elaswave.launch.agent.worker_process import without_own_settings
 from elaswave.launch.launch_settings import UNPATCHED, free_port
-from elaswave.launch.launcher import started_script
-from elaswave.launch.launcher.worker_process import without_own_settings
-from elaswave.launch.trial import PLAN_VARIABLE, STEPS, Measurement, TrialPlan, read_measurements
+from elaswave.launch.worker import trial_observers
+from elaswave.launch.worker.trial import PLAN_VARIABLE, STEPS, Measurement, TrialPlan, read_measurements
 from elaswave.run.event_files import Follower
 from elaswave.run.monitor.history import History, build_history
 from elaswave.run.monitor.steps import ledger

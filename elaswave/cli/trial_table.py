@@ -7,8 +7,8 @@ from elaswave.base.formatting import duration, size
 from elaswave.cli.trial_comparison import Row
 from elaswave.cli.trial_runs import TrialRun
 from elaswave.cli.trial_training import Training
-from elaswave.launch.launcher.round_runner import AGAIN
-from elaswave.launch.trial import KILLED_STEP, STEPS
+from elaswave.launch.restarts.agent.round_runner import AGAIN
+from elaswave.launch.worker.trial import KILLED_STEP, STEPS
 from elaswave.run.monitor.comparison import compare
 from elaswave.run.monitor.recoveries import recoveries
 

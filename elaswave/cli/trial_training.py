@@ -7,8 +7,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import median
 
-from elaswave.launch.trial import STEPS, Measurement
-from elaswave.launch.trial_observers import Observation, Subject
+from elaswave.launch.worker.trial import STEPS, Measurement
+from elaswave.launch.worker.trial_observers import Observation, Subject
 
 Series = Mapping[int, float]
 """By step. An evaluation has the step that it follows, or 0."""

@@ -16,10 +16,10 @@ from elaswave.core.joining import SoloClient
 from elaswave.core.member import Member
 from elaswave.core.recovery import recover
 from elaswave.errors import Damaged, Dismissed, Fenced, LaunchError, PeerLost, is_failure
-from elaswave.launch import exit_report
 from elaswave.launch.bootstrap import EXIT_FENCED
 from elaswave.launch.command import Command
-from elaswave.launch.exit_report import this_worker
+from elaswave.launch.worker import exit_report
+from elaswave.launch.worker.exit_report import this_worker
 from elaswave.links.group import Group
 from elaswave.run.event_fields import Left, Stopped
 from elaswave.run.events import BY_SCRIPT

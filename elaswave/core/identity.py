@@ -25,10 +25,10 @@ from elaswave.base.device import choose
 from elaswave.config import DENORMALS_MARK, FILE_SOURCES, Collectives, Config, Denormals
 from elaswave.config.given import is_setting
 from elaswave.control.primary.compatibility import CUT, DATA, DENORMALS, DEVICE, PARAMETERS, SCRIPT
+from elaswave.launch.agent.started_script import original_of
 from elaswave.launch.command import Command
 from elaswave.launch.launch_settings import TRAINER_MODULE
-from elaswave.launch.launcher.started_script import original_of
-from elaswave.launch.unused_settings import peek_arguments
+from elaswave.launch.worker.unused_settings import peek_arguments
 from elaswave.links.torch_group import resolve
 from elaswave.state.numerics.threads import can_flush
 

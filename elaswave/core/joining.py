@@ -18,11 +18,11 @@ from elaswave.core.member import Member, Probe, device_of
 from elaswave.core.recheck import entry
 from elaswave.core.stay import end_stay, next_training
 from elaswave.errors import ConfigError, DeadlineExceeded, Dismissed
-from elaswave.launch import late_compiler, unused_settings
-from elaswave.launch.exit_report import this_worker
 from elaswave.launch.launch_settings import with_launcher_settings
-from elaswave.launch.node_client import BIND, NodeClient
-from elaswave.launch.notices import leave_at_notice
+from elaswave.launch.worker import late_compiler, unused_settings
+from elaswave.launch.worker.exit_report import this_worker
+from elaswave.launch.worker.node_client import BIND, NodeClient
+from elaswave.launch.worker.notices import leave_at_notice
 from elaswave.links.mesh import Mesh
 from elaswave.run.event_fields import Joined, Run
 from elaswave.run.events import Recorder

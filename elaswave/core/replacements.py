@@ -13,8 +13,8 @@ from elaswave.core.carrier import gather_rows
 from elaswave.core.choice import Choice, Outlook, decide
 from elaswave.core.views import at_boundary
 from elaswave.errors import DeadlineExceeded, Fenced
-from elaswave.launch import exit_report, successor
-from elaswave.launch.node_client import NodeClient
+from elaswave.launch.worker import exit_report, successor
+from elaswave.launch.worker.node_client import NodeClient
 
 if TYPE_CHECKING:
     from elaswave.core.joining import Client

@@ -22,9 +22,10 @@ from elaswave.base.topology import View
 from elaswave.core.checkpoints import Checkpoints
 from elaswave.core.replacements import POLL_S
 from elaswave.errors import DeadlineExceeded, LaunchError, Unrecoverable
-from elaswave.launch import arrival, seal
+from elaswave.launch import seal
 from elaswave.launch.bootstrap import EXIT_GOES_BACK
 from elaswave.launch.command import tell_user
+from elaswave.launch.worker import arrival
 from elaswave.run.event_fields import Left, WentBack
 from elaswave.run.event_files import JsonlSink
 from elaswave.run.events import GOES_BACK, Recorder

@@ -10,8 +10,9 @@ from elaswave.base.plugins import import_named
 from elaswave.config import Config
 from elaswave.core import stay
 from elaswave.errors import ConfigError
-from elaswave.launch import arrival, bootstrap, exit_report
+from elaswave.launch import bootstrap
 from elaswave.launch.launch_settings import FOLLOWED_VARIABLE
+from elaswave.launch.worker import arrival, exit_report
 from elaswave.run.event_files import JsonlSink
 from elaswave.run.events import Recorder, Sink
 from elaswave.run.monitor import sinks as extras

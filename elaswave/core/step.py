@@ -18,8 +18,9 @@ from elaswave.core.joining import take_rank
 from elaswave.core.member import Member
 from elaswave.core.recovery import rearrange, recover
 from elaswave.errors import Damaged, Dismissed, PeerLost
-from elaswave.launch import mailbox, seal, successor
-from elaswave.launch.exit_report import FALLBACK_STEPS_MAX, this_worker
+from elaswave.launch import mailbox, seal
+from elaswave.launch.worker import successor
+from elaswave.launch.worker.exit_report import FALLBACK_STEPS_MAX, this_worker
 from elaswave.links.group import Group
 from elaswave.links.reports import Reports, exchange
 from elaswave.run.events import StepPart

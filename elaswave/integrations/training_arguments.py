@@ -10,12 +10,12 @@ from transformers import TrainingArguments
 from transformers.training_args import ParallelMode
 
 from elaswave.base.patches import Patch
-from elaswave.integrations import launched
+from elaswave.integrations.interface import launched
+from elaswave.integrations.interface.world import calling_package
 from elaswave.integrations.sharding.pretrained import keep_weights_in_files
 from elaswave.integrations.sharding.zero_functions import serve_deepspeed
 from elaswave.integrations.trainer.request import take_sharding
 from elaswave.integrations.trl.schedule import check_generation_batch
-from elaswave.integrations.world import calling_package
 
 TRAINING_ARGUMENTS = Patch(
     name="training-arguments",

@@ -26,10 +26,10 @@ from transformers.utils.logging import set_verbosity
 
 from elaswave.base.internals import TRAINER_INTERNALS
 from elaswave.errors import ConfigError
-from elaswave.integrations import launched
-from elaswave.integrations.launched import role, world
-from elaswave.integrations.releases import check_releases
-from elaswave.integrations.runtime import Runtime, ShardedRuntime
+from elaswave.integrations.interface import launched
+from elaswave.integrations.interface.launched import role, world
+from elaswave.integrations.interface.releases import check_releases
+from elaswave.integrations.interface.runtime import Runtime, ShardedRuntime
 from elaswave.integrations.trainer.arguments import check_arguments, check_assigned_methods
 from elaswave.integrations.trainer.attributes import replaced
 from elaswave.integrations.trainer.checkpoint_shards import finished_checkpoint, shards_in, writing_own_files

@@ -27,7 +27,7 @@ from typing import IO
 from elaswave.base.clock import Deadline
 from elaswave.base.files import write_file
 from elaswave.base.log import log
-from elaswave.launch.restarts import shell_status
+from elaswave.launch.restarts.policy import shell_status
 from elaswave.launch.unedited import marks
 from elaswave.run.run_folder import EVENTS_FOLDER, parent_of_runs
 

@@ -17,9 +17,10 @@ from types import FrameType
 from elaswave.base.clock import SYSTEM, Deadline
 from elaswave.base.log import log
 from elaswave.base.processes import describe_exit, kill_session
-from elaswave.launch import bootstrap, exit_report, mailbox, successor
+from elaswave.launch import bootstrap, mailbox
 from elaswave.launch.mailbox import Mailbox, Topic
-from elaswave.launch.restarts import JOINED_S, Action, RestartHistory, WorkerEnd, decide, shell_status
+from elaswave.launch.restarts.policy import JOINED_S, Action, RestartHistory, WorkerEnd, decide, shell_status
+from elaswave.launch.worker import exit_report, successor
 
 _FORWARDED_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
 _STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)

@@ -14,7 +14,7 @@ import elaswave as ew
 from elaswave.base.clock import SYSTEM
 from elaswave.core.joining import SoloClient
 from elaswave.job import loop_of
-from elaswave.launch.exit_report import this_worker
+from elaswave.launch.worker.exit_report import this_worker
 from elaswave.state.numerics import threads
 from elaswave.state.numerics.attention_price import CallCounter
 from elaswave.state.numerics.exemptions import exemptions

@@ -180,7 +180,7 @@ def test_a_main_worker_that_ends_in_its_last_save_fails_the_job(end, status, job
 
 
 def test_a_script_that_runs_out_of_device_memory_in_its_first_steps_falls_back(job: TrainJob):
-    during = "if step == 2 and 'elaswave.integrations.launched' in sys.modules: raise torch.OutOfMemoryError"
+    during = "if step == 2 and 'elaswave.integrations.interface.launched' in sys.modules: raise torch.OutOfMemoryError"
     output = run(job, "accelerate", DURING=during)
     assert "has run out of device memory" in output
     assert FALLS_BACK in output

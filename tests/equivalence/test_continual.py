@@ -16,7 +16,7 @@ from support.continual_script import MEASURED_STEPS, MEASURING, TASK_STEPS
 from support.lazy import needs
 from support.training import MiniJob, Starter, fault
 
-from elaswave.launch.launcher.started_script import StartedScript
+from elaswave.launch.agent.started_script import StartedScript
 
 pytestmark = needs("transformers", "transformers")
 RESULT = re.compile(r"weights \w+ springs .*")

@@ -14,7 +14,7 @@ from support.torchrun_job import TrainJob
 from support.training import ROOT, MiniJob, Starter, fault
 from support.trl_runs import WoundedRun
 
-from elaswave.launch.launcher.started_script import StartedScript
+from elaswave.launch.agent.started_script import StartedScript
 
 SCRIPTS = {
     "transformers": ("transformers_script.py", 7),

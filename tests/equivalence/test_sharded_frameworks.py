@@ -13,7 +13,7 @@ from safetensors.torch import load_file
 from support.lazy import needs
 from support.training import ROOT, MiniJob, Starter, fault
 
-from elaswave.launch.launcher.started_script import StartedScript
+from elaswave.launch.agent.started_script import StartedScript
 
 pytestmark = needs("dev", "accelerate", "lightning")
 

@@ -20,7 +20,7 @@ from support.training import ROOT, MiniJob, Starter
 from support.trl_runs import WoundedRun
 
 from elaswave.errors import BenchError
-from elaswave.launch.launcher.started_script import StartedScript
+from elaswave.launch.agent.started_script import StartedScript
 from elaswave.run.monitor.runs import read_history
 
 pytestmark = needs("dev", "trl", "peft")

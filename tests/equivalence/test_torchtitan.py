@@ -140,7 +140,9 @@ def test_one_model_parallel_group_survives_and_trains_as_plain_torchtitan(config
 
 @slow
 def test_a_checkpoint_with_sharded_experts_resumes_with_expert_parallelism(tmp_path: Path, data: Path):
-    titan = Titan(tmp_path, data, "four_experts", *PLAIN, "--parallelism.expert_parallel_degree=2", "--training.steps=7")
+    titan = Titan(
+        tmp_path, data, "four_experts", *PLAIN, "--parallelism.expert_parallel_degree=2", "--training.steps=7"
+    )
     assert "experts are sharded like all other weights, as 2 doesn't divide 1" in titan.train("run", 1)
     assert titan.train("run", 2, "--checkpoint.load_step=5").count("another expert parallelism, or none") == 1
 

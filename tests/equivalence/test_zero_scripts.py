@@ -14,7 +14,7 @@ from support.training import ROOT, MiniJob, Starter
 from torch.testing import assert_close
 
 from elaswave.errors import BenchError
-from elaswave.launch.launcher.started_script import StartedScript
+from elaswave.launch.agent.started_script import StartedScript
 
 pytestmark = needs("dev", "trl", "deepspeed")
 

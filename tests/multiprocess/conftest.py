@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from support.launch_job import ToyJob
 
-from elaswave.launch.late_compiler import import_compiler
+from elaswave.launch.worker.late_compiler import import_compiler
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -16,9 +16,9 @@ from support.launch_job import ToyJob
 
 from elaswave.base import linux
 from elaswave.launch import bootstrap
-from elaswave.launch.launcher import fork_server
-from elaswave.launch.launcher.fork_server import SIGNAL_HANDLERS, AdoptedProcess, ForkServer, ForkServerLoop
-from elaswave.launch.launcher.started_script import PYTHON, StartedScript
+from elaswave.launch.agent import fork_server
+from elaswave.launch.agent.fork_server import SIGNAL_HANDLERS, AdoptedProcess, ForkServer, ForkServerLoop
+from elaswave.launch.agent.started_script import PYTHON, StartedScript
 
 WAIT_S = 150
 SHOW = """\
@@ -106,8 +106,8 @@ def agent(folder: Path, text: str, **options: object) -> subprocess.Popen[str]:
     """An agent that has been started with the workers' variables, so that it can be forked itself."""
     head = (
         "import os, signal, sys, torch\n"
-        "from elaswave.launch.launcher import fork_server\n"
-        "from elaswave.launch.launcher.started_script import StartedScript\n"
+        "from elaswave.launch.agent import fork_server\n"
+        "from elaswave.launch.agent.started_script import StartedScript\n"
         "assert fork_server._can_serve(os.environ)\n"
         "environment = {**os.environ, 'RANK': '3', 'ELASWAVE_PARENT_PID': str(os.getpid())}\n"
     )

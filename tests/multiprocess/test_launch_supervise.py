@@ -98,7 +98,9 @@ def test_the_budget_ends_it(tmp_path: Path):
 def test_an_error_that_comes_again_and_again_ends_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv("ELASWAVE_NODE_SOCKET", "@x")
     monkeypatch.setenv("TORCHELASTIC_ERROR_FILE", str(tmp_path / "error.json"))
-    with supervised(tmp_path, "from elaswave.launch import exit_report; exit_report.install(); 1 / 0") as process:
+    with supervised(
+        tmp_path, "from elaswave.launch.worker import exit_report; exit_report.install(); 1 / 0"
+    ) as process:
         out, err = process.communicate(timeout=TIMEOUT_S)
         assert process.returncode == 1
         assert len(out.splitlines()) == 5

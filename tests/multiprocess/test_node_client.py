@@ -9,7 +9,7 @@ from elaswave.base.clock import Deadline
 from elaswave.control.detector import Timeouts
 from elaswave.lab.bench.forked import FORK, Child
 from elaswave.lab.bench.miniature import local_node
-from elaswave.launch.node_client import NodeClient
+from elaswave.launch.worker.node_client import NodeClient
 
 WAIT_S = 20.0
 

@@ -5,9 +5,9 @@ import signal
 import pytest
 from support.launch_job import ToyJob
 
-from elaswave.launch.exit_report import ExitReport
-from elaswave.launch.launcher.probation import suspicious_failure
-from elaswave.launch.launcher.round_runner import AGAIN, NOT_AGAIN
+from elaswave.launch.agent.probation import suspicious_failure
+from elaswave.launch.restarts.agent.round_runner import AGAIN, NOT_AGAIN
+from elaswave.launch.worker.exit_report import ExitReport
 
 SCRIPT = """
 import os, torch

@@ -3,7 +3,7 @@
 import pytest
 from support.launch_job import ToyJob
 
-from elaswave.launch.launcher.round_runner import AGAIN
+from elaswave.launch.restarts.agent.round_runner import AGAIN
 
 SCRIPT = """
 import os, sys, torch

@@ -4,7 +4,7 @@ import socket
 import subprocess
 import sys
 
-from elaswave.launch.launcher import started_script
+from elaswave.launch.agent import started_script
 
 
 def test_a_printed_line_is_written_at_once_and_in_one_piece(tmp_path):

@@ -17,6 +17,6 @@ print(number.value)
 
 def test_it_dies_with_its_agent_from_the_first_line_of_its_script_on(tmp_path):
     (tmp_path / "train.py").write_text(SCRIPT)
-    command = [sys.executable, "-m", "elaswave.launch.launcher.started_script", str(tmp_path / "train.py")]
+    command = [sys.executable, "-m", "elaswave.launch.agent.started_script", str(tmp_path / "train.py")]
     environment = os.environ | {PARENT_PID: str(os.getpid())}
     assert int(subprocess.check_output(command, env=environment, timeout=60)) == signal.SIGKILL

@@ -90,8 +90,8 @@ ENTRIES = [
 ]
 FRAMEWORKS = {  # in elaswave.integrations: heading -> module, and the name in it
     "Trainer": ("transformers", "Trainer"),
-    "Accelerator": ("accelerate", "Accelerator"),
-    "Lightning": ("lightning", ""),
+    "Accelerator": ("accelerate/__init__", "Accelerator"),
+    "Lightning": ("lightning/__init__", ""),
     "DeepSpeed engine": ("deepspeed/elastic", "join"),
     "DeepSpeed pipeline": ("deepspeed/pipeline", "Pipeline"),
 }

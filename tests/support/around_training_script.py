@@ -54,7 +54,7 @@ def wait_for(is_ready):
 
 
 def wait_for_two():
-    await_members(sys.modules["elaswave.integrations.launched"].role.job, 2)
+    await_members(sys.modules["elaswave.integrations.interface.launched"].role.job, 2)
 
 
 def train_with_accelerate():

@@ -10,7 +10,7 @@ import time
 from elaswave.base.clock import Deadline
 from elaswave.errors import Dismissed, ElasWaveError, Fenced, RefusedError
 from elaswave.launch.bootstrap import die_with_parent
-from elaswave.launch.node_client import NodeClient
+from elaswave.launch.worker.node_client import NodeClient
 
 
 def say(**fields):

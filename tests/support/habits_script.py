@@ -41,7 +41,7 @@ def stop_at(count):
     """Tell the agent to stop, as a cluster does, and wait until this worker knows."""
     if str(count) != os.environ.get("STOP_AT"):
         return
-    member = sys.modules["elaswave.integrations.launched"].role.job.member
+    member = sys.modules["elaswave.integrations.interface.launched"].role.job.member
     if member.engine.loop.is_main and not member.client.is_leaving:
         os.kill(os.getppid(), signal.SIGTERM)
     deadline = time.monotonic() + 100

@@ -106,7 +106,7 @@ def optimizer_of(model, steps, rate):
 def stop_if(is_due, job=None):
     """Tell the agent to stop, as a cluster does, and wait until this worker knows."""
     if is_due:
-        member = (job or sys.modules["elaswave.integrations.launched"].role.job).member
+        member = (job or sys.modules["elaswave.integrations.interface.launched"].role.job).member
         if member.engine.loop.is_main and not member.client.is_leaving:
             os.kill(os.getppid(), signal.SIGTERM)
         deadline = time.monotonic() + 100

@@ -15,7 +15,7 @@ Deadline = import_module("elaswave.base.clock").Deadline
 
 def share_outputs():
     """Let workers exchange the outputs of a model in evaluations, however small it is."""
-    import_module("elaswave.integrations.shared_outputs").sending_pays = lambda took_s, size: True
+    import_module("elaswave.integrations.interface.evaluation.shared_outputs").sending_pays = lambda took_s, size: True
 
 
 def await_newcomer(job, step):

@@ -21,7 +21,7 @@ from elaswave.base.clock import Deadline
 from elaswave.base.topology import View
 from elaswave.errors import Dismissed, ElasWaveError, Fenced, RefusedError
 from elaswave.launch import seal
-from elaswave.launch.node_client import NodeClient
+from elaswave.launch.worker.node_client import NodeClient
 
 LOOK_S = 0.02
 

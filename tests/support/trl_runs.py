@@ -10,7 +10,7 @@ from pathlib import Path
 from support.generation_servers import StandInServer
 from support.training import ROOT, MiniJob, Starter
 
-from elaswave.launch.launcher.started_script import StartedScript
+from elaswave.launch.agent.started_script import StartedScript
 
 
 class WoundedRun(ExitStack):

@@ -11,8 +11,8 @@ from functools import cache
 from pathlib import Path
 
 from elaswave.launch import bootstrap
-from elaswave.launch.launcher.fork_server import EARLY_PREFIXES, AdoptedProcess, ForkServer, environment_at_start
-from elaswave.launch.launcher.started_script import StartedScript
+from elaswave.launch.agent.fork_server import EARLY_PREFIXES, AdoptedProcess, ForkServer, environment_at_start
+from elaswave.launch.agent.started_script import StartedScript
 
 TESTS = Path(__file__).parents[1]
 TORCHRUN = str(TESTS / "support" / "torchrun.py")

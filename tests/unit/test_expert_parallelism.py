@@ -4,7 +4,7 @@ import pytest
 from torch import nn
 
 from elaswave.config import Numerics
-from elaswave.integrations.expert_parallelism import RoutedLayer, traffic_notice
+from elaswave.integrations.automodel.expert_parallelism import RoutedLayer, traffic_notice
 
 
 @pytest.mark.parametrize(

@@ -7,6 +7,7 @@ import sys
 from dataclasses import replace
 from functools import cache
 from importlib import import_module, metadata
+from pathlib import Path
 
 import pytest
 from support.private_names import OwnClasses, foreign_names, private_parts
@@ -23,20 +24,22 @@ INTERNALS = {patch.name.removesuffix("-internals"): patch for path, patch in DEC
 CHECKED_FOR = {
     "": "python numpy torch",
     "links/torch_group": "gloo",
-    "launch/launcher/": "torchrun",
+    "launch/agent/": "torchrun",
+    "launch/restarts/agent/": "torchrun",
     "script/data/streams": "datasets",
     "engines/layers/": "pipeline",
     "engines/sharded/": "fsdp",
     "engines/deepspeed/": "deepspeed",
-    "integrations/launched": "accelerate",
-    "integrations/single_gpu": "cuda",
+    "integrations/interface/launched": "accelerate",
+    "integrations/interface/single_gpu": "cuda",
     "integrations/accelerate": "accelerate accelerator datasets",
     "integrations/transformers": "accelerate trainer",
     "integrations/train": "accelerate trainer trl",
     "integrations/trl/": "accelerate trainer trl trl-server",
     "integrations/lightning": "lightning",
     "integrations/sharding/": "fsdp pretrained peft",
-    "integrations/sharding/strategies": "lightning",
+    "integrations/lightning/sharding_options": "fsdp",
+    "integrations/interface/accelerate_state": "accelerate accelerator",
     "integrations/torchtitan/": "fsdp torchtitan",
     "integrations/automodel/": "fsdp automodel",
 }
@@ -53,20 +56,20 @@ NOT_RELIED_ON = {
     "engines/sharded/mixed_gradients.py": "_weight",
     "engines/sharded/process_group.py": "_engine",
     "engines/sharded/served_check.py": "_count_of",
-    "integrations/lightning_package.py": "_update_fabric_loader",
-    "integrations/script_loop.py": "_next_number _last_counts",
+    "integrations/lightning/package.py": "_update_fabric_loader",
+    "integrations/interface/loops/script_loop.py": "_next_number _last_counts",
     "integrations/sharding/zero_engine.py": "_zero3_consolidated_16bit_state_dict",
     "integrations/sharding/zero_parameters.py": "_z3_optimizer _hp_mapping _hp_grad",
     "integrations/trainer/sharded_zero.py": "_zero3_consolidated_16bit_state_dict",
-    "launch/launcher/fork_server.py": "_copier",
-    "launch/node_client.py": "_send _send_hello",
+    "launch/agent/fork_server.py": "_copier",
+    "launch/worker/node_client.py": "_send _send_hello",
     "launch/seal/folder.py": "_list_writable",
     "script/data/streams.py": "_iterator",
     # keys, and parts of names
     "launch/unedited/frameworks.py": "_tensor",
     "engines/sharded/quantized_optimizers.py": "_codes _scales",
     "integrations/automodel/settings.py": "_target_",
-    "integrations/batchwise.py": "_skipped",
+    "integrations/interface/loops/batchwise.py": "_skipped",
     "integrations/trainer/metrics.py": "_num_tokens _flos _tokens _items",
     "integrations/trainer/steps.py": "_flos _tokens _items",
     "integrations/trl/metrics.py": "_terminated_length",
@@ -75,15 +78,15 @@ NOT_RELIED_ON = {
     "run/monitor/summary.py": "_s _t",
     "script/variables/values.py": "_hooks_with_kwargs _hooks_always_called",
     # treated specially where they occur, and not missed otherwise
-    "integrations/data_parallel.py": "_distributed",
-    "launch/gpu_gate.py": "_get_device_properties",
-    "launch/import_hooks.py": "_io",
+    "integrations/interface/data_parallel.py": "_distributed",
+    "launch/worker/gpu_gate.py": "_get_device_properties",
+    "launch/worker/import_hooks.py": "_io",
     "state/numerics/exemptions.py": (
         "_ctc_loss _adaptive_avg_pool2d _adaptive_avg_pool3d _upsample_bilinear2d_aa _upsample_bicubic2d_aa "
         "_embedding_bag_dense"
     ),
-    "launch/late_compiler.py": "_use_grad",
-    "launch/launcher/output.py": "_stdout_tail _stderr_tail",
+    "launch/worker/late_compiler.py": "_use_grad",
+    "launch/agent/output.py": "_stdout_tail _stderr_tail",
     "state/checkpoint/tensors.py": "torch.distributed.checkpoint._fsspec_filesystem:FsspecReader",
     "state/states.py": "_foreach_clone",
     "script/loop/shared_batches.py": "_c10d_functional",
@@ -92,7 +95,7 @@ NOT_RELIED_ON = {
         "_struct _regex _ArrayFunctionDispatcher _global_ _hooks"
     ),
 }
-SUBCLASSES = ("transformers", "accelerate", "lightning_trainer", "lightning_fabric", "lightning_sharded", "trl.server")
+SUBCLASSES = ("transformers", "accelerate", "lightning.trainer", "lightning.fabric", "lightning.sharded", "trl.server")
 """Modules of `elaswave.integrations` with classes that derive from a framework's."""
 
 
@@ -148,7 +151,7 @@ def test_a_private_name_is_recognized(source):
 def test_overridden_private_names_are_declared_and_replaced_methods_have_digests(adapter):
     """The text of a subclass doesn't tell which of its members are the framework's."""
     module = import_module(f"elaswave.integrations.{adapter}")
-    file = f"integrations/{adapter.replace('.', '/')}.py"
+    file = str(Path(module.__file__).relative_to(PACKAGE))
     source = sources()[file]
     classes = [kind for _, kind in inspect.getmembers(module, inspect.isclass) if kind.__module__ == module.__name__]
     bases = {base for kind in classes for base in kind.__mro__[:-1] if not base.__module__.startswith("elaswave")}

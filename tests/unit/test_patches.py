@@ -26,10 +26,10 @@ OPTIONAL = {"triton", "nemo-automodel", "bitsandbytes", "torchao", "cuda-interna
 PARTS = {
     "base/heap.py": "its callers declare what they do with it",
     "base/plugins.py": "finds only elaswave's own modules, under their old names",
-    "integrations/batch_route.py": "script-loop",
-    "launch/import_hooks.py": "its callers declare what they do with it",
+    "integrations/interface/loops/batch_route.py": "script-loop",
+    "launch/worker/import_hooks.py": "its callers declare what they do with it",
     "launch/seal/descriptors.py": "write-sandbox",
-    "launch/unedited/safe_restarts.py": "atomic-save",
+    "launch/restarts/worker/safe_restarts.py": "atomic-save",
     "script/loop/main_tasks.py": "main-worker-questions",
     "script/variables/iterators.py": "script-loop",
     "script/variables/operands.py": "loop-inspection",

@@ -22,7 +22,7 @@ from elaswave.core.recheck.machine import fingerprint_of_host
 from elaswave.core.recheck.messages import describe_failed_burn_in
 from elaswave.core.recheck.verdict import Cause, outvoted
 from elaswave.errors import Faulty
-from elaswave.launch.gpu_claim import gpu_claim
+from elaswave.launch.worker.gpu_claim import gpu_claim
 from elaswave.run.event_fields import Wrong
 from elaswave.run.run_folder import of_first_training
 from elaswave.state.numerics.digests import digest_of_all, flat

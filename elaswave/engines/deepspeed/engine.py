@@ -19,7 +19,7 @@ from elaswave.base.internals import DEEPSPEED_INTERNALS
 from elaswave.base.patches import Patch
 from elaswave.core.member import WORLD
 from elaswave.errors import ConfigError
-from elaswave.launch.late_compiler import import_compiler
+from elaswave.launch.worker.late_compiler import import_compiler
 from elaswave.links.mesh import Mesh
 from elaswave.links.process_group import AnyDeviceProcessGroup
 from elaswave.state.rng import key_of

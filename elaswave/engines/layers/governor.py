@@ -17,7 +17,7 @@ from elaswave.engines.layers.dvfs.build import Backend, open_backend
 from elaswave.engines.layers.planner.frequency import AvailableClocks, Clocks, choose_again, clocks_of, common_clocks
 from elaswave.engines.layers.planner.plan import Plan
 from elaswave.errors import ConfigError
-from elaswave.launch.node_client import given_local_rank
+from elaswave.launch.worker.node_client import given_local_rank
 from elaswave.run.event_fields import ClocksApplied, CommitFields
 from elaswave.run.events import Recorder
 

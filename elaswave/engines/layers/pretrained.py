@@ -30,7 +30,7 @@ from elaswave.engines.layers.models.cutting import (
 from elaswave.engines.layers.pipeline.copies import ListedLayer, copy_of, model_error
 from elaswave.engines.layers.pipeline.experts import biases_of
 from elaswave.errors import ConfigError
-from elaswave.launch.arrival import starts_as_main
+from elaswave.launch.worker.arrival import starts_as_main
 
 PADDING = {"input_ids": 0, "attention_mask": 0, "position_ids": 0, "labels": IGNORED_LABEL}
 """The keys of a batch, and what fills shorter samples."""

@@ -46,7 +46,7 @@ from elaswave.engines.sharded.whole_steps import WholeSteps
 from elaswave.engines.sharded.whole_tensors import WholeTensors
 from elaswave.engines.sharded.whole_weights import WholeWeights
 from elaswave.errors import ConfigError, Differs, ElasWaveError, LaunchError, PeerLost
-from elaswave.launch.exit_report import this_worker
+from elaswave.launch.worker.exit_report import this_worker
 from elaswave.links.group import Group, GroupSpec
 from elaswave.links.spans import Messages
 from elaswave.run.run_folder import fix_places, has_begun, has_fixed_places

@@ -19,7 +19,7 @@ from elaswave.engines.sharded.memory_verdicts import Host, Outcome, Routes, Verd
 from elaswave.engines.sharded.shards import copy_routes
 from elaswave.engines.sharded.torch_fsdp import leaf_of
 from elaswave.errors import ConfigError
-from elaswave.launch.exit_report import this_worker
+from elaswave.launch.worker.exit_report import this_worker
 
 if TYPE_CHECKING:
     from elaswave.engines.sharded.engine import ShardedEngine

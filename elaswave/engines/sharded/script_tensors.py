@@ -10,7 +10,7 @@ import torch
 
 from elaswave.engines.sharded.torch_fsdp import own_rows, place_in_memory
 from elaswave.errors import ConfigError
-from elaswave.launch.exit_report import this_worker
+from elaswave.launch.worker.exit_report import this_worker
 from elaswave.script.variables.changes import format_paths
 from elaswave.script.variables.objects import is_of_script
 from elaswave.script.variables.undo import COPIED_MAX, is_plain

@@ -8,7 +8,7 @@ from typing import Any
 import torch.distributed as dist
 from nemo_automodel.components.checkpoint.utils import is_checkpoint_incomplete
 
-from elaswave.integrations.runtime import ShardedRuntime
+from elaswave.integrations.interface.runtime import ShardedRuntime
 from elaswave.job import Job
 
 POSITION_FILE = "elaswave.json"  # `Job.position`, and the run that has written it

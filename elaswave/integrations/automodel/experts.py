@@ -12,7 +12,7 @@ from elaswave.base.log import log
 from elaswave.base.patches import Patch
 from elaswave.config import Numerics
 from elaswave.engines.sharded.torch_fsdp import part_of
-from elaswave.integrations.expert_parallelism import RoutedLayer, traffic_notice
+from elaswave.integrations.automodel.expert_parallelism import RoutedLayer, traffic_notice
 from elaswave.script.loop.step import Step
 
 EXAMPLE_LENGTH = 1024  # of a sequence, unless the config packs them

@@ -34,8 +34,8 @@ from elaswave.config import Training
 from elaswave.errors import ConfigError
 from elaswave.integrations.automodel import experts, settings
 from elaswave.integrations.automodel.checkpoints import Checkpoints, stored_position
-from elaswave.integrations.runtime import ShardedRuntime
-from elaswave.launch.arrival import starts_as_main
+from elaswave.integrations.interface.runtime import ShardedRuntime
+from elaswave.launch.worker.arrival import starts_as_main
 from elaswave.script.loop.step import Step
 
 AUTOMODEL_RECIPE = Patch(

@@ -17,7 +17,7 @@ from elaswave.engines.deepspeed.checkpoints import check_folder
 from elaswave.engines.deepspeed.settings import Batch, batch_of, check_engine, read
 from elaswave.engines.deepspeed.training import Build, Training
 from elaswave.faults.injector import open_probe
-from elaswave.integrations import launched
+from elaswave.integrations.interface import launched
 from elaswave.job import Handle
 from elaswave.run.run_folder import current_run_folder
 from elaswave.state.numerics.threads import pin_threads

@@ -22,13 +22,13 @@ from elaswave.engines.sharded.master_weights import add_masters, master_of, opti
 from elaswave.engines.sharded.optimizers import use_shards
 from elaswave.engines.sharded.torch_fsdp import part_of, with_rows
 from elaswave.errors import ConfigError
-from elaswave.integrations import launched
+from elaswave.integrations.interface import launched
 from elaswave.integrations.sharding.fsdp1 import WrapPolicy
 from elaswave.integrations.sharding.pretrained import check_model_releases, end_loading, warn_if_held_whole
 from elaswave.integrations.sharding.request import Sharding, Wrapping
 from elaswave.job import Job
-from elaswave.launch import successor
-from elaswave.launch.arrival import hidden_variables, starts_as_main
+from elaswave.launch.worker import successor
+from elaswave.launch.worker.arrival import hidden_variables, starts_as_main
 
 CONTAINERS = (nn.ModuleList, nn.ModuleDict, nn.ParameterList, nn.ParameterDict)  # are never called
 

@@ -25,12 +25,12 @@ from elaswave.base.internals import PEFT_INTERNALS, PRETRAINED_INTERNALS
 from elaswave.base.log import log
 from elaswave.base.patches import Patch
 from elaswave.errors import ConfigError
-from elaswave.integrations.releases import check_releases
+from elaswave.integrations.interface.releases import check_releases
+from elaswave.integrations.interface.single_gpu import SPREADING_MAPS, on_own_gpu
 from elaswave.integrations.sharding.request import Sharding
 from elaswave.integrations.sharding.variables import read_variables
-from elaswave.integrations.single_gpu import SPREADING_MAPS, on_own_gpu
 from elaswave.launch import seal
-from elaswave.launch.import_hooks import AfterImport
+from elaswave.launch.worker.import_hooks import AfterImport
 from elaswave.run.run_folder import current_run_folder
 from elaswave.state.mapped_tensors import bytes_of, mapped_like, moved_to_file, regions_of, spill, write_bytes
 

@@ -23,7 +23,7 @@ from torch.utils._pytree import tree_map_only
 from elaswave.engines.sharded.gathered import is_gathered
 from elaswave.engines.sharded.master_weights import master_of
 from elaswave.errors import ConfigError
-from elaswave.integrations.launched import role
+from elaswave.integrations.interface.launched import role
 from elaswave.integrations.sharding.pretrained import spilling_conversions
 from elaswave.integrations.sharding.to_main import gather_to_main
 from elaswave.job import Job, loop_of

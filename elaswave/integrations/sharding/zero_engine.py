@@ -13,8 +13,8 @@ from torch import nn
 from elaswave.base.patches import Patch
 from elaswave.engines.deepspeed.config import ZeroConfig
 from elaswave.errors import ConfigError
-from elaswave.integrations.accelerate_state import distributed_type_for_script
-from elaswave.integrations.launched import role
+from elaswave.integrations.interface.accelerate_state import distributed_type_for_script
+from elaswave.integrations.interface.launched import role
 from elaswave.integrations.sharding.added_attributes import NOT_OFFERED, add_attribute, refuse_call
 from elaswave.integrations.sharding.exports import write_whole_model
 from elaswave.integrations.sharding.variables import show_plugins

@@ -11,11 +11,11 @@ import torch.distributed as dist
 
 from elaswave.base.patches import Patch
 from elaswave.errors import ConfigError
-from elaswave.integrations.launched import role, world
+from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.sharding.added_attributes import refuse_call
 from elaswave.integrations.sharding.request import Sharding
 from elaswave.job import loop_of
-from elaswave.launch.import_hooks import AfterImport
+from elaswave.launch.worker.import_hooks import AfterImport
 
 ZERO_FUNCTIONS = Patch(
     name="zero-functions",

@@ -14,10 +14,10 @@ from torchtitan.distributed import ParallelDims
 from elaswave.base.log import log
 from elaswave.engines.sharded.grid import NOW_DIVIDED
 from elaswave.errors import ConfigError
-from elaswave.integrations.runtime import Runtime
+from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.torchtitan.data import SIZE_KEY, RankStream
 from elaswave.job import Job
-from elaswave.launch.arrival import starts_as_main
+from elaswave.launch.worker.arrival import starts_as_main
 from elaswave.state.checkpoint import folders
 
 POSITION = "elaswave"  # key of `Job.position`, as JSON

@@ -27,13 +27,13 @@ from torchtitan.trainer import Trainer as PlainTrainer
 from elaswave.base.internals import TORCHTITAN_INTERNALS
 from elaswave.base.log import log
 from elaswave.base.patches import Patch
-from elaswave.integrations.runtime import ShardedRuntime
+from elaswave.integrations.interface.runtime import ShardedRuntime
 from elaswave.integrations.torchtitan import recipe
 from elaswave.integrations.torchtitan.checkpoints import Checkpoints
 from elaswave.integrations.torchtitan.data import RankStream
 from elaswave.job import Job
-from elaswave.launch.arrival import initial_workers, starts_as_main
 from elaswave.launch.unedited.frameworks import replace_class
+from elaswave.launch.worker.arrival import initial_workers, starts_as_main
 from elaswave.script.loop.step import Step
 
 TORCHTITAN_TRAINER = Patch(

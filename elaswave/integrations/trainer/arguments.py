@@ -4,9 +4,9 @@ from collections.abc import Callable
 from typing import Any
 
 from elaswave.errors import ConfigError
-from elaswave.integrations import launched
-from elaswave.launch.arrival import has_one_node
+from elaswave.integrations.interface import launched
 from elaswave.launch.unedited.assigned_methods import move_assigned_methods
+from elaswave.launch.worker.arrival import has_one_node
 
 REFUSED: dict[str, tuple[Callable[[Any], Any], str]] = {
     "auto_find_batch_size": (bool, "a step must be the same on every worker; set per_device_train_batch_size"),

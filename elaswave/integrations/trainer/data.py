@@ -6,9 +6,9 @@ from typing import Any
 from accelerate.data_loader import DataLoaderShard, SeedableRandomSampler
 from torch.utils.data import DataLoader
 
-from elaswave.integrations import data_parallel
-from elaswave.integrations.launched import world
-from elaswave.integrations.step_size import KEPT_SIZE
+from elaswave.integrations.interface import data_parallel
+from elaswave.integrations.interface.launched import world
+from elaswave.integrations.interface.step_size import KEPT_SIZE
 from elaswave.script.loop import corrections
 from elaswave.script.loop.corrections import Corrections
 

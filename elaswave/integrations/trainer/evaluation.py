@@ -13,9 +13,9 @@ from transformers.trainer_pt_utils import nested_concat
 from transformers.trainer_utils import EvalLoopOutput
 
 from elaswave.base.device import copy_to_device, fetch
-from elaswave.integrations.launched import world
-from elaswave.integrations.rounds import BeforeWork, Rounds
-from elaswave.integrations.runtime import Runtime
+from elaswave.integrations.interface.evaluation.rounds import BeforeWork, Rounds
+from elaswave.integrations.interface.launched import world
+from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.trainer.attributes import mark_attributes, replaced
 from elaswave.integrations.trainer.evaluation_data import RoundLoader
 from elaswave.integrations.trainer.generation import whole_weights

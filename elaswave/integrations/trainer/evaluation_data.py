@@ -13,9 +13,9 @@ from accelerate.data_loader import BatchSamplerShard
 from accelerate.state import GradientState
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
-from elaswave.integrations import data_parallel
-from elaswave.integrations.launched import world
-from elaswave.integrations.rounds import Rounds
+from elaswave.integrations.interface import data_parallel
+from elaswave.integrations.interface.evaluation.rounds import Rounds
+from elaswave.integrations.interface.launched import world
 
 NO_REMAINDER = -1  # Accelerate's word for: nothing is cut off the last round
 LOADER_OPTIONS = ("num_workers", "pin_memory", "timeout", "worker_init_fn", "multiprocessing_context")

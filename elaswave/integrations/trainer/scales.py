@@ -6,7 +6,7 @@ from typing import Any
 
 from transformers.trainer_callback import ExportableState, TrainerCallback
 
-from elaswave.integrations.runtime import Runtime
+from elaswave.integrations.interface.runtime import Runtime
 from elaswave.job import Job
 
 

@@ -9,7 +9,7 @@ from transformers import PreTrainedModel
 from elaswave.engines.sharded import torch_fsdp
 from elaswave.engines.sharded.kept import ShardedKept
 from elaswave.engines.sharded.master_weights import optimized, remove_masters
-from elaswave.integrations import launched
+from elaswave.integrations.interface import launched
 from elaswave.integrations.sharding.model import input_casts, mesh_of, shard_model, use_masters
 from elaswave.integrations.sharding.optimizers import make_optimizer, make_scheduler
 from elaswave.integrations.sharding.request import Sharding

@@ -12,13 +12,13 @@ from transformers.integrations import deepspeed as integration
 
 from elaswave.engines.deepspeed.config import ZeroConfig
 from elaswave.engines.sharded.master_weights import optimized
+from elaswave.integrations.interface.world import is_script_reading
 from elaswave.integrations.sharding.overflows import skip_overflows
 from elaswave.integrations.sharding.request import Sharding
 from elaswave.integrations.sharding.variables import show_plugins
 from elaswave.integrations.sharding.zero_engine import ZeroEngine, show_distributed_type
 from elaswave.integrations.sharding.zero_parameters import show_parameters
 from elaswave.integrations.trainer.progress import other_modules
-from elaswave.integrations.world import is_script_reading
 from elaswave.job import Job, loop_of
 
 

@@ -1,4 +1,4 @@
-"""A Trainer keeps the size of its run's steps; see `integrations.step_size`. Its checkpoints name the batch size."""
+"""A Trainer keeps the size of its run's steps; see `interface.step_size`. Its checkpoints name the batch size."""
 
 import json
 from collections.abc import Mapping
@@ -9,8 +9,8 @@ from torch.utils.data import IterableDataset
 
 from elaswave.base.log import log
 from elaswave.config import ENDLESS
-from elaswave.integrations import step_size
-from elaswave.integrations.launched import role
+from elaswave.integrations.interface import step_size
+from elaswave.integrations.interface.launched import role
 from elaswave.script.loop.corrections import saw_one_process
 
 UNKNOWN_ACCUMULATION = (

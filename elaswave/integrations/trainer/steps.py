@@ -9,11 +9,11 @@ from typing import Any
 import torch
 
 from elaswave.errors import ConfigError
-from elaswave.integrations.launched import world
-from elaswave.integrations.runtime import Runtime
+from elaswave.integrations.interface.launched import world
+from elaswave.integrations.interface.runtime import Runtime
+from elaswave.integrations.interface.wrapped_models import offer_module
 from elaswave.integrations.trainer.attributes import replaced
 from elaswave.integrations.trainer.metrics import StepMetrics
-from elaswave.integrations.wrapped_models import offer_module
 from elaswave.job import Job
 from elaswave.script.loop.step import Step
 

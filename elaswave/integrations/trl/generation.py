@@ -12,10 +12,10 @@ from typing import Any
 from trl.generation import vllm_generation
 
 from elaswave.base.patches import Patch
-from elaswave.integrations.launched import world
+from elaswave.integrations.interface.launched import world
 from elaswave.integrations.trl.pool import ServerPool
 from elaswave.integrations.trl.server import Weights
-from elaswave.launch.import_hooks import replace_everywhere
+from elaswave.launch.worker.import_hooks import replace_everywhere
 
 TRL_GENERATION = Patch(
     name="trl-generation",

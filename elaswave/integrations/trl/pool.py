@@ -17,8 +17,8 @@ from urllib.parse import urlsplit
 from elaswave.base.clock import Deadline
 from elaswave.base.log import log, worker_log
 from elaswave.errors import ConfigError, DeadlineExceeded
-from elaswave.integrations.launched import role
-from elaswave.integrations.runtime import Runtime, longest_wait_s
+from elaswave.integrations.interface.launched import role
+from elaswave.integrations.interface.runtime import Runtime, longest_wait_s
 from elaswave.integrations.trl import calls
 from elaswave.integrations.trl.calls import ServerLost
 from elaswave.integrations.trl.server import Client, Server, Weights, WrongWeights

@@ -18,8 +18,8 @@ from torch.utils.data import IterableDataset
 from elaswave.base.internals import TRL_INTERNALS, TRL_SERVER_INTERNALS
 from elaswave.base.log import worker_log
 from elaswave.errors import ConfigError
-from elaswave.integrations.launched import role, world
-from elaswave.integrations.releases import check_releases
+from elaswave.integrations.interface.launched import role, world
+from elaswave.integrations.interface.releases import check_releases
 from elaswave.integrations.trainer.attributes import replaced
 from elaswave.integrations.trainer.generation import whole_weights
 from elaswave.integrations.trainer.metrics import is_trl_trainer, metric_lists

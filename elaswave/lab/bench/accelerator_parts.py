@@ -34,7 +34,7 @@ from elaswave.engines.layers.models.build import build_model
 from elaswave.job import Job, loop_of
 from elaswave.lab.bench.accelerator_strain import SLEEP_S, STRAINS, frozen, half_dtype, strained_loop
 from elaswave.lab.bench.workload import Workload
-from elaswave.launch.exit_report import this_worker
+from elaswave.launch.worker.exit_report import this_worker
 from elaswave.links import device_group
 from elaswave.links.group import Group
 from elaswave.links.spans import Spans
@@ -360,7 +360,8 @@ def _trainer(deepspeed: Any, after: Callable[[Job], None]) -> None:
             return devices.choose(devices.AUTO, 0) if deepspeed and known == devices.CPU else known
 
     # share outputs, however small the model is
-    setattr(import_module("elaswave.integrations.shared_outputs"), "sending_pays", lambda took_s, size: True)  # noqa: B010
+    shared_outputs: Any = import_module("elaswave.integrations.interface.evaluation.shared_outputs")
+    shared_outputs.sending_pays = lambda took_s, size: True
     set_seed(0)
     texts: Any = [dict.fromkeys(("input_ids", "labels"), (torch.arange(32) * (1 + n % 7) + n) % 64) for n in range(64)]
     many = {"per_device_train_batch_size": 4, "gradient_accumulation_steps": BATCHES}

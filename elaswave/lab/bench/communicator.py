@@ -25,7 +25,7 @@ from elaswave.lab.bench.forked import FORK, Child, Rank, connect, run_ranks, sto
 from elaswave.lab.bench.miniature import local_node
 from elaswave.lab.bench.repair import GRIDS
 from elaswave.lab.bench.result import PROGRESS, Measured, Result, at_least, below, gathered, spread, summary
-from elaswave.launch.node_client import NodeClient
+from elaswave.launch.worker.node_client import NodeClient
 from elaswave.links.group import GroupSpec
 from elaswave.links.mesh import Mesh
 

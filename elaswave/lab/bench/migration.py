@@ -40,7 +40,7 @@ from elaswave.lab.bench.result import (
     spread,
     summary,
 )
-from elaswave.launch.late_compiler import import_compiler
+from elaswave.launch.worker.late_compiler import import_compiler
 from elaswave.run.events import StepPart
 from elaswave.state.numerics.digests import combine
 

@@ -20,11 +20,12 @@ from elaswave.control.service.node import NodeService
 from elaswave.errors import BenchError
 from elaswave.faults.scenario import FAULTS
 from elaswave.lab.bench.forked import FORK, Child
-from elaswave.launch import arrival, bootstrap, successor
+from elaswave.launch import bootstrap
+from elaswave.launch.agent.fork_server import AdoptedProcess, ForkServer
+from elaswave.launch.agent.started_script import StartedScript
 from elaswave.launch.launch_settings import TRAINER_MODULE
-from elaswave.launch.launcher.fork_server import AdoptedProcess, ForkServer
-from elaswave.launch.launcher.started_script import StartedScript
 from elaswave.launch.mailbox import Mailbox
+from elaswave.launch.worker import arrival, successor
 from elaswave.run.event_files import JsonlSink
 from elaswave.run.events import Recorder
 from elaswave.run.monitor.history import History

@@ -52,7 +52,7 @@ def take_turns(
     early, of the contenders that have had a turn. Returns `step_ms` of the slowest worker, `cpu_per_worker_ms` of a
     step, and the mean over workers of what else they tell. Raises BenchError, which names the contender that failed.
     """
-    from elaswave.launch.late_compiler import import_compiler
+    from elaswave.launch.worker.late_compiler import import_compiler
 
     import_compiler()
     names = list(contenders)

@@ -9,7 +9,7 @@ import torch
 import transformers
 from torch.utils.data import TensorDataset
 
-from elaswave.integrations import launched
+from elaswave.integrations.interface import launched
 from elaswave.integrations.transformers import Trainer
 from elaswave.job import Job
 from elaswave.lab.playback.kernels import DEVICE

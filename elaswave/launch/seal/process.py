@@ -13,9 +13,9 @@ from elaswave.base.kernels import library
 from elaswave.base.log import terminal, worker_log
 from elaswave.base.patches import Patch
 from elaswave.errors import LaunchError
-from elaswave.launch.import_hooks import AfterImport, replace_everywhere
 from elaswave.launch.seal import descriptors
 from elaswave.launch.seal.folder import WHOLE_JOB_VARIABLE, SandboxFolder
+from elaswave.launch.worker.import_hooks import AfterImport, replace_everywhere
 
 WRITE_SANDBOX = Patch(
     name="write-sandbox",

@@ -12,9 +12,9 @@ from functools import wraps
 from typing import Any, NamedTuple
 
 from elaswave.base.patches import Patch
-from elaswave.launch.exit_report import is_worker
-from elaswave.launch.import_hooks import AfterImport
 from elaswave.launch.unedited import frameworks
+from elaswave.launch.worker.exit_report import is_worker
+from elaswave.launch.worker.import_hooks import AfterImport
 
 FIRST_USE = Patch(
     name="first-use",

@@ -24,14 +24,15 @@ from elaswave.base.log import log
 from elaswave.base.patches import Patch
 from elaswave.base.releases import installed
 from elaswave.errors import ConfigError, LaunchError
-from elaswave.launch.arrival import is_spare, starts_as_main
 from elaswave.launch.bootstrap import EXIT_FENCED
-from elaswave.launch.exit_report import is_worker, this_worker
-from elaswave.launch.import_hooks import AfterImport
 from elaswave.launch.launch_settings import OWN_PROCESSES, RANKS_PENDING
-from elaswave.launch.unedited import collectives, marks, progress, rank_variables, safe_restarts
+from elaswave.launch.restarts.worker import collectives, progress, safe_restarts
+from elaswave.launch.unedited import marks, rank_variables
 from elaswave.launch.unedited.assigned_methods import watch_assignments
-from elaswave.launch.unused_settings import warn_without_job
+from elaswave.launch.worker.arrival import is_spare, starts_as_main
+from elaswave.launch.worker.exit_report import is_worker, this_worker
+from elaswave.launch.worker.import_hooks import AfterImport
+from elaswave.launch.worker.unused_settings import warn_without_job
 
 FRAMEWORK_CLASSES = Patch(
     name="framework-classes",
@@ -72,7 +73,7 @@ DEEPSPEED_WATCH = Patch(
 )
 
 INTEGRATIONS = "elaswave.integrations"
-LAUNCHED = f"{INTEGRATIONS}.launched"  # imports accelerate, and every integration imports it
+LAUNCHED = f"{INTEGRATIONS}.interface.launched"  # imports accelerate, and every integration imports it
 STANDALONE_LIGHTNING = f"{INTEGRATIONS}.pytorch_lightning"
 
 

@@ -11,8 +11,8 @@ from pathlib import Path
 
 from elaswave.base.background_writes import background
 from elaswave.launch import mailbox
-from elaswave.launch.exit_report import this_worker
 from elaswave.launch.mailbox import Mailbox, Topic
+from elaswave.launch.worker.exit_report import this_worker
 from elaswave.run import run_folder
 
 FOLDER = "processes"  # of the record, in the run folder

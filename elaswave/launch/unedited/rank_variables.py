@@ -13,12 +13,12 @@ from typing import Any
 from elaswave.base.patches import Patch
 from elaswave.base.user_code import is_user_code
 from elaswave.config import ScriptState
-from elaswave.launch import successor
-from elaswave.launch.arrival import hidden_variables
-from elaswave.launch.exit_report import is_worker
-from elaswave.launch.gpu_claim import GPUS_OF_RANKS
 from elaswave.launch.launch_settings import elasticity_of
-from elaswave.launch.node_client import given_local_rank
+from elaswave.launch.worker import successor
+from elaswave.launch.worker.arrival import hidden_variables
+from elaswave.launch.worker.exit_report import is_worker
+from elaswave.launch.worker.gpu_claim import GPUS_OF_RANKS
+from elaswave.launch.worker.node_client import given_local_rank
 
 RANK_VARIABLES = Patch(
     name="rank-variables",

@@ -21,9 +21,10 @@ from elaswave.base import outages
 from elaswave.base.files import write_file
 from elaswave.base.log import log
 from elaswave.base.patches import Patch
-from elaswave.launch import arrival, mailbox
+from elaswave.launch import mailbox
 from elaswave.launch.bootstrap import EXIT_GOES_BACK
-from elaswave.launch.import_hooks import AfterImport
+from elaswave.launch.worker import arrival
+from elaswave.launch.worker.import_hooks import AfterImport
 
 START_SEED = Patch(
     name="start-seed",

@@ -14,8 +14,8 @@ from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 from elaswave.base.internals import DATASETS_INTERNALS
 from elaswave.base.patches import Patch
 from elaswave.errors import ConfigError
-from elaswave.launch import child_signals
 from elaswave.launch.bootstrap import die_with_parent
+from elaswave.launch.worker import child_signals
 from elaswave.script.data.epochs import BatchPosition
 from elaswave.script.data.generators import OwnGenerators
 from elaswave.script.data.seeds import DATA, generators_of, seed_all

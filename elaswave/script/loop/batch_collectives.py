@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from elaswave.errors import PeerLost
-from elaswave.launch.exit_report import this_worker
+from elaswave.launch.worker.exit_report import this_worker
 from elaswave.script.loop.passes import CERTAIN, Attempt, Call, Knowledge, Report, Result, after_pass
 from elaswave.state import states
 

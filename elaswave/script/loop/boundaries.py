@@ -12,8 +12,8 @@ from elaswave.core.joining import take_rank
 from elaswave.core.stay import Stay, begin_stay
 from elaswave.core.step import change_members, exchange_reports
 from elaswave.errors import Dismissed, Interrupted, LaunchError, PeerLost, WorkersDiffer
-from elaswave.launch.arrival import launched_workers
-from elaswave.launch.node_client import NodeClient
+from elaswave.launch.worker.arrival import launched_workers
+from elaswave.launch.worker.node_client import NodeClient
 from elaswave.links.inbox import PendingMessage
 from elaswave.script.loop import checkpoints, state
 from elaswave.script.loop.main_tasks import main_tasks

@@ -21,9 +21,9 @@ from elaswave.core.checkpoints import (
     why_other_training,
 )
 from elaswave.errors import ConfigError, ElasWaveError
-from elaswave.launch import arrival
-from elaswave.launch.exit_report import this_worker
 from elaswave.launch.unedited import start_seed
+from elaswave.launch.worker import arrival
+from elaswave.launch.worker.exit_report import this_worker
 from elaswave.links.group import Group
 from elaswave.run.event_fields import Checkpoint
 from elaswave.script.data.seeds import SCRIPT_SEED_LIMIT

@@ -17,7 +17,7 @@ import torch
 
 from elaswave.base.files import write_file
 from elaswave.base.topology import View
-from elaswave.launch import successor
+from elaswave.launch.worker import successor
 from elaswave.run.run_folder import EVENTS_FOLDER, LATER_TRAINING, of_first_training
 from elaswave.state import states
 

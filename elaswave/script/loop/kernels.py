@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from elaswave.base.device import CPU
 from elaswave.base.log import worker_log
-from elaswave.launch.exit_report import this_worker
+from elaswave.launch.worker.exit_report import this_worker
 from elaswave.script.loop.saved_scales import take_attention
 from elaswave.state.numerics import attention, overrides
 from elaswave.state.numerics.attention_price import CallCounter, describe_price

@@ -20,9 +20,10 @@ from elaswave.core.engine import StepResult
 from elaswave.core.member import Member
 from elaswave.core.step import commit_step
 from elaswave.errors import ConfigError, Dismissed
-from elaswave.launch import seal, successor
-from elaswave.launch.exit_report import this_worker
+from elaswave.launch import seal
 from elaswave.launch.unedited import start_seed
+from elaswave.launch.worker import successor
+from elaswave.launch.worker.exit_report import this_worker
 from elaswave.run.events import StepPart
 from elaswave.script.data import bookmark
 from elaswave.script.data.batches import Batches

@@ -30,8 +30,8 @@ from elaswave.base.topology import View
 from elaswave.core.replacements import make_room_if_chosen
 from elaswave.core.stay import Stay, current_stay
 from elaswave.errors import DeadlineExceeded, ElasWaveError, PeerLost
-from elaswave.launch import successor
 from elaswave.launch.bootstrap import is_worker_itself
+from elaswave.launch.worker import successor
 from elaswave.links.mesh import POLL_MAX_S, Mesh
 from elaswave.script.loop.handover import Answer
 from elaswave.script.loop.main_progress import JOINT_TAG, REACHED_TAG, Announcer, Route, Wait, relay, route_to

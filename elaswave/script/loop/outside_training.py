@@ -18,7 +18,7 @@ from elaswave.base.files import write_file
 from elaswave.core.member import Member
 from elaswave.core.stay import Stay, current_stay
 from elaswave.errors import ElasWaveError, LaunchError, PeerLost
-from elaswave.launch.node_client import NodeClient
+from elaswave.launch.worker.node_client import NodeClient
 from elaswave.script.loop.main_tasks import main_tasks
 from elaswave.script.loop.succession import as_successor
 

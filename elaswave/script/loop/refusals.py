@@ -15,9 +15,9 @@ from elaswave.base.clock import Deadline
 from elaswave.base.log import worker_log
 from elaswave.core.checkpoint_writer import describe_failure
 from elaswave.errors import DeadlineExceeded, ElasWaveError, LaunchError
-from elaswave.launch import exit_report
 from elaswave.launch.command import short_path
-from elaswave.launch.exit_report import FALLBACK_STEPS_MAX, is_refusal, report_of, this_worker
+from elaswave.launch.worker import exit_report
+from elaswave.launch.worker.exit_report import FALLBACK_STEPS_MAX, is_refusal, report_of, this_worker
 from elaswave.run.events import StepPart
 from elaswave.script.kept import is_sharded
 from elaswave.state.checkpoint import kept_file

@@ -12,8 +12,8 @@ from torch.utils._pytree import tree_leaves
 from elaswave.base.device import CPU, finish_reads
 from elaswave.core.recheck.referee import Ruling
 from elaswave.errors import PeerLost
-from elaswave.launch import successor
-from elaswave.launch.exit_report import this_worker
+from elaswave.launch.worker import successor
+from elaswave.launch.worker.exit_report import this_worker
 from elaswave.links.reports import Reports, concatenation, maxima, sparse_rows
 from elaswave.run.event_fields import Error
 from elaswave.run.events import StepPart

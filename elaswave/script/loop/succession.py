@@ -1,4 +1,4 @@
-"""How the main worker's successor takes over at the very place where that has failed; see `launch/successor.py`.
+"""How the main worker's successor takes over at the very place where that has failed; see `launch/worker/successor.py`.
 
 Until it has joined, the first survivor leads the job, but is not told `is_main`: it lacks what the script's setup has
 opened. At the first place where the main worker is needed, it writes down its state, and waits. The successor replays
@@ -17,8 +17,9 @@ from typing import TYPE_CHECKING, Any
 
 from elaswave.base.log import worker_log
 from elaswave.errors import ConfigError, Differs, Fenced, PeerLost
-from elaswave.launch import seal, successor
-from elaswave.launch.node_client import NodeClient
+from elaswave.launch import seal
+from elaswave.launch.worker import successor
+from elaswave.launch.worker.node_client import NodeClient
 from elaswave.run.events import StepPart
 from elaswave.script.loop.handover import Answer, Handover, Point, Request
 

@@ -5,7 +5,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
-from elaswave.launch import successor
+from elaswave.launch.worker import successor
 from elaswave.run import run_folder
 
 MLFLOW = "mlflow"

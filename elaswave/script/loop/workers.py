@@ -21,7 +21,7 @@ from elaswave.core.recovery import LOST, recover
 from elaswave.core.restart import Restart
 from elaswave.core.step import report_holders
 from elaswave.errors import Differs, LaunchError, PeerLost, Unrecoverable
-from elaswave.launch.exit_report import this_worker
+from elaswave.launch.worker.exit_report import this_worker
 from elaswave.links.group import Group, GroupSpec
 from elaswave.links.reports import Reports, Summary, TopicsDiffer, exchange
 from elaswave.links.spans import Spans

@@ -24,7 +24,8 @@ from elaswave.base.user_code import is_user_code
 from elaswave.config import ScriptState
 from elaswave.core.restart import Request
 from elaswave.errors import ConfigError, Differs, ElasWaveError, Faulty, Fenced, WorkersDiffer
-from elaswave.launch import arrival, exit_report, seal
+from elaswave.launch import seal
+from elaswave.launch.worker import arrival, exit_report
 from elaswave.run.event_fields import Error
 from elaswave.run.run_folder import REPLAY_ALL_FILE, REPLAY_NONE_FILE, has_begun
 

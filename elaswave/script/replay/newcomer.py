@@ -10,8 +10,8 @@ from elaswave.base.clock import Deadline
 from elaswave.base.heap import live_instances
 from elaswave.base.log import worker_log
 from elaswave.base.patches import Patch
-from elaswave.launch import arrival, understudy
-from elaswave.launch.node_client import NodeClient
+from elaswave.launch.worker import arrival, understudy
+from elaswave.launch.worker.node_client import NodeClient
 from elaswave.run.events import StepPart
 from elaswave.script.loop.succession import as_successor
 from elaswave.state.numerics import threads

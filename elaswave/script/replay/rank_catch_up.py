@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from elaswave.base.log import worker_log
-from elaswave.launch import seal, successor
+from elaswave.launch import seal
+from elaswave.launch.worker import successor
 from elaswave.script.loop.passes import copy_of
 from elaswave.script.loop.rank_snapshots import Meeting, SafePoint, as_bytes
 from elaswave.script.loop.succession import as_successor

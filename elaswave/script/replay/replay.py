@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from elaswave.config import ScriptState
 from elaswave.errors import Differs
-from elaswave.launch import arrival, seal, successor
-from elaswave.launch.exit_report import this_worker
+from elaswave.launch import seal
+from elaswave.launch.worker import arrival, successor
+from elaswave.launch.worker.exit_report import this_worker
 from elaswave.script.loop.succession import as_successor
 from elaswave.script.replay import fallback, journal, numbers
 from elaswave.script.replay.fallback import Mode

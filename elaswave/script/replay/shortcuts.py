@@ -13,7 +13,7 @@ import numpy as np
 import torch
 
 from elaswave.base.patches import Patch
-from elaswave.launch.import_hooks import replace_everywhere
+from elaswave.launch.worker.import_hooks import replace_everywhere
 
 REPLAY_SLEEP = Patch(
     name="replay-sleep",

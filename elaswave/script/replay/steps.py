@@ -13,7 +13,7 @@ from torch.utils._pytree import tree_map
 
 from elaswave.config import ENDLESS
 from elaswave.errors import ConfigError
-from elaswave.launch import arrival
+from elaswave.launch.worker import arrival
 from elaswave.run.event_fields import Replayed
 from elaswave.script.data.seeds import AFTER_BATCHES, BEFORE_BATCHES
 from elaswave.script.loop.corrections import SET_EPOCH_KEY

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 
 from elaswave.base.patches import Patch
-from elaswave.launch.import_hooks import AfterImport
+from elaswave.launch.worker.import_hooks import AfterImport
 
 TRITON_AUTOTUNE = Patch(
     name="triton-autotune",

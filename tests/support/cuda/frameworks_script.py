@@ -31,7 +31,7 @@ def small_model():
 
 
 def after_step(step):
-    course.after_step(sys.modules["elaswave.integrations.launched"].role.job, step)
+    course.after_step(sys.modules["elaswave.integrations.interface.launched"].role.job, step)
 
 
 def callback():

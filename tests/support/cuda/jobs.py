@@ -16,9 +16,9 @@ from support.cuda.machine import MISUSES, PACKAGES, Machine
 
 from elaswave.faults import checker
 from elaswave.faults.run_record import read_record
+from elaswave.launch.agent.fork_server import ForkServer
+from elaswave.launch.agent.started_script import StartedScript
 from elaswave.launch.launch_settings import COUNTS_WITH_NVML, GRACE_VARIABLE, free_port
-from elaswave.launch.launcher.fork_server import ForkServer
-from elaswave.launch.launcher.started_script import StartedScript
 
 TIMEOUT_S = 240
 KILL = '[[fault]]\nwhat = "kill"\nranks = [1]\nstep = {}\nphase = "forward"\n'

@@ -11,7 +11,7 @@ from torch.distributed.fsdp import CPUOffloadPolicy, OffloadPolicy, fully_shard
 from torch.utils.data import DataLoader
 
 import elaswave as ew
-from elaswave.launch import arrival
+from elaswave.launch.worker import arrival
 from elaswave.links.torch_group import TorchGroup
 
 if "nccl2" in sys.argv:

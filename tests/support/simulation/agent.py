@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from support.simulation.requests import WaitControl
 
 from elaswave.control.protocol.messages import Depart, Fate, Join, Suspect
-from elaswave.launch.node_client import NodeClientCore
+from elaswave.launch.worker.node_client import NodeClientCore
 
 if TYPE_CHECKING:
     from support.simulation.worker import SimWorker

@@ -20,7 +20,7 @@ from elaswave.control.detector import Evidence
 from elaswave.control.protocol.messages import Bye, Message, Pulse
 from elaswave.core.views import WorkerViews
 from elaswave.errors import DeadlineExceeded, ElasWaveError, PeerLost
-from elaswave.launch.exit_report import this_worker
+from elaswave.launch.worker.exit_report import this_worker
 from elaswave.links.inbox import LEFT_BEHIND_S
 
 if TYPE_CHECKING:

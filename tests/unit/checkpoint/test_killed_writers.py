@@ -19,7 +19,7 @@ from support.lazy import Lazy, needs
 from elaswave.state.checkpoint import export, folders, kept_file, tensors, updates
 from elaswave.state.checkpoint.damage import report_damage
 
-accelerate_checkpoints = Lazy("elaswave.integrations.accelerate_checkpoints")
+accelerate_checkpoints = Lazy("elaswave.integrations.accelerate.checkpoints")
 checkpoint_shards = Lazy("elaswave.integrations.trainer.checkpoint_shards")
 CHANGES = {"os.rename", "os.remove", "os.mkdir", "os.rmdir", "os.link", "os.truncate"}
 SIZE = SPANS[-1][2]

@@ -9,8 +9,8 @@ from elaswave.cli.trial_comparison import Row, Trainings, compared_rows, needs_s
 from elaswave.cli.trial_runs import has_done_its_steps
 from elaswave.cli.trial_table import conclusion, describe_failure, step_to_kill, world_size_row
 from elaswave.cli.trial_training import Training, training_of
-from elaswave.launch.trial import Measurement
-from elaswave.launch.trial_observers import Observation, Subject
+from elaswave.launch.worker.trial import Measurement
+from elaswave.launch.worker.trial_observers import Observation, Subject
 
 
 def series(*values):

@@ -4,7 +4,7 @@ from support.virtual import World
 
 from elaswave.control.primary.membership import JobLimits
 from elaswave.control.protocol.messages import Coming, NewView
-from elaswave.launch.node_client import NodeClientCore
+from elaswave.launch.worker.node_client import NodeClientCore
 
 
 def formed(nodes, workers):

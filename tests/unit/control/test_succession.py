@@ -7,8 +7,9 @@ from elaswave.control.detector import Evidence, Standing, Timeouts
 from elaswave.control.node.workers import NodeWorkers, ToWorker
 from elaswave.control.primary.membership import MembershipState, NodeState, next_view
 from elaswave.control.protocol import messages as msg
-from elaswave.launch import mailbox, successor
+from elaswave.launch import mailbox
 from elaswave.launch.mailbox import Mailbox
+from elaswave.launch.worker import successor
 
 TIMEOUTS = Timeouts()
 

@@ -10,8 +10,8 @@ from elaswave.config import from_mapping
 from elaswave.core.checkpoints import Checkpoints
 from elaswave.core.session import check_resume
 from elaswave.errors import ConfigError
-from elaswave.launch import exit_report
 from elaswave.launch.command import COMMAND_VARIABLE, Command
+from elaswave.launch.worker import exit_report
 from elaswave.run.events import Recorder
 from elaswave.state.checkpoint import folders
 

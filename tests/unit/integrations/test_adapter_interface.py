@@ -5,29 +5,19 @@ from pathlib import Path
 
 import pytest
 
-from elaswave.integrations import runtime
+from elaswave.integrations.interface import runtime
 
-FOLDER = Path(runtime.__file__).parent
-INTERFACE = ("runtime.py", "launched.py", "role.py", "world.py", "exchange.py", "distributed.py", "batchwise.py")
-INTERFACE += (
-    "prepared_loader.py",
-    "shares.py",
-    "early_weights.py",
-    "script_loop.py",
-    "batch_route.py",
-    "shared_outputs.py",
-    "rounds.py",
-    "rounds_outside.py",
-    "single_gpu.py",
-    "wrapped_models.py",
-)
-OF_ENGINES = ("sharding/", "deepspeed/", "accelerate_sharded.py", "expert_parallelism.py")
+FOLDER = Path(runtime.__file__).parents[1]
+INTERFACE = ("interface/",)
+OF_ENGINES = ("sharding/", "deepspeed/", "accelerate/sharded.py", "lightning/sharding_options.py")
+OF_ENGINES += ("automodel/expert_parallelism.py",)
 OF_ENGINES += ("trainer/sharded_", "trainer/request.py", "trainer/generation.py")
 """These translate options, models and files of sharding for an engine, so they know that engine."""
 MAY_IMPORT = (
-    "integrations job.Job script.loop.step.Step script.loop.corrections launch.arrival",
+    "integrations job.Job script.loop.step.Step script.loop.corrections launch.worker.arrival",
     "base config errors run state",  # utilities, which know no job
-    "launch.import_hooks launch.unedited.frameworks.replace_class launch.unedited.assigned_methods",  # install classes
+    # these install classes
+    "launch.worker.import_hooks launch.unedited.frameworks.replace_class launch.unedited.assigned_methods",
     "script.data.streams script.data.epochs.BatchPosition script.once_store.Span script.loop.trackers",
     "script.data.batch_sizes script.variables.undo.Undo script.variables.objects.is_of_script",
     "engines.sharded.grid engines.sharded.torch_fsdp.part_of engines.sharded.state_files.load_unsharded",

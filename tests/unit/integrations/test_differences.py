@@ -10,8 +10,8 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from elaswave.errors import ConfigError
-from elaswave.integrations import launched
-from elaswave.launch.exit_report import WorkerStatus
+from elaswave.integrations.interface import launched
+from elaswave.launch.worker.exit_report import WorkerStatus
 
 lightning = Lazy("lightning")
 elastic_lightning = Lazy("elaswave.integrations.lightning")

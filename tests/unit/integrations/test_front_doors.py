@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 from elaswave.base.device import visible_device_name
 from elaswave.errors import ConfigError
-from elaswave.integrations import launched
+from elaswave.integrations.interface import launched
 from elaswave.job import Job
 from elaswave.script.loop import evaluation
 from elaswave.state.checkpoint.lease import NotOwner
@@ -545,7 +545,7 @@ def test_a_spare_waits_for_its_rank_before_a_framework_puts_a_second_model_on_a_
     monkeypatch.setattr(os, "environ", {launched.NODE_SOCKET: "a job's", "LOCAL_RANK": "0"})
     monkeypatch.setattr(launched, "hidden_variables", {})
     monkeypatch.setattr(launched.arrival, "is_spare", lambda: True)
-    monkeypatch.setattr("elaswave.integrations.single_gpu.wait_for_local_rank", lambda: waited.append(True))
+    monkeypatch.setattr("elaswave.integrations.interface.single_gpu.wait_for_local_rank", lambda: waited.append(True))
     monkeypatch.setattr(torch.cuda, "device_count", lambda: gpus)
     monkeypatch.setattr(torch._C, "_cuda_getDeviceCount", lambda: 1, raising=False)
     launched.hide_launcher()

@@ -14,8 +14,8 @@ from support.lazy import Lazy
 from torch.utils.data import DataLoader
 
 from elaswave.errors import ConfigError
-from elaswave.integrations import launched
-from elaswave.launch.exit_report import this_worker
+from elaswave.integrations.interface import launched
+from elaswave.launch.worker.exit_report import this_worker
 
 accelerate, elastic_accelerate = Lazy("accelerate"), Lazy("elaswave.integrations.accelerate")
 lightning, elastic_lightning = Lazy("lightning"), Lazy("elaswave.integrations.lightning")

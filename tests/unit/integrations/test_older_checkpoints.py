@@ -17,7 +17,7 @@ from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 import elaswave
 from elaswave.config import Config
 from elaswave.errors import ConfigError
-from elaswave.launch.exit_report import WorkerStatus, this_worker
+from elaswave.launch.worker.exit_report import WorkerStatus, this_worker
 from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
 from elaswave.script.data.batches import Batches
 from elaswave.script.loop import corrections
@@ -26,7 +26,7 @@ lightning = Lazy("lightning")
 elastic_lightning = Lazy("elaswave.integrations.lightning")
 elastic_accelerate = Lazy("elaswave.integrations.accelerate")
 elastic_transformers = Lazy("elaswave.integrations.transformers")
-step_size = Lazy("elaswave.integrations.step_size")
+step_size = Lazy("elaswave.integrations.interface.step_size")
 datasets = Lazy("datasets")
 stateful = Lazy("torchdata.stateful_dataloader")
 NOTICE = "the checkpoint is of an earlier release"

@@ -8,7 +8,7 @@ import pytest
 from support.lazy import Lazy
 
 from elaswave.errors import DeadlineExceeded
-from elaswave.integrations import launched
+from elaswave.integrations.interface import launched
 from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
 
 transformers = Lazy("transformers")

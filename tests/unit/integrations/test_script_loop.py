@@ -7,7 +7,7 @@ from contextlib import suppress
 import pytest
 from tqdm import tqdm
 
-from elaswave.integrations.script_loop import ScriptLoop
+from elaswave.integrations.interface.loops.script_loop import ScriptLoop
 
 
 class Twice:

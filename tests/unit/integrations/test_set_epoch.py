@@ -10,12 +10,12 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset, IterableDataset, SequentialSampler
 
 import elaswave
-from elaswave.integrations import launched
+from elaswave.integrations.interface import launched
 from elaswave.script.loop import corrections
 
 stock_loaders = Lazy("accelerate.data_loader")
 accelerate, lightning = Lazy("accelerate"), Lazy("lightning")
-data_parallel = Lazy("elaswave.integrations.data_parallel")
+data_parallel = Lazy("elaswave.integrations.interface.data_parallel")
 elastic_accelerate = Lazy("elaswave.integrations.accelerate")
 elastic_lightning = Lazy("elaswave.integrations.lightning")
 elastic_transformers = Lazy("elaswave.integrations.transformers")

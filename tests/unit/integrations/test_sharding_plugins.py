@@ -17,8 +17,8 @@ of_trainer = Lazy("lightning.pytorch.strategies")
 of_fabric = Lazy("lightning.fabric.strategies")
 fsdp = Lazy("torch.distributed.fsdp")
 fsdp1 = Lazy("elaswave.integrations.sharding.fsdp1")
-plugins = Lazy("elaswave.integrations.accelerate_sharded")
-strategies = Lazy("elaswave.integrations.sharding.strategies")
+plugins = Lazy("elaswave.integrations.accelerate.sharded")
+strategies = Lazy("elaswave.integrations.lightning.sharding_options")
 
 
 def random_model(depth):

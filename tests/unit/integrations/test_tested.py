@@ -8,8 +8,8 @@ from support.lazy import Lazy
 
 from elaswave.base.internals import ACCELERATOR_INTERNALS, LIGHTNING_INTERNALS, TRAINER_INTERNALS
 from elaswave.errors import ConfigError
-from elaswave.integrations import launched
-from elaswave.integrations.releases import check_releases
+from elaswave.integrations.interface import launched
+from elaswave.integrations.interface.releases import check_releases
 
 elastic_accelerate, elastic_lightning, elastic_transformers = (
     Lazy(f"elaswave.integrations.{name}") for name in ("accelerate", "lightning", "transformers")

@@ -7,7 +7,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from elaswave.engines import selection
-from elaswave.integrations import launched
+from elaswave.integrations.interface import launched
 from elaswave.job import loop_of
 from elaswave.script.replay.inspection import Inspector
 

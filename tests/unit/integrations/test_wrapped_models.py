@@ -8,7 +8,7 @@ import torch
 from support.lazy import Lazy
 from torch import nn
 
-from elaswave.integrations import launched
+from elaswave.integrations.interface import launched
 
 elastic_accelerate, elastic_lightning, elastic_transformers = (
     Lazy(f"elaswave.integrations.{name}") for name in ("accelerate", "lightning", "transformers")

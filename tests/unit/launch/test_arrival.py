@@ -6,7 +6,8 @@ import pytest
 
 from elaswave.base.clock import Deadline
 from elaswave.errors import DeadlineExceeded
-from elaswave.launch import arrival, seal
+from elaswave.launch import seal
+from elaswave.launch.worker import arrival
 from elaswave.run import run_folder
 
 

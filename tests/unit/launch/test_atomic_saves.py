@@ -14,10 +14,10 @@ from pathlib import Path
 import pytest
 import torch
 
+from elaswave.launch.restarts.board import Board
+from elaswave.launch.restarts.staged_files import StagedFile
+from elaswave.launch.restarts.worker.saves import Saver
 from elaswave.launch.unedited import marks
-from elaswave.launch.unedited.board import Board
-from elaswave.launch.unedited.saves import Saver
-from elaswave.launch.unedited.staged_files import StagedFile
 
 PLAIN_SAVE = torch.save
 

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from elaswave.launch.bootstrap import PARENT_PID, WORKER_PID
-from elaswave.launch.node_client import rank_variables
+from elaswave.launch.worker.node_client import rank_variables
 
 LOOK = "from elaswave.launch import bootstrap as b; b.start(); print(b.is_worker_itself(), flush=True)"
 WRAPPER = '"$@"; exit $?'

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from elaswave.launch import exit_report
+from elaswave.launch.agent.output import ErrorPrinter
 from elaswave.launch.bootstrap import EXIT_REFUSED, PARENT_PID
-from elaswave.launch.exit_report import ERROR_FILE, NODE_SOCKET, ExitReport
-from elaswave.launch.launcher.output import ErrorPrinter
 from elaswave.launch.mailbox import VARIABLE, Mailbox
+from elaswave.launch.worker import exit_report
+from elaswave.launch.worker.exit_report import ERROR_FILE, NODE_SOCKET, ExitReport
 
 BUG = "import elaswave\nnothing_of_that_name"
 SETTING = "import elaswave\nelaswave.load_config(None, ['--training.steps=0'])"

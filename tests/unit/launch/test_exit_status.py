@@ -3,7 +3,7 @@
 import pytest
 
 from elaswave import errors
-from elaswave.launch.exit_report import exit_status_of
+from elaswave.launch.worker.exit_report import exit_status_of
 
 
 @pytest.mark.parametrize(

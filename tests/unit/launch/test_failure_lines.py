@@ -3,7 +3,7 @@
 from support.events import START_T, Kill, MadeUpRun, worker_id, write_run
 
 from elaswave.base.topology import View, ViewMember
-from elaswave.launch.launcher.failure_lines import FailureLines
+from elaswave.launch.agent.failure_lines import FailureLines
 from elaswave.run.monitor.recoveries import recoveries
 from elaswave.run.monitor.recovery_text import standstill_line
 from elaswave.run.monitor.runs import read_history

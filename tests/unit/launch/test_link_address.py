@@ -12,8 +12,8 @@ from elaswave.base.interfaces import Interface
 from elaswave.control.primary.compatibility import mismatch
 from elaswave.control.protocol.messages import Join
 from elaswave.errors import LaunchError
-from elaswave.launch import link_address
-from elaswave.launch.link_address import Choice, Network, choose
+from elaswave.launch.agent import link_address
+from elaswave.launch.agent.link_address import Choice, Network, choose
 
 DOCKER = Interface("docker0", "172.17.0.1")
 ETH1 = Interface("eth1", "10.1.0.1")

@@ -9,10 +9,10 @@ import pytest
 
 from elaswave.base.background_writes import background
 from elaswave.launch import mailbox
-from elaswave.launch.exit_report import this_worker
-from elaswave.launch.launcher.probation import Probation
+from elaswave.launch.agent.probation import Probation
 from elaswave.launch.mailbox import Mailbox, Topic
 from elaswave.launch.unedited import marks
+from elaswave.launch.worker.exit_report import this_worker
 from elaswave.run.run_folder import RUN_FOLDER_VARIABLE, end_probation
 
 

@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from elaswave.launch.notices import ONE_NOTICE_S, Notice
+from elaswave.launch.worker.notices import ONE_NOTICE_S, Notice
 
 CODE = """
 import os, signal, sys
 from elaswave.launch import notices
-from elaswave.launch.exit_report import this_worker
+from elaswave.launch.worker.exit_report import this_worker
 asked = []
 if "own" in sys.argv:
     signal.signal(signal.SIGTERM, lambda *_: asked.append("own"))
@@ -50,7 +50,7 @@ def test_the_first_signal_asks_for_a_leave_and_the_second_ends(arguments: list[s
 HELPERS = """
 import multiprocessing, os, signal, sys
 from elaswave.launch import child_signals, notices
-from elaswave.launch.exit_report import this_worker
+from elaswave.launch.worker.exit_report import this_worker
 
 def work(started, told, answer):
     signal.signal(signal.SIGTERM, signal.SIG_DFL)  # as torch does in a loader's process
@@ -105,7 +105,7 @@ def test_a_later_signal_insists():
 def test_the_first_process_of_a_container_ends_at_a_signal():
     if os.geteuid() or shutil.which("unshare") is None:
         pytest.skip("only root may make a namespace for processes")
-    code = "from elaswave.launch import notices; notices.end_as_first_process(); print(1, flush=True); input()"
+    code = "from elaswave.launch.worker import notices; notices.end_as_first_process(); print(1, flush=True); input()"
     command = ["unshare", "--pid", "--fork", "--kill-child", sys.executable, "-c", code]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as outside:
         assert outside.stdout is not None

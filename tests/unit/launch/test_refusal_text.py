@@ -8,8 +8,8 @@ import pytest
 
 import elaswave
 from elaswave.errors import ConfigError
-from elaswave.integrations.script_loop import _is_next_of_iter
-from elaswave.launch.refusal_text import OWN_API, refusal_text, without_own_api
+from elaswave.integrations.interface.loops.script_loop import _is_next_of_iter
+from elaswave.launch.worker.refusal_text import OWN_API, refusal_text, without_own_api
 
 
 def refusals_in_source():

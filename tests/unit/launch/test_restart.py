@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from elaswave.base.processes import describe_exit
-from elaswave.launch.restarts import (
+from elaswave.launch.restarts.policy import (
     BACKOFF_MAX_S,
     FAILURES_MAX,
     Action,

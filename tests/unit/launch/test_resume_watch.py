@@ -14,15 +14,17 @@ from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
 from elaswave.control.protocol.codec import to_json
 from elaswave.control.protocol.messages import TEXT_MAX
 from elaswave.errors import ConfigError
-from elaswave.launch.launcher.round_runner import ERROR_MAX
-from elaswave.launch.launcher.rounds import RECORD_CARRIERS, Announcement, ProcessLoss, carries_record
-from elaswave.launch.launcher.started_script import StartedScript
-from elaswave.launch.unedited import marks, resume_watch, resumes
-from elaswave.launch.unedited.board import Board
+from elaswave.launch.agent.started_script import StartedScript
+from elaswave.launch.restarts import resumes
+from elaswave.launch.restarts.agent.round_runner import ERROR_MAX
+from elaswave.launch.restarts.agent.rounds import RECORD_CARRIERS, Announcement, ProcessLoss, carries_record
+from elaswave.launch.restarts.board import Board
+from elaswave.launch.restarts.resumes import Fingerprint, ResumeRecord, Saved, Verdict
+from elaswave.launch.restarts.worker import resume_watch
+from elaswave.launch.restarts.worker.saves import Saver
+from elaswave.launch.restarts.worker.steps import StepCounter
+from elaswave.launch.unedited import marks
 from elaswave.launch.unedited.gates import Gates
-from elaswave.launch.unedited.resumes import Fingerprint, ResumeRecord, Saved, Verdict
-from elaswave.launch.unedited.saves import Saver
-from elaswave.launch.unedited.steps import StepCounter
 
 
 class Stopped(BaseException):

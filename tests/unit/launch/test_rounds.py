@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import pytest
 
-from elaswave.launch.launcher import rounds
-from elaswave.launch.launcher.rounds import Announcement, ProcessLoss, RoundPhase
-from elaswave.launch.restarts import JOINED_S, Action, RestartHistory, decide
+from elaswave.launch.restarts.agent import rounds
+from elaswave.launch.restarts.agent.rounds import Announcement, ProcessLoss, RoundPhase
+from elaswave.launch.restarts.policy import JOINED_S, Action, RestartHistory, decide
 
 
 def loss(exit_code: int, error: str = "", rank: int = 0, failed_at: float | None = None) -> ProcessLoss:

@@ -9,8 +9,8 @@ import pytest
 from elaswave.base import stack_text, stacks
 from elaswave.base.clock import Deadline
 from elaswave.control.detector import Timeouts
-from elaswave.launch.launcher.rounds import Announcement, RoundPhase, Stall, node_that_hangs
-from elaswave.launch.launcher.standstill import Sample, StallMeter
+from elaswave.launch.restarts.agent.rounds import Announcement, RoundPhase, Stall, node_that_hangs
+from elaswave.launch.restarts.agent.standstill import Sample, StallMeter
 
 WORKER = """
 import ctypes, json, sys, threading, time

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from elaswave.launch.launcher.started_script import UNKNOWN_VARIABLE, ScriptImports, StartedScript
+from elaswave.launch.agent.started_script import UNKNOWN_VARIABLE, ScriptImports, StartedScript
 
 
 def read(folder: Path, text: str) -> ScriptImports:

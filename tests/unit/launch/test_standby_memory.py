@@ -11,8 +11,8 @@ import pytest
 from elaswave.base import host_memory
 from elaswave.base.clock import Deadline
 from elaswave.base.host_memory import MemoryGauge, MemoryPool
-from elaswave.launch.launcher import spares
-from elaswave.launch.launcher.standby_room import CHECK_MAX_S, CHECK_MIN_S, bytes_needed, room_in
+from elaswave.launch.agent import spares
+from elaswave.launch.agent.standby_room import CHECK_MAX_S, CHECK_MIN_S, bytes_needed, room_in
 
 GIB = 1 << 30
 

@@ -3,9 +3,9 @@
 from contextlib import closing
 from unittest.mock import MagicMock
 
-from elaswave.launch.exit_report import ExitReport
-from elaswave.launch.gpu_claim import WAITS_EARLY
-from elaswave.launch.launcher.spares import Spares
+from elaswave.launch.agent.spares import Spares
+from elaswave.launch.worker.exit_report import ExitReport
+from elaswave.launch.worker.gpu_claim import WAITS_EARLY
 
 
 def test_standbys_that_would_lack_their_gpu_are_ended_with_the_first_that_does():

@@ -2,8 +2,8 @@
 
 import pytest
 
-from elaswave.launch.launcher import torch_contract
-from elaswave.launch.launcher.torch_contract import Requirement
+from elaswave.launch.agent import torch_contract
+from elaswave.launch.agent.torch_contract import Requirement
 
 
 def test_installed_torch_keeps_the_contract():

@@ -15,8 +15,9 @@ from torch.distributed.launcher import api as launcher
 import elaswave_torchrun
 from elaswave.config import Elasticity
 from elaswave.errors import ConfigError
-from elaswave.launch import notices, rendezvous, torchrun_flags
-from elaswave.launch.torchrun_flags import TorchrunFlags, longer_timeouts, meeting_of, wished_index
+from elaswave.launch.agent import rendezvous, torchrun_flags
+from elaswave.launch.agent.torchrun_flags import TorchrunFlags, longer_timeouts, meeting_of, wished_index
+from elaswave.launch.worker import notices
 
 
 class Chosen(Exception):

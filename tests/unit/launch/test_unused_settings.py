@@ -8,8 +8,8 @@ import pytest
 from elaswave.config import LOOP_MODEL_NAME, from_mapping, load
 from elaswave.config.given import SETTINGS_VARIABLE, loaded
 from elaswave.errors import ConfigError
-from elaswave.launch import unused_settings
 from elaswave.launch.command import COMMAND_VARIABLE, Command
+from elaswave.launch.worker import unused_settings
 
 LOOP = from_mapping({}).model_copy(
     update={"model": from_mapping({}).model.model_copy(update={"name": LOOP_MODEL_NAME})}

@@ -1,7 +1,7 @@
 """When a user hears that the job stands still."""
 
 from elaswave.base.topology import View, ViewMember
-from elaswave.launch.launcher.output import FORMING_S, PAUSED_S, WaitNotice
+from elaswave.launch.agent.output import FORMING_S, PAUSED_S, WaitNotice
 
 
 def view(workers: int, *, paused: bool, finished: bool = False) -> View:

@@ -3,7 +3,7 @@
 import signal
 import subprocess
 
-from elaswave.launch.launcher.worker_process import WorkerProcess
+from elaswave.launch.agent.worker_process import WorkerProcess
 from elaswave.launch.mailbox import Mailbox
 from elaswave.launch.unedited.marks import Marks
 

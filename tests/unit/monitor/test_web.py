@@ -17,8 +17,8 @@ from support.events import CONFIG, Kill, MadeUpRun, write_run
 
 from elaswave.base.clock import Deadline
 from elaswave.errors import LaunchError
+from elaswave.launch.agent.output import MonitorProcess
 from elaswave.launch.launch_settings import free_port
-from elaswave.launch.launcher.output import MonitorProcess
 from elaswave.run.monitor.live_server import LiveServer, RunPages
 
 CHROMIUM = shutil.which("chromium") or shutil.which("google-chrome")

@@ -9,7 +9,7 @@ import pytest
 from support.lazy import Lazy
 
 from elaswave.errors import ConfigError
-from elaswave.launch.launcher.started_script import StartedScript
+from elaswave.launch.agent.started_script import StartedScript
 from elaswave.launch.unedited import assigned_methods, frameworks
 
 elastic_lightning, lightning = Lazy("elaswave.integrations.lightning"), Lazy("lightning")

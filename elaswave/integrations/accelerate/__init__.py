@@ -1,0 +1,390 @@
+"""An elastic `Accelerator`: import it from here instead of from accelerate, and leave the loop as it is.
+
+A step has `gradient_accumulation_steps` batches of the loader for each worker that the job starts with, whichever
+workers compute them later. `backward` finds out whether the step is complete; only then do optimizers and schedulers
+step. With a plugin for FSDP or DeepSpeed, `prepare` shards the models: see `sharded`.
+"""
+
+import os
+import shutil
+from collections import OrderedDict
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial, wraps
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import accelerate
+import torch
+from accelerate.scheduler import AcceleratedScheduler
+from accelerate.state import GradientState
+from accelerate.utils import send_to_device
+from torch.optim.lr_scheduler import LRScheduler
+from torch.utils.hooks import RemovableHandle
+
+from elaswave.base.internals import ACCELERATOR_INTERNALS
+from elaswave.errors import ConfigError
+from elaswave.integrations.accelerate import checkpoints
+from elaswave.integrations.accelerate.shares import share_of
+from elaswave.integrations.interface import data_parallel, launched
+from elaswave.integrations.interface.launched import role
+from elaswave.integrations.interface.loops.batchwise import (
+    POSITION_FILE,
+    BatchwiseTraining,
+    check_script_state,
+    read_position,
+    write_position,
+)
+from elaswave.integrations.interface.loops.prepared_loader import Loader
+from elaswave.integrations.interface.releases import check_releases
+from elaswave.integrations.interface.runtime import Runtime
+from elaswave.integrations.sharding.variables import asks_for_sharding, take_variables
+from elaswave.job import Job
+from elaswave.state.checkpoint import remote, updates
+
+if TYPE_CHECKING:
+    from elaswave.integrations.accelerate.sharded import ShardedModels
+
+__all__ = ["Accelerator"]
+
+if not launched.is_hiding_deferred:
+    launched.hide_launcher()  # before a script asks for a device
+
+REFUSED_ARGUMENTS = {  # arguments that are not elastic, and what to do instead
+    "megatron_lm_plugin": "leave it out, or see docs/model.md for models that don't fit",
+    "torch_tp_plugin": "every worker computes whole batches; leave it out",
+}
+NOT_ACCUMULATED = (
+    "counts here for every `backward`, but Accelerate itself accumulates only within `accelerator.accumulate(model)`; "
+    "compute each batch in that context"
+)
+STAGING_FOLDER = ".elaswave-shards"  # beside the checkpoints
+PLUGINS = ("fsdp_plugin", "deepspeed_plugin", "deepspeed_plugins", "parallelism_config")
+
+
+class Accelerator(accelerate.Accelerator):
+    """An `accelerate.Accelerator` that continues when workers fail: the survivors' loops get their batches.
+
+    Create it on every worker.
+
+    Args:
+        job: the job to train in; by default a new one, which ends with `end_training` or the script.
+        seed: for all random numbers in the training loop; by default the one that the script has given to torch.
+
+    Example:
+        from elaswave.integrations.accelerate import Accelerator
+
+        accelerator = Accelerator()
+        model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
+        for x, y in loader:
+            accelerator.backward(loss_fn(model(x), y))
+            optimizer.step()
+        accelerator.end_training()
+    """
+
+    def __init__(self, *args: Any, job: Job | None = None, seed: int | None = None, **more: Any) -> None:
+        launched.check_launcher()
+        self.__sharded = _take_sharded_models(more)
+        self.__zero_save_hooks = OrderedDict[int, Callable[..., None]]()
+        check_script_state(job, is_sharded=self.__sharded is not None)
+        for name, why in REFUSED_ARGUMENTS.items():
+            if more.get(name) is not None:
+                raise ConfigError(f"Accelerator.{name}", type(more[name]).__name__, why)
+        super().__init__(*args, **more)
+        config = self.dataloader_config
+        for name in ("split_batches", "dispatch_batches"):
+            if getattr(config, name):
+                text = "a step has whole batches of the loader; leave it out"
+                raise ConfigError(f"DataLoaderConfiguration.{name}", True, text)
+        places_batches = self.device_placement
+        if self.__sharded is not None:
+            self.__sharded.configure(self)
+        self.__job = launched.hold_job(job, seed)
+        if self.__sharded is not None:
+            self.__sharded.join(self.__job, self.device)
+        self.job = self.__job  # for scripts
+        if (project := self.project_configuration).automatic_checkpoint_naming and project.project_dir:
+            self.__runtime.own_folder(checkpoints.numbered_parent(project))
+        fallback_seed = 0 if job is None and seed is None else self.__runtime.config.training.seed
+        self.__training = BatchwiseTraining(
+            self.__job,
+            self.gradient_accumulation_steps,
+            "accelerator.backward",
+            epoch_limit=data_parallel.limit_by_batches,
+            divides_loss=True,
+            fallback_seed=fallback_seed,
+        )
+        self.__training.was_step_skipped = lambda: self.optimizer_step_was_skipped
+        self.__training.around_loop = _as_active_loader
+        self.__training.sets_epoch = partial(
+            data_parallel.accelerate_sets_epoch, is_seedable=config.use_seedable_sampler
+        )
+        self.__training.share_of = partial(share_of, config, places_batches)
+        self.__asks_to_accumulate = False
+        self.__tracker_arguments: tuple[Any, Any] | None = None
+        role.follow_job(self.__job, self.__take_over)
+
+    @property
+    def __runtime(self) -> Runtime:
+        return Runtime(self.__job)
+
+    def __take_over(self) -> None:
+        """The main process was lost, and this one is its successor: open the trackers here."""
+        has_own_trackers = role.is_successor and self.trackers
+        if self.__tracker_arguments is not None and not has_own_trackers:
+            args, more = self.__tracker_arguments
+            super().init_trackers(*args, **more)
+
+    def init_trackers(self, *args: Any, **more: Any) -> None:
+        """See accelerate. Only the main process opens trackers; its successor opens them when it takes over."""
+        if role.claim_main_task():
+            super().init_trackers(*args, **more)
+        self.__tracker_arguments = args, more
+
+    def log(self, *args: Any, **more: Any) -> None:
+        """See accelerate. If the main process fails before it has logged this, the next one does."""
+        if not self.log_with or role.claim_main_task(do_all_wait=False):
+            super().log(*args, **more)
+
+    def on_main_process(self, function: Callable[..., Any] | None = None) -> Callable[..., Any]:
+        """See accelerate. This decides at each call, as the main process may change."""
+        return _only_if(lambda: self.is_main_process, function)
+
+    on_last_process = on_main_process
+
+    def on_local_main_process(self, function: Callable[..., Any] | None = None) -> Callable[..., Any]:
+        """The same for one worker of each node."""
+        return _only_if(lambda: self.is_local_main_process, function)
+
+    @property
+    def is_last_process(self) -> bool:
+        """True for the main process: a single worker has both roles."""
+        return self.is_main_process
+
+    def prepare(self, *args: Any, **more: Any) -> Any:
+        """See accelerate. The job also keeps these objects, so that new workers get their state."""
+        objects = args if self.__sharded is None else self.__sharded.shard(args)
+        prepared = super().prepare(*objects, **more)
+        kinds = torch.nn.Module | torch.optim.Optimizer | LRScheduler
+        self.__training.keep(*(given for given in objects if isinstance(given, kinds)))
+        if self.scaler is not None:
+            self.__job.keep(self.scaler)
+        return prepared
+
+    def register_for_checkpointing(self, *objects: Any) -> None:
+        """See accelerate. The job also keeps these objects, so that new workers get their state."""
+        super().register_for_checkpointing(*objects)
+        self.__job.keep(*objects)
+
+    def prepare_data_loader(self, data_loader: Any, *_: Any, **__: Any) -> "Loader":
+        if isinstance(data_loader, Loader):
+            return data_loader
+        data_parallel.refuse_split_by_node(data_loader)
+        return Loader(self.__training, data_loader, lambda batch: send_to_device(batch, self.device))
+
+    def prepare_optimizer(self, optimizer: Any, *args: Any, **more: Any) -> Any:
+        prepared = super().prepare_optimizer(optimizer, *args, **more)
+        if self.__sharded is not None and prepared is not optimizer:
+            self.__sharded.prepare_optimizer(prepared)
+        return prepared
+
+    def prepare_scheduler(self, scheduler: LRScheduler) -> Any:
+        prepared = self.__sharded and self.__sharded.prepare_schedule(scheduler, self._optimizers)
+        prepared = prepared or Scheduler(scheduler, self._optimizers, self.step_scheduler_with_optimizer)
+        self._schedulers.append(prepared)
+        return prepared
+
+    def skip_first_batches(self, dataloader: "Loader", num_batches: int = 0) -> "Loader":
+        return dataloader.skipping(num_batches)
+
+    def _do_sync(self) -> None:
+        """`accumulate` calls this; but it is `backward` that finds out whether a step is complete."""
+        self.__asks_to_accumulate = True
+        self.gradient_state._set_sync_gradients(False)
+
+    def backward(self, loss: torch.Tensor, **more: Any) -> None:
+        """See accelerate. Pass the loss of the batch alone; a full step's gradient is the mean over its batches."""
+        if self.gradient_accumulation_steps > 1 and not self.__asks_to_accumulate:
+            difference = ConfigError("gradient_accumulation_steps", self.gradient_accumulation_steps, NOT_ACCUMULATED)
+            launched.fall_back_or_warn(difference, is_resumed=self.__training.is_resumed)
+        factor = self.__training.loss_factor
+        if not more.pop("scale_wrt_gas", True):  # of DeepSpeed
+            factor *= self.gradient_accumulation_steps
+        scale = (lambda loss: loss) if self.scaler is None else self.scaler.scale
+        self.__training.backward(loss, lambda weighted: scale(weighted).backward(**more), factor)
+        self.gradient_state._set_sync_gradients(self.__training.is_step_complete)
+        if self.__sharded is not None and self.__training.is_step_complete:
+            self.__sharded.clip(self._models)
+
+    def clip_grad_norm_(self, *args: Any, **more: Any) -> Any:
+        """See accelerate. With DeepSpeed's plugin only its config clips, and this returns the norm."""
+        if self.__sharded is not None and not self.__training.is_step_complete:
+            return torch.zeros((), device=self.device)
+        if self.__sharded is not None and self.__sharded.deepspeed is not None:
+            return self.__sharded.gradient_norm
+        return super().clip_grad_norm_(*args, **more)
+
+    def get_state_dict(self, model: Any, unwrap: bool = True) -> Any:
+        """See accelerate. With a sharded model only the main process gets the weights."""
+        if self.__sharded is None:
+            return super().get_state_dict(model, unwrap)
+        return self.__sharded.whole_weights(self.unwrap_model(model))
+
+    def unscale_gradients(self, *args: Any, **more: Any) -> None:
+        """See accelerate. A GradScaler accepts this once in a step, so nothing happens until the step is complete."""
+        if self.__training.is_step_complete:
+            super().unscale_gradients(*args, **more)
+
+    def weigh(self, count: float | torch.Tensor) -> None:
+        """Set the weight of the current batch, such as its number of tokens if its loss is a mean over them."""
+        self.__training.weigh(count)
+
+    def set_trigger(self) -> None:
+        """Not elastic: the trigger would be known to one worker only."""
+        why = "is known to one worker only; decide by a value that is the same on every worker, such as an evaluation"
+        raise ConfigError("accelerator.set_trigger", "called", why)
+
+    def save_state(self, output_dir: str | None = None, *args: Any, **more: Any) -> Any:
+        """See accelerate. The main process writes. The checkpoint appears complete or not at all."""
+        staging = self.__stage_sharded_states(output_dir)
+        if not self.is_main_process:
+            if not role.is_in_extra_batch:
+                self.project_configuration.iteration += 1  # the number of the next automatically named folder
+            role.pass_barrier()
+            return output_dir
+        self.__runtime.confirm_owner()
+        final = checkpoints.final_folder(self.project_configuration, output_dir)
+        writing = checkpoints.writing(self.project_configuration, final)
+        with role.working_alone(), writing as folder, self.__without_sharded_states():
+            super().save_state(str(folder), *args, **more)
+            if staging is not None:
+                _link_entries(staging, folder)
+            write_position(folder, self.__training.state())
+            self.__runtime.confirm_owner()
+        role.pass_barrier()  # until here, a successor would need the staged files
+        if staging is not None:
+            shutil.rmtree(staging)
+        return final
+
+    def register_save_state_pre_hook(self, hook: Callable[..., None]) -> RemovableHandle:
+        """See accelerate. With ZeRO all workers call it, with the models, as it may gather their weights."""
+        if self.__sharded is None or self.__sharded.deepspeed is None:
+            return super().register_save_state_pre_hook(hook)
+        handle = RemovableHandle(self.__zero_save_hooks)
+        self.__zero_save_hooks[handle.id] = hook
+        return handle
+
+    def __stage_sharded_states(self, output_dir: str | None) -> Path | None:
+        """All workers write these, before the main process has chosen or made the checkpoint's folder."""
+        if self.__sharded is None or role.is_in_extra_batch:
+            return None
+        is_named = output_dir is not None and not self.project_configuration.automatic_checkpoint_naming
+        parent = Path(output_dir).parent if is_named else Path(self.project_dir)
+        # one that a failure has left shares the files of a checkpoint, so no other run or step writes there
+        staging = parent / f"{STAGING_FOLDER}-{self.__runtime.run_name}-{self.__job.step}"
+        for hook in [*self.__zero_save_hooks.values()]:
+            staging.mkdir(parents=True, exist_ok=True)
+            hook(self._models, [], str(staging))
+        self.__sharded.save(staging, self._models, self._optimizers)
+        return staging
+
+    @contextmanager
+    def __without_sharded_states(self) -> Iterator[None]:
+        models, optimizers = self._models, self._optimizers
+        if self.__sharded is not None:
+            self._models, self._optimizers = [], []
+        try:
+            yield
+        finally:
+            self._models, self._optimizers = models, optimizers
+
+    def load_state(self, input_dir: str | None = None, *args: Any, **more: Any) -> None:
+        """See accelerate. Before the first training loop the run resumes; after a loop it keeps its position."""
+        if self.__training.is_training:
+            why = "can't be loaded within a loop over the training data; load it before or after that loop"
+            raise ConfigError("a checkpoint", str(input_dir or "the newest"), why)
+        self.__training.check_can_resume()
+        is_resuming = not self.__runtime.has_entered
+        if not is_resuming and self.__runtime.is_catching_up:
+            return  # it gets a later state from the others, and the folder may be gone
+
+        models, optimizers = self._models, self._optimizers
+        if input_dir is not None:  # before the script's own hooks read there
+            updates.finish(Path(input_dir).expanduser())
+
+        def resume(_models: list[torch.nn.Module], folder: str) -> None:
+            updates.finish(Path(folder))
+            if self.__sharded is not None:
+                self.__sharded.load(Path(folder), models, optimizers)
+            if is_resuming and Path(folder, POSITION_FILE).is_file():
+                self.__training.resume(read_position(Path(folder)))
+
+        # The hook gets the folder that accelerate has chosen.
+        with self.register_load_state_pre_hook(resume), self.__without_sharded_states():
+            super().load_state(input_dir, *args, **more)
+
+    def end_training(self) -> None:
+        """See accelerate. Also ends the training, so that one worker may take its time with what follows."""
+        role.claim_main_task()  # a successor has to open the trackers that it closes
+        if self.__sharded is None:
+            super().end_training()
+            launched.release_job(self.__job)
+            return
+        for tracker in self.trackers:  # a sharded model needs the job and its process group until the script ends
+            tracker.finish()
+
+
+@contextmanager
+def _as_active_loader(loader: Loader) -> Iterator[None]:
+    """Scripts ask `gradient_state` whether a batch is the last one."""
+    state = GradientState()
+    state._add_dataloader(loader)
+    try:
+        yield
+    finally:
+        if state.initialized:  # a script may have reset it
+            state._remove_dataloader(loader)
+
+
+def _only_if(is_due: Callable[[], bool], function: Callable[..., Any] | None) -> Callable[..., Any]:
+    def decorate(work: Callable[..., Any]) -> Callable[..., Any]:
+        return wraps(work)(lambda *args, **more: work(*args, **more) if is_due() else None)
+
+    return decorate if function is None else decorate(function)
+
+
+def _link_entries(source: Path, target: Path) -> None:
+    for entry in source.iterdir():
+        shutil.rmtree(target / entry.name, ignore_errors=True)
+        (target / entry.name).unlink(missing_ok=True)
+    try:
+        shutil.copytree(source, target, copy_function=os.link, dirs_exist_ok=True)
+    except shutil.Error:  # a file system without hard links, and perhaps without modes and times
+        for file in filter(Path.is_file, source.rglob("*")):
+            if not (copy := target / file.relative_to(source)).exists():
+                remote.copy(file, copy)
+
+
+def _take_sharded_models(arguments: dict[str, Any]) -> "ShardedModels | None":
+    """FSDP2 is imported only for a script that asks for it."""
+    if not (any(arguments.get(name) for name in PLUGINS) or asks_for_sharding(take_variables())):
+        return None
+    from elaswave.integrations.accelerate.sharded import take_plugins
+
+    return take_plugins(arguments)
+
+
+class Scheduler(AcceleratedScheduler):
+    """Steps once for each worker that the job started with, as schedules are made for the batches of all."""
+
+    def step(self, *args: Any, **more: Any) -> None:
+        """See accelerate. Only whole steps count, as workers have more batches in a step when others are lost."""
+        if not self.step_with_optimizer:
+            super().step(*args, **more)
+        elif self.gradient_state.sync_gradients:
+            if self.gradient_state.adjust_scheduler:
+                self.scheduler._step_count += self.gradient_state.num_steps - 1
+            super().step(*args, **more)
+
+
+check_releases(ACCELERATOR_INTERNALS, [Accelerator, Scheduler], own_methods=("weigh",))

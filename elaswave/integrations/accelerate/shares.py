@@ -1,0 +1,137 @@
+"""A rank's part of an evaluation, from Accelerate's own loader, which tells `gather_for_metrics` its repetitions."""
+
+import copy
+import hashlib
+import math
+import sys
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import count, islice
+from types import SimpleNamespace
+from typing import Any
+
+import torch
+from accelerate.data_loader import DataLoaderDispatcher, prepare_data_loader
+from accelerate.utils import slice_tensors
+from torch.utils.data import BatchSampler, DataLoader, IterableDataset, RandomSampler
+
+from elaswave.integrations.interface.launched import world
+from elaswave.integrations.interface.loops.batchwise import Share
+from elaswave.script.data.streams import NO_BATCH
+from elaswave.state import states
+
+
+def share_of(config: Any, places_batches: bool, loader: DataLoader, rank: int, ranks: int) -> Share:
+    """`config`: the `DataLoaderConfiguration`; `places_batches`: the `device_placement` that the script has chosen."""
+    is_dispatched = isinstance(loader.dataset, IterableDataset) and config.dispatch_batches is None and places_batches
+    return DispatchedShare(loader, rank, ranks) if is_dispatched else RankShare(config, loader, rank, ranks)
+
+
+class RankShare:
+    def __init__(self, config: Any, loader: DataLoader, rank: int, ranks: int) -> None:
+        self._generator = torch.Generator()
+        self._rank = rank
+        self._is_stream = isinstance(loader.dataset, IterableDataset)
+        self._loader: Any = prepare_data_loader(
+            self._with_common_order(loader),
+            num_processes=ranks,
+            process_index=rank,
+            dispatch_batches=False,
+            even_batches=config.even_batches,
+        )
+
+    def _with_common_order(self, loader: DataLoader) -> DataLoader:
+        """Accelerate would give the script's sampler a generator, and broadcast its state before each loop."""
+        if type(loader.sampler) is not RandomSampler or loader.sampler.generator is not None:
+            return loader
+        sampler = copy.copy(loader.sampler)
+        sampler.generator = self._generator
+        batch_sampler = copy.copy(loader.batch_sampler)
+        if isinstance(batch_sampler, BatchSampler):
+            batch_sampler.sampler = sampler
+        seeded = copy.copy(loader)
+        vars(seeded).update(sampler=sampler, batch_sampler=batch_sampler)
+        return seeded
+
+    def __len__(self) -> int:
+        return len(self._loader)
+
+    def batches(self, epoch: int) -> Iterator[Any]:
+        loader = self._loader
+        self._generator.manual_seed(epoch)
+        loader.iteration = epoch
+        try:
+            yield from world.load_as_rank(loader, self._rank) if self._is_stream else loader
+        finally:
+            _end(loader)
+
+
+class DispatchedShare:
+    """Of a stream, which Accelerate reads on rank 0, to cut each round into equal parts.
+
+    Here every rank reads it, so that a replacement needs no log of the batches. Only a round that differs between the
+    ranks, as in a stream that draws its order, comes from rank 0.
+    """
+
+    def __init__(self, loader: DataLoader, rank: int, ranks: int) -> None:
+        self._loader = copy.copy(loader)
+        vars(self._loader)["_iterator"] = None  # processes that persist know their rank
+        self._rank = rank
+        self._ranks = ranks
+
+    def __len__(self) -> int:
+        rounds = len(self._loader) / self._ranks
+        return math.floor(rounds) if self._loader.drop_last else math.ceil(rounds)
+
+    def batches(self, epoch: int) -> Iterator[Any]:
+        dataset: Any = self._loader.dataset
+        if hasattr(dataset, "set_epoch"):
+            dataset.set_epoch(epoch)
+        stream = world.load_as_rank(self._loader, 0)
+        queue = RoundQueue(self._next_round(stream))
+        dispatcher = self._dispatcher_of(queue)
+        parts = iter(dispatcher)
+        try:
+            while True:
+                queue.batches += self._next_round(stream)  # it looks one round ahead
+                with world.alone():
+                    part = next(parts, NO_BATCH)
+                if part is NO_BATCH:
+                    return
+                yield part
+        finally:
+            _end(dispatcher)
+
+    def _next_round(self, stream: Iterator[Any]) -> list[Any]:
+        batches = [*islice(stream, self._ranks)]
+        plain = [dict(batch) if isinstance(batch, Mapping) else batch for batch in batches]
+        digest = hashlib.sha256((states.as_text(plain, sys.maxsize) or "").encode()).hexdigest()
+        if len({*world.gather("a stream's round", digest)}) == 1:
+            return batches
+        return world.broadcast("a stream's round", plain, 0)
+
+    def _dispatcher_of(self, queue: "RoundQueue") -> Any:
+        def own_rows(batch: Any, rows: slice, **_: Any) -> Any:
+            is_filling = next(calls) == 0 and not self._loader.drop_last  # it first takes rows for the last round
+            start = 0 if is_filling else self._rank * rows.stop
+            return slice_tensors(batch, slice(start, start + rows.stop))
+
+        calls = count()
+        options: Any = {"batch_size": None, "collate_fn": lambda batch: batch, "generator": torch.Generator()}
+        dispatcher: Any = DataLoaderDispatcher(queue, _drop_last=self._loader.drop_last, slice_fn=own_rows, **options)
+        dispatcher.state = SimpleNamespace(process_index=0, num_processes=self._ranks, device=torch.device("cpu"))
+        return dispatcher
+
+
+class RoundQueue(IterableDataset):
+    def __init__(self, batches: Iterable[Any]) -> None:
+        self.batches = deque(batches)
+
+    def __iter__(self) -> Iterator[Any]:
+        while self.batches:
+            yield self.batches.popleft()
+
+
+def _end(loader: Any) -> None:
+    if loader.gradient_state.initialized and loader in loader.gradient_state.dataloader_references:
+        loader.end()  # the script has left its loop

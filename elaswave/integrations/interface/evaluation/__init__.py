@@ -1,0 +1,1 @@
+"""A framework's evaluation, shared among the workers."""

@@ -1,0 +1,67 @@
+"""Rank 0's weights for an evaluation before the first training, where DDP would have broadcast them already.
+
+Workers have no links yet, and the main one may evaluate alone. So it leaves in the run folder what differs elsewhere,
+and waits for nobody longer than it would take to write all. Later workers find the same file.
+"""
+
+import json
+import time
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+import torch
+
+from elaswave.base.clock import Deadline
+from elaswave.base.files import write_file
+from elaswave.integrations.interface import exchange
+from elaswave.launch.worker import arrival
+from elaswave.run.run_folder import has_begun
+from elaswave.state.checkpoint import kept_file
+from elaswave.state.numerics.digests import digest_of_all
+
+WRITTEN_BYTES_PER_S = 1e8
+WEIGHTS_FILE = "weights.pt"
+
+
+def adopt_weights_of_main(module: torch.nn.Module, number: int | str, rank: int, ranks: int) -> None:
+    """`number`: of the module, among those that the script has prepared; or another name that all workers give it."""
+    run = arrival.first_folder()
+    assert run is not None
+    folder = run / exchange.FOLDER / f"model-{number}"
+    path = folder / WEIGHTS_FILE
+    tensors = _tensors_of(module)
+    if not (path.exists() or has_begun(run)):
+        folder.mkdir(parents=True, exist_ok=True)
+        write_file(folder / str(rank), json.dumps({name: _digest_of(tensor) for name, tensor in tensors.items()}))
+        if rank == 0:
+            names = _differing(tensors, [folder / str(other) for other in range(ranks)])
+            kept_file.save(path, {name: tensors[name].to("cpu", copy=True) for name in names})
+    exchange.await_files(run, [path], "an evaluation")
+    for name, weight in torch.load(path, mmap=True, weights_only=True).items() if path.exists() else ():
+        tensors[name].copy_(weight)
+
+
+def digest_of(module: torch.nn.Module) -> int:
+    return sum(map(_digest_of, _tensors_of(module).values()))
+
+
+def _tensors_of(module: torch.nn.Module) -> dict[str, torch.Tensor]:
+    """Those that have all their numbers in one piece."""
+    named = (*module.named_parameters(), *module.named_buffers())
+    made = {name: tensor.detach() for name, tensor in named if not torch.nn.parameter.is_lazy(tensor)}
+    return {name: tensor for name, tensor in made.items() if tensor.layout is torch.strided and not tensor.is_meta}
+
+
+def _digest_of(tensor: torch.Tensor) -> int:
+    return digest_of_all({"": torch.view_as_real(tensor) if tensor.is_complex() else tensor})
+
+
+def _differing(tensors: Mapping[str, torch.Tensor], digest_files: Sequence[Path]) -> list[str]:
+    """All names, if a rank is late."""
+    deadline = Deadline(sum(tensor.nbytes for tensor in tensors.values()) / WRITTEN_BYTES_PER_S)
+    while not all(path.exists() for path in digest_files):
+        if deadline.passed():
+            return [*tensors]
+        time.sleep(arrival.POLL_S)
+    of_ranks = [json.loads(path.read_text()) for path in digest_files]
+    return [name for name in tensors if len({digests.get(name) for digests in of_ranks}) > 1]

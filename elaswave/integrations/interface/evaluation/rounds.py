@@ -1,0 +1,218 @@
+"""A framework's evaluation in rounds, each of which has one batch for every rank.
+
+While each rank has a worker, that computes its batch, and collectives are exchanged as they come. Otherwise the workers
+compute the round in `passes`, which give the same values. Outside of a training each does that alone.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
+from functools import partial
+from typing import Any, Protocol
+
+import torch
+from torch.utils.data import DataLoader
+
+from elaswave.errors import ConfigError, PeerLost
+from elaswave.integrations.interface.evaluation.rounds_outside import OutsideRanks
+from elaswave.integrations.interface.launched import world
+from elaswave.integrations.interface.world import ImitatedRank
+from elaswave.job import Job, loop_of
+from elaswave.run.events import StepPart
+from elaswave.script.data.batches import Batches
+from elaswave.script.data.epochs import BatchPosition
+from elaswave.script.data.seeds import DATA, EVALUATION, seed_all
+from elaswave.script.loop.evaluation import share_list
+from elaswave.script.loop.loop import Loop
+from elaswave.script.loop.passes import Attempt, Call, Knowledge, Report, after_pass
+from elaswave.state import rng, states
+
+UNSENDABLE = "can't send its value in an evaluation; use tensors, arrays, numbers, strings, and lists and dicts of them"
+
+BeforeWork = Callable[[], AbstractContextManager[None]]
+"""Returns a context for collectives that precede a batch's work."""
+
+
+class Round(Protocol):
+    def compute(self, rank: int, before_work: BeforeWork) -> Any:
+        """The result of a rank's batch. This may be called again."""
+
+    def mark(self) -> Callable[[], None]:
+        """Returns what undoes the side effects of later calls of `compute`."""
+
+
+class Rounds:
+    """Those of one evaluation.
+
+    Args:
+        job: whose workers share them; with None, this worker computes all, unless they are `shared_outside`.
+        as_sent: what all ranks get in place of a value that one has given to a collective.
+    """
+
+    def __init__(self, job: Job | None, as_sent: Callable[[Any], Any] = lambda value: value) -> None:
+        self._as_sent = as_sent
+        self.ranks = world.job_size
+        self._loop = loop = None if job is None else loop_of(job)
+        self._outside = OutsideRanks()
+        self._number = -1
+        self._present: Attempt | None = None
+        if loop is None:
+            self._seed = int(torch.empty((), dtype=torch.int64).random_())  # as a loader draws it
+        else:
+            loop.num_evaluations += 1
+            self._seed = rng.key_of(loop.cursor.seed, loop.member.step, EVALUATION, loop.num_evaluations)
+            loop.seed_generators(self._seed, DATA)  # a stream or sampler must draw the same on all workers
+
+    @contextmanager
+    def shared_outside(self, *, data: Any = None, model: torch.nn.Module | None = None) -> Iterator[None]:
+        """Around the rounds of an evaluation before or after a training; see `OutsideRanks.meet`."""
+        if self._loop is None:
+            self._seed = self._outside.meet(self._seed, data, model)
+        yield
+        self._outside.leave()
+
+    # -- data --------------------------------------------------------------------------------------------------
+
+    @property
+    def seed(self) -> int:
+        """Outside of a training it is drawn, so it tells whether the generators of two workers are alike."""
+        return self._seed
+
+    @property
+    def own_rank(self) -> int:
+        """The side effects of its batches stay."""
+        return (self._outside.rank if self._loop is None else self._loop.workers.turn_after_main) % self.ranks
+
+    @property
+    def own_ranks(self) -> Sequence[int]:
+        """Those that this worker computes, unless another one fails."""
+        if self._loop is None:
+            return [self.own_rank] if self._outside.are_real else range(self.ranks)
+        return range(self.own_rank, self.ranks, len(self._loop.workers.ids))
+
+    @contextmanager
+    def loading(self, loader: DataLoader, ranks: Callable[[], Sequence[int]]) -> Iterator[Callable[[int], Any]]:
+        """Yields what returns a batch by its number, with the same draws on every worker; `ranks` are loaded ahead."""
+
+        def upcoming(position: BatchPosition) -> Iterator[BatchPosition]:
+            return ((0, number) for number in range(position[1] + 1, len(loader)) if number % self.ranks in ranks())
+
+        def load(number: int) -> Any:
+            with world.alone(), rng.restoring(rng.GLOBAL_GENERATORS):
+                return batches.get((0, number))
+
+        with closing(Batches(loader, self._seed, upcoming)) as batches:
+            yield load
+
+    # -- a round -----------------------------------------------------------------------------------------------
+
+    @property
+    def may_be_abandoned(self) -> bool:
+        return self._loop is not None and not self._loop.engine.computes_alone
+
+    @property
+    def has_guessed(self) -> bool:
+        """Whether the batch that is being computed may have got a wrong answer, and so may not count."""
+        return self._present is not None and bool(self._present.calls)
+
+    def note_progress(self) -> None:
+        """Within a long batch, so that the workers that wait for this one don't take it for hung."""
+        if self._loop is not None:
+            member = self._loop.member
+            member.liveness.note_point(member.step, StepPart.SNAPSHOT)
+            member.mesh.announce_progress()
+
+    def compute_next(self, work: Round) -> list[Any] | None:
+        """The results of all ranks; None if a worker of a sharded model has failed, and the step is abandoned."""
+        self._number += 1
+        self._outside.find_main()  # first, as a successor gets other values there
+        undo = work.mark()
+        knowledge = Knowledge()
+        while True:
+            if self._loop is None:
+                with self._outside.unrecorded():
+                    reports = self._pass_outside(work, knowledge)
+            else:
+                reports = self._shared_pass(self._loop, work, knowledge)
+                if self._loop.step_is_abandoned:
+                    return None
+            if reports and (knowledge := after_pass(reports)).is_final:
+                return [report.result for report in reports]
+            undo()
+            self._outside.find_main()
+
+    def _attempt(self, work: Round, rank: int, knowledge: Knowledge) -> Report:
+        attempt = self._present = Attempt(rank, self.ranks, knowledge)
+        undo = work.mark() if rank != self.own_rank else lambda: None
+        with self._as_rank(rank, attempt.gather):
+            report = attempt.run(partial(work.compute, rank, attempt.without_guesses))
+        undo()
+        return report
+
+    @contextmanager
+    def _as_rank(self, rank: int, gather: Callable[[str, Any], list[Any]]) -> Iterator[None]:
+        position = self._seed, EVALUATION, self._number, rank
+        imitated = ImitatedRank(rank, lambda name, value: gather(name, self._as_sent(value)))
+        place = world.as_rank(imitated) if self.ranks > 1 else world.alone()
+        if self._loop is None:
+            with rng.restoring(rng.GLOBAL_GENERATORS), place:
+                seed_all(*position)
+                yield
+        else:
+            self._loop.seed_generators(*position)
+            with self._loop.generators.seeded(*position), place:
+                yield
+
+    def _pass_outside(self, work: Round, knowledge: Knowledge) -> list[Report]:
+        """Empty if the workers have given up within it."""
+        outside = self._outside
+        if not outside.are_real:
+            return [self._attempt(work, rank, knowledge) for rank in range(self.ranks)]
+        report = self._with_others(work, self.own_rank, outside.exchange)
+        return [Report((), True, result) for result in outside.exchange("the end of a round", report.result) or ()]
+
+    def _shared_pass(self, loop: Loop, work: Round, knowledge: Knowledge) -> list[Report]:
+        """Empty if a failure has left some ranks with exchanged values, and others without."""
+        complete_view = self._view_with_all_ranks(loop)
+        shared = share_list(loop, range(self.ranks))
+        for rank in shared:
+            is_exchanged = complete_view is not None and loop.member.view is complete_view
+            if is_exchanged:
+                report = self._with_others(work, rank, partial(_exchange, loop, rank))
+            else:
+                report = self._attempt(work, rank, knowledge)
+            shared.collect([is_exchanged, [[*call] for call in report.calls], report.finished, report.result])
+        reports = [Report([*map(Call._make, calls)], *rest) for _, calls, *rest in shared.collected]
+        exchanged = [is_exchanged and finished for is_exchanged, _, finished, _ in shared.collected]
+        return reports if all(exchanged) or not any(row[0] for row in shared.collected) else []
+
+    def _view_with_all_ranks(self, loop: Loop) -> object | None:
+        """That in which all begin the pass: after a recovery, some may have left their batches already."""
+        with suppress(PeerLost):  # the step is abandoned
+            view, workers = loop.workers.run_together(lambda: (loop.member.view, len(loop.workers.ids)))
+            return view if workers == self.ranks and loop.assignment.partners == 1 else None
+        return None
+
+    def _with_others(self, work: Round, rank: int, exchange: Callable[[str, Any], list[Any] | None]) -> Report:
+        """After a failure the batch runs to its end with guesses: it may have swapped weights, or gathered shards."""
+        attempt = self._present = Attempt(rank, self.ranks, Knowledge())
+
+        def gather(name: str, value: Any) -> list[Any]:
+            with torch.inference_mode(False), torch.no_grad():  # links keep their buffers
+                values = None if attempt.calls else exchange(name, value)
+            if values is None:
+                return attempt.gather(name, value)
+            return [value if other == rank else values[other] for other in range(self.ranks)]
+
+        with self._as_rank(rank, gather):
+            report = attempt.run(partial(work.compute, rank, nullcontext))
+        return Report((), False) if report.calls else report
+
+
+def _exchange(loop: Loop, rank: int, name: str, value: Any) -> list[Any] | None:
+    """None if a worker has failed, which the job notices after the batch."""
+    if not states.is_storable(value):
+        raise ConfigError("a collective", name, UNSENDABLE)
+    if not loop.step_is_abandoned:
+        with suppress(PeerLost):
+            return [part for _, part in loop.workers.gather_by_rank(f"calls {name} in an evaluation", rank, value)]
+    return None

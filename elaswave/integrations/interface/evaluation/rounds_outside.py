@@ -1,0 +1,123 @@
+"""How the workers share a framework's evaluation before or after a training, where they have no group.
+
+As long as each rank has a worker, they exchange the values of collectives as they come. Otherwise all give that up, and
+each computes the remaining rounds alone.
+"""
+
+from collections import Counter
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any
+
+import torch
+
+from elaswave.integrations.interface import exchange, launched
+from elaswave.integrations.interface.evaluation import early_weights
+from elaswave.integrations.interface.launched import role, world
+from elaswave.launch.worker import arrival
+from elaswave.run.run_folder import has_begun
+from elaswave.script.loop.boundaries import BetweenTrainings
+from elaswave.script.loop.main_tasks import main_tasks
+
+ALONE = (
+    "every worker computes this evaluation for all ranks, as {why}. Its numbers are the same, but a batch that calls "
+    "collectives runs several times, at first with guessed values"
+)
+NO_LINKS = "several nodes have no links before the first training"
+UNSENT = "its values can't be sent outside of a training, or are too large"
+UNLIKE = "the ranks differ in their weights, or in the order of their data"
+GIVES_UP = list[Any]()  # in place of a call and its value
+
+_evaluations = Counter[int]()  # by the training that follows
+
+
+class OutsideRanks:
+    """Attributes:
+    rank: this worker's own.
+    are_real: each has a worker, and computes only its own batches.
+    """
+
+    def __init__(self) -> None:
+        self.rank = world.rank
+        self.are_real = False
+        self._point = ""  # where the main worker's successor takes over
+        self._has_met = False
+
+    def meet(self, seed: int, data: Any, model: torch.nn.Module | None) -> int:
+        """Returns the seed of rank 0. All must have the same `data`, a small value, and get the same `model`.
+
+        A program that imports its adapter may evaluate on one worker only, as its manual has promised.
+        """
+        if not (launched.unedited_script and world.can_meet_outside):
+            return seed
+        self._has_met = True
+        stay = world.stay
+        training = 0 if stay is None else stay.training_index
+        _evaluations[training] += 1
+        self._point = f"evaluation {_evaluations[training]}"
+        if stay is None:
+            self.are_real = self._prepare_before_training(model)
+        else:
+            self.are_real = stay.has_state and len(stay.worker_ids) == world.job_size
+        weights = early_weights.digest_of(model) if self.are_real and stay is not None and model is not None else 0
+        if (of_ranks := self.exchange("the start of an evaluation", [seed, data, weights])) is None:
+            return seed
+        if any(start[1:] != of_ranks[0][1:] for start in of_ranks):
+            self.are_real = False
+            world.tell(ALONE.format(why=UNLIKE))
+            return seed
+        return of_ranks[0][0]
+
+    def _prepare_before_training(self, model: torch.nn.Module | None) -> bool:
+        """Later workers find the files of the first ones, and repeat only their own share."""
+        folder = arrival.first_folder()
+        if folder is None or arrival.launched_workers() != world.job_size:
+            return False
+        if not arrival.has_one_node():
+            world.tell(ALONE.format(why=NO_LINKS))
+            return False
+        if arrival.is_spare():  # until then it may have to come for a failed worker, with that one's rank
+            exchange.wait_for_rank(role.job, until=lambda: has_begun(folder))
+        self.rank = exchange.launched_rank()
+        if model is not None:
+            with torch.inference_mode():  # an earlier evaluation may have made its buffers
+                early_weights.adopt_weights_of_main(model, f"of-{_evaluations[0]}", self.rank, world.job_size)
+        return True
+
+    def exchange(self, call: str, value: Any) -> list[Any] | None:
+        """The values of all ranks; None once the workers have given up.
+
+        The last value of a failed worker may reach only some. The others say so in the next exchange, to which those
+        still come, if only by `leave`.
+        """
+        if not self.are_real:
+            return None
+        offers = world.offer(call, self.rank, [call, value])
+        is_complete = len(offers) == world.job_size
+        if is_complete and all(offer[:1] == [call] for offer in offers.values()):
+            return [offers[rank][1] for rank in sorted(offers)]
+        self.are_real = False
+        if all(offers.values()):
+            world.offer(call, self.rank, GIVES_UP)
+        elif is_complete:
+            world.tell(ALONE.format(why=UNSENT))
+        return None
+
+    def leave(self) -> None:
+        if self.are_real:
+            self.are_real = False
+            world.offer("the end of an evaluation", self.rank, GIVES_UP)
+
+    def find_main(self) -> None:
+        """Once all go on alone: if the main worker has failed, the next is rank 0, or a successor gets the state."""
+        if self.are_real or not self._point or (stay := world.stay) is None:
+            return
+        if stay.has_state:
+            main_tasks.takes_lead(stay)
+        role.pass_point(self._point)
+        self._point = ""
+        self.rank = world.rank
+
+    def unrecorded(self) -> AbstractContextManager[None]:
+        """A replay computes all ranks, so the numbers that one of them has read from its tensors don't fit there."""
+        state = stay.engine_state if self._has_met and (stay := world.stay) is not None else None
+        return state.replay.unrecorded() if isinstance(state, BetweenTrainings) else nullcontext()

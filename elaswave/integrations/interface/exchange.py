@@ -1,0 +1,271 @@
+"""How the workers exchange the values of a collective outside of batches: before, in and after a training.
+
+Each function returns the values of the workers that are there, by rank; None if this process only follows the others,
+and can't know what they got. Nothing is pickled.
+"""
+
+import itertools
+import os
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping
+from contextlib import nullcontext, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from elaswave.base.clock import Deadline
+from elaswave.base.files import write_file
+from elaswave.core.joining import wait_for_local_rank
+from elaswave.core.stay import Stay, current_stay
+from elaswave.errors import ConfigError, DeadlineExceeded, PeerLost
+from elaswave.job import Job
+from elaswave.launch.launch_settings import elasticity_of
+from elaswave.launch.worker import arrival
+from elaswave.launch.worker.arrival import hidden_variables
+from elaswave.launch.worker.node_client import given_local_rank, rank_variables
+from elaswave.links.tree_gather import VALUE_BYTES_MAX
+from elaswave.run.run_folder import EVENTS_FOLDER, has_begun
+from elaswave.script.loop.loop import Loop
+from elaswave.script.loop.main_tasks import main_tasks
+from elaswave.script.replay.replay import Replay, ReplayKind
+from elaswave.state import states
+
+Values = dict[int, Any]
+
+FOLDER = "collectives"  # in the run folder
+FILES_MAX = 1000  # collectives outside of trainings whose values stay there, for workers that come later
+FILE_BYTES_MAX = 16 << 20
+SHARE_FILES_MAX = 100_000  # the same, once the ranks have divided an evaluation
+SHARE_BYTES_MAX = 256 << 20  # of all these files of a rank
+BLOCK_BYTES = 4096  # what a small file takes
+FIRST_POLL_S = 1e-3
+DIVIDED = "divided"  # in the journal, the key of the values of a collective in or behind an evaluation by shares
+LACKS_SHARE = (
+    "lacks the share of a rank that has failed after the training; evaluate before `end_training`, where the job waits "
+    "for a replacement"
+)
+OF_EVALUATION_MAX = 1 << 16  # bytes in the journal for one of its many collectives; of more, it has the shapes
+
+
+def launched_rank() -> int:
+    """A spare has that of another worker until it replaces one."""
+    return int(rank_variables(int(given_local_rank() or 0), hidden_variables).get("RANK", "0"))
+
+
+def wait_for_rank(job: Job | None, until: Callable[[], bool] = lambda: False) -> None:
+    """Block a spare until it replaces a worker."""
+    if job is None:
+        wait_for_local_rank(until)
+    else:
+        job.member.client.wait_for_local_rank(until)
+
+
+def shares_folder_with_main(folder: Path) -> bool:
+    return hidden_variables.get("GROUP_RANK", "0") == "0" or len([*folder.glob(f"{EVENTS_FOLDER}/node-*")]) > 1
+
+
+def check_storable(call: str, value: Any) -> None:
+    if not states.is_storable(value):
+        why = f"can't send a {type(value).__name__}; use tensors, arrays, numbers, strings, and lists and dicts of them"
+        raise ConfigError("a collective", call, why)
+
+
+def _text_of(call: str, value: Any, bytes_max: int) -> str:
+    check_storable(call, value)
+    if (text := states.as_text(value, bytes_max)) is None:
+        raise ConfigError("a collective", call, f"outside of a training, a worker sends at most {bytes_max >> 20} MB")
+    return text
+
+
+def _device() -> torch.device:
+    return torch.accelerator.current_accelerator(check_available=True) or torch.device("cpu")
+
+
+def were_others_divided(replay: Replay) -> bool:
+    """In a replay: whether their ranks had shares of the evaluation that follows. It matters only to a collective."""
+    event = replay.peek(takes_pending=True)
+    return event is not None and event.kind == ReplayKind.COLLECTIVE and isinstance(event.values, dict)
+
+
+def in_training(loop: Loop, call: str, rank: Callable[[], int], value: Any) -> Values | None:
+    """Survivors repeat it if a worker fails meanwhile. A replay takes the values from the journal."""
+    replay = loop.replay
+    workers = loop.workers
+    loop.close_left_step()
+    ranks = loop.ranks
+    if replay.is_following and not (ranks.are_several and ranks.catch_up.join_here()):
+        entry = replay.take(ReplayKind.COLLECTIVE)
+        recorded = replay.decode(entry[DIVIDED] if isinstance(entry, dict) else entry)
+        if recorded and len(recorded) < ranks.size:
+            ranks.follow_journal(None)
+        if ranks.catch_up.is_for_real:
+            recorded = ranks.catch_up.take_result(call, value)
+        replay.resume()
+        return recorded and dict(recorded)
+    if loop.is_catching_up:
+        return None
+    check_storable(call, value)
+    ranks.framework.note_collective()
+
+    def attempt() -> list[Any]:
+        ranks.sharded.before_collective()
+        return workers.gather_by_rank(f"calls {call.partition(' ')[0]}", rank(), value)
+
+    try:
+        needs_shares = loop.engine.needing_ranks(arrival.initial_workers()) if ranks.has_evaluated else nullcontext()
+        with replay.unrecorded(), needs_shares:
+            pairs = ranks.meet(attempt) if ranks.are_several else None
+            pairs = pairs or workers.run_together(attempt)
+    except PeerLost:  # the step will be offered again
+        return None
+    if ranks.has_evaluated:
+        replay.record(ReplayKind.COLLECTIVE, lambda: {DIVIDED: replay.encode(pairs, OF_EVALUATION_MAX)})
+    else:
+        replay.record(ReplayKind.COLLECTIVE, lambda: replay.encode(pairs))
+    replay.resume()
+    return dict(pairs)
+
+
+def await_files(run: Path, paths: Collection[Path], call: str) -> None:
+    """Before the training: until other workers have written them, or have gone on without."""
+    deadline = Deadline(elasticity_of({}, os.environ).start_timeout_s)
+    pause_s = FIRST_POLL_S
+    while not _are_over(run, paths):
+        if deadline.passed():
+            why = "every worker must call it; if one needs longer, raise elasticity.start_timeout_s"
+            raise DeadlineExceeded(f"{call} before the training has waited {deadline.timeout_s:g} s: {why}")
+        time.sleep(pause_s)
+        pause_s = min(2 * pause_s, arrival.POLL_S)
+
+
+def _are_over(run: Path, paths: Collection[Path]) -> bool:
+    return all(path.exists() for path in paths) or has_begun(run)
+
+
+class BeforeTraining:
+    """Workers have no links yet. Each leaves a file in the run folder, which restarted workers and spares find, too."""
+
+    def __init__(self) -> None:
+        self._numbers = itertools.count(1)
+        self._num_exchanges = 0
+        self._share_bytes_left: int | None = None
+        self._offer_bytes_left = SHARE_BYTES_MAX
+
+    def begin_share(self) -> None:
+        """Of an evaluation, which may gather in every batch."""
+        if self._share_bytes_left is None:
+            self._share_bytes_left = SHARE_BYTES_MAX
+
+    def exchange(self, call: str, value: Any, job: Job | None, *, source: int | None) -> Values | None:
+        """`source`: the only rank whose value is needed, if there is one."""
+        folder = arrival.first_folder()
+        self._num_exchanges += 1
+        if folder is None:
+            return None
+        files_max = FILES_MAX if self._share_bytes_left is None else SHARE_FILES_MAX
+        if self._num_exchanges > files_max:
+            raise ConfigError("a collective", call, f"more than {files_max} of them come before the first training")
+        if not (arrival.has_one_node() or (source == 0 and shares_folder_with_main(folder))):
+            raise ConfigError("a collective", call, "comes before the training, where several nodes have no links yet")
+        ranks = self._ranks_of_node() if source is None else [source]
+        files = self._meet(folder, call, self._text_of(call, value), ranks, job)
+        return {rank: states.from_text(path.read_text(), _device()) for rank, path in files.items()} or None
+
+    def offer(self, call: str, parts: list[Any], job: Job | None) -> Values:
+        """See `World.offer`. These have a limit of their own, so that they leave room for the script's collectives."""
+        folder = arrival.first_folder()
+        assert folder is not None
+        text = states.as_text(parts, self._offer_bytes_left) or ""
+        self._offer_bytes_left -= max(len(text), BLOCK_BYTES)
+        texts = {
+            rank: path.read_text() for rank, path in self._meet(folder, call, text, self._ranks_of_node(), job).items()
+        }
+        return {rank: states.from_text(text, _device()) if text else [] for rank, text in texts.items()}
+
+    def _text_of(self, call: str, value: Any) -> str:
+        if self._share_bytes_left is None:
+            return _text_of(call, value, FILE_BYTES_MAX)
+        check_storable(call, value)
+        if (text := states.as_text(value, self._share_bytes_left)) is None:
+            why = f"before the first training, a rank's evaluations send at most {SHARE_BYTES_MAX >> 20} MB in all"
+            raise ConfigError("a collective", call, why)
+        self._share_bytes_left -= len(text)
+        return text
+
+    def barrier(self, job: Job | None) -> None:
+        """For the workers of this node, and for the main one if its files are seen here."""
+        if (folder := arrival.first_folder()) is not None:
+            ranks = {*self._ranks_of_node(), *([0] if shares_folder_with_main(folder) else [])}
+            self._meet(folder, "a barrier", "", ranks, job)
+
+    def _ranks_of_node(self) -> range:
+        first = int(hidden_variables.get("RANK", "0")) - int(hidden_variables.get("LOCAL_RANK", "0"))
+        return range(first, first + int(hidden_variables.get("LOCAL_WORLD_SIZE", "1")))
+
+    def _meet(self, run: Path, call: str, text: str, ranks: Collection[int], job: Job | None) -> Mapping[int, Path]:
+        folder = run / FOLDER / str(next(self._numbers))
+        paths = {rank: folder / str(rank) for rank in ranks}
+        is_over = partial(_are_over, run, paths.values())
+        if arrival.is_spare() and not is_over():  # it may yet have to come for a failed worker
+            wait_for_rank(job, until=is_over)
+        own_path = folder / str(launched_rank())
+        if not (has_begun(run) or own_path.exists() or (arrival.is_spare() and is_over())):
+            folder.mkdir(parents=True, exist_ok=True)
+            write_file(own_path, text)
+        await_files(run, paths.values(), call)
+        return {rank: path for rank, path in paths.items() if path.exists()}
+
+
+class AfterTraining:
+    """Among those that have ended it, and have not failed since. The main one leaves the values for later workers."""
+
+    def __init__(self) -> None:
+        self._counts = Counter[int]()  # by the training that follows
+        self._divided_before = 0  # that training, if the ranks have divided an evaluation since the last one
+
+    def begin_share(self, stay: Stay) -> None:
+        self._divided_before = stay.training_index
+
+    def exchange(self, stay: Stay, call: str, rank: int, value: Any) -> Values | None:
+        self._counts[stay.training_index] += 1
+        number = self._counts[stay.training_index]
+        folder = arrival.first_folder()
+        path = folder and folder / FOLDER / f"after-{stay.training_index}-{number}"
+        if not stay.has_state:
+            return dict(states.from_text(path.read_text(), _device())) if path and path.exists() else None
+        texts = main_tasks.meetings(stay).gather(call, _text_of(call, [rank, value], VALUE_BYTES_MAX).encode())
+        pairs = [states.from_text(text.decode(), _device()) for text in texts]
+        if len(pairs) < len(stay.worker_ids) and self._divided_before == stay.training_index:
+            raise ConfigError("a collective", call, LACKS_SHARE)
+        if path and rank == 0 and number <= FILES_MAX and (text := states.as_text(pairs, FILE_BYTES_MAX // 16)):
+            with suppress(OSError):
+                path.parent.mkdir(exist_ok=True)
+                write_file(path, text)
+        return dict(pairs)
+
+
+def offer_after_training(stay: Stay, call: str, rank: int, parts: list[Any]) -> Values:
+    """See `World.offer`. Later workers don't come here, so nothing is counted or left for them."""
+    text = states.as_text([rank, parts], VALUE_BYTES_MAX) or _text_of(call, [rank, []], VALUE_BYTES_MAX)
+    return dict(
+        states.from_text(text.decode(), _device()) for text in main_tasks.meetings(stay).gather(call, text.encode())
+    )
+
+
+def check_none_has_failed() -> None:
+    """Behind a rank's share of an evaluation after the training. It waits for nobody, as one may evaluate alone."""
+    stay = current_stay()
+    if stay is None or not stay.has_state:
+        return
+    with suppress(PeerLost):
+        stay.mesh.poll()
+    if stay.gone().difference(stay.client.newest_view.departed):
+        raise ConfigError("an evaluation", "incomplete", LACKS_SHARE)
+
+
+def are_equal(values: Collection[Any]) -> bool:
+    return len({states.as_text(value, sys.maxsize) for value in values}) == 1

@@ -1,0 +1,357 @@
+"""Jobs for frameworks that must not see that torchrun has started them.
+
+If transformers, Accelerate and Lightning find a launcher's variables, they create a process group of fixed size. So the
+variables are removed from the environment before such a framework looks, and restored while a job is joined. What a
+script asks about the processes is answered by `world`.
+"""
+
+import itertools
+import json
+import os
+import socket
+import sys
+import time
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+from accelerate.state import PartialState
+
+from elaswave.base.clock import Deadline
+from elaswave.base.file_lock import locked
+from elaswave.base.files import write_file
+from elaswave.base.internals import ACCELERATE_INTERNALS
+from elaswave.base.log import log
+from elaswave.base.patches import Patch
+from elaswave.config import Config, ScriptState
+from elaswave.core.stay import current_stay, leave_at_exit
+from elaswave.errors import ConfigError
+from elaswave.integrations.interface import accelerate_state
+from elaswave.integrations.interface.distributed import Distributed
+from elaswave.integrations.interface.exchange import shares_folder_with_main
+from elaswave.integrations.interface.role import Role
+from elaswave.integrations.interface.runtime import Runtime
+from elaswave.integrations.interface.single_gpu import hide_other_gpus
+from elaswave.integrations.interface.world import World
+from elaswave.job import Job
+from elaswave.job import join as join_job
+from elaswave.launch.launch_settings import elasticity_of, with_launcher_settings
+from elaswave.launch.unedited import marks, rank_variables
+from elaswave.launch.worker import arrival, successor
+from elaswave.launch.worker.arrival import hidden_variables, starts_as_main
+from elaswave.launch.worker.exit_report import is_worker, this_worker
+from elaswave.run.run_folder import current_run_folder, has_begun
+from elaswave.script.loop.shared_batches import has_process_group
+from elaswave.script.replay.numbers import call_site_of
+
+ACCELERATE_ROLES = Patch(
+    name="accelerate-roles",
+    replaces=(
+        "accelerate.state:PartialState.is_main_process",
+        "accelerate.state:PartialState.is_local_main_process",
+        "accelerate.state:PartialState.is_last_process",
+        "accelerate.state:PartialState.main_process_first",
+        "accelerate.state:PartialState.local_main_process_first",
+        "accelerate.state:PartialState.wait_for_everyone",
+    ),
+    reason="Accelerate has no process group here, so none would wait. The worker that logs changes after a failure.",
+    tested="accelerate",
+    switch=(
+        "Don't import `elaswave.integrations` or `elaswave.auto`; for an unedited script, `ELASWAVE_OWN_PROCESSES=1`."
+    ),
+)
+
+LAUNCHER_VARIABLES = (
+    *("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_RANK", "GROUP_WORLD_SIZE"),
+    *("ROLE_RANK", "ROLE_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"),
+)
+VISIBLE_VARIABLES = ("RANK", "WORLD_SIZE")  # scripts derive sizes from these; Accelerate is kept from reading them
+NODE_SOCKET = "ELASWAVE_NODE_SOCKET"
+LOCAL_RANK = "ELASWAVE_LOCAL_RANK"  # for a script that calls `elaswave.join` itself
+OWN_GROUP_REFUSAL = (
+    "is used beside the framework, and has a fixed size; leave it to the framework, or see docs/from_ddp.md"
+)
+
+_held_job: Job | None = None
+device_index: int | None = None  # of this worker's GPU, if it sees those of others, too
+is_hiding_deferred = False  # until an Accelerator is made: only another package has imported accelerate
+unedited_script = ""  # name of a script that doesn't import elaswave, and that `unedited.frameworks` has made elastic
+_is_world_installed = False
+_is_size_declared = False  # a process without a launcher has the steps of several workers, and shows their number
+_is_announced = False  # the user has been told about `unedited_script`
+
+
+def has_launcher() -> bool:
+    """Whether an agent of elaswave has started this process."""
+    return NODE_SOCKET in os.environ
+
+
+def hide_launcher() -> None:
+    """Make this process look as if it had no launcher: its script is elastic, and doesn't keep its processes."""
+    global device_index, is_hiding_deferred, _is_size_declared
+    is_hiding_deferred = False
+    if not has_launcher() and "WORLD_SIZE" not in os.environ and initial_workers() > 1:
+        _is_size_declared = True
+        _show_world("0")
+    if not has_launcher() or is_launcher_hidden():
+        return
+    marks.note_elastic()
+    arrival.seal_if_successor()
+    successor.setup.is_explicit |= elasticity_of({}, os.environ).script_state is ScriptState.EXPLICIT
+    device_index = hide_other_gpus()
+    hidden_variables.update({name: os.environ.pop(name) for name in LAUNCHER_VARIABLES if name in os.environ})
+    # with torchrun's --virtual-local-rank the agent has set it, as LOCAL_RANK is 0 for all
+    hidden_variables["LOCAL_RANK"] = os.environ.setdefault(LOCAL_RANK, hidden_variables.get("LOCAL_RANK", "0"))
+    this_worker.knows_rank = bool(unedited_script)
+    _show_world(hidden_variables.get("RANK", "0"))
+    rank_variables.follow_reads(lambda: successor.note_answer(role.is_main(), is_of_script=True))
+
+
+def _show_world(rank: str) -> None:
+    os.environ.update(RANK=rank, WORLD_SIZE=str(initial_workers()))
+    _install_world()
+
+
+def show_size(workers: int) -> None:
+    """A training keeps the world size of the run that it continues. 0 when it is over."""
+    world.resumed_size = workers
+    if workers > 1:
+        _install_world()
+
+
+def _install_world() -> None:
+    global _is_world_installed
+    if not _is_world_installed:
+        _is_world_installed = True
+        Distributed(world).install()
+        accelerate_state.install(world)
+
+
+def is_launcher_hidden() -> bool:
+    return bool(hidden_variables)
+
+
+@contextmanager
+def launcher_variables_restored() -> Iterator[None]:
+    """Restore the launcher's environment in this context."""
+    is_shown = is_launcher_hidden() or _is_size_declared
+    shown = {name: os.environ.pop(name) for name in VISIBLE_VARIABLES if is_shown and name in os.environ}
+    os.environ.update(hidden_variables)
+    try:
+        yield
+    finally:
+        for name in hidden_variables:
+            os.environ.pop(name, None)
+        os.environ.update(shown)
+
+
+def check_launcher() -> None:
+    """Refuse workers that a launcher has started without a common job, or that have a process group already."""
+    hide_launcher()
+    has_own_group = has_process_group() and _held_job is None  # a job with sharded models provides one
+    if unedited_script and has_launcher() and has_own_group:
+        raise ConfigError("torch.distributed", "the default process group", OWN_GROUP_REFUSAL)
+    if not (has_launcher() or _is_size_declared) and int(os.environ.get("WORLD_SIZE", "1")) > 1:
+        why = "start them with torchrun --rdzv-backend=elaswave, see docs/starting.md"
+        raise ConfigError("WORLD_SIZE", os.environ["WORLD_SIZE"], f"the workers have no job in common; {why}")
+
+
+def join(seed: int | None) -> Job:
+    """Join the job of this process, with defaults for all other settings; see `elaswave.join`."""
+    role.pass_barrier()
+    if _held_job is not None and has_launcher() and not _held_job._has_begun:
+        return _take_unused_job(_held_job, seed)
+    if _held_job is not None and _held_job.member.is_in_job:
+        release_job(_held_job)  # the script begins another training, and has not ended this one
+    global _is_announced
+    if unedited_script and not _is_announced and starts_as_main() and not successor.is_successor():
+        log.info(f"{unedited_script} trains elastically as it is: if a worker fails, the others continue")
+    _is_announced = True
+    with launcher_variables_restored():
+        job = join_job(_with_seed(Config(), seed))
+    Runtime(job).advise("Start the job again, from the script's newest checkpoint if it has one")
+    return job
+
+
+def _with_seed(config: Config, seed: int | None) -> Config:
+    """Without one, the seed that the script has given to torch counts."""
+    if seed is None:
+        return config
+    return config.model_copy(update={"training": config.training.model_copy(update={"seed": seed})})
+
+
+def _take_unused_job(job: Job, seed: int | None) -> Job:
+    """An `Accelerator` has joined it, and has trained nothing. A worker has only one connection to its agent."""
+    global _held_job
+    _held_job = None
+    member = job.member
+    member.config = with_launcher_settings(_with_seed(member.config, seed), os.environ, member.training_index)
+    return job
+
+
+def fall_back_or_warn(difference: ConfigError, *, is_resumed: bool) -> None:
+    """The result may differ from stock's. That is no reason to end a run, or to take it from its checkpoint."""
+    is_early = this_worker.may_fall_back and not (is_resumed or arrival.is_spare())
+    if unedited_script and has_launcher() and is_early:
+        raise difference
+    world.tell(str(difference))
+
+
+def check_joined(job: Job, package: str, entry: str) -> None:
+    """Check, behind a training, that it took place in the job."""
+    if not job.member.is_in_job:
+        why = "has trained in each worker alone, past the classes of elaswave; is something replaced in the script?"
+        raise ConfigError(package, entry, why)
+
+
+initial_workers = arrival.initial_workers
+
+
+role = Role(starts_as_main)
+world = World(role)
+
+
+def hold_job(job: Job | None, seed: int | None) -> Job:
+    """The given job; or a new one, which all workers end together when their scripts end, or by `release_job`."""
+    global _held_job
+    if job is None:
+        job = join(seed)
+        _held_job = job
+        job.__enter__()
+        leave_at_exit(_release_held_job)
+    return job
+
+
+def held_job() -> Job | None:
+    return _held_job
+
+
+def release_job(job: Job) -> None:
+    """End its training. A job that has trained nothing stays for the next one."""
+    if job is _held_job and (job._has_begun or not has_launcher()):
+        _release_held_job()
+
+
+def _release_held_job() -> None:
+    global _held_job
+    job, _held_job = _held_job, None
+    if job is None:
+        return
+    error = getattr(sys, "last_value", None)  # the error that ended the script, if any
+    stay = job.member.stay
+    if error is None and stay is not None and stay.has_state and not job._has_begun:
+        stay.client.finish()  # the training before was the script's last
+    job.__exit__(type(error) if error else None, error, None)
+
+
+PATIENCE_S = 12 * 3600.0  # longest time that a process waits for another one, which may download for hours
+MAIN_TIMEOUT_S = 60.0  # after which a worker that is so far ahead of the main one acts in its place
+POLL_S = 0.05
+PREPARED_FOLDER = "prepared"  # in the run folder
+
+_preparation_numbers = itertools.count(1)
+
+
+@contextmanager
+def prepare_once(*, everywhere: bool = False, patience_s: float = PATIENCE_S) -> Iterator[bool]:
+    """Let one process do the block, and the others wait until it is done; then they enter it, too.
+
+    Every worker must call this equally often. Yields whether the work is still to be done, such as a download; with
+    `everywhere`, one process does it for all machines that share the run folder, not one on each.
+
+    A framework's barrier would be blocked by a lost process, and a new one would wait alone. Here the lock of a file
+    decides who works: the kernel frees it if that process dies. The file tells later processes that the work is done.
+    """
+    role.pass_barrier()
+    run = current_run_folder()
+    number = next(_preparation_numbers)
+    if run is None:
+        yield True
+        return
+    lock_path = run / PREPARED_FOLDER / (f"{number}" if everywhere else f"{number}-{socket.gethostname()}")
+    lock_path.parent.mkdir(exist_ok=True)
+    if arrival.is_spare():  # it is sealed, and could not do the work for the others
+        arrival.wait_for_first_step()
+    if is_worker() and hidden_variables.get("GROUP_RANK") == "0":
+        _let_main_go_first(lock_path, run)
+    why_late = f"another process still prepares data after {patience_s:g} s; prepare it before the job starts"
+    with locked(lock_path, Deadline(patience_s), why_late) as file:
+        if not lock_path.stat().st_size:
+            # Scripts expect the first process to be the main one: `download=is_main`.
+            with role.working_alone(as_main=True):
+                yield True
+            file.write("done\n")
+            return
+    yield False
+
+
+def _let_main_go_first(lock_path: Path, run: Path) -> None:
+    """Otherwise two processes would do the block as the main one."""
+    deadline = Deadline(MAIN_TIMEOUT_S)
+    while not (lock_path.exists() or has_begun(run) or role.is_main() or deadline.passed()):
+        time.sleep(POLL_S)
+
+
+_name_numbers = Counter[str]()
+
+
+def name_of_main_worker(own_name: str) -> str:
+    """Outside of a training: the main worker's name of a folder at this place, which may have the time in it."""
+    run = current_run_folder()
+    is_training = not successor.setup.is_running and current_stay() is None
+    if run is None or not is_worker() or is_training or successor.setup.is_explicit:
+        return own_name
+    call_site = call_site_of(sys._getframe(1))
+    _name_numbers[call_site] += 1
+    key = f"{call_site}-{_name_numbers[call_site]}"
+    must_wait = shares_folder_with_main(run) and not role.is_main() and not has_begun(run)
+    deadline = Deadline(MAIN_TIMEOUT_S if must_wait else 0.0)
+    while stored_value(key, None, may_store=False) is None and not deadline.passed():
+        time.sleep(POLL_S)
+    return stored_value(key, own_name, may_store=not arrival.is_spare())
+
+
+def stored_value(name: str, value: Any, *, may_store: bool) -> Any:
+    """The JSON value that a process of this job has stored first under a name; `value` if none has."""
+    if (run := current_run_folder()) is None or not is_worker():
+        return value
+    path = run / PREPARED_FOLDER / f"{name}.json"
+    with suppress(OSError, ValueError):  # a mounted bucket may show a file before it is whole
+        if may_store and not path.exists():
+            path.parent.mkdir(exist_ok=True)
+            write_file(path, json.dumps(value), overwrites=False)
+        return json.loads(path.read_text(encoding="utf-8"))
+    return value
+
+
+@contextmanager
+def main_process_first(_: Any, local: bool = True, desc: str = "") -> Iterator[None]:
+    """See `PartialState.main_process_first` and `TrainingArguments.main_process_first`."""
+    with prepare_once(everywhere=not local):
+        yield
+
+
+def replace_roles(kind: Any, roles: tuple[str, ...], **barriers: Any) -> None:
+    """Let a framework's class tell a script that this process logs and writes, or not.
+
+    That is the main worker, whatever batch it computes. `roles` are the properties to replace, and `barriers` methods
+    that wait for other processes.
+    """
+    for name in roles:
+        setattr(kind, name, property(lambda _: role.claim_main_task()))
+    for name, method in barriers.items():
+        setattr(kind, name, method)
+
+
+ACCELERATE_INTERNALS.check()
+ACCELERATE_ROLES.check()
+replace_roles(
+    PartialState,
+    ("is_main_process", "is_last_process"),
+    is_local_main_process=property(lambda _: world.claim_local_task()),
+    local_main_process_first=main_process_first,
+    main_process_first=lambda state: main_process_first(state, local=False),
+    wait_for_everyone=lambda _: world.pass_barrier(),
+)

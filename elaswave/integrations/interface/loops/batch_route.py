@@ -1,0 +1,212 @@
+"""The route of a batch from a prepared loader to the script's loop, and whether a repeated batch leaves a trace on it.
+
+A route is safe if each part of it is one of these. Anything else may count the batches where they can't be put back.
+
+- At its end, a `for` statement.
+- Generators that pass batches on with `yield from`, or with a `for` that `generator_loops` accepts.
+- `map` over one source, and `itertools.chain`: they keep nothing of a batch.
+- `enumerate`, if its count can be set.
+"""
+
+import ctypes
+import dis
+import inspect
+import itertools
+import os
+import sys
+from collections.abc import Iterable
+from dataclasses import dataclass
+from functools import lru_cache, partial
+from gc import get_referents
+from types import CodeType, FrameType, GeneratorType, MethodWrapperType
+from typing import Any
+
+from elaswave.base.heap import live_instances, with_subclasses
+from elaswave.errors import ConfigError
+from elaswave.integrations.interface.loops.generator_loops import why_it_counts
+from elaswave.script.variables.counters import count_of
+from elaswave.script.variables.iterators import is_native_iterator_type
+from elaswave.script.variables.objects import is_of_product
+from elaswave.script.variables.operands import instruction_of
+from elaswave.script.variables.stack import SOURCES_MAX, Place, objects_around
+
+REMEDY = (
+    "but an elastic job repeats some batches, and that would be counted. Write `for batch in loader:` within a loop "
+    "over epochs, count the steps in a variable, and `break` after the last one"
+)
+TAKEN_BY_CALL = "takes its batches by a call such as `next()`"
+_COLLECTS = ("LIST_APPEND", "SET_ADD", "MAP_ADD")  # the last instruction of a comprehension's body
+_HOLDERS = (tuple, partial, MethodWrapperType, itertools._tee_dataobject)  # type: ignore[attr-defined]
+"""Through these an iterator in C refers to its sources."""
+_HOLDERS_DEPTH = 2
+_SOLE_REFERENCES = 3  # the one owner, the list of links, and the argument of `sys.getrefcount`
+
+
+@dataclass(frozen=True, slots=True)
+class Askers:
+    """The frames that are asking for a batch, the innermost first: generators, and then the function with the loop.
+
+    Only their ids are kept, as a frame would keep its variables alive.
+    """
+
+    generator_ids: tuple[int, ...]
+    caller_id: int
+    place: Place  # without the loader's own generator
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Links:
+    """The iterators on a route. None is referred to, as that would keep `break` from closing the generators.
+
+    Attributes:
+        counts: of each `enumerate`; valid while the loader's generator runs.
+        is_held: the script holds one of them, so it outlives a loop.
+        obstacle: what makes the route unsafe; empty if nothing does.
+    """
+
+    ids: frozenset[int]
+    kinds: tuple[type, ...]
+    counts: list[ctypes.c_ssize_t]
+    is_held: bool
+    obstacle: str
+
+
+def asking_frames(frame: FrameType) -> list[FrameType]:
+    """From the frame of the loader's generator to that of the function with the loop."""
+    frames = [frame]
+    while frame.f_code.co_flags & inspect.CO_GENERATOR and frame.f_back is not None:
+        frame = frame.f_back
+        frames.append(frame)
+    return frames
+
+
+def askers_of(frames: list[FrameType]) -> Askers:
+    *generators, caller = frames
+    place = tuple((frame.f_code, instruction_of(frame)) for frame in frames[1:])
+    return Askers(tuple(map(id, generators)), id(caller), place)
+
+
+def place_of(frame: FrameType) -> str:
+    return f"at {os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
+
+
+def refusal_at(place: str, obstacle: str) -> ConfigError:
+    return ConfigError("the training loop", place, f"{obstacle}, {REMEDY}")
+
+
+def refusal_of_frames(frames: list[FrameType]) -> ConfigError | None:
+    *generators, caller = frames
+    if _operation_of(caller) != "FOR_ITER":
+        return refusal_at(place_of(caller), TAKEN_BY_CALL)
+    if _is_comprehension(caller.f_code, instruction_of(caller)):
+        return refusal_at(place_of(caller), "is a comprehension")
+    for frame in generators[1:]:
+        operation = _operation_of(frame)
+        if operation == "SEND" or is_of_product(frame.f_globals.get("__name__")):
+            continue
+        why = why_it_counts(frame.f_code, frame.f_lineno) if operation == "FOR_ITER" else f"it {TAKEN_BY_CALL}"
+        if why:
+            return refusal_at(place_of(frame), f"gets its batches through {frame.f_code.co_qualname}(), and {why}")
+    return None
+
+
+def _operation_of(frame: FrameType) -> str:
+    return dis.opname[frame.f_code.co_code[instruction_of(frame)]]
+
+
+@lru_cache(maxsize=256)
+def loop_offsets(code: CodeType, offset: int) -> range:
+    """Of the loop whose `FOR_ITER` is at this offset. From Python 3.12 on, its handlers of exceptions lie elsewhere."""
+    start = offset
+    while dis.opname[code.co_code[start - 2]] == "EXTENDED_ARG":
+        start -= 2
+    return range(start, next(found.argval for found in dis.get_instructions(code) if found.offset == offset))
+
+
+@lru_cache(maxsize=256)
+def _is_comprehension(code: CodeType, offset: int) -> bool:
+    offsets = loop_offsets(code, offset)
+    names = [instruction.opname for instruction in dis.get_instructions(code) if instruction.offset in offsets]
+    *_, last, jump = (name for name in names if name != "EXTENDED_ARG")
+    return last in _COLLECTS and jump == "JUMP_BACKWARD"
+
+
+def youngest_links(askers: Askers) -> Links | None:
+    """A wrapper is mostly younger than its generator. None if the garbage collector has run since one was made."""
+    candidates = live_instances(*_native_iterator_types(), generation=0)
+    is_young = sum(map(partial(_is_asking, askers), candidates)) == len(askers.generator_ids)
+    return _links_among(candidates, askers) if is_young else None
+
+
+def all_links(askers: Askers) -> Links:
+    """It takes a pass over all objects, and so tens of milliseconds."""
+    _native_iterator_types.cache_clear()  # an extension may have brought further ones
+    is_asking = partial(_is_asking, askers)
+    candidates = objects_around(GeneratorType, is_asking, _native_iterator_types(), len(askers.generator_ids))
+    return _links_among(candidates, askers)
+
+
+@lru_cache(maxsize=1)
+def _native_iterator_types() -> frozenset[type]:
+    """Without that of tuples, which doesn't ask the iterators in its tuple."""
+    return frozenset(filter(is_native_iterator_type, with_subclasses([object]))) - {type(iter(()))}
+
+
+def _is_asking(askers: Askers, thing: Any) -> bool:
+    return type(thing) is GeneratorType and thing.gi_running and id(thing.gi_frame) in askers.generator_ids
+
+
+def _links_among(candidates: list[Any], askers: Askers) -> Links:
+    """Only the links stay in the list, as references are counted."""
+    candidates[:] = _route_among(candidates, askers)
+    counts = list[ctypes.c_ssize_t]()
+    obstacles = list[str]()
+    is_held = False
+    for index in range(len(candidates)):
+        kind = type(candidates[index])
+        if kind is enumerate:
+            # It lives as long as the loader's generator does, unless something else holds a link between them.
+            if not is_held and (count := count_of(candidates[index])) is not None:
+                counts.append(count)
+            else:
+                obstacles.append("has `enumerate` around an iterator that is held elsewhere, too")
+        elif not _keeps_nothing(candidates[index]):
+            obstacles.append(f"gets its batches through `{kind.__name__}`")
+        is_held |= sys.getrefcount(candidates[index]) != _SOLE_REFERENCES
+    return Links(
+        ids=frozenset(map(id, candidates)),
+        kinds=tuple(map(type, candidates)),
+        counts=counts,
+        is_held=is_held,
+        obstacle=obstacles[0] if obstacles else "",
+    )
+
+
+def _route_among(candidates: list[Any], askers: Askers) -> list[Any]:
+    """The asking generators, the innermost first, and behind each the iterators in C that lead to it."""
+    generators = {id(thing.gi_frame): thing for thing in candidates if _is_asking(askers, thing)}
+    wrappers = dict[int, list[Any]]()  # by the id of their source
+    for thing in candidates:
+        if type(thing) is not GeneratorType:
+            for source_id in {*map(id, _sources_of(thing))}:
+                wrappers.setdefault(source_id, []).append(thing)
+    route = list[Any]()
+    for frame_id in askers.generator_ids:
+        pending = [generators[frame_id]]
+        while pending:
+            route.append(pending.pop())
+            pending += wrappers.pop(id(route[-1]), [])
+    return route
+
+
+def _sources_of(holder: Any, depth: int = _HOLDERS_DEPTH) -> Iterable[Any]:
+    for part in holder[:SOURCES_MAX] if type(holder) is tuple else get_referents(holder):
+        yield part
+        if depth and type(part) in _HOLDERS:
+            yield from _sources_of(part, depth - 1)
+
+
+def _keeps_nothing(link: Any) -> bool:
+    if type(link) is map:  # its function runs within the script's loop, so what that changes is put back
+        return any(type(part) is tuple and len(part) == 1 for part in get_referents(link))
+    return type(link) in (GeneratorType, itertools.chain)

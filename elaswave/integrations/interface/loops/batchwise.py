@@ -1,0 +1,599 @@
+"""Training for frameworks whose loops see one batch at a time; shared by Accelerate and Fabric."""
+
+import copy
+import json
+import math
+import os
+import weakref
+from collections.abc import Callable, Generator, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Protocol
+
+import torch
+from torch.utils._pytree import tree_leaves
+from torch.utils.data import DataLoader
+
+from elaswave.base.log import worker_log
+from elaswave.config import Config, ScriptState
+from elaswave.core.ending import errors_end_worker
+from elaswave.engines.selection import loop_for_kept_models
+from elaswave.errors import ConfigError
+from elaswave.integrations.interface import data_parallel, launched, step_size
+from elaswave.integrations.interface.launched import role, world
+from elaswave.integrations.interface.loops.loader_epochs import LoaderEpochs
+from elaswave.integrations.interface.loops.script_loop import ScriptLoop
+from elaswave.integrations.interface.runtime import Runtime
+from elaswave.integrations.interface.wrapped_models import offer_module
+from elaswave.job import Job, loop_of
+from elaswave.launch.launch_settings import with_launcher_settings
+from elaswave.launch.unedited import start_seed
+from elaswave.launch.worker.exit_report import this_worker
+from elaswave.script.data import bookmark
+from elaswave.script.data.streams import NO_BATCH
+from elaswave.script.loop import corrections
+from elaswave.script.loop.idle import batches_of
+from elaswave.script.loop.step import Step
+from elaswave.script.variables.objects import frames_above, is_of_script
+
+if TYPE_CHECKING:
+    from elaswave.integrations.interface.loops.prepared_loader import Loader
+
+Epoch = Generator[Any, None, None]
+ShareOf = Callable[[DataLoader, int, int], "Share | None"]
+
+POSITION_FILE = "elaswave.json"  # file with the position of the training, beside the states that a framework saves
+POSITION_FORMAT = 1
+OWN_GRADIENTS = "each rank adds up the gradients of its own samples, so their last digits differ"
+SKIPPED = "_skipped"  # logged by a batch that the script has left out
+LEFT_TOO_SOON = (
+    "ends the function of the training loop, and this worker has a further batch in the step; write the `break` or "
+    "`return` on one line of its own, outside of `with` and `finally`"
+)
+ACCUMULATED_MAX = 256  # steps without an update that a job's probation waits for
+NOT_CARRIED = (
+    "gradients can't add up over batches {where}. Call step() after every {backward}, and let the framework "
+    "accumulate: see docs/accelerate.md and docs/lightning.md"
+)
+NO_OPTIMIZER = "the framework has got no optimizer; give it to accelerator.prepare or fabric.setup"
+EDITED_GRADIENTS = (
+    "holds the mean of all ranks after every batch here, but without gradient synchronization it would hold this "
+    "rank's own; clip or scale gradients only right before optimizer.step()"
+)
+BRANCHES_BY_COUNTER = (
+    "the loop chooses between them by a counter of its own, which a worker with the batches of other ranks would "
+    "advance too early. Count with enumerate, or call it in one place, within no_sync or a nullcontext"
+)
+ADVANCED_IN_BODY = (
+    "advances in the body of the training loop, and so once more for each batch that an elastic job repeats. Compute "
+    "the value from a count of the steps, or load both data sets with one loader over torch's StackDataset"
+)
+
+
+class Share(Protocol):
+    """A rank's part of an evaluation, as its framework deals it out."""
+
+    def __len__(self) -> int: ...
+
+    def batches(self, epoch: int) -> Iterator[Any]: ...
+
+
+def check_script_state(job: Job | None, *, is_sharded: bool) -> None:
+    """Call this before a job is joined: an unedited script then keeps its processes."""
+    config = with_launcher_settings(Config(), os.environ) if job is None else job.member.config
+    if config.elasticity.script_state is ScriptState.EXPLICIT:
+        why = "can't let a loop of Accelerate or Fabric take a failed worker's batches; use off, or job.steps"
+        raise ConfigError("elasticity.script_state", "explicit", why)
+    if is_sharded and config.elasticity.script_state is ScriptState.OFF:
+        why = "can't undo what the loop's body has counted when a step of a sharded model is repeated; use share"
+        raise ConfigError("elasticity.script_state", "off", why)
+
+
+class BatchwiseTraining:
+    """Training loops over single batches of a job, for scripts that ask after each whether their optimizers may step.
+
+    Args:
+        accumulate: batches per step for each worker that the job starts with.
+        backward_name: name of the script's backward call, for messages.
+        epoch_limit: the framework's rule for the batches of an epoch; see `data_parallel`.
+        divides_loss: the framework divides each loss by `accumulate`, also in a shorter step.
+        fallback_seed: seed of the order of the data, for older checkpoints that don't store it.
+
+    Attributes:
+        is_training: the script is in a training loop.
+        is_step_complete: the last backward pass has completed a step, so optimizers may use the gradients.
+        around_loop: returns the context of a loop over a prepared loader.
+        sets_epoch: given a loader and the world size, returns whether the framework calls its data set's `set_epoch`.
+        dealt_out: given a loader and the world size, returns one with the batches of all ranks in turn, if they differ.
+        share_of: given a loader, a rank and the world size, returns the framework's loader of that rank, if it has one.
+        was_step_skipped: returns whether an optimizer has left out the step, as a GradScaler may have it do.
+    """
+
+    def __init__(
+        self,
+        job: Job,
+        accumulate: int,
+        backward_name: str,
+        *,
+        epoch_limit: Callable[[DataLoader, int], int | None],
+        divides_loss: bool,
+        fallback_seed: int = 0,
+    ) -> None:
+        self.job = job
+        self._size = step_size.StepSize(accumulate)
+        self.is_resumed = False
+        self.loaders: weakref.WeakSet[Loader] = weakref.WeakSet()
+        self.unused_loaders: weakref.WeakSet[Loader] = weakref.WeakSet()
+        self._backward_name = backward_name
+        self._epoch_limit = epoch_limit
+        self._divides_loss = divides_loss
+        self._fallback_seed = fallback_seed
+        self.modules: list[torch.nn.Module] = []
+        self.is_step_complete = True
+        self.was_step_skipped = lambda: False
+        self.around_loop: Callable[[Loader], AbstractContextManager[Any]] = nullcontext
+        self.sets_epoch: Callable[[DataLoader, int], bool] = data_parallel.accelerate_sets_epoch
+        self.share_of: ShareOf = lambda loader, rank, ranks: None
+        self.dealt_out: Callable[[DataLoader, int], DataLoader | None] = lambda loader, workers: None
+        self.loader_epochs = LoaderEpochs()
+        self._is_skipped = False
+        self._is_behind_batches = False  # of a step, whose gradients the script has now
+        self._place_of_backward = list[Any]()  # of the step's first one
+        self._last_output: torch.Tensor | None = None  # of a sharded model, until the backward pass
+        self._has_entered = False
+        self._has_trained = False
+        self._epochs_begun = 0
+        self._present_round = 0
+        self._resumed_state: dict[str, Any] | None = None
+        self.is_training = False
+        self._awaits_backward = False
+        self._is_weighed = False
+        self._step: Step | None = None
+        self._batches: Any = iter(())
+        self._is_step_untouched = False
+        self._next_batch: Any = NO_BATCH
+        self._script_loop: ScriptLoop | None = None  # set while the script's loop has a batch
+        self._unfinished: tuple[ScriptLoop, Epoch] | None = None  # a loop to be entered again, and its epoch
+        self._open_epoch: Callable[[], Epoch | None] = lambda: None
+        self._told = set[str]()
+
+    @property
+    def accumulate(self) -> int:
+        return self._size.accumulation
+
+    def with_batch_size_of_run(self, loader: DataLoader) -> DataLoader:
+        return self._size.loader_for(loader, partial(Runtime(self.job).planned_steps_of_run, self.modules))
+
+    def keep(self, *objects: Any, has_wrapper: bool = False) -> None:
+        """`has_wrapper`: the framework wraps the models here, too, so they need no `module` of their own."""
+        self.job.keep(*objects)
+        modules = [candidate for candidate in objects if isinstance(candidate, torch.nn.Module)]
+        self.modules += modules
+        for module in () if has_wrapper else modules:
+            offer_module(module)
+
+    def rounds_of(self, loader: DataLoader) -> int:
+        """Batches of an epoch per worker, for the workers that the job started with."""
+        workers = launched.initial_workers()
+        return data_parallel.rounds_in(self._epoch_limit(loader, workers) or len(loader), workers)
+
+    @property
+    def loss_factor(self) -> float:
+        """For the present batch. A script that weighs its batches has asked for their mean."""
+        if self._step is None or self._is_weighed or not self._divides_loss:
+            return 1.0
+        return data_parallel.share_of_full_step(len(self._step.batches), launched.initial_workers(), self.accumulate)
+
+    def enter_for_evaluation(self, loader: DataLoader) -> None:
+        """A sharded model needs all workers for a forward pass, so before its training they meet in an empty loop."""
+        loop = loop_for_kept_models(self.job) if self.modules else None
+        if loop is not None and loop.index < 0 and not loop.engine.computes_alone:
+            role.pass_barrier()
+            self._has_entered = True
+            next(self.job.steps(loader, steps=0), None)
+
+    def check_can_resume(self) -> None:
+        """The script loads a checkpoint."""
+        if self._has_entered and not (self._has_trained or self.job.step):
+            why = "comes too late to resume, after a loop without training; load it right after the model is prepared"
+            raise ConfigError("a checkpoint", "loaded", why)
+
+    def batches(self, loader: DataLoader, number: int, skipped: int, to_device: Callable[[Any], Any]) -> Iterator[Any]:
+        """This worker's batches.
+
+        Args:
+            number: of the loader, see `LoaderEpochs`.
+            skipped: the batches that the script leaves out at the start, counted for one worker.
+        """
+        role.pass_barrier()
+        left_loop, epoch = self._unfinished or (None, self._epoch_batches(loader, number, skipped))
+        self._unfinished = None
+        if left_loop is None and (open_epoch := self._open_epoch()) is not None:
+            open_epoch.close()  # the script may still hold its iterator
+        self._open_epoch = weakref.ref(epoch)
+        script_loop = ScriptLoop(next(frames_above(0)), left_loop)
+        for batch in epoch:
+            if self._step is not None:
+                self._present_round = self._batches_before(self._step)
+                script_loop.begin_batch(next(frames_above(0)), self._present_round - skipped)
+                loop_of(self.job).ranks.sharded.feeding_ids = script_loop.feeding_ids
+            self._script_loop = script_loop
+            try:
+                yield to_device(batch)
+            except GeneratorExit:
+                self._script_loop = None
+                self._unfinished = (script_loop, epoch) if script_loop.on_generator_close() else None
+                if self._unfinished is None and script_loop.is_breaking:
+                    self._take_back_step()
+                if self._unfinished is None and script_loop.is_over:
+                    self._commit_at_exit(epoch)
+                raise
+            self._script_loop = None
+            script_loop.release_trap()
+
+    def _take_back_step(self) -> None:
+        """A script that leaves its loop before the first backward pass of a step has not begun that step."""
+        if self._step is not None and self._is_step_untouched:
+            loop = loop_of(self.job)
+            loop.carried_gradients.hide()
+            self._batches.close()
+            loop.take_back_pass()
+
+    def _commit_at_exit(self, epoch: Epoch) -> None:
+        """The ranks of a sharded model may have to restart from this step, and then run all that follows their loop."""
+        loop = loop_of(self.job)
+        if loop.ranks.sharded.size and self._is_behind_batches:
+            with errors_end_worker(loop.member):
+                epoch.close()
+                loop.close_left_step(is_at_exit=True)
+
+    @property
+    def is_in_last_round(self) -> bool:
+        """Of an epoch."""
+        step = self._step
+        if step is None or not step.ends_epoch:
+            return False
+        return self.is_step_complete or self._present_round == step.batches[-1] // launched.initial_workers()
+
+    def _batches_before(self, step: Step) -> int:
+        """How many batches of the epoch each worker has before the current one, if all workers are there."""
+        loop = loop_of(self.job)
+        return (
+            step.batches.start + (loop.assignment.current if loop.is_computing else 0)
+        ) // launched.initial_workers()
+
+    def _epoch_batches(self, loader: DataLoader, number: int, skipped: int) -> Epoch:
+        """This worker's batches of the next epoch, or of the rest of the epoch in which a checkpoint was saved."""
+        job = self.job
+        workers = launched.initial_workers()
+        saved = self._resumed_state
+        self._resumed_state = None
+        loop = loop_for_kept_models(job)
+        self._epochs_begun = self._epochs_begun or loop.first_index  # see `Job.resume_epoch`
+        resumes_within_epoch = saved is not None and skipped > 0
+        epoch = self._epochs_begun - 1 if resumes_within_epoch else self._epochs_begun
+        start = {"loop": epoch, "before": job.step, "step": job.step, "place": (epoch, skipped * workers)}
+        start |= _marks_of(saved)
+        if saved is not None:
+            start |= {"before": saved["step"], "step": saved["step"], "seed": saved.get("seed", self._fallback_seed)}
+            if resumes_within_epoch and "place" in saved:
+                if saved["counted"] != [workers, self.accumulate]:
+                    self._check_skipped(saved["place"][1], skipped)
+                start |= {"place": saved["place"], "stream": saved["stream"]}
+        if saved is not None or skipped:
+            bookmark.resume(loader, start)
+        self._epochs_begun = epoch + 1
+        loop.script.visible_every = workers
+        loop.may_run_ahead = False  # the script's own loop can't go back by a step
+        limit = self._epoch_limit(loader, workers)
+        loader_epoch = self.loader_epochs.begin_training(number, epoch, skips_batches=skipped > 0)
+        dealt = self.dealt_out(loader, workers)
+        is_rounded_otherwise = loop.engine.computes_alone and (self.accumulate > 1 or dealt is not None)
+        others = [other for other in self.loaders if other.loader is not loader]
+        loop.corrections = corrections.Corrections(
+            loader=loader,
+            dataset_epoch=(lambda _: loader_epoch) if self.sets_epoch(loader, workers) else None,
+            changes=self._changes_for(loader, limit),
+            world_changes=[*data_parallel.world_changes(workers), *self._size.changes],
+            workers=workers,
+            evaluates=loop.engine.computes_alone and bool(others),
+            divides_more=bool(launched.unedited_script)
+            and any(other.is_stream or not loop.engine.computes_alone for other in others),
+            rank_changes=[OWN_GRADIENTS] if is_rounded_otherwise else (),
+            reordered=None if dealt is None else lambda _: dealt,
+            ranks=workers if loop.engine.computes_alone else 0,
+        )
+        loop.carried_gradients.hide()
+        steps = job.steps(loader, batches_per_step=self.accumulate * workers, epochs=1, epoch=epoch, limit=limit)
+        self.is_training = self._has_entered = True
+        try:
+            with self._watching_outputs():
+                for self._step in steps:
+                    yield from self._batches_of(self._step)
+            if self._step is None:  # the others have finished this loop, but the script may use results of it later
+                self.is_step_complete = False
+                yield copy.deepcopy(next(iter(loader)))
+        finally:
+            if self._step is not None and self._is_behind_batches:  # the script has left its loop
+                self._carry_gradients()
+            loop.carried_gradients.show()
+            self._step = None
+            self.loader_epochs.end_training()
+            self.is_training = False
+            self.is_step_complete = True
+            loop.script.visible_every = 0
+
+    def _changes_for(self, loader: DataLoader, limit: int | None) -> list[str]:
+        changes = [] if limit is None else [data_parallel.DROPS_ROUND]
+        if self._divides_loss and self._may_end_with_short_step(loader):
+            changes.append(data_parallel.SHORT_STEP)
+        return changes
+
+    def _may_end_with_short_step(self, loader: DataLoader) -> bool:
+        if self.accumulate == 1:
+            return False
+        try:
+            return self.rounds_of(loader) % self.accumulate != 0
+        except TypeError:  # it has no length
+            return True
+
+    def _check_skipped(self, batch: int, skipped: int) -> None:
+        """Check that a script which goes on with steps of another size has counted with that size.
+
+        With the same size the saved place is right in any case: a worker has more batches after a loss.
+        """
+        workers = launched.initial_workers()
+        saved_batches = math.ceil(batch / workers)
+        if skipped != saved_batches:
+            why = (
+                f"the checkpoint was saved after {saved_batches} batches of this epoch for each of {workers} workers. "
+                "Resume with gradient_accumulation_steps as before; if the run began with N workers, with "
+                "ELASWAVE_WORKERS=N"
+            )
+            raise ConfigError("skip_first_batches", skipped, why)
+
+    def _batches_of(self, step: Step) -> Iterator[Any]:
+        loop = loop_of(self.job)
+        self._batches = batches_of(loop, step)
+        loop.optimizer_hooks.has_stepped = False
+        self._is_skipped = False
+        self._is_step_untouched = True
+        self._place_of_backward = []
+        self._next_batch = next(self._batches, NO_BATCH)
+        if self._next_batch is not NO_BATCH:
+            loop.carried_gradients.show()
+        while self._next_batch is not NO_BATCH:
+            yield from self._offer_batch(self._next_batch)
+        if not (self._are_gradients_used or loop.replay.is_on):
+            self._check_accumulation(step)
+        self._carry_gradients()
+
+    @property
+    def _are_gradients_used(self) -> bool:
+        loop = loop_of(self.job)
+        return loop.optimizer_hooks.has_stepped or self._is_skipped or loop.step_is_abandoned or self.was_step_skipped()
+
+    @property
+    def _can_carry_gradients(self) -> bool:
+        """With a sharded model, each batch would pay for a snapshot."""
+        loop = loop_of(self.job)
+        return loop.engine.computes_alone and self.accumulate == 1 and bool(loop.kept.optimizers)
+
+    def _check_accumulation(self, step: Step) -> None:
+        """No optimizer has used the gradients of this step."""
+        loop = loop_of(self.job)
+        if not self._can_carry_gradients:
+            where = "in a sharded model" if self.accumulate == 1 else f"within steps of {self.accumulate} batches"
+            why = (
+                NOT_CARRIED.format(where=where, backward=self._backward_name) if loop.kept.optimizers else NO_OPTIMIZER
+            )
+            raise ConfigError("optimizer.step()", f"not called in step {step.number}", why)
+        if loop.carried_gradients.are_edited():
+            difference = ConfigError(".grad", "changed between two updates", EDITED_GRADIENTS)
+            launched.fall_back_or_warn(difference, is_resumed=self.is_resumed)
+
+    def _carry_gradients(self) -> None:
+        loop = loop_of(self.job)
+        self._is_behind_batches = False
+        is_unused = self._can_carry_gradients and not self._are_gradients_used
+        this_worker.is_accumulating = is_unused and loop.member.step < ACCUMULATED_MAX
+        loop.carried_gradients.end_step(is_unused=is_unused)
+
+    def _offer_batch(self, batch: Any) -> Iterator[Any]:
+        """Let the script compute a batch, and check that it has."""
+        self.is_step_complete = False
+        self._awaits_backward = True
+        self._is_weighed = False
+        rates = self._learning_rates()
+        role.is_main()  # a successor takes over here at the latest
+        world.begin_batch()
+        loop = loop_of(self.job)
+        yield batch
+        role.pass_barrier()
+        if self._awaits_backward and loop.collectives.has_called and self.accumulate == 1:
+            self._skip_batch()
+        loop.script.end_iteration()
+        if self._awaits_backward:
+            why = (
+                "every batch needs it once, before the script takes the next one. To count the tokens of several "
+                f"batches, weigh each instead; to ignore a batch, use a loss of 0: {self._backward_name}(0 * loss). "
+                "If this loop evaluates, put it within torch.no_grad(), or call eval() on all prepared models before"
+            )
+            raise ConfigError(self._backward_name, "not called", why)
+        if self._next_batch is not NO_BATCH and self._learning_rates() != rates:
+            why = "changed a learning rate before the step was complete; prepare the scheduler with the optimizer"
+            raise ConfigError("scheduler.step", f"step {self.job.step + 1}", why)
+
+    @contextmanager
+    def _watching_outputs(self) -> Iterator[None]:
+        """For a whole loop: putting back an extra batch would restore a hook that the batch before it had."""
+
+        def remember(_module: Any, _inputs: Any, output: Any) -> None:
+            if not self._awaits_backward:
+                return
+            leaves = [leaf for leaf in tree_leaves(output) if isinstance(leaf, torch.Tensor) and leaf.requires_grad]
+            self._last_output = min(leaves, key=torch.Tensor.numel, default=self._last_output)
+
+        is_sharded = not loop_of(self.job).engine.computes_alone
+        with ExitStack() as hooks:
+            for module in self.modules if is_sharded else ():
+                hooks.enter_context(module.register_forward_hook(remember))
+            yield
+
+    def _skip_batch(self) -> None:
+        """The script has left out a batch after a collective, so all ranks would have left out theirs."""
+        assert self._step is not None
+        loop_of(self.job).carried_gradients.hide()
+        if self._last_output is not None:  # the others need this worker's shards for their backward passes
+            self._last_output.backward(torch.zeros_like(self._last_output))
+        self._step.log(**{SKIPPED: 1})
+        self._advance()
+
+    def _advance(self) -> None:
+        """Fetch the next batch: if there is none, the step is complete."""
+        assert self._step is not None
+        self._awaits_backward = False
+        self._is_step_untouched = False
+        self._has_trained = True
+        self._last_output = None
+        self._next_batch = next(self._batches, NO_BATCH)
+        self._is_skipped = self._next_batch is NO_BATCH and SKIPPED in self._step.totals
+        self.is_step_complete = self._next_batch is NO_BATCH and not self._is_skipped
+        loop = loop_of(self.job)
+        if self._is_skipped:
+            for parameter in loop.kept.parameters():
+                parameter.grad = None
+            loop.script.snapshot_before_batch(is_first_batch=True)  # the rest of the loop's body leaves no trace
+        if self._next_batch is NO_BATCH:
+            self._is_behind_batches = True
+            loop.carried_gradients.add()
+
+    def _learning_rates(self) -> list[Any]:
+        return [group.get("lr") for optimizer in loop_of(self.job).kept.optimizers for group in optimizer.param_groups]
+
+    def backward(self, loss: torch.Tensor, backward: Callable[[torch.Tensor], object], factor: float = 1.0) -> None:
+        """Let `backward` compute the gradients of the batch's loss times a factor, and fetch the next batch."""
+        if self._step is not None and self._awaits_backward:
+            self._check_branch()
+            loop_of(self.job).carried_gradients.hide()
+            factor *= self._step._before_backward()
+        loop = loop_of(self.job) if self.is_training else None
+        is_in_one_thread = loop is not None and loop.ranks.are_several and loop.collectives.has_called  # it may wait
+        with torch.autograd.set_multithreading_enabled(False) if is_in_one_thread else nullcontext():
+            backward(loss if factor == 1.0 else loss * factor)
+        self._after_backward(loss)
+
+    def _check_branch(self) -> None:
+        """A further batch of a step sees the script's counters advanced. They are put back, but a branch is not."""
+        loop = loop_of(self.job)
+        may_accumulate = loop.carried_gradients.is_on or not loop.optimizer_hooks.last_stepped
+        if loop.ranks.are_real or loop.replay.is_on or not (may_accumulate and self._can_carry_gradients):
+            return
+        frames = (frame for frame in frames_above(0) if is_of_script(frame.f_globals.get("__name__", "")))
+        place = [(frame.f_code, frame.f_lineno) for frame in frames]
+        self._place_of_backward = self._place_of_backward or place
+        if place != self._place_of_backward:
+            raise ConfigError(self._backward_name, "called in two places", BRANCHES_BY_COUNTER)
+
+    def _after_backward(self, loss: torch.Tensor) -> None:
+        """Check the script's backward call, and fetch the next batch: if there is none, the step is complete."""
+        if not self.is_training:
+            why = "must be in a loop over a prepared loader, which begins after model.train() and outside of no_grad()"
+            raise ConfigError(self._backward_name, "not in a training loop", why)
+        if self._step is None:  # the others have finished this loop
+            for parameter in loop_of(self.job).kept.parameters():
+                parameter.grad = None
+            return
+        self._step.log(loss=loss)
+        if not self._awaits_backward:
+            why = "was called again for the same batch; add the losses and call it once, or see docs/loop.md"
+            raise ConfigError(self._backward_name, "called twice", why)
+        self._check_loop()
+        self._advance()
+        self._check_iterators()
+        loop = loop_of(self.job)
+        if self._script_loop is not None and (loop.script.will_put_back or loop.step_is_abandoned):
+            is_healthy = loop.ranks.are_own and not loop.step_is_abandoned
+            if is_healthy and (refusal := self._script_loop.refusal()) is not None:
+                raise refusal
+            # The script counts the step as done and may leave its loop, but this worker has a further batch in the
+            # step, or repeats it. There the count is put back, and the script will leave its loop again.
+            self._script_loop.trap_exit(ConfigError("return", f"step {self._step.number}", LEFT_TOO_SOON))
+
+    def _check_loop(self) -> None:
+        """A run that has begun with this loop is not taken from its checkpoint."""
+        refusal = None if self._script_loop is None else self._script_loop.refusal()
+        if refusal is None:
+            return
+        loop = loop_of(self.job)
+        loop.ranks.obstacle = loop.ranks.obstacle or refusal
+        if loop.ranks.are_real or loop.gradients.are_retained or loop.replay.is_on:
+            return
+        if not (self.is_resumed or this_worker.has_earlier_work):
+            raise refusal
+        world.tell(f"{refusal}. Until then, this run may make fewer updates than the script counts")
+
+    def _check_iterators(self) -> None:
+        """A worker may be the only one to repeat a batch, so each tells for itself."""
+        script = loop_of(self.job).script
+        moved = script.moved_iterators
+        if not moved or self._script_loop is None:
+            return
+        script.moved_iterators = {}
+        for path in sorted(path for number, path in moved.items() if number not in self._script_loop.feeding_ids):
+            difference = ConfigError("the iterator", f"{path}, {self._script_loop.place}", ADVANCED_IN_BODY)
+            if this_worker.may_fall_back and not self.is_resumed:
+                raise difference
+            if path not in self._told:
+                self._told.add(path)
+                worker_log.warning(f"in step {self.job.step + 1}, {difference}")
+
+    def weigh(self, count: float | torch.Tensor) -> None:
+        if self._step is not None:
+            self._step.weigh(count)
+            self._is_weighed = True
+
+    def state(self) -> dict[str, Any]:
+        job_state = Runtime(self.job).state()
+        position = job_state.pop("position") or {"step": 0}
+        return {
+            "epochs": self._epochs_begun,
+            "counted": [launched.initial_workers(), self.accumulate],
+            step_size.KEY: self._size.kept,
+            **self.loader_epochs.state(),
+            **job_state,
+            **position,
+        }
+
+    def resume(self, state: dict[str, Any]) -> None:
+        start_seed.follow(state)
+        self._resumed_state = state
+        self._epochs_begun = state["epochs"]
+        self.loader_epochs.resume(state)
+        self.is_resumed = True
+        workers_now = launched.initial_workers()
+        workers, accumulation = state.get("counted", (workers_now, self.accumulate))
+        kept = state.get(step_size.KEY)
+        self._size.resume(state, kept, workers=workers, accumulation=accumulation, workers_now=workers_now)
+        loop = loop_for_kept_models(self.job)
+        loop.gradients.resume(state["exponents"])
+        loop.trackers.resume(state.get("trackers", {}), logs=role.is_main())
+
+
+def _marks_of(saved: dict[str, Any] | None) -> dict[str, int]:
+    """A run without steps has followed no older rules."""
+    marks = corrections.marks(0)
+    return marks if saved is None or not saved["step"] else {key: saved[key] for key in marks if key in saved}
+
+
+def write_position(folder: Path, state: dict[str, Any]) -> None:
+    (folder / POSITION_FILE).write_text(json.dumps({"format": POSITION_FORMAT, **state}))
+
+
+def read_position(folder: Path) -> dict[str, Any]:
+    state = json.loads((folder / POSITION_FILE).read_text())
+    if (number := state.get("format", POSITION_FORMAT)) != POSITION_FORMAT:
+        why = f"{POSITION_FILE} has format {number}; a newer release of elaswave reads it"
+        raise ConfigError("a checkpoint", str(folder), why)
+    return state

@@ -1,0 +1,265 @@
+"""The loader that a script of Accelerate or Fabric iterates over, to train or to evaluate."""
+
+import os
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from itertools import islice
+from typing import Any
+
+import torch
+from torch.utils.data import DataLoader, IterableDataset
+
+from elaswave.engines.selection import loop_for_kept_models
+from elaswave.errors import ConfigError
+from elaswave.integrations.interface import exchange, launched
+from elaswave.integrations.interface.evaluation.shared_outputs import SharedOutputs
+from elaswave.integrations.interface.launched import role, world
+from elaswave.integrations.interface.loops import shares
+from elaswave.integrations.interface.loops.batchwise import BatchwiseTraining, Share
+from elaswave.integrations.interface.loops.script_loop import formats_result, takes_one_batch
+from elaswave.integrations.interface.loops.shares import Stage
+from elaswave.integrations.interface.world import calling_frame
+from elaswave.job import loop_of
+from elaswave.launch.worker import arrival
+from elaswave.script.data.batch_sizes import batch_size_of
+from elaswave.script.variables.objects import frames_above, is_of_script
+
+EARLY_LENGTH = (
+    "is asked before the loader's first loop, and is {told}. But a loop that trains gets {rounds} batches, and one "
+    "that evaluates gets all {batches} on every worker. Ask in or after the loop; for an evaluation, also within "
+    "torch.no_grad()"
+)
+
+
+def _place_that_uses_length() -> str:
+    """Empty if a library asks, as a progress bar does, or if the script only prints the length."""
+    frame = calling_frame()
+    if frame is None or not is_of_script(frame.f_globals.get("__name__", "")):
+        return ""
+    if "len" not in frame.f_code.co_names or formats_result(frame.f_code, frame.f_lasti):  # `list` asks, too
+        return ""
+    return f"at {os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
+
+
+class Loader:
+    """A prepared loader: it gives this worker's batches of every step, and of an evaluation its rank's share or all.
+
+    Args:
+        skipped: batches to leave out at the start of an epoch, counted as in `len`.
+        number: of the prepared loader of which it leaves them out; see `LoaderEpochs`.
+    """
+
+    def __init__(
+        self,
+        training: BatchwiseTraining,
+        loader: DataLoader,
+        to_device: Callable[[Any], Any],
+        skipped: int = 0,
+        number: int | None = None,
+    ) -> None:
+        vars(self).update(vars(loader))  # Fabric reads the attributes of a loader there
+        self.loader = loader
+        self._training = training
+        self._to_device = to_device
+        self._skipped = skipped
+        self._number = training.loader_epochs.add_loader() if number is None else number
+        self._evaluates = False  # in its last loop
+        self._has_trained = False
+        self._outputs: SharedOutputs | None = None  # while it evaluates
+        self._share: tuple[int, Share] | None = None  # a rank, and its part of an evaluation
+        self.early_lengths = dict[int, str]()  # that the script has got before the first loop, and where
+        training.loaders.add(self)
+        training.unused_loaders.add(self)
+
+    def __getattr__(self, name: str) -> Any:
+        if name in ("loader", "__setstate__"):
+            raise AttributeError(name)
+        return getattr(self.loader, name)
+
+    def __len__(self) -> int:
+        """Equals the batches that a loop gets, once the script has shown what it uses this loader for."""
+        evaluates = self._evaluates or (not torch.is_grad_enabled() and not self._has_trained)
+        length = self._length(evaluates=evaluates)
+        is_of_share = evaluates and self._stage is not None
+        if self in self._training.unused_loaders and not is_of_share and (place := _place_that_uses_length()):
+            self.early_lengths.setdefault(length, place)
+        return length
+
+    def _length(self, *, evaluates: bool) -> int:
+        if evaluates and (stage := self._stage) is not None:
+            return max(0, len(self._share_of(shares.rank_in(stage, self._training))) - self._skipped)
+        if evaluates and self._replays_share:
+            return max(0, len(self._share_of(0)) - self._skipped)
+        return self._imitated_length if evaluates else max(0, self._training.rounds_of(self.loader) - self._skipped)
+
+    @property
+    def _imitated_length(self) -> int:
+        return max(0, len(self.loader) - self._skipped * launched.initial_workers())
+
+    @property
+    def _replays_share(self) -> bool:
+        """Behind an evaluation's last collective, the journal no longer tells that it was divided."""
+        job = self._training.job
+        return world.has_shares and job._has_begun and loop_of(job).is_catching_up
+
+    @property
+    def _has_real_ranks(self) -> bool:
+        job = self._training.job
+        return job._has_begun and not job.member.has_finished and loop_of(job).ranks.are_several
+
+    @property
+    def is_stream(self) -> bool:
+        return isinstance(self.loader.dataset, IterableDataset)
+
+    @property
+    def _stage(self) -> Stage | None:
+        return shares.stage_of(self._training, is_stream=self.is_stream)
+
+    def _share_of(self, rank: int) -> Share:
+        if self._share is None or self._share[0] != rank:
+            share = self._training.share_of(self.loader, rank, launched.initial_workers())
+            assert share is not None
+            self._share = rank, share
+        return self._share[1]
+
+    @property
+    def remainder(self) -> int:
+        """Accelerate's name for the samples of the last round that are no repetitions; 0 if all count."""
+        if self._evaluates or not self._has_real_ranks or self.loader.drop_last or not self.loader.batch_size:
+            return 0
+        return 0 if self.is_stream else len(self.loader.sampler) % self.total_batch_size  # type: ignore[arg-type]
+
+    @property
+    def end_of_dataloader(self) -> bool:
+        """Accelerate's name for whether the loop has its last batch."""
+        if self._outputs is None:
+            return self._training.is_in_last_round
+        with world.alone():
+            return self._outputs.is_last_batch
+
+    def check_early_lengths(self, *, evaluates: bool) -> None:
+        """A script that divides an evaluation's sum by one worker's share gets too large a mean."""
+        for told, place in self.early_lengths.items():
+            batches = self._length(evaluates=True) if self._training.job._has_begun else self._imitated_length
+            lengths = {"rounds": self._length(evaluates=False), "batches": batches}
+            if told != lengths["batches" if evaluates else "rounds"]:
+                difference = ConfigError("len(loader)", place, EARLY_LENGTH.format(told=told, **lengths))
+                if self._will_be_divided(told):
+                    loop = loop_for_kept_models(self._training.job)
+                    loop.ranks.obstacle = loop.ranks.obstacle or difference
+                else:
+                    launched.fall_back_or_warn(difference, is_resumed=self._training.is_resumed)
+
+    def _will_be_divided(self, length: int) -> bool:
+        """Whether an evaluation gives each rank so many batches, as long as all are there."""
+        loop = loop_for_kept_models(self._training.job)
+        is_imitated_now = self._evaluates and loop.index < 0 and self._stage is None
+        if is_imitated_now or (self.is_stream and not launched.unedited_script):
+            return False
+        rank = loop.ranks.own if self._has_real_ranks else 0
+        return shares.will_have_real_ranks(self._training) and len(self._share_of(rank)) == length
+
+    def _begin_first_loop(self) -> None:
+        """The other loaders probably evaluate. When that is certain, it is too late to fall back."""
+        unused = self._training.unused_loaders
+        views = [other for other in unused if other.loader is self.loader]  # see `skipping`
+        unused.difference_update(views)
+        loader = self.loader if self._evaluates else self._training.with_batch_size_of_run(self.loader)
+        for view in views:
+            view.check_early_lengths(evaluates=self._evaluates)
+            if loader is not view.loader and view.early_lengths:
+                size = batch_size_of(loader)
+                why = (
+                    f"the run had {size}, as its release showed scripts a world size of 1, and the script has counted "
+                    f"with len(loader) already; give it {size} to resume"
+                )
+                raise ConfigError("DataLoader.batch_size", batch_size_of(view.loader), why)
+            vars(view).update(loader=loader, batch_size=loader.batch_size)
+        for other in () if self._evaluates else unused:
+            other.check_early_lengths(evaluates=True)
+
+    @property
+    def total_batch_size(self) -> int:
+        """Samples that all workers compute at a time."""
+        return (self.loader.batch_size or 1) * launched.initial_workers()
+
+    def set_epoch(self, epoch: int) -> None:
+        """For the data set, when the next loop begins. Samplers get the job's epoch in any case."""
+        self._training.loader_epochs.set_epoch(self._number, epoch)
+
+    def skipping(self, batches: int) -> "Loader":
+        """The same loader without its first batches, counted as in `len`."""
+        return Loader(self._training, self.loader, self._to_device, batches, self._number)
+
+    def __iter__(self) -> Iterator[Any]:
+        training = self._training
+        is_for_training = torch.is_grad_enabled() and any(module.training for module in training.modules)
+        if is_for_training and takes_one_batch(next(frames_above(0))):
+            yield from map(self._to_device, self._batches_to_look_at())
+            return
+        self._evaluates = not is_for_training
+        if self._evaluates:
+            training.enter_for_evaluation(self.loader)
+        if self in training.unused_loaders:
+            self._begin_first_loop()
+        self._has_trained |= not self._evaluates
+        try:
+            with training.around_loop(self):
+                if self._evaluates and (stage := self._stage) is not None:
+                    yield from self._batches_of_rank(stage)
+                elif self._evaluates:
+                    yield from self._all_batches()
+                else:
+                    yield from training.batches(self.loader, self._number, self._skipped, self._to_device)
+            training.loader_epochs.finish_loop(self._number)
+        finally:
+            self._outputs = None
+
+    def _batches_to_look_at(self) -> Iterator[Any]:
+        """The first of this rank, if it has one. No step begins, so the script can't train with it."""
+        training = self._training
+        has_begun = training.job._has_begun
+        if not has_begun and arrival.is_spare():
+            exchange.wait_for_rank(training.job)
+        rank = (world.rank if has_begun else exchange.launched_rank()) % launched.initial_workers()
+        if self.is_stream:  # the ranks take turns
+            return islice(self.loader, rank, rank + 1)
+        batches = self._share_of(rank).batches(training.loader_epochs.epoch_of(self._number))
+        return islice(batches, self._skipped, self._skipped + 1)
+
+    def _batches_of_rank(self, stage: Stage) -> Iterator[Any]:
+        """The evaluation is code of the script like any other: the ranks meet only in its collectives."""
+        training = self._training
+        loop = loop_of(training.job)
+        shares.begin(stage, training)
+        share = self._share_of(shares.rank_in(stage, training))
+        batches = share.batches(training.loader_epochs.epoch_of(self._number))
+        with loop.engine.needing_ranks(launched.initial_workers()):
+            for batch in islice(batches, self._skipped, None):
+                role.pass_barrier()
+                yield self._to_device(batch)
+                if loop.replay.has_replayed and not loop.replay.is_following and stage is not Stage.AFTER_TRAINING:
+                    return  # a script that skips the loops before a checkpoint needs no more than a batch
+        if stage is Stage.AFTER_TRAINING:
+            exchange.check_none_has_failed()
+
+    def _unskipped(self) -> Iterator[Any]:
+        yield from islice(self.loader, self._skipped * launched.initial_workers(), None)
+
+    def _all_batches(self) -> Iterator[Any]:
+        training = self._training
+        loop = loop_of(training.job)
+        dataset: Any = self.loader.dataset
+        if hasattr(dataset, "set_epoch") and training.sets_epoch(self.loader, launched.initial_workers()):
+            dataset.set_epoch(training.loader_epochs.epoch_of(self._number))
+        outputs = SharedOutputs(training.job, training.modules, self._to_device, all_take_part=False)
+        self._outputs = outputs
+        with closing(world.evaluate(outputs.iterate(self._unskipped()))) as host_batches:
+            for host_batch in host_batches:
+                role.pass_barrier()
+                batch = self._to_device(host_batch)
+                with outputs.for_batch(batch):
+                    yield batch
+                outputs.all_take_part |= world.has_gathered
+                if loop.replay.has_replayed and not loop.replay.is_following:
+                    return  # a script that skips the loops before a checkpoint needs no more than a batch

@@ -1,0 +1,90 @@
+"""Where each rank gets its own share of a script's evaluation, and what it needs for that there.
+
+Real ranks always do. A script that imports its adapter keeps all batches elsewhere, as its manual has promised.
+"""
+
+from enum import Enum, auto
+from weakref import WeakSet
+
+import torch
+
+from elaswave.integrations.interface import exchange, launched
+from elaswave.integrations.interface.evaluation import early_weights
+from elaswave.integrations.interface.launched import world
+from elaswave.integrations.interface.loops.batchwise import BatchwiseTraining
+from elaswave.integrations.interface.world import Place
+from elaswave.job import loop_of
+from elaswave.launch.worker import arrival
+from elaswave.script.loop.loop import Loop
+
+_evaluated_early = WeakSet[torch.nn.Module]()
+
+
+class Stage(Enum):
+    BEFORE_TRAINING = auto()
+    REAL_RANKS = auto()
+    SHARDED = auto()
+    AFTER_TRAINING = auto()
+
+
+def stage_of(training: BatchwiseTraining, *, is_stream: bool) -> Stage | None:
+    """None where the ranks are imitated."""
+    job = training.job
+    loop = loop_of(job) if job._has_begun and not job.member.has_finished else None
+    if loop is not None and loop.ranks.are_several and not is_stream:
+        return Stage.REAL_RANKS
+    if not launched.unedited_script or launched.initial_workers() == 1 or world.place is Place.ALONE:
+        return None
+    if loop is not None:
+        return _stage_in(loop)
+    if job.member.has_finished:
+        return Stage.AFTER_TRAINING if world.are_all_after_training else None
+    is_first_training = job.member.stay is None
+    can_meet = is_first_training and arrival.has_one_node() and arrival.first_folder() is not None
+    return Stage.BEFORE_TRAINING if can_meet and will_have_real_ranks(training) else None
+
+
+def _stage_in(loop: Loop) -> Stage | None:
+    replay = loop.replay
+    stage = Stage.REAL_RANKS if loop.engine.computes_alone else Stage.SHARDED
+    if stage is Stage.REAL_RANKS and not loop.ranks.are_several:
+        return None
+    if stage is Stage.SHARDED and (world.place is Place.BATCH or loop.assignment.partners > 1):
+        return None
+    if replay.is_following and not replay.is_for_real:
+        return stage if exchange.were_others_divided(replay) else None
+    return stage if stage is Stage.REAL_RANKS or len(loop.workers.ids) == launched.initial_workers() else None
+
+
+def will_have_real_ranks(training: BatchwiseTraining) -> bool:
+    """As long as all are there."""
+    loop = loop_of(training.job)
+    has_all = arrival.launched_workers() == launched.initial_workers()
+    return has_all and loop.engine.computes_alone and loop.replay.is_recorded
+
+
+def rank_in(stage: Stage, training: BatchwiseTraining) -> int:
+    """Before the training, a spare has that of another worker until `begin`."""
+    if stage is Stage.BEFORE_TRAINING:
+        return exchange.launched_rank()
+    return loop_of(training.job).ranks.own if stage is Stage.REAL_RANKS else world.rank
+
+
+def begin(stage: Stage, training: BatchwiseTraining) -> None:
+    loop = loop_of(training.job)
+    if stage is Stage.BEFORE_TRAINING:
+        _begin_before_training(training)
+    elif stage is Stage.SHARDED:
+        loop.close_left_step()
+    if stage is Stage.REAL_RANKS or (stage is Stage.SHARDED and not loop.is_catching_up):
+        loop.ranks.begin_evaluation()
+    world.begin_share()
+
+
+def _begin_before_training(training: BatchwiseTraining) -> None:
+    if arrival.is_spare():  # the script's sums are those of its rank, and no other worker copies them
+        exchange.wait_for_rank(training.job)
+    for number, module in enumerate(training.modules):
+        if module not in _evaluated_early:
+            _evaluated_early.add(module)
+            early_weights.adopt_weights_of_main(module, number, exchange.launched_rank(), launched.initial_workers())

@@ -1,0 +1,137 @@
+"""Which worker is a framework's main process, the one that logs and writes, and how another one takes over.
+
+`script/loop/main_tasks.py` sees to it that what the main process does alone is done, also if it fails.
+"""
+
+import os
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+from elaswave.core.stay import current_stay
+from elaswave.job import Job
+from elaswave.launch import seal
+from elaswave.launch.worker import successor
+from elaswave.launch.worker.arrival import hidden_variables
+from elaswave.script.loop.engine import LoopEngine
+from elaswave.script.loop.loop import Loop
+from elaswave.script.loop.main_tasks import main_tasks
+
+
+class Role:
+    """The role of this process. `is_main_at_start` returns whether it is the main one before its first training."""
+
+    def __init__(self, is_main_at_start: Callable[[], bool]) -> None:
+        self._is_main_at_start = is_main_at_start
+        self._is_main: bool | None = None
+        self._job: Callable[[], Job | None] = lambda: None
+        self._on_takeover: Callable[[], Callable[[], None] | None] = lambda: None
+        self._acts_as_main = False  # for the time of one task
+
+    def follow_job(self, job: Job, on_takeover: Callable[[], None]) -> None:
+        """Take the role from a job, also after its training. Keeps neither argument in memory.
+
+        `on_takeover` is a method, which is called once, when this worker becomes the main one.
+        """
+        self.is_main()
+        if job.member.stay is not None and not job.member.has_finished:
+            self._is_main = job.member.starts_as_main
+        self._job = weakref.ref(job)
+        self._on_takeover = weakref.WeakMethod(on_takeover)
+
+    @property
+    def job(self) -> Job | None:
+        """The one that is followed, until its training is over."""
+        job = self._job()
+        return None if job is None or job.member.has_finished else job
+
+    @property
+    def is_in_extra_batch(self) -> bool:
+        """Whether the script runs its lines once more, for an additional batch, and its changes will be put back."""
+        return (loop := self._loop()) is not None and loop.script.will_put_back
+
+    @property
+    def is_successor(self) -> bool:
+        """Whether this process was started to replace the main worker, and has run the script's setup as that."""
+        return successor.is_successor()
+
+    @property
+    def is_in_setup(self) -> bool:
+        return successor.setup.is_running
+
+    @property
+    def is_sandboxed(self) -> bool:
+        """A standby or a replay must have no effect outside of its process."""
+        return seal.is_sealed()
+
+    def is_script_asking(self) -> bool:
+        """Whether the question that is being answered is the script's, and not a framework's own."""
+        return successor.is_script_asking()
+
+    def as_attribute(self) -> int:
+        """`is_main` for a framework's attribute, which scripts read in place of asking."""
+        return successor.Answer(self.is_main())
+
+    def is_main(self) -> bool:
+        """Whether this worker is the main one, as far as it knows."""
+        if self.is_in_extra_batch:
+            return False  # so that these lines print and write nothing
+        if (loop := self._loop()) is not None and (loop.step_is_abandoned or loop.is_silent):
+            return False  # until the step is repeated; the main worker must not take over from itself then
+        if (stay := current_stay()) is not None:
+            self._set_is_main(main_tasks.is_main_after(stay))
+        elif loop is not None and (loop.main_id or loop.replay.has_replayed):
+            self._set_is_main(main_tasks.is_main_in(loop))
+        elif self._is_main is None:
+            self._is_main = self._is_main_at_start()
+        return self._is_main or self._acts_as_main
+
+    def claim_main_task(self, *, do_all_wait: bool = True) -> bool:
+        """Whether this worker is to do what follows for all. Waits: false only when the main worker has done it."""
+        self.is_main()
+        main_tasks.claim(do_all_wait=do_all_wait)
+        is_main = self.is_main()
+        if self._acts_as_main:
+            return is_main
+        is_main = successor.note_answer(is_main)
+        return self._note_answer(is_main)
+
+    def _note_answer(self, is_main: bool) -> bool:
+        engine = None if (job := self._job()) is None else job.member.engine
+        return engine.note_answer(is_main) if isinstance(engine, LoopEngine) else is_main
+
+    def pass_point(self, name: str) -> None:
+        """If the main worker's successor is on its way, it gets the state here, and does the tasks that follow."""
+        main_tasks.pass_point(name)
+
+    def pass_barrier(self) -> None:
+        """All workers pass this place of the script, without waiting: the main worker's tasks before it are done."""
+        main_tasks.pass_barrier()
+
+    @contextmanager
+    def working_alone(self, *, as_main: bool = False) -> Iterator[None]:
+        """In this context a worker acts without the others: it counts no barriers, and waits for nobody."""
+        before = self._acts_as_main
+        self._acts_as_main |= as_main
+        try:
+            with main_tasks.working_alone():
+                yield
+        finally:
+            self._acts_as_main = before
+
+    def _set_is_main(self, is_main: bool) -> None:
+        was_main = self._is_main
+        self._is_main = is_main
+        if is_main and was_main is False:
+            self._note_answer(is_main)  # callbacks read flags, and need the last main worker's values before that
+        if is_main and was_main is False and hidden_variables:
+            os.environ["RANK"] = "0"  # a script may save by it, and the failed worker may have no replacement
+        if is_main and not was_main and (on_takeover := self._on_takeover()) is not None:
+            self._on_takeover = lambda: None
+            with self.working_alone():
+                on_takeover()
+
+    def _loop(self) -> Loop | None:
+        """The loop of the job, until its training is over."""
+        engine = None if (job := self.job) is None else job.member.engine
+        return engine.loop if isinstance(engine, LoopEngine) else None

@@ -1,0 +1,157 @@
+"""The size of a step in a run that an earlier release has begun, and whose framework has saved it.
+
+That told scripts a world size of 1. One that divides a batch by it now asks for smaller steps than its run has had.
+"""
+
+import math
+from collections.abc import Callable, Mapping, Sequence, Sized
+from dataclasses import dataclass, replace
+from typing import Any
+
+from torch.utils.data import DataLoader, IterableDataset
+
+from elaswave.base.log import log
+from elaswave.config import ENDLESS
+from elaswave.integrations.interface.launched import role, world
+from elaswave.script.data.batch_sizes import batch_size_of, sizes_of_stream, undivided, with_batch_size
+from elaswave.script.loop import corrections
+
+KEY = "step_size"  # in later checkpoints of such a run: its batch size and accumulation
+KEPT_SIZE = "the run keeps its batch size of {} and its accumulation of {}, although the script now asks for others"
+PREMISE = (
+    "that batch size is derived for unchanged data and limits on epochs, steps and batches: if you have changed "
+    "these, stop, and resume with the earlier ones until the next checkpoint"
+)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LoopLimits:
+    """What a script has told its framework; by default, a loop is one whole epoch."""
+
+    of_epoch: int | float = 1.0  # a number or a share, as Lightning's `limit_train_batches`
+    epochs: int = 1
+    steps: int = ENDLESS
+
+
+WHOLE_EPOCH = LoopLimits()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StoredRun:
+    """What a run has stored that depends on the batches in an epoch.
+
+    Attributes:
+        position: its steps count from the first epoch. It has `ends_epoch` if the framework has noted that.
+        planned_steps: of its first loop, by its events.
+    """
+
+    position: Mapping[str, Any]
+    workers: int
+    accumulation: int
+    limits: LoopLimits = WHOLE_EPOCH
+    planned_steps: int | None = None
+
+    @property
+    def per_step(self) -> int:
+        return self.workers * self.accumulation
+
+    def fits(self, batches: int, *, drop_last: bool) -> bool:
+        """Whether its loader may have had so many. Some releases have dropped an incomplete round."""
+        counts = (batches, batches - batches % self.workers) if drop_last else (batches,)
+        return any(self._fits_epoch(self._limited(count)) for count in counts)
+
+    def _limited(self, batches: int) -> int:
+        counted_steps = corrections.revision_of(self.position) < corrections.DATA
+        unit = self.per_step if counted_steps else self.workers
+        limit = self.limits.of_epoch
+        units = limit if isinstance(limit, int) else int(math.ceil(batches / unit) * limit)
+        return min(batches, units * unit)
+
+    def _fits_epoch(self, batches: int) -> bool:
+        steps_in_epoch = math.ceil(batches / self.per_step)
+        if self.planned_steps not in (None, min(self.limits.steps, self.limits.epochs * steps_in_epoch)):
+            return False
+        if not self.position.get("place"):
+            return True
+        epoch, batch = self.position["place"]
+        ends_epoch = batch % self.per_step or (batch and self.position.get("ends_epoch"))
+        has_place = batch == batches if ends_epoch else batch <= batches
+        return has_place and epoch * steps_in_epoch + math.ceil(batch / self.per_step) == self.position["step"]
+
+
+def possible_sizes(loader: DataLoader, run: StoredRun, world_size: int) -> list[int]:
+    """The batch sizes that agree with a run; the script's own first, then the likeliest."""
+    if (asked := batch_size_of(loader)) is None:
+        return []
+    sizes = [*dict.fromkeys([asked, *undivided(asked, world_size)])]
+    if isinstance(loader.dataset, IterableDataset):
+        seed = run.position.get("seed", 0)
+        return sizes_of_stream(loader, sizes, run.position.get("stream"), seed=seed, per_step=run.per_step)
+    batch_sampler: Any = loader.batch_sampler
+    if not isinstance(batch_sampler.sampler, Sized):
+        return sizes
+    return [size for size in sizes if run.fits(len(with_batch_size(loader, size)), drop_last=batch_sampler.drop_last)]
+
+
+def doubt_about(sizes: Sequence[int], asked: int | None) -> str:
+    """For the user; empty if just one size is possible."""
+    if len(sizes) == 1:
+        return ""
+    if not sizes or asked in sizes:
+        return corrections.unknown_size(asked)
+    return corrections.unknown_size(sizes[0], f"was between {min(sizes)} and {max(sizes)}")
+
+
+class StepSize:
+    """Of a run of Accelerate, Lightning or Fabric, whose checkpoints name the accumulation but no batch size.
+
+    Attributes:
+        accumulation: with which the run goes on.
+        kept: for its next checkpoints, under `KEY`; None if the script gets what it asks for.
+        changes: for the line on resume.
+    """
+
+    def __init__(self, accumulation: int) -> None:
+        self.accumulation = accumulation
+        self.kept: list[Any] | None = None
+        self.changes = list[str]()
+        self._asked = accumulation
+        self._workers_now = 1
+        self._older_run: StoredRun | None = None
+
+    def resume(
+        self, position: Any, kept: list[Any] | None, *, workers: int, accumulation: int, workers_now: int
+    ) -> None:
+        """The other arguments than `workers_now` are the checkpoint's; see `StoredRun.position`."""
+        if corrections.saw_one_process(position, workers_now):
+            self._older_run = StoredRun(position=position, workers=workers, accumulation=accumulation)
+        self._workers_now = workers_now
+        is_divided = self._older_run is not None and accumulation in undivided(self._asked, workers)
+        if workers == workers_now and (kept or is_divided):  # otherwise the user has chosen steps of another size
+            self.accumulation = accumulation
+        self.kept = kept and [kept[0], self.accumulation]
+
+    def loader_for(
+        self, loader: DataLoader, find_planned_steps: Callable[[], int | None], limits: LoopLimits = WHOLE_EPOCH
+    ) -> DataLoader:
+        """The training loader, with the batch size of the run."""
+        if (run := self._older_run) is not None:
+            self._older_run = None
+            self._derive(loader, replace(run, limits=limits), find_planned_steps)
+        return with_batch_size(loader, self.kept[0] if self.kept else None)
+
+    def _derive(self, loader: DataLoader, run: StoredRun, find_planned_steps: Callable[[], int | None]) -> None:
+        asked = batch_size_of(loader)
+        with world.alone():
+            sizes = possible_sizes(loader, run, self._workers_now)
+            if len(sizes) > 1 and not isinstance(loader.dataset, IterableDataset):
+                with_events = replace(run, planned_steps=find_planned_steps())
+                sizes = possible_sizes(loader, with_events, self._workers_now) or sizes
+        size = sizes[0] if sizes else asked
+        if size != asked or self.accumulation != self._asked:
+            self.kept = [None if size == asked else size, self.accumulation]
+            self.changes.append(KEPT_SIZE.format(size, self.accumulation))
+        if size != asked:
+            self.changes.append(PREMISE)
+        if (doubt := doubt_about(sizes, asked)) and role.is_main():
+            log.warning(doubt)

@@ -1,0 +1,545 @@
+"""The one source of world size, rank and collectives, for scripts whose elastic framework has no process group.
+
+The size is that of the job's start. Real ranks see what they see under torchrun: see `Ranks`. So does a framework's
+evaluation in rounds. Where ranks are imitated, the rest depends on where the script is:
+
+- In a batch, the rank is the one that would have computed it, and collectives have all ranks: see `BatchCollectives`.
+- In a script's evaluation a worker has all batches, so it is the only process.
+- Elsewhere the main worker is rank 0, and collectives are served by the workers that are there.
+"""
+
+import copy
+import os
+import threading
+from collections.abc import Callable, Generator, Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from enum import Enum, auto
+from functools import partial
+from types import FrameType
+from typing import Any, NamedTuple
+
+import torch
+from torch.distributed import ReduceOp
+from torch.utils._pytree import tree_map
+
+from elaswave.base import lightning_names
+from elaswave.base.log import log
+from elaswave.base.topology import View
+from elaswave.core.stay import Stay, current_stay
+from elaswave.errors import ConfigError
+from elaswave.integrations.interface import exchange
+from elaswave.integrations.interface.role import Role
+from elaswave.job import Job, loop_of
+from elaswave.launch.worker import arrival, successor
+from elaswave.launch.worker.arrival import hidden_variables
+from elaswave.launch.worker.exit_report import is_worker
+from elaswave.script.data.streams import NO_BATCH
+from elaswave.script.loop import corrections
+from elaswave.script.loop.gathered_gradients import gather_with_gradients
+from elaswave.script.loop.loop import Loop
+from elaswave.script.loop.main_tasks import main_tasks
+from elaswave.script.variables.objects import is_of_script
+
+# These pass a script's collective on.
+RELAYS = ("elaswave", "accelerate", *lightning_names.PACKAGES, "lightning_utilities", "torch")
+REDUCTIONS: dict[str, Callable[[torch.Tensor], torch.Tensor]] = {
+    "sum": lambda stacked: stacked.sum(0, dtype=stacked.dtype),
+    "mean": lambda stacked: stacked.sum(0) / len(stacked),
+    "max": lambda stacked: stacked.amax(0),
+    "min": lambda stacked: stacked.amin(0),
+}
+BETWEEN_BATCHES = "{call} comes between two batches while a rank has no worker, so it repeats this worker's value"
+HAS_ALL = "{call} follows an evaluation of which every worker has seen all batches, so it returns this worker's value"
+MAY_REPEAT = (
+    "{call} follows an evaluation of which every worker has seen all batches. If it adds up or gathers what the script "
+    "has counted there, it has each batch once for every worker"
+)
+FILLED = "{call} lacks {ranks}, and repeats the values of other ranks in place"
+INCOMPLETE = "lacks {ranks}, and the script may have divided its work by rank; run that part again with all workers"
+
+
+class ImitatedRank(NamedTuple):
+    """`gather` is given the name of a collective and this rank's value, and returns the values of all ranks."""
+
+    rank: int
+    gather: Callable[[str, Any], list[Any]]
+
+
+class Place(Enum):
+    ALONE = auto()
+    BATCH = auto()
+    OUTSIDE = auto()
+
+
+class World:
+    """Attributes:
+    resumed_size: that of the run which a training continues, if its checkpoint names one.
+    has_shares: the ranks have divided an evaluation since the last batch of a training.
+    has_told_mode: a Trainer's arguments have answered that it is distributed.
+    """
+
+    def __init__(self, role: Role) -> None:
+        self._role = role
+        self.resumed_size = 0
+        self.has_shares = False
+        self.has_told_mode = False
+        self._before = exchange.BeforeTraining()
+        self._after = exchange.AfterTraining()
+        self._pid = os.getpid()
+        self._thread = threading.local()
+        self._evaluations = set[object]()  # a mark for each that is under way
+        self._has_gathered = False  # in the last of them
+        self._has_all_batches = False  # the script's variables have all of the last one, and nothing has gathered them
+        self._follows_imitation = False  # of an evaluation, since the last batch or share
+        self._knows_rank = False  # the script has asked for it since the last batch or collective
+        self._told = set[str]()
+        self._imitated: ImitatedRank | None = None
+
+    # -- where the script is -----------------------------------------------------------------------------------
+
+    @contextmanager
+    def alone(self) -> Iterator[None]:
+        """For code of a framework that would otherwise divide work which the job divides itself."""
+        before = getattr(self._thread, "is_alone", False)
+        self._thread.is_alone = True
+        try:
+            yield
+        finally:
+            self._thread.is_alone = before
+
+    @contextmanager
+    def as_rank(self, imitated: ImitatedRank) -> Iterator[None]:
+        """This worker computes a rank's batch of a framework's evaluation, also within `alone`."""
+        before = self._imitated, getattr(self._thread, "is_alone", False)
+        self._imitated = imitated
+        self._thread.is_alone = False
+        try:
+            yield
+        finally:
+            self._imitated, self._thread.is_alone = before
+
+    @contextmanager
+    def evaluating(self) -> Iterator[None]:
+        """The script has data that the ranks would have divided. It may reduce its results later."""
+        mark = object()
+        self._evaluations.add(mark)
+        self.has_shares = False
+        self._has_gathered = False
+        try:
+            yield
+        finally:
+            if mark in self._evaluations:
+                self._evaluations.remove(mark)
+                self._has_all_batches = not self._has_gathered
+                self._follows_imitation = True
+
+    def evaluate(self, batches: Iterable[Any]) -> Generator[Any, None, None]:
+        """Each in the context of `evaluating`: a script may keep its iterator, and train before the next."""
+        has_gathered = False
+        for batch in _loaded_within(self.alone, batches):
+            with self.evaluating():
+                self._has_gathered = has_gathered
+                yield batch
+                has_gathered = self._has_gathered
+
+    def load_as_rank(self, stream: Iterable[Any], rank: int) -> Iterator[Any]:
+        """Its code sees this rank and the world size, also in the processes of a loader."""
+        reader = ImitatedRank(rank, lambda _, value: [value] * self.job_size)
+        return _loaded_within(partial(self.as_rank, reader), stream)
+
+    def divides_work(self) -> bool:
+        """Whether each rank is to do its own part of what follows, outside of batches. If so, all are needed for it."""
+        loop = self._loop
+        if loop is None or not loop.ranks.are_several or self.place is not Place.OUTSIDE:
+            return False
+        loop.ranks.begin_evaluation()
+        return True
+
+    def begin_share(self) -> None:
+        """Each rank goes through its own part of an evaluation."""
+        self.begin_batch()
+        self.has_shares = True
+        if self._loop is None and (stay := self.stay) is not None:
+            self._after.begin_share(stay)
+        elif self._loop is None:
+            self._before.begin_share()
+
+    def begin_batch(self) -> None:
+        """Of a training. An iterator over an evaluation's batches may have been left open."""
+        self.has_shares = False
+        self._evaluations.clear()
+        self._follows_imitation = False
+        self._has_all_batches = False
+        self._knows_rank = False
+        if (loop := self._loop) is not None:
+            loop.collectives.begin_work()
+
+    @property
+    def _loop(self) -> Loop | None:
+        job = self._role.job
+        return loop_of(job) if job is not None and job._has_begun else None
+
+    @property
+    def job_in_training(self) -> Job | None:
+        """From its first loop on. That of a sharded model lasts as long as the script."""
+        return None if self._loop is None else self._role.job
+
+    @property
+    def stay(self) -> Stay | None:
+        """After a training, also if the script has joined the next one."""
+        job = self._role.job
+        return current_stay() if job is None else job.member.stay
+
+    @property
+    def are_all_after_training(self) -> bool:
+        """Whether the workers of all ranks have ended one together, and no further one has begun."""
+        stay = current_stay()
+        return stay is not None and stay.has_state and len(stay.worker_ids) == self.job_size
+
+    @property
+    def can_meet_outside(self) -> bool:
+        """Whether this is a place before or after a training at which the script may call a collective."""
+        is_with_others = not main_tasks.is_alone and threading.current_thread() is threading.main_thread()
+        return bool(hidden_variables) and self._loop is None and is_with_others and self.place is Place.OUTSIDE
+
+    @property
+    def is_in_child(self) -> bool:
+        """Such as the process of a loader, unless that was started to load a rank's stream."""
+        if self._imitated is not None:
+            return False
+        return not is_worker() if hidden_variables else os.getpid() != self._pid
+
+    @property
+    def place(self) -> Place:
+        if getattr(self._thread, "is_alone", False) or self.is_in_child or self.job_size == 1:
+            return Place.ALONE
+        if self._imitated is not None:
+            return Place.BATCH
+        loop = self._loop
+        if self._evaluations or (loop is not None and loop.is_computing and loop.open_batch is None):
+            return Place.ALONE  # the latter loads a batch, which must be the same on every worker
+        is_in_batch = loop is not None and (loop.open_batch is not None or loop.script.will_put_back)
+        return Place.BATCH if is_in_batch else Place.OUTSIDE
+
+    @property
+    def may_have_smaller_batch(self) -> bool:
+        """Whether this is a batch of an epoch's last step, where the frameworks would have made all equally large."""
+        loop = self._loop
+        step = loop.present_step if loop is not None and loop.is_computing else None
+        return step is not None and step.ends_epoch and self._imitated is None
+
+    @property
+    def has_sharded_ranks(self) -> bool:
+        """Whether the script's own loop over a sharded model has had a worker for each rank in its last step."""
+        return (loop := self._loop) is not None and loop.ranks.sharded.had_all
+
+    @property
+    def has_other_ranks(self) -> bool:
+        """Whether they have values that this worker lacks."""
+        return self.place is not Place.ALONE and not self._has_all_batches
+
+    # -- size and rank -----------------------------------------------------------------------------------------
+
+    @property
+    def job_size(self) -> int:
+        return self.resumed_size or arrival.initial_workers()
+
+    @property
+    def size(self) -> int:
+        return 1 if self.place is Place.ALONE else self.job_size
+
+    def claim_rank(self) -> int:
+        """Scripts save on rank 0. So if one asks, that is the main worker, and its successor if it fails."""
+        if self.place is not Place.OUTSIDE or not successor.is_script_asking():
+            return self.rank
+        self._knows_rank = True
+        self._has_all_batches = False
+        if arrival.is_spare() and self._loop is None and self.stay is None:  # the script may store its rank
+            exchange.wait_for_rank(self._role.job)
+        return self._own_rank(is_main=self._role.claim_main_task())
+
+    @property
+    def rank(self) -> int:
+        """As far as this worker knows."""
+        place = self.place
+        if place is Place.OUTSIDE:
+            return self._own_rank(is_main=self._role.is_main())
+        if place is Place.BATCH and self._imitated is not None:
+            return self._imitated.rank
+        loop = self._loop
+        if place is Place.BATCH and loop is not None and loop.ranks.are_several:
+            return loop.ranks.own
+        return 0 if place is Place.ALONE or loop is None else (loop.open_batch or 0) % self.size
+
+    @property
+    def imitated_rank(self) -> int:
+        """That whose batch of a framework's evaluation this worker computes; 0 elsewhere."""
+        return 0 if self._imitated is None else self._imitated.rank
+
+    def _membership(self) -> tuple[View, str, str] | None:
+        """The view, this worker's id and the main one's; None before this worker has trained."""
+        if (loop := self._loop) is not None and loop.member.view is not None:
+            return loop.member.view, loop.workers.own_id, loop.main_id
+        if (stay := self.stay) is not None and stay.has_state:
+            view = stay.client.newest_view
+            return view, stay.client.worker_id, next(filter(view.member, stay.successors), "")
+        return None
+
+    def _own_rank(self, *, is_main: bool) -> int:
+        """A replacement of rank 0 swaps with the main worker."""
+        if is_main:
+            return 0
+        if (loop := self._loop) is not None and loop.ranks.are_several and (loop.ranks.own or loop.replay.is_for_real):
+            return loop.ranks.own
+        if (membership := self._membership()) is None:
+            return exchange.launched_rank() or 1
+        view, own_id, main_id = membership
+        return view.rank_of(own_id) or view.rank_of(main_id) or 1
+
+    @property
+    def node_size(self) -> int:
+        return self.size if arrival.has_one_node() else min(self.size, int(hidden_variables["LOCAL_WORLD_SIZE"]))
+
+    def claim_local_rank(self) -> int:
+        """Each node has a worker with 0: the main one, or else its first."""
+        if self.place is not Place.OUTSIDE:
+            return self.rank % self.node_size
+        is_main = self._role.claim_main_task() if successor.is_script_asking() else self._role.is_main()
+        return 0 if is_main or self.leads_other_node else self._own_rank(is_main=False) % self.node_size or 1
+
+    @property
+    def leads_other_node(self) -> bool:
+        """Whether this is the first worker of a node that doesn't have the main one."""
+        if arrival.has_one_node() or self._role.is_in_extra_batch:
+            return False
+        if (membership := self._membership()) is None:
+            is_first = hidden_variables.get("LOCAL_RANK") == "0" and not arrival.is_spare()
+            return is_first and hidden_variables.get("GROUP_RANK", "0") != "0"
+        view, own_id, main_id = membership
+        node_id = (own := view.member(own_id)) and own.node_id
+        worker_ids = [member.worker_id for member in view.members if member.node_id == node_id]
+        return worker_ids[:1] == [own_id] and main_id not in worker_ids
+
+    def claim_local_task(self) -> bool:
+        """Whether this worker is to do what follows for its node."""
+        return self._role.claim_main_task() or self.leads_other_node
+
+    def ranks_present(self, name: str) -> list[int]:
+        """A collective."""
+        return sorted(self._exchange(name, self.rank, None, None) or range(self.size))
+
+    # -- collectives -------------------------------------------------------------------------------------------
+
+    def gather(self, name: str, value: Any) -> list[Any]:
+        """The values of all ranks; only this worker's if it has all the data."""
+        return self._collect(name, value, source=None)
+
+    def reduce(self, name: str, tensor: torch.Tensor, reduction: str) -> torch.Tensor:
+        if reduction not in REDUCTIONS:
+            raise ConfigError("a collective", f"{name} by {reduction}", f"use one of {', '.join(REDUCTIONS)}")
+        parts = self.gather(name, tensor)
+        return REDUCTIONS[reduction](torch.stack([part.to(tensor.device) for part in parts]))
+
+    def broadcast(self, name: str, value: Any, source: int) -> Any:
+        values = self._collect(name, value, source=source)
+        return values[source % len(values)]
+
+    def offer(self, call: str, rank: int, parts: list[Any]) -> exchange.Values:
+        """Where `can_meet_outside`: the lists of the workers that are there. One that can't be sent arrives empty."""
+        if (stay := self.stay) is not None:
+            return exchange.offer_after_training(stay, call, rank, parts)
+        return self._before.offer(call, parts, self._role.job)
+
+    def barrier(self) -> None:
+        """In a training, workers may have different numbers of batches, so they wait only for the main one."""
+        loop = self._loop
+        if self._imitated is not None:
+            self._imitated.gather("barrier", None)
+        elif loop is None:
+            if (stay := self.stay) is None:
+                self.pass_barrier()
+            elif stay.has_state:
+                main_tasks.meetings(stay).barrier()
+        elif self._meets_real_ranks():
+            pass
+        elif loop.is_computing or (loop.is_in_step and loop.script.visible_every):
+            self._role.claim_main_task()
+            self._role.pass_barrier()
+        else:
+            loop.files.on_main(_barrier)
+
+    def pass_barrier(self) -> None:
+        """A framework's. Once a training has begun, workers have waited already where they asked for the main one."""
+        if self._imitated is not None:
+            self._imitated.gather("barrier", None)
+            return
+        self._role.pass_barrier()
+        self._meets_real_ranks()
+        is_before = self._loop is None and self.stay is None
+        if is_before and hidden_variables and self.place is Place.OUTSIDE and not main_tasks.is_alone:
+            self._before.barrier(self._role.job)
+
+    def _meets_real_ranks(self) -> bool:
+        """A barrier outside of batches waits for all ranks, and so for a replacement that ends a failed one's work."""
+        loop = self._loop
+        if loop is None or not loop.ranks.are_several or self.place is not Place.OUTSIDE or main_tasks.is_alone:
+            return False
+        self._exchange("barrier", self.rank, None, None)
+        return True
+
+    @property
+    def has_gathered(self) -> bool:
+        """In the present evaluation. A script must do that on every worker, so all take part in it."""
+        return self._has_gathered
+
+    def _collect(self, name: str, value: Any, *, source: int | None) -> list[Any]:
+        place = self.place
+        if place is Place.ALONE:
+            self._has_gathered |= not getattr(self._thread, "is_alone", False)
+            return [value]
+        if self._imitated is not None:
+            return self._imitated.gather(name, value)
+        caller = calling_frame()
+        call = name if caller is None else f"{name} at {os.path.basename(caller.f_code.co_filename)}:{caller.f_lineno}"
+        if place is Place.BATCH:
+            return self._in_batch(call, value, is_of_script=caller is None or not _is_framework(caller))
+        rank = self.rank
+        values = self._exchange(call, rank, value if source in (None, rank) else None, source) or {}
+        if source is not None and (source in values or not values):
+            is_following = (loop := self._loop) is not None and loop.is_catching_up
+            return [value if source == rank and not is_following else values.get(source, value)]
+        if self._has_all_batches and source is None and (not values or exchange.are_equal(values.values())):
+            self.tell(HAS_ALL.format(call=call))
+            return [value]
+        if self._follows_imitation and source is None and len(values) > 1:
+            self.tell(MAY_REPEAT.format(call=call))
+        return self._for_all_ranks(call, values or {rank: value})
+
+    def _in_batch(self, call: str, value: Any, *, is_of_script: bool) -> list[Any]:
+        """A batch that leaves no trace, as in a replay, gets its own value for every rank."""
+        loop = self._loop
+        assert loop is not None
+        if loop.is_computing and not loop.is_catching_up:
+            if is_of_script:
+                loop.collectives.note_script_call()
+            if is_of_script and loop.collectives.were_imitated:
+                self.tell(corrections.REAL_COLLECTIVES)
+            if (values := self._from_all_ranks(loop, call, value)) is not None:
+                return values
+            if is_of_script and not loop.script.will_put_back:
+                self.tell(BETWEEN_BATCHES.format(call=call))
+        other = tree_map(_detached, value)
+        own_rank = self.rank
+        return [value if rank == own_rank else other for rank in range(self.size)]
+
+    def _from_all_ranks(self, loop: Loop, call: str, value: Any) -> list[Any] | None:
+        if isinstance(value, torch.Tensor) and value.requires_grad and torch.is_grad_enabled():
+            return gather_with_gradients(loop, call, value, self.rank, self.size)
+        exchange.check_storable(call, value)
+        return loop.collectives.gather(call, tree_map(_detached, value), self.size)
+
+    def _exchange(self, call: str, rank: int, value: Any, source: int | None) -> exchange.Values | None:
+        if main_tasks.is_alone or threading.current_thread() is not threading.main_thread():
+            raise ConfigError("a collective", call, "comes where one worker acts alone; call it in the main thread")
+        if (loop := self._loop) is not None:
+            return exchange.in_training(loop, call, lambda: self.rank, value)
+        if not hidden_variables:
+            return {rank: value}
+        if (stay := self.stay) is not None:
+            return self._after.exchange(stay, call, rank, value)
+        return self._before.exchange(call, value, self._role.job, source=source)
+
+    def _for_all_ranks(self, call: str, values: exchange.Values) -> list[Any]:
+        """Workers that hold the same value stand in for a missing one. A training goes on even if they don't."""
+        ranks = range(self.size)
+        present = [values[rank] for rank in sorted(values)]
+        knew_rank = self._knows_rank
+        self._knows_rank = False
+        missing = [str(rank) for rank in ranks if rank not in values]
+        loop = self._loop
+        is_following = self._membership() is None and arrival.is_late() if loop is None else loop.is_catching_up
+        if missing and not is_following and not (len(present) > 1 and exchange.are_equal(present)):
+            lacking = f"rank {', '.join(missing)}"
+            if knew_rank and loop is None:
+                raise ConfigError("a collective", call, INCOMPLETE.format(ranks=lacking))
+            self.tell(FILLED.format(call=call, ranks=lacking))
+        return [values[rank] if rank in values else copy.deepcopy(_stand_in(present, rank)) for rank in ranks]
+
+    def tell(self, text: str) -> None:
+        """Warn once, on the main worker."""
+        if text not in self._told and self._role.is_main():
+            self._told.add(text)
+            log.warning(text)
+
+
+def _loaded_within(context: Callable[[], AbstractContextManager[None]], batches: Iterable[Any]) -> Iterator[Any]:
+    """The code that takes them runs outside of the context."""
+    with context():
+        iterator = iter(batches)
+    while True:
+        with context():
+            batch = next(iterator, NO_BATCH)
+        if batch is NO_BATCH:
+            return
+        yield batch
+
+
+def with_rows_of(own: torch.Tensor, part: torch.Tensor) -> torch.Tensor:
+    """Another rank's part in the shape of this one's: an epoch's last batch is smaller here, as none is filled."""
+    if part.numel() == own.numel() or not (part.dim() and len(part)) or part.shape[1:] != own.shape[1:]:
+        return part
+    return part[torch.arange(len(own), device=part.device) % len(part)]
+
+
+def reduction_of(operation: Any) -> str:
+    """The name of a `ReduceOp`, of a function such as `torch.sum`, or of another name, as `REDUCTIONS` has it."""
+    if isinstance(operation, ReduceOp | ReduceOp.RedOpType):
+        operation = next(name for name, kind in ReduceOp.RedOpType.__members__.items() if operation == kind)
+    name = str(getattr(operation, "__name__", operation or "sum")).lower()
+    return "mean" if name == "avg" else name
+
+
+def is_script_calling() -> bool:
+    """Whether the function that asks was called by the script or a library of it; false if no frame may be read."""
+    caller = successor.find_caller(2)
+    return caller is not None and not _is_framework(caller)
+
+
+def is_script_reading(name: str) -> bool:
+    """The same for the script's own code only, which may also call through functions of this name."""
+    caller = successor.find_caller(2, lambda frame: frame.f_code.co_name == name)
+    if caller is None or successor.package_of(caller) in (*successor.FRAMEWORKS, "peft"):
+        return False
+    return is_of_script(caller.f_globals.get("__name__", ""))
+
+
+def calling_package() -> str | None:
+    """Whose code has called the function that asks; None if no frame may be read."""
+    caller = successor.find_caller(2)
+    return None if caller is None else successor.package_of(caller)
+
+
+def _is_framework(frame: FrameType) -> bool:
+    return successor.package_of(frame) in (*successor.FRAMEWORKS, "torch")
+
+
+def calling_frame() -> FrameType | None:
+    """Where the script has called its framework; None if no frame may be read."""
+    caller = successor.find_caller(1, _is_relay)
+    return None if caller is None or _is_relay(caller) else caller
+
+
+def _is_relay(frame: FrameType) -> bool:
+    return successor.package_of(frame) in RELAYS
+
+
+def _stand_in(present: list[Any], rank: int) -> Any:
+    return tree_map(_detached, present[rank % len(present)])
+
+
+def _detached(leaf: Any) -> Any:
+    return leaf.detach() if isinstance(leaf, torch.Tensor) else leaf
+
+
+def _barrier() -> None:
+    """Its name tells the user where a worker waits."""

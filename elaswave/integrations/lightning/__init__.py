@@ -1,0 +1,178 @@
+"""Import this module on every worker, and pass `strategy="elaswave"` to Lightning's `Trainer` or `Fabric`.
+
+After a failure, the survivors get the failed worker's batches.
+
+Example:
+    import lightning
+
+    import elaswave.integrations.lightning
+
+    fabric = lightning.Fabric(strategy="elaswave")
+    model, optimizer = fabric.setup(model, optimizer)
+    for x, y in fabric.setup_dataloaders(loader):
+        fabric.backward(loss_fn(model(x), y))
+        optimizer.step()
+"""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import wraps
+from typing import Any
+
+from elaswave.base.internals import LIGHTNING_INTERNALS
+from elaswave.base.patches import Patch
+from elaswave.errors import ConfigError
+from elaswave.integrations.interface import launched
+from elaswave.integrations.interface.releases import check_releases
+from elaswave.integrations.interface.world import is_script_calling
+from elaswave.integrations.lightning.fabric import FabricStrategy
+from elaswave.integrations.lightning.package import (
+    Fabric,
+    Trainer,
+    accelerator_connector,
+    fabric_connector,
+    of_fabric,
+    of_trainer,
+)
+from elaswave.integrations.lightning.trainer import TrainerStrategy
+
+LIGHTNING_CONNECTORS = Patch(
+    name="lightning-connectors",
+    replaces=(
+        "lightning.pytorch.trainer.connectors.accelerator_connector:_AcceleratorConnector.__init__",
+        "lightning.fabric.connector:_Connector.__init__",
+        "lightning.fabric:Fabric.rank_zero_first",
+        "lightning.pytorch:Trainer.num_devices",
+        "lightning.pytorch:Trainer.num_training_batches",
+        "lightning.pytorch:Trainer.accumulate_grad_batches",
+    ),
+    reason=(
+        "Lightning would choose DDP or FSDP, and refuse more devices than one worker sees. Its loop takes a step for "
+        "one batch, while scripts read the numbers of batches that they have with DDP."
+    ),
+    tested="lightning",
+    switch=(
+        "Don't import `elaswave.integrations` or `elaswave.auto`; for an unedited script, `ELASWAVE_OWN_PROCESSES=1`."
+    ),
+)
+
+__all__ = ["FabricStrategy", "TrainerStrategy"]
+
+launched.hide_launcher()  # before a script makes a Trainer
+
+NAME = "elaswave"
+SHARDING_STRATEGIES = (
+    *(of_trainer.FSDPStrategy, of_trainer.ModelParallelStrategy),
+    *(of_fabric.FSDPStrategy, of_fabric.ModelParallelStrategy),
+)
+OWN_METHODS = (
+    "open_step",
+    "end_epoch",
+    "compute_batches",
+    "evaluate",
+    "free_device",
+    "write_state",
+    "read_state",
+    "all_reduce",
+)
+
+of_trainer.StrategyRegistry.register(NAME, TrainerStrategy, "continues when workers fail", override=True)
+of_fabric.STRATEGY_REGISTRY.register(NAME, FabricStrategy, "continues when workers fail", override=True)
+
+
+def elastic_strategy(strategy: Any) -> Any:
+    """The strategy for a script that doesn't import elaswave: the elastic one in place of those that it can replace."""
+    if strategy == NAME or isinstance(strategy, TrainerStrategy | FabricStrategy):
+        return strategy
+    is_plain = isinstance(strategy, str) and (strategy == "auto" or strategy.startswith("ddp"))
+    if is_plain or isinstance(strategy, of_fabric.DDPStrategy | of_trainer.DDPStrategy):
+        return NAME
+    why = "is not elastic; leave it out, or use FSDPStrategy for a model that doesn't fit one worker"
+    raise ConfigError("strategy", strategy if isinstance(strategy, str) else type(strategy).__name__, why)
+
+
+def sharded_strategy(strategy: Any, kind: type, precision: Any) -> Any:
+    """The elastic strategy of this kind in place of one for sharded models, which would start processes of its own."""
+    from elaswave.integrations.lightning.sharded import ShardedFabricStrategy, ShardedTrainerStrategy
+    from elaswave.integrations.lightning.sharding_options import read_strategy
+
+    sharded = ShardedTrainerStrategy if kind is TrainerStrategy else ShardedFabricStrategy
+    check_releases(LIGHTNING_INTERNALS, [sharded], own_methods=OWN_METHODS)
+    return sharded(read_strategy(strategy, precision))
+
+
+def asks_for_sharding(strategy: Any) -> bool:
+    return strategy.startswith("fsdp") if isinstance(strategy, str) else isinstance(strategy, SHARDING_STRATEGIES)
+
+
+def devices_of_worker(devices: Any, nodes: int) -> Any:
+    """What a worker passes to Lightning, which sees one device, when a script says how many the whole job has."""
+    count = _count_of(devices)
+    if count == -1 or count * nodes in (1, launched.initial_workers()):
+        return devices if count == 1 else "auto"
+    why = f"the job has {launched.initial_workers()} workers with a device each; start as many, or write devices='auto'"
+    raise ConfigError("devices", devices, f"{why}, and leave num_nodes out" if nodes > 1 else why)
+
+
+def _count_of(devices: Any) -> int:
+    """1 for "auto"."""
+    if isinstance(devices, list | tuple):
+        return len(devices)
+    text = str(devices)
+    return int(text) if text.lstrip("-").isdecimal() else 1
+
+
+def _adapt_connector(connector: Any, kind: type) -> None:
+    """Adapt the arguments of a Trainer or Fabric: Lightning refuses more devices than one worker sees."""
+    plain_init: Callable[..., None] = connector.__init__
+
+    @wraps(plain_init)
+    def init(self: Any, *, strategy: Any = "auto", devices: Any = "auto", num_nodes: int = 1, **more: Any) -> None:
+        has_one_device = strategy == "auto" and num_nodes == 1 and _count_of(devices) == 1 and devices != "auto"
+        if launched.has_launcher() or launched.unedited_script:
+            if asks_for_sharding(strategy):
+                strategy = sharded_strategy(strategy, kind, more.get("precision"))
+            strategy = elastic_strategy(strategy) if launched.unedited_script else strategy
+            if strategy == NAME or isinstance(strategy, kind):
+                devices = devices_of_worker(devices, num_nodes)
+                num_nodes = 1
+        plain_init(self, strategy=strategy, devices=devices, num_nodes=num_nodes, **more)
+        if isinstance(self.strategy, TrainerStrategy):
+            self.strategy.has_one_device = has_one_device
+
+    connector.__init__ = init
+
+
+@contextmanager
+def rank_zero_first(fabric: Fabric, local: bool = False) -> Iterator[None]:
+    """See `Fabric.rank_zero_first`, which would let all workers begin at once, as each looks like the only one."""
+    is_elastic = isinstance(fabric.strategy, FabricStrategy)
+    with launched.prepare_once(everywhere=not local) if is_elastic else _rank_zero_first(fabric, local):
+        yield
+
+
+def num_devices(trainer: Trainer) -> int:
+    """Of a node; scripts multiply it by `num_nodes`."""
+    return launched.world.node_size if isinstance(trainer.strategy, TrainerStrategy) else len(trainer.device_ids)
+
+
+def _show_to_script(name: str, for_lightning: Callable[[Trainer], Any]) -> None:
+    """Make an attribute of the Trainer a property; see `BatchOptions.for_script`."""
+
+    def read(trainer: Trainer) -> Any:
+        options = trainer.strategy.options if isinstance(trainer.strategy, TrainerStrategy) else None
+        is_shown = options is not None and name in options.for_script and is_script_calling()
+        return options.for_script[name] if options and is_shown else for_lightning(trainer)
+
+    setattr(Trainer, name, property(read, lambda trainer, value: vars(trainer).update({name: value})))
+
+
+LIGHTNING_CONNECTORS.check()
+_show_to_script("num_training_batches", vars(Trainer)["num_training_batches"].fget)
+_show_to_script("accumulate_grad_batches", lambda trainer: vars(trainer)["accumulate_grad_batches"])
+Trainer.num_devices = property(num_devices)  # type: ignore[method-assign]
+_rank_zero_first = Fabric.rank_zero_first
+Fabric.rank_zero_first = rank_zero_first  # type: ignore[method-assign]
+check_releases(LIGHTNING_INTERNALS, [TrainerStrategy, FabricStrategy], own_methods=OWN_METHODS)
+_adapt_connector(accelerator_connector._AcceleratorConnector, TrainerStrategy)
+_adapt_connector(fabric_connector._Connector, FabricStrategy)

@@ -1,0 +1,184 @@
+"""Elastic training for Lightning Fabric, through its strategy: the script's loop sees one batch at a time."""
+
+import copy
+from collections.abc import Iterator
+from typing import Any
+from weakref import WeakSet
+
+import torch
+from lightning_utilities.core.rank_zero import rank_zero_only
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
+
+from elaswave.base.patches import Patch
+from elaswave.integrations.interface import data_parallel, launched
+from elaswave.integrations.interface.launched import role, world
+from elaswave.integrations.interface.loops.batchwise import BatchwiseTraining, check_script_state
+from elaswave.integrations.interface.loops.prepared_loader import Loader
+from elaswave.integrations.interface.runtime import Runtime
+from elaswave.integrations.lightning.package import (
+    Fabric,
+    SingleDeviceFabricStrategy,
+    _set_sampler_epoch,
+    _update_fabric_loader,
+)
+from elaswave.integrations.lightning.trainer import device_of, seed_of_lightning
+from elaswave.integrations.lightning.world import InWorld
+from elaswave.job import Job
+
+FABRIC_SCHEDULER = Patch(
+    name="fabric-scheduler",
+    replaces=("lightning.fabric.utilities.rank_zero:rank_zero_only.rank",),
+    reason="The worker that logs changes after a failure. The scheduler gets a subclass that steps once in a step.",
+    tested="lightning",
+    switch="As lightning-connectors.",
+)
+
+POSITION_KEY = "elaswave"  # position of the training in a checkpoint
+
+
+class RankShare:
+    """A rank's part of an evaluation, from Fabric's own sampler."""
+
+    def __init__(self, loader: DataLoader, rank: int, ranks: int) -> None:
+        self._loader = loader
+        self._rank = rank
+        if isinstance(loader.dataset, IterableDataset):  # it may divide itself, also in processes that persist
+            self._loader = copy.copy(loader)
+            vars(self._loader)["_iterator"] = None
+        elif ranks > 1:
+            self._loader = _update_fabric_loader(
+                loader, Fabric._get_distributed_sampler(loader, num_replicas=ranks, rank=rank)
+            )
+
+    def __len__(self) -> int:
+        return len(self._loader)
+
+    def batches(self, epoch: int) -> Iterator[Any]:
+        _set_sampler_epoch(self._loader, epoch)
+        is_stream = isinstance(self._loader.dataset, IterableDataset)
+        return world.load_as_rank(self._loader, self._rank) if is_stream else iter(self._loader)
+
+
+class FabricStrategy(InWorld, SingleDeviceFabricStrategy):
+    """A strategy that makes Fabric elastic: clipping, optimizers and schedulers wait until a step is complete.
+
+    Args:
+        accumulate: batches per step for each worker that the job starts with.
+        job: the job to train in; by default a new one, which ends with the script.
+    """
+
+    def __init__(self, accumulate: int = 1, job: Job | None = None, **more: Any) -> None:
+        FABRIC_SCHEDULER.check()
+        launched.check_launcher()
+        check_script_state(job, is_sharded=False)
+        super().__init__(**more)
+        self.job = launched.hold_job(job, seed_of_lightning())
+        self.__training = BatchwiseTraining(
+            self.job, accumulate, "fabric.backward", epoch_limit=data_parallel.limit_by_samples, divides_loss=False
+        )
+        self.__was_optimizer_called = False
+        self.__training.was_step_skipped = lambda: self.__was_optimizer_called
+        self.__training.sets_epoch = lambda loader, workers: False
+        self.__training.dealt_out = data_parallel.dealt_by_samples
+        self.__training.share_of = self.__share_of
+        self.__asks_for_sampler = False
+        self.__divided = WeakSet[DataLoader]()
+        role.follow_job(self.job, self.__update_role)
+        self.__update_role()
+
+    def __update_role(self) -> None:
+        rank_zero_only.rank = 0 if role.is_main() else 1
+
+    @property
+    def is_global_zero(self) -> bool:
+        """Whether this worker logs and writes; if it is lost, another one does."""
+        return role.claim_main_task()
+
+    def barrier(self, *args: Any, **more: Any) -> None:
+        world.pass_barrier()
+
+    def broadcast(self, obj: Any, src: int = 0) -> Any:
+        return world.broadcast("fabric.broadcast", obj, src)
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether the last `backward` has completed a step; otherwise clipping and optimizers do nothing."""
+        return self.__training.is_step_complete
+
+    @property
+    def root_device(self) -> torch.device:
+        return device_of(self.accelerator)
+
+    def setup_module(self, module: Any) -> Any:
+        self.__training.keep(module, has_wrapper=True)
+        return module
+
+    def setup_optimizer(self, optimizer: Any) -> Any:
+        self.__training.keep(optimizer)
+        return optimizer
+
+    def setup_module_and_optimizers(self, module: Any, optimizers: Any, scheduler: Any = None) -> Any:
+        module, optimizers, _ = super().setup_module_and_optimizers(module, optimizers)
+        if scheduler is not None:
+            self.__training.keep(scheduler)
+            kind = type(scheduler)
+            training = self.__training
+
+            def step(instance: Any, *args: Any, **more: Any) -> None:
+                """Step once per step, however many batches this worker computes."""
+                if training.is_step_complete:
+                    kind.step(instance, *args, **more)
+
+            scheduler.__class__ = type(kind.__name__, (kind,), {"__module__": kind.__module__, "step": step})
+        return module, optimizers, scheduler
+
+    @property
+    def distributed_sampler_kwargs(self) -> None:
+        """Fabric asks for these unless the script has said that a loader is not to be divided."""
+        self.__asks_for_sampler = True
+
+    def __share_of(self, loader: DataLoader, rank: int, ranks: int) -> "RankShare":
+        is_divided = loader in self.__divided and not isinstance(loader.sampler, DistributedSampler)
+        return RankShare(loader, rank, ranks if is_divided else 1)
+
+    def process_dataloader(self, dataloader: DataLoader) -> Any:
+        if self.__asks_for_sampler:
+            self.__divided.add(dataloader)
+        self.__asks_for_sampler = False
+        return Loader(self.__training, dataloader, self.__on_batch)
+
+    def __on_batch(self, batch: Any) -> Any:
+        self.__update_role()
+        return batch
+
+    def backward(self, tensor: torch.Tensor, module: Any, *args: Any, **more: Any) -> None:
+        plain_backward = super().backward
+        self.__training.backward(tensor, lambda loss: plain_backward(loss, module, *args, **more))
+        self.__was_optimizer_called = False
+        self.__update_role()
+
+    def clip_gradients_norm(self, *args: Any, **more: Any) -> Any:
+        return super().clip_gradients_norm(*args, **more) if self.__training.is_step_complete else None
+
+    def clip_gradients_value(self, *args: Any, **more: Any) -> Any:
+        return super().clip_gradients_value(*args, **more) if self.__training.is_step_complete else None
+
+    def optimizer_step(self, optimizer: Any, **more: Any) -> Any:
+        self.__was_optimizer_called = self.__training.is_step_complete
+        return super().optimizer_step(optimizer, **more) if self.__training.is_step_complete else None
+
+    def save_checkpoint(self, path: Any, state: dict[str, Any], *args: Any, **more: Any) -> None:
+        self.write_state(path, {**state, POSITION_KEY: self.__training.state()}, *args, **more)
+
+    def write_state(self, *args: Any, **more: Any) -> None:
+        super().save_checkpoint(*args, **more)
+
+    def read_state(self, *args: Any, **more: Any) -> dict[str, Any]:
+        return super().load_checkpoint(*args, **more)
+
+    def load_checkpoint(self, *args: Any, **more: Any) -> dict[str, Any]:
+        self.__training.check_can_resume()
+        checkpoint = self.read_state(*args, **more)
+        if (position := checkpoint.pop(POSITION_KEY, None)) is not None and not Runtime(self.job).has_entered:
+            self.__training.resume(position)
+        return checkpoint

@@ -1,0 +1,220 @@
+"""Lightning's logs: `self.log` covers all batches of a step, and loggers go on when the main worker changes."""
+
+import csv
+import inspect
+import math
+import os
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch
+from lightning_utilities.core.rank_zero import rank_zero_only
+
+from elaswave.integrations.interface import launched
+from elaswave.integrations.interface.launched import role, world
+from elaswave.integrations.interface.world import Place, reduction_of
+from elaswave.integrations.lightning.package import CSVLogger, LightningModule, MLFlowLogger, TensorBoardLogger
+from elaswave.integrations.trainer.attributes import replaced
+from elaswave.script.loop import trackers
+from elaswave.script.loop.step import Step
+
+LOG_OPTIONS = [*inspect.signature(LightningModule.log).parameters][3:]  # those after name and value
+EXTREMES: dict[str, Callable[..., float]] = {"max": max, "min": min}
+CSV_FILE = "metrics.csv"
+KEPT_ROWS_MAX = 1000
+LOGGER_PLACES = ("_save_dir", "_root_dir", "_version")  # attributes of Lightning's loggers
+
+
+def update_role() -> bool:
+    """Tell Lightning whether this is the main worker, and return that. It is not while it acts as another rank."""
+    is_main = role.is_main() and world.imitated_rank == 0
+    vars(rank_zero_only)["rank"] = 0 if is_main else 1
+    return is_main
+
+
+def run_ids_of(loggers: Sequence[Any]) -> dict[str, str]:
+    """Ids of the runs that loggers have open, by tracker."""
+    ids = [logger._run_id for logger in loggers if isinstance(logger, MLFlowLogger) and logger._run_id]
+    return {trackers.MLFLOW: ids[0]} if ids else trackers.open_run_ids()
+
+
+def share_log_folders(loggers: Sequence[Any], *, is_main: bool) -> None:
+    """Let loggers have the folders of the first main worker: a script may name them by the time."""
+    own_places = [
+        {name: os.fspath(value) if isinstance(value, os.PathLike) else value for name, value in places}
+        for places in ([item for item in vars(logger).items() if item[0] in LOGGER_PLACES] for logger in loggers)
+    ]
+    first_places = launched.stored_value("loggers", own_places, may_store=is_main)
+    for logger, own_place, place in zip(loggers, own_places, first_places, strict=False):
+        if place != own_place and place.keys() == own_place.keys():
+            vars(logger).update(place)
+            if isinstance(logger, CSVLogger | TensorBoardLogger):
+                logger._experiment = None
+
+
+def take_over_logs(loggers: Sequence[Any], runs: Mapping[str, str]) -> None:
+    """Continue another worker's logs: a new CSVLogger would remove existing rows, one of MLflow start a new run."""
+    for logger in loggers:
+        if isinstance(logger, MLFlowLogger) and (logger._run_id is None or role.is_successor):
+            logger._run_id = runs.get(trackers.MLFLOW, logger._run_id)
+        if isinstance(logger, CSVLogger):
+            rows = _csv_rows(logger)
+            Path(logger.log_dir, CSV_FILE).unlink(missing_ok=True)
+            logger.experiment.metrics[:0] = rows
+            logger.experiment.save()  # it has removed the file, and may never log again
+
+
+class Row(NamedTuple):
+    logger: Any
+    metrics: dict[str, Any]
+    step: int | None
+
+
+class DirectRows:
+    """Rows that callbacks and scripts give to a logger themselves.
+
+    They may come within a batch, where nobody can wait for the main worker. So that one writes them through at once,
+    and the others keep theirs until it has finished the batches of a further step.
+
+    `is_unlogged` returns whether the rows of the present step come from another run of it.
+    """
+
+    def __init__(self, trainer: Any, is_unlogged: Callable[[], bool]) -> None:
+        self._trainer = trainer
+        self._is_unlogged = is_unlogged
+        self._kept = deque[Row](maxlen=KEPT_ROWS_MAX)
+        self._earlier = deque[Row]()  # from before the last step's end of batches
+        self._is_awaited = False
+
+    @contextmanager
+    def installed(self) -> Iterator[None]:
+        with ExitStack() as stack:
+            for logger in self._trainer.loggers:
+                stack.enter_context(replaced(logger, log_metrics=partial(self._log, logger, logger.log_metrics)))
+            yield
+
+    @contextmanager
+    def awaited(self) -> Iterator[None]:
+        """For rows that the next main worker waits for, and logs itself if it must."""
+        self._is_awaited = True
+        try:
+            yield
+        finally:
+            self._is_awaited = False
+
+    def _log(self, logger: Any, plain_log: Callable[..., None], metrics: Any, step: Any = None, **more: Any) -> None:
+        is_main = update_role()
+        is_of_own_batch = self._trainer.lightning_module._current_fx_name == "training_step"
+        if not (is_main or self._is_awaited or is_of_own_batch or self._is_unlogged()):
+            self._kept.append(Row(logger, {name: _as_number(value) for name, value in metrics.items()}, step))
+        plain_log(metrics, step, **more)
+        if is_main:
+            _write_through(logger)
+
+    def end_batches(self) -> None:
+        """The main worker has kept rows, too, if it began the step with a batch that it only checks."""
+        while self._kept and role.is_main():
+            logger, metrics, step = self._kept.popleft()
+            logger.log_metrics(metrics, step)
+        self._earlier = self._kept
+        self._kept = deque[Row](maxlen=KEPT_ROWS_MAX)
+
+    def begin_step(self) -> None:
+        self._earlier.clear()
+
+    def log_kept(self) -> None:
+        """This worker has become the main one. Only a CSV file tells which rows the failed one has written."""
+        rows = [*self._earlier, *self._kept]
+        self._earlier.clear()
+        self._kept.clear()
+        written = {id(logger): _csv_rows(logger) for logger in self._trainer.loggers}
+        for logger, metrics, step in rows:
+            cells = {name: str(value) for name, value in metrics.items()} | (
+                {} if step is None else {"step": str(step)}
+            )
+            if not any(cells.items() <= row.items() for row in written.get(id(logger), ())):
+                logger.log_metrics(metrics, step)
+
+
+def _as_number(value: Any) -> Any:
+    return value.item() if isinstance(value, torch.Tensor) and value.numel() == 1 else value
+
+
+def _write_through(logger: Any) -> None:
+    logger.save()
+    if isinstance(logger, TensorBoardLogger):
+        logger.experiment.flush()
+
+
+def _csv_rows(logger: Any) -> list[dict[str, str]]:
+    if not (isinstance(logger, CSVLogger) and (path := Path(logger.log_dir, CSV_FILE)).is_file()):
+        return []
+    with path.open(newline="") as file:
+        return [*csv.DictReader(file)]
+
+
+def logged_names(trainer: Any) -> dict[str, Any]:
+    """A metric is made when it is logged for the first time, and is in no checkpoint of the Trainer."""
+    loops = trainer.fit_loop.epoch_loop, trainer.fit_loop.epoch_loop.val_loop
+    return {"the metrics of self.log": [[*loop._results] for loop in loops]}
+
+
+def _reduction_in(options: Mapping[str, Any]) -> str:
+    return reduction_of(options.get("reduce_fx", "mean"))
+
+
+def _reduced(step: Step, name: str, options: Mapping[str, Any], workers: int) -> float:
+    """What the batches of a step have logged under a name."""
+    reduction = _reduction_in(options)
+    if reduction == "sum":
+        return step.total(name) / (1 if options.get("sync_dist") else workers)  # otherwise that of one rank
+    if reduction in EXTREMES:
+        return EXTREMES[reduction]((part[name] for part in step.collected if part and name in part), default=math.nan)
+    return step[name]
+
+
+class StepLog:
+    """What a module logs in the batches of a step, for the `workers` that the run has started with."""
+
+    def __init__(self, module: Any, workers: int) -> None:
+        self._module = module
+        self._workers = workers
+        self._step: Any = None
+        self._options: dict[str, dict[str, Any]] = {}
+        self._extremes = dict[str, float]()  # logged by the present batch
+
+    def begin_batch(self, step: Step) -> None:
+        self._step = step
+        self._extremes = {}
+
+    def log(self, name: str, value: Any, *args: Any, **more: Any) -> None:
+        """Replaces the module's `log`."""
+        module = self._module
+        if hasattr(value, "compute"):
+            type(module).log(module, name, value, *args, **more)
+            return
+        options = more | dict(zip(LOG_OPTIONS, args, strict=False))
+        if module._current_fx_name == "training_step":
+            self._options[name] = options
+            self._step.log(**{name: torch.as_tensor(value)})
+            if _reduction_in(options) in EXTREMES:
+                self._extremes[name] = float(value)
+                self._step.collect(self._extremes)
+            return
+        if options.get("sync_dist") and not options.get("rank_zero_only") and world.place is not Place.ALONE:
+            value = world.reduce("self.log", torch.as_tensor(value).detach(), _reduction_in(options))
+        type(module).log(module, name, value, **options)
+
+    def end_step(self, step: Step, *, is_abandoned: bool) -> None:
+        """The values of an abandoned step are NaN, but callbacks must find them."""
+        module = self._module
+        before = module._current_fx_name
+        module._current_fx_name = "training_step"
+        for name, options in sorted(self._options.items()):
+            if name in step.means or is_abandoned:
+                type(module).log(module, name, _reduced(step, name, options, self._workers), **options)
+        module._current_fx_name = before

@@ -1,0 +1,103 @@
+"""Callbacks that monitor a value in which the ranks differ: any rank can stop a training, and a checkpoint needs all.
+
+A rank's best score must outlive its worker. So every worker has the values of all ranks, and decides for each of them.
+The callbacks themselves have the values and the state of rank 0.
+"""
+
+import copy
+import math
+from collections import deque
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from typing import Any
+
+import torch
+
+from elaswave.integrations.lightning.package import callbacks
+from elaswave.integrations.trainer.attributes import replaced
+
+KEY = "monitors"  # in the states of a Trainer
+
+
+def differing(by_rank: Sequence[Mapping[str, float]]) -> dict[str, list[float]]:
+    """By name, the values of all ranks. One that only rank 0 has logged holds for all."""
+    values = {name: [numbers.get(name, first) for numbers in by_rank] for name, first in by_rank[0].items()}
+    return {name: of_ranks for name, of_ranks in values.items() if len({*map(repr, of_ranks)}) > 1}
+
+
+class Monitors:
+    """Attributes:
+    values: of the last validation; see `differing`.
+    votes: those of the other ranks in the decision that a callback is about to reduce.
+    """
+
+    def __init__(self) -> None:
+        self.values = dict[str, list[float]]()
+        self.votes: Sequence[bool] = ()
+        self._states = dict[str, list[Any]]()  # by callback, those of the other ranks once they have differed
+
+    def state(self) -> dict[str, Any]:
+        return {KEY: [dict(self.values), dict(self._states)]} if self.values or self._states else {}
+
+    def load(self, state: Mapping[str, Any]) -> None:
+        self.values, self._states = copy.deepcopy(state.get(KEY, [{}, {}]))
+
+    @contextmanager
+    def installed(self, trainer: Any) -> Iterator[None]:
+        with ExitStack() as stack:
+            for callback in trainer.callbacks:
+                if isinstance(callback, callbacks.EarlyStopping):
+                    stack.enter_context(replaced(callback, _evaluate_stopping_criteria=partial(self._stops, callback)))
+                elif isinstance(callback, callbacks.ModelCheckpoint):
+                    stack.enter_context(replaced(callback, check_monitor_top_k=partial(self._saves, callback)))
+            yield
+
+    def _values_of_others(self, callback: Any, current: torch.Tensor) -> list[float]:
+        """Empty as long as all ranks have had the same."""
+        values = self.values.get(callback.monitor, [])
+        if values[:1] == [float(current)]:
+            return values[1:]
+        return [float(current)] * len(self._states.get(callback.state_key, ()))
+
+    def _stops(self, callback: Any, current: torch.Tensor) -> tuple[bool, str | None]:
+        """Replaces `_evaluate_stopping_criteria`."""
+        evaluate = type(callback)._evaluate_stopping_criteria
+        votes = list[bool]()
+        if values := self._values_of_others(callback, current):
+            states = self._states.get(callback.state_key) or [callback.state_dict()] * len(values)
+            others = [_copy_with(callback, state) for state in states]
+            votes = [evaluate(other, current.new_tensor(value))[0] for other, value in zip(others, values, strict=True)]
+            self._states[callback.state_key] = [other.state_dict() for other in others]
+        should_stop, reason = evaluate(callback, current)
+        return bool(should_stop or any(votes)), reason
+
+    def _saves(self, callback: Any, trainer: Any, current: torch.Tensor | None = None) -> bool:
+        """Replaces `check_monitor_top_k`. A rank's state is its best scores in order, with the sign of a loss."""
+        check = partial(type(callback).check_monitor_top_k, callback, trainer, current)
+        if current is None or callback.save_top_k < 1 or not (values := self._values_of_others(callback, current)):
+            return check()
+        sign = 1 if callback.mode == "min" else -1
+        losses = [math.inf if math.isnan(value) else sign * value for value in values]
+        of_rank_0 = sorted(sign * float(score) for score in callback.best_k_models.values())
+        states = self._states.get(callback.state_key)
+        if not states or len(states[0]) != len(of_rank_0):  # a resumed run forgets the scores of another folder
+            states = [of_rank_0] * len(losses)
+        pairs = [*zip(losses, states, strict=True)]
+        with replaced(self, votes=[loss < max(best, default=math.inf) for loss, best in pairs]):
+            is_saved = check()
+        if is_saved:
+            self._states[callback.state_key] = [
+                sorted([*best[: callback.save_top_k - 1], loss]) for loss, best in pairs
+            ]
+        return is_saved
+
+
+def _copy_with(callback: Any, state: Mapping[str, Any]) -> Any:
+    """A subclass may keep a history, which must not get the values of other ranks."""
+    other = copy.copy(callback)
+    for name, value in vars(callback).items():
+        if isinstance(value, list | dict | deque):
+            setattr(other, name, copy.copy(value))
+    other.load_state_dict(copy.deepcopy(state))
+    return other

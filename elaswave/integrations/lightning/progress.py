@@ -1,0 +1,154 @@
+"""Where Lightning's Trainer is, as a state that new workers get and that a repeated step begins with."""
+
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch.utils._pytree import keystr, tree_flatten_with_path, tree_map
+
+from elaswave.base.log import log
+from elaswave.errors import ConfigError, WorkersDiffer
+from elaswave.integrations.interface.runtime import Runtime
+from elaswave.job import Job
+from elaswave.state.numerics.digests import digest_of_all, flat
+from elaswave.state.states import storable
+
+KEPT_BY_JOB = frozenset({"loops", "optimizer_states", "lr_schedulers"})  # parts of a checkpoint
+WEIGHT_REFERENCE = "elaswave.kept"  # key of a dict that stands for a weight of the module, which is kept, too
+
+
+class Progress:
+    """Position of a Trainer as an object with a state: its counters, and what its checkpoints have of other objects.
+
+    `is_running`: the Trainer asks for the next step; before it runs, there is no state to share.
+    """
+
+    def __init__(self, trainer: Any, *, is_sharded: bool = False) -> None:
+        self._trainer = trainer
+        self._monitors = trainer.strategy.by_ranks.monitors
+        self._is_sharded = is_sharded  # then weights have no address to know them by, and no hook swaps them
+        self.is_running = False
+        self._pending_loop_state = dict[str, Any]()
+        self._unsendable_parts = set[str]()
+        self._loaded_state: dict[str, Any] = {"inside": False}
+
+    def state_dict(self) -> dict[str, Any]:
+        if not self.is_running:
+            return self._loaded_state  # a worker that has resumed passes it on, before its Trainer runs
+        return self.counters() | {"checkpoint": self._reduced_checkpoint()}
+
+    def counters(self) -> dict[str, Any]:
+        loops = self._trainer.fit_loop.state_dict()
+        loops.pop("state_dict", None)  # the loader's state; the job knows its position
+        return {"inside": True, "loops": loops} | self._monitors.state()
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Take the state of a running Trainer; counters within its epoch follow in `resume`."""
+        if not state["inside"]:
+            return
+        self._loaded_state = dict(state)
+        self._monitors.load(state)
+        self._pending_loop_state = dict(state["loops"])
+        _clear_restart_flags(self._trainer.fit_loop)  # it may have loaded an older checkpoint
+        epochs = self._trainer.fit_loop.epoch_progress
+        done = self._pending_loop_state["epoch_progress"]["current"]["processed"]
+        for counters in (epochs.total, epochs.current):
+            for stage in ("ready", "started", "processed", "completed"):
+                setattr(counters, stage, done)
+        if "checkpoint" in state:
+            self._restore_checkpoint(state["checkpoint"])
+        for callback, saved in zip(self._trainer.callbacks, state.get("callbacks", ()), strict=False):  # an older state
+            if saved:
+                callback.load_state_dict(saved)
+        if self._is_sharded and self.is_running:  # a recovery may restore the state in the midst of a step
+            self.resume()
+
+    def _reduced_checkpoint(self) -> dict[str, Any]:
+        """A checkpoint of the Trainer, with the hooks of callbacks, module and data module, without what is kept."""
+        checkpoint = self._trainer._checkpoint_connector.dump_checkpoint(weights_only=False)
+        if self._is_sharded:
+            del checkpoint["state_dict"]
+        weights = {} if self._is_sharded else self._trainer.lightning_module.state_dict()
+        kept = {_memory_identity(weight): name for name, weight in weights.items()}
+
+        def with_weight_reference(value: Any) -> Any:
+            is_kept = isinstance(value, torch.Tensor) and value.numel() and kept and _memory_identity(value) in kept
+            return {WEIGHT_REFERENCE: kept[_memory_identity(value)]} if is_kept else value
+
+        parts = {
+            name: tree_map(with_weight_reference, value)
+            for name, value in checkpoint.items()
+            if name not in KEPT_BY_JOB
+        }
+        return {name: value for name, value in parts.items() if self._can_send(name, value)}
+
+    def _can_send(self, name: str, value: Any) -> bool:
+        """Whether new workers can get a part of a checkpoint; otherwise they keep what their own script has set."""
+        if "hyper_parameters" in name or "hparams" in name or name in self._unsendable_parts:
+            return False
+        try:
+            storable(value, f"checkpoint[{name!r}]")
+        except ConfigError as error:
+            self._unsendable_parts.add(name)
+            if self._trainer.is_global_zero:
+                log.warning(f"new workers keep their own value, as {error}")
+        return name not in self._unsendable_parts
+
+    def _restore_checkpoint(self, checkpoint: Mapping[str, Any]) -> None:
+        """Restore module, data module and callbacks from `_reduced_checkpoint` of another Trainer, as from a file."""
+        connector = self._trainer._checkpoint_connector
+        weights = self._trainer.lightning_module.state_dict()
+        with_weights = tree_map(
+            lambda value: weights[value[WEIGHT_REFERENCE]].clone() if isinstance(value, dict) else value,
+            dict(checkpoint),
+            is_leaf=lambda value: isinstance(value, dict) and WEIGHT_REFERENCE in value,
+        )
+        connector._loaded_checkpoint = connector.dump_checkpoint(weights_only=False) | with_weights
+        if self._is_sharded:
+            self._trainer.lightning_module.on_load_checkpoint(connector._loaded_checkpoint)
+        else:
+            connector.restore_model()
+        connector.restore_datamodule()
+        connector.restore_callbacks()
+        connector._loaded_checkpoint = {}
+
+    def compare_weights(self, job: Job) -> None:
+        """Check that all workers have the same weights in callbacks and hooks, such as averaged ones."""
+        leaves, _ = tree_flatten_with_path(self._reduced_checkpoint())
+        weights = {keystr(path): leaf for path, leaf in leaves if isinstance(leaf, torch.Tensor) and leaf.numel() > 1}
+        if not weights:
+            return
+        if Runtime(job).is_catching_up:
+            job.on_main(dict)  # its weights are untrained
+            return
+        digests = {name: f"{digest_of_all({name: flat(weight.float())}):016x}" for name, weight in weights.items()}
+        for name, digest in job.on_main(lambda: digests).items():
+            if digests.get(name) != digest:
+                why = "change it only by values that are the same on all, not by single batches"
+                raise WorkersDiffer("checkpoint", name, f"differs between workers: {why}")
+
+    def resume(self) -> None:
+        """Restore the counters within the epoch, once this Trainer asks for a step as the others did."""
+        fit = self._trainer.fit_loop
+        loops = self._pending_loop_state
+        self._pending_loop_state = {}
+        self._loaded_state = {"inside": False}
+        if loops:
+            fit.load_state_dict(loops)
+            _clear_restart_flags(fit)
+        if loops and fit._data_fetcher is not None:  # the main worker's successor may take over after the training
+            fit._data_fetcher.fetched = fit.epoch_loop.batch_progress.current.ready
+
+
+def _memory_identity(tensor: torch.Tensor) -> tuple[Any, ...]:
+    return tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
+
+
+def _clear_restart_flags(loop: Any) -> None:
+    """Clear restart flags: the counters are exact, and a restart from a checkpoint would skip or repeat something."""
+    loop._restarting = False
+    loop._loaded_from_state_dict = False
+    loop._resuming_from_checkpoint = False
+    for part in vars(loop).values():
+        if hasattr(part, "_resuming_from_checkpoint"):
+            _clear_restart_flags(part)

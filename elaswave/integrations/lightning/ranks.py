@@ -1,0 +1,131 @@
+"""Lightning's validation and test in an unedited script: each rank runs its own, with true collectives.
+
+What a module collects in its batches belongs to its rank. So a rank's whole validation is its batch in one of `Rounds`,
+from the hooks at its epoch's start to those at the end; survivors run it for the missing ranks. The hooks around that
+save and stop, so they run once, and get the values of rank 0.
+"""
+
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager, nullcontext
+from functools import partial
+from typing import Any
+
+import torch
+
+from elaswave.integrations.interface.evaluation.rounds import Rounds
+from elaswave.integrations.interface.launched import role, world
+from elaswave.integrations.interface.runtime import Runtime
+from elaswave.integrations.lightning.logs import update_role
+from elaswave.integrations.lightning.monitors import Monitors, differing
+from elaswave.integrations.lightning.validation_round import Logged, RankResult, Validation
+from elaswave.integrations.trainer.attributes import replaced
+from elaswave.job import Job
+
+RECORDED_BYTES_MAX = 16 << 20
+
+
+class ValidationByRanks:
+    def __init__(self, *, is_sharded: bool) -> None:
+        self._is_sharded = is_sharded
+        self.monitors = Monitors()
+        self.validation: Validation | None = None
+
+    @property
+    def present(self) -> Validation | None:
+        """While this worker runs it as some rank, perhaps not for the first time."""
+        validation = self.validation
+        return validation if validation is not None and validation.is_running else None
+
+    @contextmanager
+    def installed(self, trainer: Any) -> Iterator[None]:
+        with ExitStack() as stack:
+            for loop in (trainer.fit_loop.epoch_loop.val_loop, trainer.validate_loop, trainer.test_loop):
+                # Lightning leaves out the inference mode with gloo and with FSDP, and scripts rely on that.
+                stack.enter_context(replaced(loop, run=partial(self._run, loop), inference_mode=False))
+            stack.enter_context(self.monitors.installed(trainer))
+            yield
+
+    @torch.no_grad()
+    def _run(self, loop: Any) -> list[dict[str, Any]]:
+        """Replaces the loop's `run`."""
+        loop.setup_data()
+        if loop.skip:
+            return []
+        trainer = loop.trainer
+        job = world.job_in_training
+        is_of_first_workers = job is not None and self._is_sharded and trainer.sanity_checking
+        with Runtime(job).unrecorded() if job and is_of_first_workers else nullcontext():
+            loop._on_evaluation_model_eval()
+            loop._on_evaluation_start()
+            validation = Validation(loop)
+            with replaced(self, validation=validation):
+                logged = _logged_outside(validation) if job is None else _logged_in_training(validation, job)
+            update_role()
+            self._show(loop, logged)
+            loop._on_evaluation_end()
+            loop._on_evaluation_model_train()
+        if loop.verbose and trainer.is_global_zero:
+            loop._print_results(logged.outputs, loop._stage.value)
+        return logged.outputs
+
+    def _show(self, loop: Any, logged: Logged) -> None:
+        """To callbacks and loggers."""
+        trainer = loop.trainer
+        connector = trainer._logger_connector
+        for result in loop._results.values():
+            result.has_reset = True  # it is read no more, but a metric keeps its state for the hooks that follow
+        connector._callback_metrics.update(logged.for_callbacks)
+        connector._logged_metrics.update(logged.for_loggers)
+        connector._progress_bar_metrics.update(logged.for_progress_bar)
+        if loop is trainer.fit_loop.epoch_loop.val_loop and not trainer.sanity_checking:
+            self.monitors.values = dict(logged.by_rank or {})
+        for metrics, step, *logger_index in logged.rows:
+            (trainer.loggers[logger_index[0]] if logger_index else connector).log_metrics(metrics, step)
+
+
+def _logged_outside(validation: Validation) -> Logged:
+    rounds = Rounds(None)
+    with rounds.shared_outside(model=validation.module):
+        return _compute(validation, rounds)
+
+
+def _logged_in_training(validation: Validation, job: Job) -> Logged:
+    runtime = Runtime(job)
+    if validation.is_sanity_check:
+        with runtime.unrecorded():
+            if runtime.is_catching_up and not role.is_successor:
+                return validation.stand_in()
+            return _compute(validation, Rounds(job if runtime.has_begun_with_all else None))
+    if not runtime.is_catching_up:
+        rounds_of = partial(Rounds, job if runtime.is_between_batches else None)
+        return Logged(*runtime.evaluate_once(lambda: [*_compute(validation, rounds_of())], RECORDED_BYTES_MAX) or ())
+    validation.meet_successor()
+    with runtime.unrecorded():  # later lines may need the script's variables, and the main worker's hooks true values
+        own = _compute(validation, Rounds(None)) if role.is_main() else validation.stand_in()
+    recorded = runtime.evaluate_once(lambda: [*own], RECORDED_BYTES_MAX)
+    return Logged(*recorded) if recorded else own
+
+
+def _compute(validation: Validation, rounds: Rounds) -> Logged:
+    validation.rounds = rounds
+    results = rounds.compute_next(validation)
+    own = validation.last_logged or validation.stand_in()  # later hooks need its variables, also without a rank
+    if results is None:  # the step is abandoned, but its callbacks must find values
+        return own
+    by_rank = [RankResult(*result) for result in results]
+    _adopt_buffers(validation.module, by_rank[0].buffers)
+    for write in validation.deferred:
+        write()
+    return Logged(*by_rank[0].logged)._replace(by_rank=differing([result.numbers for result in by_rank]))
+
+
+def _adopt_buffers(module: torch.nn.Module, buffers: Mapping[str, torch.Tensor]) -> None:
+    """Those of rank 0, as DDP broadcasts them before the next batch. The job has put back each worker's own."""
+    present = dict(module.named_buffers())
+    for name, value in buffers.items():
+        own = present.get(name)
+        if own is not None and (own.shape, own.dtype) == (value.shape, value.dtype) and not own.is_inference():
+            own.copy_(value)
+        else:
+            path, _, attribute = name.rpartition(".")
+            setattr(module.get_submodule(path), attribute, value.clone())

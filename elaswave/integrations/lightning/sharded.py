@@ -1,0 +1,324 @@
+"""The elastic strategies for a Trainer or Fabric that has asked for FSDP: their models train on the sharded engine.
+
+There a failure may undo a whole step, with its hooks, validation and checkpoint, and the job offers it again.
+"""
+
+import copy
+import os
+import zlib
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, ExitStack
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch.distributed.fsdp import FSDPModule, register_fsdp_forward_method
+
+from elaswave.errors import ConfigError
+from elaswave.integrations.interface.launched import role
+from elaswave.integrations.interface.loops.batchwise import check_script_state
+from elaswave.integrations.interface.runtime import Runtime, ShardedRuntime
+from elaswave.integrations.lightning.fabric import FabricStrategy
+from elaswave.integrations.lightning.package import ProgressBar, TrainerFn, is_overridden
+from elaswave.integrations.lightning.progress import Progress
+from elaswave.integrations.lightning.sharding_options import ShardingStrategy
+from elaswave.integrations.lightning.steps import StepLoader
+from elaswave.integrations.lightning.trainer import TrainerStrategy, seed_of_lightning
+from elaswave.integrations.sharding.exports import prepare_exports
+from elaswave.integrations.sharding.model import job_for_sharded_models
+from elaswave.integrations.sharding.states import (
+    Owners,
+    accept_whole_state,
+    load_by_shard,
+    save_by_shard,
+    write_on_main,
+)
+from elaswave.job import Job
+from elaswave.script.loop.step import Step
+from elaswave.script.variables.objects import is_of_script
+from elaswave.script.variables.undo import Undo
+from elaswave.state.checkpoint import folders, storage, updates
+
+WEIGHTS = "state_dict"  # keys in a Trainer's checkpoint
+OPTIMIZERS = "optimizer_states"
+METADATA_FILE = "meta.pt"  # in a sharded checkpoint
+STEP_METHODS = ("training_step", "validation_step", "test_step", "predict_step")
+
+
+def _init_context(precision_context: AbstractContextManager[Any], *, is_empty: bool) -> ExitStack:
+    """A whole model is made on the host, or without memory; never on the device."""
+    contexts = ExitStack()
+    if is_empty:
+        contexts.enter_context(torch.device("meta"))
+    contexts.enter_context(precision_context)
+    return contexts
+
+
+class ShardedFabricStrategy(FabricStrategy):
+    def __init__(self, asked: ShardingStrategy) -> None:
+        check_script_state(None, is_sharded=True)
+        super().__init__(job=job_for_sharded_models(seed_of_lightning()))
+        self._asked = asked
+
+    @property
+    def device_mesh(self) -> Any:
+        return self._asked.mesh(self.job, self.root_device)
+
+    def module_init_context(self, empty_init: bool | None = None) -> Any:
+        return _init_context(self.precision.module_init_context(), is_empty=bool(empty_init))
+
+    def module_to_device(self, module: Any) -> None:
+        """It goes there block by block."""
+
+    def setup_module(self, module: Any) -> Any:
+        module = self._asked.shard(module, self.device_mesh, self.root_device)
+        prepare_exports(module, self.job)
+        return super().setup_module(module)
+
+    def setup_module_and_optimizers(self, module: Any, optimizers: Any, scheduler: Any = None) -> Any:
+        if not self._asked.is_by_script:
+            self._asked.shard(module, self.device_mesh, self.root_device, optimizers)
+        return super().setup_module_and_optimizers(module, optimizers, scheduler)
+
+    def setup_optimizer(self, optimizer: Any) -> Any:
+        accept_whole_state(optimizer)
+        return super().setup_optimizer(optimizer)
+
+    def write_state(self, path: Any, state: dict[str, Any], storage_options: Any = None, filter: Any = None) -> None:
+        if role.is_in_extra_batch:
+            return
+        owners = _owners_in(state) if self._asked.sharding.sharded_checkpoints else {}
+        rest = {key: value for key, value in state.items() if key not in owners}
+        rest = self._convert_stateful_objects_in_state(rest, filter=filter or {})
+        if owners:
+            _save_folder(self.job, Path(path), _model_among(owners), owners, rest)
+        else:
+            write = partial(self.checkpoint_io.save_checkpoint, path=path, storage_options=storage_options)
+            write_on_main(self.job, rest, write)
+
+    def read_state(self, path: Any, state: Any = None, strict: bool = True, **more: Any) -> dict[str, Any]:
+        if not Path(path).is_dir():
+            return super().read_state(path, state, strict, **more)
+        updates.finish(Path(path))
+        owners = _owners_in(state)
+        load_by_shard(Path(path), _model_among(owners), owners)
+        rest = {key: value for key, value in state.items() if key not in owners}
+        unused = super().read_state(Path(path, METADATA_FILE), rest, strict, **more)
+        state.update(rest)
+        return unused
+
+
+class ShardedTrainerStrategy(TrainerStrategy):
+    """Until `fit`, each worker has the whole model. From then on the job lasts as long as the script."""
+
+    is_sharded = True
+
+    def __init__(self, asked: ShardingStrategy) -> None:
+        check_script_state(None, is_sharded=True)
+        super().__init__()
+        self._asked = asked
+        self._mesh: Any = None
+        self._load_weights: Callable[[], object] = lambda: None  # when the model is sharded, and has its memory
+        self._checkpoint_folder: Path | None = None
+
+    def setup_environment(self) -> None:
+        if self.trainer.state.fn == TrainerFn.FITTING and self.job is None:
+            self.job = job_for_sharded_models(seed_of_lightning())
+            self._mesh = self._asked.mesh(self.job, self.root_device)
+        if self._asked.is_by_script and self._mesh is None:
+            raise ConfigError("ModelParallelStrategy", self.trainer.state.fn.value, "has its mesh only from `fit` on")
+        self.lightning_module._device_mesh = self._mesh
+        super().setup_environment()
+
+    def barrier(self, name: str | None = None, *args: Any, **more: Any) -> None:
+        super().barrier(name, *args, **more)
+        if name == "run-stage" and self.trainer.state.fn == TrainerFn.FITTING and not self.runtime.has_begun_with_all:
+            self.trainer.num_sanity_val_steps = 0  # a new worker would do that check alone
+
+    def tensor_init_context(self, empty_init: bool | None = None) -> Any:
+        return _init_context(self.precision_plugin.tensor_init_context(), is_empty=bool(empty_init))
+
+    def model_to_device(self) -> None:
+        module = self.lightning_module
+        if self._mesh is None:
+            super().model_to_device()
+        else:
+            was_sharded = isinstance(module, FSDPModule)
+            self._asked.shard(module, self._mesh, self.root_device)
+            prepare_exports(module, self.job)
+            for name in STEP_METHODS if isinstance(module, FSDPModule) and not was_sharded else ():
+                _gather_weights_for(module, name)
+            module._device = self.root_device
+        self._load_weights()
+        self._load_weights = lambda: None
+
+    def setup_optimizers(self, trainer: Any) -> None:
+        super().setup_optimizers(trainer)
+        for optimizer in self.optimizers:
+            accept_whole_state(optimizer)
+
+    def process_dataloader(self, dataloader: Any) -> Any:
+        loader = super().process_dataloader(dataloader)
+        return RepeatingStepLoader(self, dataloader) if isinstance(loader, StepLoader) else loader
+
+    def optimizer_step(self, optimizer: Any, closure: Any, model: Any = None, **more: Any) -> Any:
+        """The batches come first: while it steps, an optimizer has shards in place of its parameters."""
+        compute = partial(self.compute_batches, closure)
+        loss = self.precision_plugin._wrap_closure(model or self.lightning_module, optimizer, compute)
+        optimizer.step(**more)
+        return loss
+
+    def free_device(self) -> None:
+        """The shards stay there, as with Lightning's own strategies."""
+        for part in (self.precision_plugin, self.accelerator, self.checkpoint_io):
+            part.teardown()
+
+    # -- checkpoints -------------------------------------------------------------------------------------------
+
+    def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
+        if self._mesh is None:
+            super().save_checkpoint(checkpoint, filepath, storage_options)
+        elif (validation := self.by_ranks.present) is not None:  # all workers write, and some may run further ranks
+            validation.deferred.append(partial(self.save_checkpoint, checkpoint, filepath, storage_options))
+        elif self._asked.sharding.sharded_checkpoints:
+            owners = {"model": self.lightning_module} | (self._optimizers_by_key() if OPTIMIZERS in checkpoint else {})
+            rest = {key: value for key, value in checkpoint.items() if key not in (WEIGHTS, OPTIMIZERS)}
+            _save_folder(self.job, Path(filepath), self.lightning_module, owners, rest)
+        else:
+            write = partial(self.checkpoint_io.save_checkpoint, path=filepath, storage_options=storage_options)
+            self.runtime.confirm_owner()
+            write_on_main(self.job, checkpoint, write)
+
+    def load_checkpoint(self, checkpoint_path: Any, weights_only: bool | None = None) -> dict[str, Any]:
+        path = Path(checkpoint_path)
+        self._checkpoint_folder = path if path.is_dir() else None
+        if self._checkpoint_folder is None:
+            return super().load_checkpoint(checkpoint_path, weights_only)
+        updates.finish(path)
+        return super().load_checkpoint(path / METADATA_FILE, weights_only) | {WEIGHTS: {}, OPTIMIZERS: []}
+
+    def load_model_state_dict(self, checkpoint: Mapping[str, Any], strict: bool = True) -> None:
+        module = self.lightning_module
+        if self._checkpoint_folder is None:
+            self._load_weights = partial(super().load_model_state_dict, checkpoint, strict)
+        else:
+            self._load_weights = partial(load_by_shard, self._checkpoint_folder, module, {"model": module})
+
+    def load_optimizer_state_dict(self, checkpoint: Mapping[str, Any]) -> None:
+        if self._checkpoint_folder is not None:
+            load_by_shard(self._checkpoint_folder, self.lightning_module, self._optimizers_by_key())
+        for optimizer, state in zip(self.optimizers, checkpoint[OPTIMIZERS], strict=False):
+            optimizer.load_state_dict(state)
+
+    def _optimizers_by_key(self) -> dict[str, Any]:
+        return {f"optimizer_{number}": optimizer for number, optimizer in enumerate(self.optimizers)}
+
+
+class RepeatingStepLoader(StepLoader):
+    """Puts the Trainer back to where a step began, if the job offers that step again."""
+
+    def begin(self, steps: Iterator[Step], progress: Progress) -> None:
+        super().begin(steps, progress)
+        self._number_of_first = self._first_step and self._first_step.number
+        self._beginnings = dict[int, tuple[dict[str, Any], Undo]]()  # of the last two steps, by number
+        fit = self._strategy.trainer.fit_loop
+        fit.on_run_end = partial(self._end_fit, fit)
+
+    def _take_step(self) -> Step | None:
+        step = super()._take_step()
+        if step is None:
+            return None
+        if self._put_back(step) and step.number == self._number_of_first:
+            self._repeat_first_hooks(step)
+        assert self._progress is not None
+        self._beginnings = {number: begin for number, begin in self._beginnings.items() if number == step.number - 1}
+        self._beginnings[step.number] = copy.deepcopy(self._progress.counters()), _undo_of(self._strategy.trainer)
+        return step
+
+    def _put_back(self, step: Step) -> bool:
+        if step.number not in self._beginnings:
+            return False
+        assert self._progress is not None
+        counters, undo = self._beginnings[step.number]
+        undo.put_back()
+        self._progress.load_state_dict(copy.deepcopy(counters))
+        return True
+
+    def _repeat_first_hooks(self, step: Step) -> None:
+        """The job had opened the first step before these ran, so it has undone what the script did in them."""
+        trainer = self._strategy.trainer
+        module = trainer.lightning_module
+        for hook in ("on_train_start", *(["on_train_epoch_start"] if step.batches.start == 0 else [])):
+            for callback in filter(_is_of_script, trainer.callbacks):
+                getattr(callback, hook)(trainer, module)
+            getattr(module, hook)()
+
+    def _end_fit(self, fit: Any) -> None:
+        """Replaces the loop's `on_run_end`: only the job's next step tells whether the last one has counted."""
+        while (step := self._step_behind_last()) is not None and self._put_back(step):
+            self._first_step = step
+            iter(fit._data_fetcher)
+            fit.advance()
+            fit.on_advance_end()
+            while not fit.done:  # worthless values had stopped the Trainer
+                fit.on_advance_start()
+                fit.advance()
+                fit.on_advance_end()
+        self._steps = iter(())
+        self._strategy.runtime.leave_loop()
+        del fit.on_run_end
+        fit.on_run_end()
+
+    def _step_behind_last(self) -> Step | None:
+        ShardedRuntime(self._strategy.job).note_last_step()
+        return next(self._steps, None)
+
+
+def _undo_of(trainer: Any) -> Undo:
+    """Of Lightning's own objects, what a step changes besides its counters; the job undoes those of the script."""
+    loop = trainer.fit_loop.epoch_loop
+    built_in = [callback for callback in trainer.callbacks if not _is_of_script(callback)]
+    deciding = [callback for callback in built_in if not isinstance(callback, ProgressBar)]
+    attributes = [*map(vars, (trainer, trainer._logger_connector, *deciding))]
+    return Undo({"attributes": attributes, "results": [loop._results, loop.val_loop._results]})
+
+
+def _is_of_script(callback: Any) -> bool:
+    return is_of_script(type(callback).__module__)
+
+
+def _gather_weights_for(module: Any, name: str) -> None:
+    """Lightning calls this method, and not the module. One that the script lacks must stay as it is."""
+    if is_overridden(name, module):
+        register_fsdp_forward_method(module, name)
+
+
+def _owners_in(state: Mapping[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in state.items() if isinstance(value, torch.nn.Module | torch.optim.Optimizer)}
+
+
+def _model_among(owners: Owners) -> torch.nn.Module:
+    models = [owner for owner in owners.values() if isinstance(owner, torch.nn.Module)]
+    if len(models) != 1:
+        raise ConfigError("a sharded checkpoint", f"{len(models)} models", "has one model; save each in its own folder")
+    return models[0]
+
+
+def _save_folder(job: Job, folder: Path, model: torch.nn.Module, owners: Owners, rest: Mapping[str, Any]) -> None:
+    """The files of Lightning's sharded checkpoint; they get their place when all are complete."""
+    folder = folder.resolve()
+    name = f"{updates.UNFINISHED_PREFIX}{zlib.crc32(os.fsencode(folder.name)):08x}"
+    is_beside = not folder.is_mount() and storage.renames(folder.parent)
+    unfinished = folder.with_name(name) if is_beside else folder / name
+
+    def publish() -> None:
+        if (unfinished / folders.METADATA).exists():  # otherwise a main worker that has failed since has moved it
+            torch.save(rest, unfinished / METADATA_FILE)
+            Runtime(job).confirm_owner()
+            updates.publish(unfinished, folder)
+
+    Runtime(job).confirm_owner()
+    updates.finish(folder)  # an earlier save may have left files in the unfinished folder
+    save_by_shard(unfinished, model, owners)
+    job.on_main(publish)

@@ -1,0 +1,578 @@
+"""Elastic training for Lightning's Trainer, through its strategy: what the Trainer takes for one batch is a step.
+
+The Trainer's hooks get the first batch that this worker has in the step; the optimizer's closure computes all of them.
+What follows a step (clipping, schedulers, callbacks, validation) runs on every worker with the same numbers.
+"""
+
+import copy
+import math
+import os
+import signal
+from collections.abc import Iterator
+from contextlib import ExitStack, nullcontext
+from functools import partial, wraps
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch.nn.modules.batchnorm import _BatchNorm
+from torch.utils.data import DataLoader
+
+from elaswave.base.patches import Patch
+from elaswave.config import ENDLESS
+from elaswave.errors import ConfigError
+from elaswave.integrations.interface import data_parallel, launched, step_size
+from elaswave.integrations.interface.evaluation.shared_outputs import PLAIN, SharedOutputs, callable_modules
+from elaswave.integrations.interface.launched import role, world
+from elaswave.integrations.interface.runtime import Runtime
+from elaswave.integrations.interface.world import is_script_calling
+from elaswave.integrations.interface.wrapped_models import offer_module
+from elaswave.integrations.lightning.data import BatchOptions, Epoch, evaluating_for_all
+from elaswave.integrations.lightning.logs import (
+    DirectRows,
+    StepLog,
+    logged_names,
+    run_ids_of,
+    share_log_folders,
+    take_over_logs,
+    update_role,
+)
+from elaswave.integrations.lightning.package import (
+    CPUAccelerator,
+    SingleDeviceTrainerStrategy,
+    TrainerFn,
+    TrainerStatus,
+    callbacks,
+    has_len,
+)
+from elaswave.integrations.lightning.progress import Progress
+from elaswave.integrations.lightning.ranks import ValidationByRanks
+from elaswave.integrations.lightning.steps import StepLoader
+from elaswave.integrations.lightning.validation import divided
+from elaswave.integrations.lightning.world import DividedPrediction, InWorld
+from elaswave.job import Job
+from elaswave.launch.worker import arrival
+from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
+from elaswave.script.data.streams import NO_BATCH
+from elaswave.script.loop.step import Step
+
+LIGHTNING_LOOPS = Patch(
+    name="lightning-loops",
+    replaces=("lightning.fabric.utilities.rank_zero:rank_zero_only.rank",),
+    reason=(
+        "The worker that logs changes after a failure, and loggers write each row at once. Copies of validation "
+        "loaders have a rank's sampler, or a subclass that shares them out. The evaluation loops get a `run` that a "
+        "survivor can repeat for other ranks, and EarlyStopping and ModelCheckpoint decide for all ranks."
+    ),
+    tested="lightning",
+    switch=(
+        "Don't import `elaswave.integrations` or `elaswave.auto`; for an unedited script, `ELASWAVE_OWN_PROCESSES=1`."
+    ),
+)
+
+REFUSED_CALLBACKS: dict[type, str] = {  # not elastic, and what to do
+    callbacks.GradientAccumulationScheduler: "use Trainer(accumulate_grad_batches=...)",
+    callbacks.StochasticWeightAveraging: "keep torch.optim.swa_utils.AveragedModel in the module, and update it after "
+    "a step",
+    callbacks.BatchSizeFinder: "run it with another strategy before",
+    callbacks.LearningRateFinder: "run it with another strategy before",
+}
+OWN_DECISION = (
+    "the script calls reduce_boolean_decision, and the ranks have logged different values of {names}. Here its "
+    "callbacks get those of rank 0 on every rank; if it decides by them, log them with sync_dist=True"
+)
+SEED_VARIABLE = "PL_GLOBAL_SEED"  # where `seed_everything` stores its seed
+
+
+def device_of(accelerator: Any) -> torch.device:
+    if accelerator is None or type(accelerator).__name__ == CPUAccelerator.__name__:
+        return torch.device("cpu")
+    return accelerator.get_parallel_devices([launched.device_index or 0])[0]
+
+
+def seed_of_lightning() -> int | None:
+    return int(os.environ[SEED_VARIABLE]) if SEED_VARIABLE in os.environ else None
+
+
+def refuse_inelastic_options(trainer: Any, module: Any) -> None:
+    for kind, why in REFUSED_CALLBACKS.items():
+        if any(isinstance(callback, kind) for callback in trainer.callbacks):
+            raise ConfigError("Trainer(callbacks=...)", kind.__name__, why)
+    if not module.automatic_optimization:
+        why = "a step is made by the Trainer; for several optimizers write the loop yourself, see docs/loop.md"
+        raise ConfigError("automatic_optimization", False, why)
+    if getattr(trainer, "_val_check_time_interval", None) is not None:
+        raise ConfigError("Trainer(val_check_interval)", "a time", "workers have different clocks; count batches")
+
+
+def refuse_synchronized_statistics(trainer: Any, module: Any) -> None:
+    """Call this when `configure_model` has run. Without such layers the option changes nothing."""
+    names = (name for name, layer in module.named_modules() if isinstance(layer, _BatchNorm))
+    if trainer._accelerator_connector._layer_sync is not None and (name := next(names, None)) is not None:
+        why = f"would normalize {name} over all ranks; leave it out, and its running statistics are means over the step"
+        raise ConfigError("Trainer(sync_batchnorm)", True, why)
+
+
+def _length_of_fit(trainer: Any, epoch: Epoch) -> dict[str, int]:
+    """As an argument of `Job.steps`; in epochs where possible, as those before a resume may have had more steps."""
+    max_steps = trainer.max_steps if trainer.max_steps >= 0 else ENDLESS
+    if (trainer.max_epochs or -1) < 0 or max_steps <= trainer.max_epochs * epoch.steps:
+        return {"steps": max_steps}
+    return {"steps": trainer.max_epochs * epoch.steps} if epoch.is_stream else {"epochs": trainer.max_epochs}
+
+
+class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
+    """Makes a Trainer elastic; `job`: by default a new one, which ends with `fit`."""
+
+    is_sharded = False
+    has_one_device = False  # as the script has asked; under torchrun, such a Trainer evaluates in one process
+
+    def __init__(self, job: Job | None = None, **more: Any) -> None:
+        LIGHTNING_LOOPS.check()
+        launched.check_launcher()
+        super().__init__(**more)
+        self.job: Any = job
+        self.__owns_job = False
+        self.options: Any = None  # the `BatchOptions` of the Trainer that fits
+        self.workers = launched.initial_workers()
+        self.step_size = step_size.StepSize(1)
+        self.__limits = ExitStack()
+        self.__error: BaseException | None = None
+        self.__sigterm_handler: Any = None
+        self.__loader: Any = None  # the `StepLoader` of the job's present loop
+        self.__progress: Any = None
+        self.__step: Any = None
+        self.__batches: Iterator[Any] = iter(())
+        self.__further_batch = NO_BATCH
+        self.__is_first_pass = False
+        self.__outputs: SharedOutputs | None = None
+        self.__log: Any = None
+        self.__rows: Any = None  # `DirectRows`, once a Trainer runs
+        self.__evaluation = ExitStack()
+        self.by_ranks = ValidationByRanks(is_sharded=self.is_sharded)
+        self.__prediction: DividedPrediction | None = None
+        role.pass_barrier()
+        update_role()
+
+    @property
+    def trainer(self) -> Any:
+        return self.lightning_module.trainer
+
+    @property
+    def runtime(self) -> Runtime:
+        return Runtime(self.job)
+
+    @property
+    def __is_fitting(self) -> bool:
+        return self.lightning_module is not None and self.trainer.state.fn == TrainerFn.FITTING
+
+    def __is_step_unlogged(self) -> bool:
+        return self.__step is not None and not self.runtime.step_is_logged
+
+    def __take_over(self) -> None:
+        """The main worker was lost, and this one is its successor."""
+        update_role()
+        share_log_folders(self.trainer.loggers, is_main=False)
+        take_over_logs(self.trainer.loggers, self.runtime.trackers.run_ids)
+        self.__rows.log_kept()
+
+    @property
+    def is_global_zero(self) -> bool:
+        """A running Trainer doesn't wait for the main worker: it asks at every batch, and writes no files itself."""
+        if self.by_ranks.present is not None:
+            return (role.claim_main_task() if role.is_script_asking() else role.is_main()) and world.rank == 0
+        is_running = self.lightning_module is not None and self.trainer.state.status == TrainerStatus.RUNNING
+        if is_running and not role.is_script_asking():
+            return role.is_main()
+        return role.claim_main_task(do_all_wait=not is_running)
+
+    @property
+    def is_distributed(self) -> bool:
+        """Lightning asks whether `self.log` is to reduce. Elsewhere the job does that, and shares out the batches."""
+        return self.by_ranks.present is not None
+
+    @property
+    def root_device(self) -> torch.device:
+        return device_of(self.accelerator)
+
+    def setup_environment(self) -> None:
+        super().setup_environment()
+        self.trainer._data_connector.prepare_data = self.__prepare_data
+        self.trainer._logger_connector.log_metrics = self.__log_metrics
+        self.__rows = self.__rows or DirectRows(self.trainer, self.__is_step_unlogged)
+        self.__limits.enter_context(self.__rows.installed())
+        if self.trainer.state.fn == TrainerFn.PREDICTING:
+            self.__divide_prediction()
+        if not self.__is_fitting:
+            return
+        self.trainer.fit_loop.epoch_loop._broadcast_sigterm_tensor = lambda: None  # the job agrees on a stop itself
+        refuse_inelastic_options(self.trainer, self.lightning_module)
+        self.options = BatchOptions(self.trainer)
+        self.options.count_steps()
+        self.step_size = step_size.StepSize(self.options.accumulate)
+        self.__owns_job |= self.job is None
+        if self.__owns_job:
+            self.job = launched.join(seed_of_lightning())
+            self.job.__enter__()
+        role.follow_job(self.job, self.__take_over)
+        self.__sigterm_handler = signal.getsignal(signal.SIGTERM)
+        self.workers = launched.initial_workers()
+        for logger in self.trainer.loggers:  # a new worker would otherwise log to a folder with the next version
+            if (folder := os.environ.get(RUN_FOLDER_VARIABLE)) and getattr(logger, "_version", "") is None:
+                logger._version = Path(folder).name
+        if role.is_main() or arrival.is_late():  # hooks of any rank may write to these folders
+            share_log_folders(self.trainer.loggers, is_main=role.is_main())
+
+    def __divide_prediction(self) -> None:
+        """A sharded model needs all workers for each batch. Programs that name this strategy expect all results."""
+        is_distributed = self.trainer._accelerator_connector.use_distributed_sampler and world.size > 1
+        if is_distributed and launched.unedited_script and launched.is_launcher_hidden() and role.job is None:
+            self.__prediction = DividedPrediction()
+            self.trainer._data_connector._resolve_sampler = self.__prediction.sampler_for
+
+    def on_predict_end(self) -> None:
+        if self.__prediction is not None:
+            del self.trainer._data_connector._resolve_sampler
+            self.__prediction.check_complete()
+            self.__prediction = None
+
+    @property
+    def __evaluates_by_ranks(self) -> bool:
+        """Programs that name this strategy expect each sample once, and logged values over all of them."""
+        is_alone = self.has_one_device and self.job is None
+        return bool(launched.unedited_script) and world.job_size > 1 and not is_alone
+
+    def on_validation_start(self) -> None:
+        """Without ranks every worker has all batches, up to the hooks at their end."""
+        if not self.__evaluates_by_ranks:
+            self.__evaluation.enter_context(world.alone())
+
+    def on_validation_end(self) -> None:
+        self.__evaluation.close()
+
+    on_test_start = on_validation_start
+    on_test_end = on_validation_end
+
+    def __prepare_data(self) -> None:
+        """Replaces the Trainer's call of `prepare_data`: one process of a machine does it, or one of all."""
+        connector = self.trainer._data_connector
+        modules = (self.lightning_module, self.trainer.datamodule)
+        is_per_node = any(getattr(module, "prepare_data_per_node", False) for module in modules)
+        with launched.prepare_once(everywhere=not is_per_node) as is_first:
+            if is_first:
+                type(connector).prepare_data(connector)
+
+    def __log_metrics(self, *args: Any, **more: Any) -> None:
+        """Replaces the call that gives numbers to the loggers: if the main worker fails in it, the next one logs."""
+        connector = self.trainer._logger_connector
+        if self.trainer.loggers:
+            role.claim_main_task(do_all_wait=False)
+            update_role()
+        with self.__rows.awaited():
+            type(connector).log_metrics(connector, *args, **more)
+        role.pass_barrier()
+
+    def setup(self, trainer: Any) -> None:
+        """A run keeps the size of its steps, on which schedules depend that the module makes here."""
+        checkpoint = trainer._checkpoint_connector._loaded_checkpoint
+        states = checkpoint.get("loops", {}).get("fit_loop", {}).get("state_dict", {}).get("combined_loader", ())
+        for saved in (state for state in states if "workers" in state):
+            self.workers = saved["workers"]
+            if self.__is_fitting:
+                launched.show_size(self.workers)
+                self.__keep_step_size(saved, checkpoint)
+            if runs := saved.get("trackers"):
+                self.runtime.trackers.resume(runs, logs=role.is_main())
+                take_over_logs(trainer.loggers if role.is_main() else (), runs)
+        if self.__evaluates_by_ranks:
+            self.__limits.enter_context(self.by_ranks.installed(trainer))
+        elif not launched.unedited_script:
+            self.__limits.enter_context(evaluating_for_all(trainer, self.workers))
+        offer_module(self.lightning_module, replaces_model=False)  # as `trainer.model`
+        super().setup(trainer)
+
+    def __keep_step_size(self, saved: dict[str, Any], checkpoint: dict[str, Any]) -> None:
+        position = saved.get("position") or {"step": checkpoint["global_step"], "before": 0}
+        ends_epoch = checkpoint["loops"]["fit_loop"]["epoch_loop.batch_progress"]["is_last_batch"]
+        position = position | {"step": position["step"] - position["before"], "ends_epoch": ends_epoch}
+        accumulation = saved.get("accumulate", self.options.accumulate)
+        kept = saved.get(step_size.KEY)
+        self.step_size.resume(position, kept, workers=self.workers, accumulation=accumulation, workers_now=self.workers)
+        if self.step_size.accumulation != self.options.accumulate:
+            self.options.restore()
+            self.trainer.accumulate_grad_batches = self.step_size.accumulation
+            self.options = BatchOptions(self.trainer)
+            self.options.count_steps()
+
+    def barrier(self, name: str | None = None, *args: Any, **more: Any) -> None:
+        """Called when all is restored and the Trainer is about to run: enter the job together with the others."""
+        (role if name else world).pass_barrier()  # Lightning's own have names
+        if name == "run-stage" and self.__is_fitting:
+            # Lightning has installed its own handler. With the job's, this worker leaves after the step.
+            signal.signal(signal.SIGTERM, self.__sigterm_handler)
+            self.__enter_job()
+
+    def __enter_job(self) -> None:
+        """Enter the job. A new worker then has the state of the others, and continues where they are."""
+        trainer = self.trainer
+        fit = self.trainer.fit_loop
+        job = self.job
+        refuse_synchronized_statistics(trainer, self.lightning_module)
+        saved = [state for state in fit._combined_loader_states_to_load if "exponents" in state]
+        fit.setup_data()
+        self.options.take_steps_for_batches(is_resumed=bool(saved))
+        if fit._combined_loader is None:
+            return
+        loader = self.__training_loader()
+        for callback in trainer.checkpoint_callbacks:
+            if folder := getattr(callback, "dirpath", None):
+                self.runtime.own_folder(folder, getattr(callback, "filename", None) or "")
+        job.keep(self.lightning_module)
+        is_sharded = self.runtime.choose_engine(self.lightning_module)
+        if self.reloads and (is_sharded or loader.epoch.is_stream):
+            why = "is elastic only for an unsharded model and data with a length; change one loader's data set instead"
+            raise ConfigError(
+                "Trainer(reload_dataloaders_every_n_epochs)", trainer.reload_dataloaders_every_n_epochs, why
+            )
+        progress = self.__progress = Progress(trainer, is_sharded=is_sharded)
+        schedulers = [config.scheduler for config in self.lr_scheduler_configs]
+        scaler = getattr(self.precision_plugin, "scaler", None)
+        job.keep(*self.optimizers, *schedulers, progress, *([scaler] if scaler else []))
+        self.__log = StepLog(self.lightning_module, self.workers)
+        self.lightning_module.log = self.__log.log
+        self.runtime.trackers.find_run_ids = partial(run_ids_of, trainer.loggers)
+        after = 0 if saved else trainer.global_step
+        if not self.reloads:
+            epoch = self.__resume(saved[0], loader.loader) if saved else None
+            self.__begin_loop(loader, **_length_of_fit(trainer, loader.epoch), after=after, epoch=epoch)
+            return
+        # Lightning reloads before a new epoch, whose loop therefore begins only then.
+        is_between_epochs = bool(after) or (bool(saved) and fit.epoch_loop.batch_progress.is_last_batch)
+        if saved:
+            self.__resume(saved[0], loader.loader, ends_loop=is_between_epochs)
+        length = {"steps": 0} if is_between_epochs else {"epochs": 1}
+        self.__begin_loop(loader, **length, after=after, epoch=fit.epoch_progress.current.processed)
+
+    @property
+    def reloads(self) -> bool:
+        """Whether epochs may have other loaders; each is a loop of the job then."""
+        return bool(self.trainer.reload_dataloaders_every_n_epochs)
+
+    def __training_loader(self) -> StepLoader:
+        loaders = self.trainer.fit_loop._combined_loader.flattened
+        if len(loaders) != 1:
+            why = "pair the data sets in one loader, by torch.utils.data.StackDataset"
+            raise ConfigError("train_dataloader", f"{len(loaders)} loaders", why)
+        return loaders[0]
+
+    def __begin_loop(self, loader: StepLoader, **extent: Any) -> None:
+        trainer = self.trainer
+        progress = self.__progress
+        batches_per_step = self.options.accumulate * self.workers
+        steps = self.job.steps(
+            loader.loader, batches_per_step=batches_per_step, limit=loader.epoch.batch_limit, **extent
+        )
+        self.runtime.follow_framework(
+            loader.epoch.corrections(self.step_size.changes),
+            after_handover=partial(self.__after_handover, progress),
+            held=(self.lightning_module, *trainer.callbacks),
+            structure=partial(logged_names, trainer),
+            steps_by_closure=True,
+            runs_ahead=True,
+        )
+        self.__loader = loader
+        loader.begin(steps, progress)
+        update_role()
+
+    def end_epoch(self) -> None:
+        """The Trainer asks for the first batch of the next one."""
+        self.__loader.compare_weights()
+        if self.reloads:
+            self.__loader.finish_loop()
+            loader = self.__training_loader()
+            self.options.show_length(loader.epoch.rounds)
+            self.__begin_loop(loader, epochs=1, epoch=self.trainer.fit_loop.epoch_progress.current.processed)
+
+    def __after_handover(self, progress: Progress) -> None:
+        progress.resume()
+        update_role()
+
+    def __resume(self, saved: dict[str, Any], loader: DataLoader, *, ends_loop: bool = False) -> int | None:
+        """Continue after the last batch of a checkpoint; see `Runtime.resume`."""
+        accumulate = self.options.accumulate
+        if (before := saved.get("accumulate", accumulate)) != accumulate:
+            why = f"the checkpoint was saved with {before}, and a run keeps the size of its steps"
+            raise ConfigError("Trainer(accumulate_grad_batches)", accumulate, why)
+        self.by_ranks.monitors.load(saved)
+        position_of_older_checkpoint = {
+            "loop": 0,
+            "before": 0,
+            "step": self.trainer.global_step,
+            "seed": int(os.environ.get(SEED_VARIABLE, "0")),
+        }
+        position = saved.get("position") or position_of_older_checkpoint
+        if ends_loop:
+            position = position | {"before": position["step"], "place": None}
+        return self.runtime.resume(loader, position, saved["exponents"])
+
+    def on_train_end(self) -> None:
+        launched.check_joined(self.job, "lightning", "Trainer")
+        self.__loader.end()
+
+    def on_exception(self, exception: BaseException) -> None:
+        self.__error = exception
+        launched.show_size(0)
+        self.__evaluation.close()
+
+    def free_device(self) -> None:
+        super().teardown()
+
+    def teardown(self) -> None:
+        self.free_device()
+        self.__limits.close()
+        if not self.__is_fitting or self.job is None:
+            return
+        launched.show_size(0)
+        if self.options is not None:
+            self.options.restore()
+        self.lightning_module.__dict__.pop("log", None)
+        error = self.__error
+        self.__error = None
+        if self.__owns_job:
+            self.job.__exit__(type(error) if error else None, error, None)
+
+    def process_dataloader(self, dataloader: Any) -> Any:
+        if self.__is_fitting and self.trainer.training:
+            return StepLoader(self, dataloader)
+        if self.__evaluates_by_ranks and not self.trainer.predicting:
+            return divided(self.trainer, dataloader, world.rank % world.job_size, world.job_size)
+        can_share = self.__is_fitting and isinstance(dataloader, DataLoader) and has_len(dataloader)
+        return shared_loader(self, dataloader) if can_share else dataloader
+
+    def open_step(self, step: Step) -> Any:
+        """Start a step, and return the first batch that this worker has in it."""
+        self.__step = step
+        self.__is_first_pass = True
+        self.options.begin_step(data_parallel.rounds_in(len(step.batches), self.workers))
+        batch = self.__begin_pass(step)
+        update_role()
+        self.__rows.begin_step()
+        return batch
+
+    def __begin_pass(self, step: Step) -> Any:
+        """Begin to go through this worker's batches of a step, and return the first. LBFGS makes several passes."""
+        self.__batches = self.runtime.batches_of(step)
+        return next(self.__batches)
+
+    def __prepare_batch(self, batch: Any) -> Any:
+        """Prepare a batch as the Trainer does with the first one of a step."""
+        batch = self.precision_plugin.convert_input(batch)
+        batch = self.lightning_module._on_before_batch_transfer(batch, dataloader_idx=0)
+        return self.batch_to_device(batch, dataloader_idx=0)
+
+    def evaluate(self, batches: Iterator[Any]) -> Iterator[Any]:
+        """All batches of a validation; every worker computes some of the forward passes."""
+        all_take_part = not self.trainer.sanity_checking  # a new worker does the sanity check alone
+        self.__outputs = SharedOutputs(
+            self.job, callable_modules(self.lightning_module), self.__prepare_batch, all_take_part=all_take_part
+        )
+        return self.__outputs.iterate(batches)
+
+    def validation_step(self, batch: Any, *args: Any, **more: Any) -> Any:
+        outputs = None if self.by_ranks.present else self.__outputs
+        with nullcontext() if outputs is None else outputs.for_batch(batch):
+            return super().validation_step(batch, *args, **more)
+
+    def training_step(self, *args: Any, **more: Any) -> Any:
+        if self.__further_batch is not NO_BATCH:  # the Trainer knows only the first batch of a step
+            args = (self.__further_batch, *args[1:])
+        if len(args) > 1:
+            round_in_step = self.runtime.batch_in_step // self.workers
+            args = (args[0], args[1] * self.options.accumulate + round_in_step, *args[2:])
+        world.begin_batch()
+        self.__log.begin_batch(self.__step)
+        return super().training_step(*args, **more)
+
+    def backward(self, closure_loss: torch.Tensor, *args: Any, **more: Any) -> torch.Tensor:
+        factor = data_parallel.share_of_full_step(len(self.__step.batches), self.workers, self.options.accumulate)
+        return super().backward(closure_loss if factor == 1.0 else closure_loss * factor, *args, **more)
+
+    def optimizer_step(self, optimizer: Any, closure: Any, model: Any = None, **more: Any) -> Any:
+        return super().optimizer_step(optimizer, partial(self.compute_batches, closure), model, **more)
+
+    def compute_batches(self, closure: Any) -> torch.Tensor:
+        """Call the closure, which computes one batch, for each batch that this worker has in the step."""
+        step = self.__step
+        self.__further_batch = NO_BATCH if self.__is_first_pass else self.__prepare_batch(self.__begin_pass(step))
+        self.__is_first_pass = False
+        while True:
+            if (loss := closure()) is not None:
+                step.log(loss=loss)
+            if (batch := next(self.__batches, NO_BATCH)) is NO_BATCH:
+                break
+            self.__further_batch = self.__prepare_batch(batch)
+        self.__further_batch = NO_BATCH
+        update_role()
+        self.__rows.end_batches()
+        self.__log.end_step(step, is_abandoned=self.runtime.step_is_abandoned)
+        return torch.tensor(step.means.get("loss", math.nan), device=self.root_device)
+
+    def broadcast(self, obj: Any, src: int = 0) -> Any:
+        """The main worker's value, such as whether a file exists, or time is up."""
+        if self.by_ranks.present is not None:
+            return world.broadcast("strategy.broadcast", obj, src)
+        is_between_batches = self.job is not None and self.runtime.is_between_batches
+        if is_between_batches and isinstance(obj, PLAIN) and src == 0:
+            return self.job.on_main(lambda: obj)
+        if is_script_calling():
+            return world.broadcast("strategy.broadcast", obj, src)
+        is_name = isinstance(obj, str | Path) and role.is_in_setup  # such as that of the checkpoints' folder
+        return type(obj)(launched.name_of_main_worker(str(obj))) if is_name else obj
+
+    def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
+        """Lightning itself reduces the lengths of loaders, which are the same on all workers."""
+        is_reduced = self.by_ranks.present is not None or is_script_calling()
+        return self.all_reduce(tensor, group, reduce_op) if is_reduced else tensor
+
+    def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:
+        """Lightning's own callbacks decide on every worker for all ranks, or by the files of the main one."""
+        monitors = self.by_ranks.monitors
+        combine = min if all else max
+        is_in_round = self.by_ranks.present is not None
+        if not (is_in_round or (self.__evaluates_by_ranks and is_script_calling())):
+            return self.broadcast(combine([decision, *monitors.votes]))
+        if monitors.values and not is_in_round:
+            world.tell(OWN_DECISION.format(names=", ".join(monitors.values)))
+        return combine(world.gather("reduce_boolean_decision", bool(decision)))
+
+    def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
+        """The main worker writes for all; if it is lost meanwhile, the next one does."""
+        self.__write_on_main(
+            lambda: self.checkpoint_io.save_checkpoint(checkpoint, filepath, storage_options=storage_options)
+        )
+
+    def remove_checkpoint(self, filepath: Any) -> None:
+        self.__write_on_main(lambda: self.checkpoint_io.remove_checkpoint(filepath))
+
+    def __write_on_main(self, write: Any) -> None:
+        @wraps(write)
+        def write_as_owner() -> None:
+            if self.job is not None:
+                self.runtime.confirm_owner()
+            write()
+
+        if (validation := self.by_ranks.present) is not None:
+            if self.is_global_zero:
+                validation.write_when_certain(write_as_owner)
+        elif self.job is not None and self.runtime.is_between_batches:
+            self.job.on_main(write_as_owner)
+        elif role.claim_main_task():
+            write_as_owner()
+
+
+def shared_loader(strategy: TrainerStrategy, loader: DataLoader) -> DataLoader:
+    """A validation loader whose batches the job's workers share; otherwise like the script's own."""
+    kind = type(loader)
+    shared = copy.copy(loader)
+    shared.__class__ = type(kind.__name__, (kind,), {"__iter__": lambda self: strategy.evaluate(kind.__iter__(self))})
+    return shared

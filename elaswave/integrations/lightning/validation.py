@@ -1,0 +1,74 @@
+"""The loaders of Lightning's validation and test, one for each rank, as DDP makes them."""
+
+import copy
+from typing import Any
+
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
+
+from elaswave.integrations.interface import data_parallel
+from elaswave.integrations.lightning.package import (
+    MisconfigurationException,
+    _get_distributed_sampler,
+    _is_dataloader_shuffled,
+    _update_dataloader,
+)
+
+OF_RANKS = "elaswave_loaders"  # the attribute by which a rank's loader knows those of the others
+
+
+class RankLoaders:
+    """Makes each when it is first needed: a worker has only that of its own rank until another worker fails."""
+
+    def __init__(self, trainer: Any, given: DataLoader, ranks: int) -> None:
+        self.given = given
+        self._ranks = ranks
+        self._stage = trainer.state.stage
+        self._overfit_batches = trainer.overfit_batches
+        self._made = dict[int, DataLoader]()
+
+    def of(self, rank: int) -> DataLoader:
+        if rank not in self._made:
+            self._made[rank] = self._make(rank)
+            setattr(self._made[rank], OF_RANKS, self)
+        return self._made[rank]
+
+    def _make(self, rank: int) -> DataLoader:
+        given = self.given
+        sampler = given.sampler
+        if not isinstance(sampler, DistributedSampler):
+            options = given, _is_dataloader_shuffled(given), self._overfit_batches, self._stage
+            sampler = _get_distributed_sampler(*options, num_replicas=self._ranks, rank=rank)
+        elif (sampler.rank, sampler.num_replicas) == (rank, self._ranks):
+            return copy.copy(given)
+        else:
+            sampler = data_parallel.sampler_of_rank(sampler, rank, self._ranks)
+        return _update_dataloader(given, sampler, self._stage)
+
+
+def divided(trainer: Any, loader: Any, rank: int, ranks: int) -> Any:
+    """The loader itself if DDP wouldn't divide it by a sampler."""
+    if is_divided(loader):  # Lightning has put it into the script's CombinedLoader before
+        loader = getattr(loader, OF_RANKS).given
+    if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
+        return loader
+    if isinstance(loader.sampler, DistributedSampler):
+        has_shares = loader.sampler.num_replicas > 1
+    else:
+        has_shares = trainer._accelerator_connector.use_distributed_sampler
+    try:
+        return RankLoaders(trainer, loader, ranks).of(rank) if has_shares else loader
+    except (MisconfigurationException, TypeError):  # DDP refuses such a loader
+        return loader
+
+
+def is_divided(loader: Any) -> bool:
+    return isinstance(loader, DataLoader) and OF_RANKS in vars(loader)
+
+
+def loader_of_rank(loader: Any, rank: int) -> Any:
+    """`loader` is the one that Lightning has set up, and whose processes it seeds."""
+    if not is_divided(loader):
+        return loader
+    of_rank = getattr(loader, OF_RANKS).of(rank)
+    of_rank.worker_init_fn = loader.worker_init_fn
+    return of_rank

@@ -1,0 +1,250 @@
+"""One rank's validation or test of Lightning, which a worker can run for any rank, and more than once."""
+
+import copy
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from typing import Any, NamedTuple
+
+import torch
+from torch import nn
+
+from elaswave.base import lightning_names
+from elaswave.errors import LaunchError
+from elaswave.integrations.interface.evaluation.rounds import BeforeWork, Rounds
+from elaswave.integrations.interface.launched import role, world
+from elaswave.integrations.interface.world import ImitatedRank
+from elaswave.integrations.lightning.logs import update_role
+from elaswave.integrations.lightning.package import _set_sampler_epoch
+from elaswave.integrations.lightning.validation import is_divided, loader_of_rank
+from elaswave.integrations.trainer.attributes import replaced
+from elaswave.script.variables.undo import Undo
+from elaswave.state import states
+
+COPIED_MAX = 256 << 20  # bytes of the tensors of module and callbacks, such as the covariances of a metric
+AROUND_ROUND = ("_on_evaluation_model_eval", "_on_evaluation_start", "_on_evaluation_end", "_on_evaluation_model_train")
+TOO_LARGE = (
+    "a validation is repeated, and {path} is too large to be put back before that. If the script adds to it there, the "
+    "numbers of this validation are wrong"
+)
+UNDIVIDED = (
+    "a validation's loader has no DistributedSampler, so this worker's serves for the ranks without a worker. If the "
+    "script has divided that data by rank, their numbers are wrong"
+)
+OTHER_WEIGHTS = (
+    "a validation must be repeated, but has left other weights in the module than it began with. Swap them in and out "
+    "in on_validation_start and on_validation_end, or in on_validation_epoch_start and on_validation_epoch_end"
+)
+
+
+class Logged(NamedTuple):
+    """By a rank's validation.
+
+    Attributes:
+        rows: each has metrics and a step; and the index of a logger, if the script has given it to that one itself.
+        by_rank: see `monitors.differing`.
+    """
+
+    outputs: list[dict[str, Any]]
+    rows: list[Any]
+    for_callbacks: dict[str, Any]
+    for_loggers: dict[str, Any]
+    for_progress_bar: dict[str, Any]
+    by_rank: Mapping[str, list[float]] | None = None
+
+
+class RankResult(NamedTuple):
+    """`numbers`: what callbacks may monitor. Only rank 0 sends what it has `logged`, and its changed `buffers`."""
+
+    numbers: Mapping[str, float]
+    logged: Sequence[Any]
+    buffers: Mapping[str, torch.Tensor]
+
+
+class Validation:
+    """A `Round`.
+
+    Attributes:
+        rounds: those that compute it; None for a stand-in.
+        is_running: the script's hooks run as those of some rank.
+        deferred: writes that this worker's own rank has asked for, and that wait until the round counts.
+        last_logged: by any rank, on this worker.
+    """
+
+    def __init__(self, loop: Any) -> None:
+        self._evaluation_loop = loop
+        self._trainer = loop.trainer
+        self.module = loop.trainer.lightning_module
+        self.is_sanity_check: bool = loop.trainer.sanity_checking
+        self.rounds: Rounds | None = None
+        self.is_running = False
+        self.deferred = list[Callable[[], None]]()
+        self.last_logged: Logged | None = None
+        self._return_to_start: Callable[[], None] | None = None
+        self._first_weights: list[tuple[nn.Parameter, torch.Tensor]] | None = None  # until it has run
+        self._may_meet_successor = world.job_in_training is not None and not self.is_sanity_check
+
+    def write_when_certain(self, write: Callable[[], None]) -> None:
+        """A checkpoint must not be replaced on account of a guess."""
+        if self.rounds is None or self.rounds.has_guessed:
+            self.deferred.append(write)
+        else:
+            write()
+
+    def meet_successor(self) -> None:
+        """If the main worker's tasks need a successor, that runs this validation for real, beside the survivors."""
+        if self._may_meet_successor:
+            self._may_meet_successor = False
+            role.pass_point("a validation")
+
+    def stand_in(self) -> Logged:
+        """Its collectives repeat this worker's values."""
+        size = world.job_size
+        rank = world.rank % size
+        with world.as_rank(ImitatedRank(rank, lambda _, value: [value] * size)):
+            return self._run(rank)
+
+    # -- a `Round` ---------------------------------------------------------------------------------------------
+
+    def mark(self) -> Callable[[], None]:
+        undo = _mark(self._evaluation_loop, self.deferred)
+        self._return_to_start = self._return_to_start or undo
+        return undo
+
+    def compute(self, rank: int, before_work: BeforeWork) -> list[Any]:
+        self._begin(rank)
+        metrics = dict(self._trainer._logger_connector._callback_metrics)
+        buffers = {name: (buffer, _version_of(buffer)) for name, buffer in self.module.named_buffers()}
+        logged = self.last_logged = self._run(rank)
+        numbers = {
+            name: float(value)
+            for name, value in logged.for_callbacks.items()
+            if value is not metrics.get(name) and isinstance(value, torch.Tensor) and value.numel() == 1
+        }
+        if rank:
+            return [*RankResult(numbers, [], {})]
+        changed = {
+            name: buffer.clone()
+            for name, buffer in self.module.named_buffers()
+            if name in buffers and (buffers[name][0] is not buffer or buffers[name][1] != _version_of(buffer))
+        }
+        return [*RankResult(numbers, [*logged], changed)]
+
+    def _begin(self, rank: int) -> None:
+        assert self.rounds is not None
+        assert self._return_to_start is not None
+        if self._first_weights is None:
+            self._first_weights = [] if self.rounds.may_be_abandoned else _samples_of_weights(self.module)
+        else:
+            self._return_to_start()
+            _check_same_weights(self._first_weights)
+        if rank == 0 and not role.is_main():
+            self.meet_successor()
+        if rank != self.rounds.own_rank and not all(map(is_divided, self._evaluation_loop._combined_loader.flattened)):
+            world.tell(UNDIVIDED)
+
+    def _run(self, rank: int) -> Logged:
+        loop = self._evaluation_loop
+        connector = self._trainer._logger_connector
+        rows = list[Any]()
+        update_role()
+        with self._with_loaders_of(rank), self._keeping(rows), role.working_alone(), replaced(self, is_running=True):
+            outputs = type(loop).run(loop)
+        metrics = connector._callback_metrics, connector._logged_metrics, connector._progress_bar_metrics
+        return Logged(outputs, rows, *map(dict, metrics))
+
+    @contextmanager
+    def _with_loaders_of(self, rank: int) -> Iterator[None]:
+        loop = self._evaluation_loop
+        combined = copy.copy(loop._combined_loader)
+        combined.flattened = [loader_of_rank(loader, rank) for loader in combined.flattened]
+        for loader in combined.flattened:
+            _set_sampler_epoch(loader, self._trainer.fit_loop.epoch_progress.current.processed)
+        skipped = dict.fromkeys(("setup_data", *AROUND_ROUND), _skip)
+        with replaced(loop, _combined_loader=combined, verbose=False, on_iteration_done=self._end_batch, **skipped):
+            yield
+
+    def _end_batch(self) -> None:
+        loop = self._evaluation_loop
+        type(loop).on_iteration_done(loop)
+        if self.rounds is not None:
+            self.rounds.note_progress()
+
+    @contextmanager
+    def _keeping(self, rows: list[Any]) -> Iterator[None]:
+        """Loggers get these when the round counts."""
+        loggers = self._trainer.loggers
+
+        def keep(metrics: Mapping[str, Any], step: int | None = None) -> None:
+            if metrics and loggers:
+                rows.append([dict(metrics), step])
+
+        def keep_for(index: int, log: Callable[..., None], metrics: Any, step: Any = None, **more: Any) -> None:
+            if more or not states.is_storable(metrics):  # such as an image
+                log(metrics, step, **more)
+            else:
+                rows.append([states.copy_state(metrics, torch.clone), step, index])
+
+        with ExitStack() as stack:
+            stack.enter_context(replaced(self._trainer._logger_connector, log_metrics=keep))
+            stack.enter_context(replaced(self.module, log=partial(type(self.module).log, self.module)))
+            for index, logger in enumerate(loggers):
+                stack.enter_context(replaced(logger, log_metrics=partial(keep_for, index, logger.log_metrics)))
+            yield
+
+
+def _skip() -> None:
+    """This runs once, around the round."""
+
+
+def _version_of(tensor: torch.Tensor) -> int:
+    return 0 if tensor.is_inference() else tensor._version
+
+
+def _samples_of_weights(module: nn.Module) -> list[tuple[nn.Parameter, torch.Tensor]]:
+    """A copy of all would not fit."""
+    weights = (weight for weight in module.parameters() if type(weight) is nn.Parameter and weight.requires_grad)
+    return [(weight, _first_of(weight).clone()) for weight in weights if weight.numel() and not weight.is_meta]
+
+
+def _first_of(weight: torch.Tensor) -> torch.Tensor:
+    return weight.detach()[(0,) * weight.dim()]
+
+
+def _check_same_weights(samples: Sequence[tuple[nn.Parameter, torch.Tensor]]) -> None:
+    """Averaged ones differ nearly everywhere; a single layer may renormalize its own."""
+    same = sum(torch.allclose(_first_of(weight), before, 0, 0, equal_nan=True) for weight, before in samples)
+    if 2 * same < len(samples):
+        raise LaunchError(OTHER_WEIGHTS)
+
+
+def _mark(loop: Any, deferred: list[Any]) -> Callable[[], None]:
+    """Returns what puts back the script's objects, and what Lightning has counted and logged."""
+    trainer = loop.trainer
+    module = trainer.lightning_module
+    callbacks = [vars(callback) for callback in trainer.callbacks if not _is_of_lightning(callback)]
+    parts = [*module.modules()]
+    weights = {*map(id, module.parameters()), *(id(part._parameters) for part in parts)}  # FSDP swaps them there
+    elsewhere = {*weights, *map(id, (*parts, *trainer.callbacks))}
+    counted = [vars(trainer._logger_connector), loop._results, loop._seen_batches_per_dataloader, deferred]
+    undos = [
+        Undo({"script": sys.modules["__main__"]}, elsewhere),
+        Undo({"module": module, "callbacks": callbacks}, weights, COPIED_MAX),
+        Undo({"counted": counted}, elsewhere),
+    ]
+    progress = loop.batch_progress.state_dict()
+
+    @torch.inference_mode()  # the script may have made tensors in that mode
+    def put_back() -> None:
+        for undo in undos:
+            undo.put_back()
+            for path in undo.too_large()[:1]:
+                world.tell(TOO_LARGE.format(path=path))
+        loop.batch_progress.load_state_dict(progress)
+
+    return put_back
+
+
+def _is_of_lightning(callback: Any) -> bool:
+    return type(callback).__module__.partition(".")[0] in lightning_names.PACKAGES

@@ -1,0 +1,89 @@
+"""The agent's side of understudies: it learns which spares will leave a copy, and adopts these copies."""
+
+import contextlib
+import os
+import secrets
+import select
+import socket
+import struct
+from collections.abc import Collection, Mapping, Sequence
+
+from elaswave.base.fork_channel import receive_message, send_message
+from elaswave.base.processes import parent_pid
+from elaswave.launch.agent.fork_server import FORK_TIMEOUT_S, AdoptedProcess, adopting
+
+CONNECTIONS_MAX = 64
+CREDENTIALS = struct.Struct("3i")  # process, user and group
+
+
+class CopyListener:
+    """Listens for understudies, and holds a connection to each.
+
+    Attributes:
+        socket_name: where an understudy announces itself; its copy inherits that connection.
+    """
+
+    def __init__(self) -> None:
+        self.socket_name = f"elaswave-understudy-{secrets.token_hex(12)}"
+        self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        self._listener.bind("\0" + self.socket_name)
+        self._listener.listen(CONNECTIONS_MAX)
+        self._connections: dict[int, socket.socket] = {}  # by the process that has made each
+
+    def _accept(self) -> None:
+        """Accept the connections that wait, but only those of this agent's children."""
+        while _is_readable(self._listener):
+            connection, _ = self._listener.accept()
+            pid, user, _ = CREDENTIALS.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+            if user == os.getuid() and parent_pid(pid) == os.getpid() and len(self._connections) < CONNECTIONS_MAX:
+                connection.settimeout(FORK_TIMEOUT_S)
+                self._connections[pid] = connection
+            else:
+                connection.close()
+
+    def pending(self, spare_pids: Collection[int]) -> list[socket.socket]:
+        """Connections of the understudies that are no spares any more, and whose copies are not adopted yet."""
+        self._accept()
+        for pid, connection in [*self._connections.items()]:
+            if _is_readable(connection) and not _has_message(connection):  # no copy will come
+                self._connections.pop(pid).close()
+        return [connection for pid, connection in self._connections.items() if pid not in spare_pids]
+
+    def take_ready(self, spare_pids: Collection[int]) -> socket.socket | None:
+        """The connection of a copy that waits to be adopted; it ends if that is closed."""
+        ready = next(filter(_is_readable, self.pending(spare_pids)), None)
+        self._connections = {
+            pid: connection for pid, connection in self._connections.items() if connection is not ready
+        }
+        return ready
+
+    def drop_all(self) -> None:
+        """Adopt none of the copies that were announced."""
+        while self._connections:
+            self._connections.popitem()[1].close()
+
+    def close(self) -> None:
+        self.drop_all()
+        self._listener.close()
+
+
+def adopt(
+    connection: socket.socket, command: Sequence[str], variables: Mapping[str, str], stdout: int, stderr: int
+) -> AdoptedProcess:
+    """Make a waiting copy a child of this process, with these variables and streams; raises OSError if it is gone."""
+    with adopting():
+        receive_message(connection)
+        send_message(connection, variables, [stdout, stderr])
+        return AdoptedProcess(receive_message(connection)[0]["pid"], command)
+
+
+def _is_readable(connection: socket.socket) -> bool:
+    poller = select.poll()
+    poller.register(connection, select.POLLIN)
+    return bool(poller.poll(0))
+
+
+def _has_message(connection: socket.socket) -> bool:
+    with contextlib.suppress(OSError):
+        return bool(connection.recv(1, socket.MSG_PEEK))
+    return False

@@ -1,0 +1,315 @@
+"""torchrun's local agent with three changes: only the dead worker is replaced, a signal is a planned leave, and the
+whole group is never restarted.
+
+torch kills all local workers when one fails; `PerRankContext` overrides the method that does so.
+"""
+
+import contextlib
+import logging
+import os
+import signal
+import threading
+from collections.abc import Iterator
+from functools import partial
+from types import FrameType
+from typing import TYPE_CHECKING, Any
+
+import torch.distributed.elastic.multiprocessing.api as processes
+import torch.distributed.launcher.api as launcher
+from torch.distributed.elastic.agent.server.api import RunResult, WorkerGroup, WorkerSpec, WorkerState
+from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElasticAgent
+from torch.distributed.elastic.multiprocessing.api import RunProcsResult, SubprocessContext
+
+from elaswave.base.clock import SYSTEM, Deadline
+from elaswave.base.gpus import VISIBLE
+from elaswave.base.log import agent_log
+from elaswave.base.patches import Patch
+from elaswave.errors import Fenced, LaunchError
+from elaswave.launch import spot
+from elaswave.launch.agent.failure_lines import FailureLines
+from elaswave.launch.agent.local_ranks import Rank
+from elaswave.launch.agent.local_workers import LocalWorkers
+from elaswave.launch.agent.output import WaitNotice
+from elaswave.launch.agent.started_script import PYTHON
+from elaswave.launch.agent.worker_process import Program, WorkerProcess
+from elaswave.launch.stop_deadline import StopDeadline, stop_timeout_s
+from elaswave.launch.worker import notices
+from elaswave.launch.worker.gpu_claim import GPUS_OF_RANKS, gpus_of_ranks
+from elaswave.launch.worker.node_client import LOCAL_RANK
+from elaswave.launch.worker.notices import TORCH_SIGNALS
+from elaswave.run.run_folder import current_run_folder
+
+if TYPE_CHECKING:
+    from elaswave.launch.agent.rendezvous import ElasticRendezvous
+
+TORCHRUN_AGENT = Patch(
+    name="torchrun-agent",
+    replaces=(
+        "torch.distributed.launcher.api:LocalElasticAgent",
+        "torch.distributed.elastic.multiprocessing.api:get_subprocess_handler",
+    ),
+    reason=(
+        "torchrun's agent restarts all workers when one fails; this one replaces that worker. With a torch that "
+        "lacks a name of `torch_contract.py`, it isn't used."
+    ),
+    tested="torch",
+    switch="`ELASWAVE_FORCE_SUPERVISE=1`: torch's agent stays, and each worker gets a supervisor.",
+)
+
+EXIT_AFTER_LEAVE_S = 5.0  # how long workers may take to exit after they have left
+WAIT_FOR_OTHERS_S = (
+    2.0  # how long a node that has left waits for the others to leave, too, which decides its exit status
+)
+
+
+class PerRankContext(SubprocessContext):
+    """A torch process context in which one failed worker doesn't end the others."""
+
+    workers: LocalWorkers
+
+    def _poll(self) -> RunProcsResult | None:
+        return self.workers.poll()
+
+    def _close(self, death_sig: signal.Signals, timeout: int = 30) -> None:
+        self.workers.close()
+        super()._close(death_sig, timeout)
+
+
+class ElasticAgent(LocalElasticAgent):
+    def __init__(self, spec: WorkerSpec, *args: Any, **kwargs: Any) -> None:
+        self._handler: ElasticRendezvous = spec.rdzv_handler  # type: ignore[assignment]
+        if self._handler.flags.run_path:  # torch would call a function, and end all workers when one fails
+            spec.entrypoint, *options = PYTHON
+            spec.args = (*options, *spec.args)
+        super().__init__(spec, *args, **kwargs)
+        self._program = Program([str(word) for word in (spec.entrypoint, *spec.args)])
+        self._handler.local_world_size = spec.local_world_size
+        self._notice = notices.Notice()
+        self._notice_signals = notices.launcher_signals()
+        self._spot_notice = threading.Event()
+        self._why_leaving = ""  # if not for a signal
+        self._failure_lines = FailureLines()
+        notices.outlast_terminal()
+
+    def run(self, *args: Any, **kwargs: Any) -> RunResult:
+        with contextlib.closing(self._program):  # its fork server may still import, for workers that never start
+            try:
+                return super().run(*args, **kwargs)
+            finally:
+                for line in self._failure_lines.finish():
+                    agent_log.warning("%s", line)
+
+    def _start_workers(self, worker_group: WorkerGroup) -> dict[int, Any]:
+        # torch's context starts each worker with this function
+        processes.get_subprocess_handler = partial(self._start_first_process, worker_group.spec)  # type: ignore[assignment]
+        if isinstance(worker_group.spec.entrypoint, str):  # for a function, nobody reports the processes
+            self._handler.node().note_launching()
+        with _keeping_sighup_ignored():
+            pids = super()._start_workers(worker_group)
+        if type(self._pcontext) is SubprocessContext:  # a function entry point keeps torch's own behaviour
+            self._supervise(self._pcontext, worker_group.spec.max_restarts)
+            self._listen_for_notices()
+        return pids
+
+    def _start_first_process(self, spec: WorkerSpec, env: dict[str, str], **options: Any) -> WorkerProcess:
+        """`env` stays the rank's, for its later processes."""
+        if getattr(spec, "virtual_local_rank", False):  # LOCAL_RANK is 0 for all, and each sees another GPU
+            env[LOCAL_RANK] = str(options["local_rank_id"])
+            env[GPUS_OF_RANKS] = gpus_of_ranks(os.environ.get(VISIBLE), spec.local_world_size)
+        return WorkerProcess(self._program, env, **options)
+
+    def _supervise(self, context: SubprocessContext, max_restarts: int) -> None:
+        settings = self._handler.settings
+        wait_notice = WaitNotice(
+            started_s=SYSTEM.monotonic(),
+            min_workers=settings.min_workers,
+            wait_s=settings.wait_for_workers_s,
+            max_nodes=self._handler.max_nodes,
+            start_timeout_s=settings.start_timeout_s,
+        )
+        script = self._program.script
+        # only then can `gpu_gate` keep a standby from the GPU of another rank
+        has_gpu_gate = script.is_known and not script.imports.creates_group
+        can_have_spares = has_gpu_gate or GPUS_OF_RANKS not in context.envs[0]
+        context.__class__ = PerRankContext
+        assert isinstance(context, PerRankContext)
+        context.workers = LocalWorkers(
+            context,
+            self._program,
+            self._handler.node(),
+            max_restarts=max_restarts,
+            spares=settings.spares if can_have_spares else 0,
+            wait_notice=wait_notice,
+        )
+
+    def _listen_for_notices(self) -> None:
+        settings = self._handler.settings
+        if settings.spot_cloud:
+            self._spot_notice = spot.watch(settings.spot_cloud, settings.metadata_url)
+        if threading.current_thread() is threading.main_thread():
+            for number in self._notice_signals:
+                signal.signal(number, self._on_notice)
+
+    def _on_notice(self, number: int, _frame: FrameType | None) -> None:
+        """Leave at the next check; a second signal kills all workers of this node at once."""
+        if not self._notice.record(number):
+            self._handler.is_leaving = True
+            return
+        if isinstance(self._pcontext, PerRankContext):
+            self._pcontext.workers.kill_all()
+        os._exit(128 + number)
+
+    def _monitor_workers(self, worker_group: WorkerGroup) -> RunResult:
+        context = self._pcontext
+        if not isinstance(context, PerRankContext):
+            return super()._monitor_workers(worker_group)
+        self._check_other_notices()
+        if self._handler.is_leaving:
+            running = context.workers.ranks.active
+            self._leave(context)
+            if status := self._status_after_leave(context, running):
+                raise SystemExit(status)
+            return RunResult(
+                state=WorkerState.SUCCEEDED, return_values={worker.global_rank: None for worker in worker_group.workers}
+            )
+        self._check_membership(context)
+        if self._handler.is_leaving:  # it was told to while it looked for its job
+            return RunResult(state=WorkerState.HEALTHY)
+        self._update_pids(context, worker_group)
+        result = super()._monitor_workers(worker_group)
+        self._show_failure_lines(context.workers)
+        if result.state is WorkerState.HEALTHY:
+            self._update_pids(context, worker_group)
+        elif result.state is WorkerState.FAILED:
+            context.workers.kill_all()
+            raise LaunchError(context.workers.first_failure)  # every rank has used up its own restarts
+        return result
+
+    def _show_failure_lines(self, workers: LocalWorkers) -> None:
+        if workers.rounds.keeps_processes or not agent_log.isEnabledFor(logging.WARNING):
+            return
+        service = self._handler.node()
+        running = [rank.process.worker_id for rank in workers.ranks.active if rank.restart_at_s is None]
+        for line in self._failure_lines.poll(service.view, service.node_id, running, SYSTEM.wall()):
+            agent_log.warning("%s", line)
+
+    def _check_other_notices(self) -> None:
+        """Notices of the cloud and of other nodes act like SIGTERM, but a real one that follows is no second signal."""
+        if self._handler.is_leaving:
+            return
+        if self._spot_notice.is_set():
+            self._why_leaving = "the cloud takes this machine back"
+        elif self._handler.node().is_told_to_stop:
+            self._why_leaving = "another node has got notice"
+        self._handler.is_leaving |= bool(self._why_leaving)
+
+    def _exit_barrier(self) -> None:
+        """After the end of this node's workers, wait until the view has no members."""
+        if not isinstance(self._pcontext, PerRankContext):
+            super()._exit_barrier()
+        else:
+            self._handler.wait_for_others(Deadline(self._exit_barrier_timeout))
+
+    def _check_membership(self, context: PerRankContext) -> None:
+        """If this node was fenced, rejoin as a new node with new workers; raise any other error of the service."""
+        service = self._handler.node()
+        error = service.error
+        if (
+            error is None
+            or (service.view is not None and service.view.finished)
+            or not context.workers.rounds.needs_job
+        ):
+            return
+        if context.workers.rounds.needs_new_job:
+            self._enter_job(context, is_new=True)
+            return
+        if not isinstance(error, Fenced):
+            context.workers.let_end(Deadline(self._stop_timeout_s(context)))
+            if not context.workers.rounds.needs_job:  # known only when the worker that has failed has told why
+                return
+            if context.workers.fall_back_on_probation():
+                return
+            raise error
+        agent_log.warning("this node is no longer part of the job (%s); joining again as a new node", error)
+        self._enter_job(context, is_new=False)
+
+    def _enter_job(self, context: PerRankContext, *, is_new: bool) -> None:
+        context.workers.kill_all()
+        service = self._handler.enter_new_job() if is_new else self._handler.enter_job()
+        if not self._handler.is_leaving:
+            context.workers.restart_all(service)
+
+    def _update_pids(self, context: PerRankContext, worker_group: WorkerGroup) -> None:
+        """Copy the pids of replaced workers to the worker group: the base class checks that both lists are equal."""
+        for local_rank, pid in context.pids().items():
+            worker_group.workers[local_rank].id = pid
+
+    def _stop_timeout_s(self, context: PerRankContext) -> float:
+        return stop_timeout_s(self._handler.settings, current_run_folder(), context.workers.ranks.mailboxes)
+
+    def _leave(self, context: PerRankContext) -> None:
+        deadline = StopDeadline(self._handler.settings, current_run_folder(), mailboxes=context.workers.ranks.mailboxes)
+        received = self._notice.signal or signal.SIGTERM
+        view = self._handler.node().view
+        has_steps = not context.workers.rounds.keeps_processes
+        is_waiting = has_steps and (view is None or (view.paused and not view.finished))
+        if not self._handler.has_parent_launcher:
+            when = " after the current step" if has_steps and not is_waiting else ""
+            hint = "" if self._why_leaving else "; repeat it to end at once"
+            why = self._why_leaving or received.name
+            agent_log.warning("%s: leaving%s%s", why, when, hint)
+        if self._handler.settings.stop_together:
+            self._handler.node().stop_job()
+        context.workers.rounds.ask_to_end(notices.forwarded_signal(received), deadline)
+        context.workers.kill_newcomers()
+        is_interrupt = self._notice.signal == signal.SIGINT
+        is_at_rest = self._handler.node().at_rest()
+        self._handler.node().leave(deadline, is_interrupt=is_interrupt, at_once=is_waiting)
+        if deadline.passed():
+            agent_log.error("not stopped after %.0f s, so killed; see elasticity.leave_timeout_s", deadline.timeout_s)
+        if is_interrupt and is_at_rest:  # behind its training, a script reads no messages
+            for rank in context.workers.ranks:
+                rank.process.send_signal(signal.SIGINT)
+        exit_s = self._stop_timeout_s(context) if is_interrupt else EXIT_AFTER_LEAVE_S  # scripts save at Ctrl-C
+        deadline = Deadline(exit_s)
+        for rank in context.workers.ranks:
+            rank.process.wait(deadline)
+        context.close(signal.SIGTERM)
+
+    def _status_after_leave(self, context: PerRankContext, running: list[Rank]) -> int:
+        service = self._handler.node()
+        settings = self._handler.settings
+        # a scheduler that stops all together may kill the others as soon as this node has ended
+        wait_s = self._stop_timeout_s(context) if settings.stop_together else WAIT_FOR_OTHERS_S
+        view = service.wait_empty(Deadline(wait_s))
+        stopped = 128 + (self._notice.signal or signal.SIGTERM)
+        if view is not None and view.finished:  # one worker has come to the script's end; another may still have saved
+            is_cut_short = any(rank.has_joined and rank.process.exit_code != 0 for rank in running)
+            return stopped if is_cut_short or context.workers.rounds.keeps_processes else 0
+        if view is not None and context.workers.rounds.others_go_on(view) and not settings.stop_together:
+            return settings.leave_status
+        return stopped
+
+
+@contextlib.contextmanager
+def _keeping_sighup_ignored() -> Iterator[None]:
+    """Go on ignoring SIGHUP if `nohup` has asked for that, although torch sets its handlers while it starts workers."""
+    is_ignored = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
+    if is_ignored and TORCH_SIGNALS in os.environ:
+        names = [name for name in os.environ[TORCH_SIGNALS].split(",") if name.strip() != signal.SIGHUP.name]
+        os.environ[TORCH_SIGNALS] = ",".join(names)
+    yield
+    if is_ignored and threading.current_thread() is threading.main_thread():
+        signal.signal(signal.SIGHUP, signal.SIG_IGN)
+
+
+def make_agent(spec: WorkerSpec, *args: Any, **kwargs: Any) -> LocalElasticAgent:
+    """Our agent for our rendezvous, torch's for any other."""
+    agent_class = ElasticAgent if spec.rdzv_handler.get_backend() == "elaswave" else LocalElasticAgent
+    return agent_class(spec, *args, **kwargs)
+
+
+def install() -> None:
+    """Make torchrun use our agent; call this before `launch_agent` looks the class up."""
+    TORCHRUN_AGENT.check()
+    launcher.LocalElasticAgent = make_agent  # type: ignore[misc,assignment]

@@ -1,0 +1,347 @@
+"""Supervises the workers of one node, whatever script they run.
+
+When a process of a job's member ends, its rank alone gets a spare or a new process. When the script keeps its own
+processes, `round_runner` starts all of them again. `restarts` decides for both whether and when.
+"""
+
+import os
+from typing import TYPE_CHECKING
+
+from torch.distributed.elastic.multiprocessing.api import RunProcsResult, SubprocessContext
+
+from elaswave.base import outages, patient_reads
+from elaswave.base.clock import SYSTEM, Deadline
+from elaswave.base.formatting import size
+from elaswave.base.host_memory import MemoryGauge
+from elaswave.base.log import agent_log
+from elaswave.base.processes import describe_exit
+from elaswave.control.protocol.messages import Failed
+from elaswave.errors import LaunchError
+from elaswave.launch import seal
+from elaswave.launch.agent.local_ranks import LocalRanks, Rank
+from elaswave.launch.agent.output import WaitNotice
+from elaswave.launch.agent.script_errors import ScriptErrors
+from elaswave.launch.agent.spares import Spares
+from elaswave.launch.agent.worker_process import Program
+from elaswave.launch.bootstrap import EXIT_DIFFERS, EXIT_FENCED, EXIT_GOES_BACK, EXIT_ORPHAN, EXIT_REFUSED
+from elaswave.launch.launch_settings import OWN_PROCESSES
+from elaswave.launch.mailbox import Topic
+from elaswave.launch.restarts.agent.round_runner import RoundRunner
+from elaswave.launch.restarts.policy import FAILURES_MAX, Action, WorkerEnd, decide
+from elaswave.launch.worker import exit_report, successor
+from elaswave.launch.worker.exit_report import ExitReport
+from elaswave.run.run_folder import GOING_BACK_FILE, current_run_folder
+
+if TYPE_CHECKING:
+    from elaswave.control.service.node import NodeService
+
+MAIN_LEFT_UNDONE = "the main worker has not come to the end of the script, and no other is left to do its work"
+GO_BACK_S = 20.0  # how long the other workers may take to end, once one has ended to go back
+
+
+class LocalWorkers:
+    """The worker processes of a torch process context, each supervised separately; `max_restarts` holds for each rank.
+
+    Attributes:
+        first_failure: the first error after which a rank was not restarted.
+    """
+
+    def __init__(
+        self,
+        context: SubprocessContext,
+        program: Program,
+        service: "NodeService",
+        *,
+        max_restarts: int,
+        spares: int,
+        wait_notice: WaitNotice,
+    ) -> None:
+        self.ranks = LocalRanks(context, program, service)
+        if not seal.is_available() and not os.environ.get(OWN_PROCESSES):
+            agent_log.error("there is no standby, as %s", seal.UNAVAILABLE)
+            spares = 0
+        self.spares = Spares(self.ranks, spares, max_restarts)
+        self.rounds = RoundRunner(self.ranks, self.spares, program.script, max_restarts, self._begin_attempt)
+        self._program = program
+        self._max_restarts = max_restarts
+        self._wait_notice = wait_notice
+        self._begin_attempt()
+
+    def _begin_attempt(self) -> None:
+        """The script begins, or begins again as under torchrun: only what happens from here on decides its status."""
+        self.first_failure = ""
+        self._has_job_failed = False  # a member has ended with an error that would repeat
+        self._has_failed_after_loop = False
+        self._has_lacked_memory = False
+        self._script_errors = ScriptErrors(self.ranks)
+
+    def poll(self) -> RunProcsResult | None:
+        """Handle processes that have ended; returns a result once no local rank is running or will be restarted."""
+        for rank in self.ranks:
+            if rank in self.ranks.active:  # the check of an earlier one may have retired it
+                self._check_rank(rank)
+        self._check_successor()
+        if not self.ranks.active and not (self.first_failure and self.fall_back_on_probation()):
+            problem = self._script_errors.why_job_has_failed()
+            result = self.ranks.close(has_job_failed=self._has_job_failed or self._has_failed_after_loop)
+            self.rounds.tell_peers_of_finish()  # they wait for that, also if the job has ended in this very call
+            if problem and not result.is_failed():
+                raise LaunchError(problem)
+            return result
+        self.spares.poll(self._will_script_join)
+        self._show_wait_notice()
+        self.rounds.poll()
+        return None
+
+    def fall_back_on_probation(self) -> bool:
+        """The job has failed. True if its script begins again as under torchrun."""
+        return not self.ranks.is_job_finished and self.rounds.fall_back_on_probation()
+
+    def _check_successor(self) -> None:
+        """Tell the job if it waits for a successor of the main worker that this node will not start."""
+        service = self.ranks.service
+        awaited = None if service.view is None else service.view.successor
+        if awaited is not None and awaited.node_id == service.node_id:
+            ranks = self.ranks.active
+            if not any(rank.successor_variables or rank.process.worker_id == awaited.replaces for rank in ranks):
+                service.give_up_successor()
+
+    def _will_script_join(self) -> bool:
+        """Whether the script will join the job, as far as that is known before it has."""
+        if self.rounds.keeps_processes:
+            return False
+        are_all_elastic = all(rank.process.marks.has_become_elastic for rank in self.ranks)
+        return self._program.script.joins_job or are_all_elastic
+
+    def _show_wait_notice(self) -> None:
+        service = self.ranks.service
+        line = self._wait_notice.next_line(SYSTEM.monotonic(), service.view, service.waits_for)
+        if line and self.rounds.needs_job:
+            agent_log.warning("%s", line)
+
+    # -- one rank ----------------------------------------------------------------------------------------------
+
+    def _check_rank(self, rank: Rank) -> None:
+        if self._has_job_failed and not rank.has_joined:
+            rank.process.kill()
+            self._give_up(rank, "the job has failed", None)
+            return
+        if rank.restart_at_s is not None:
+            self._replace_if_due(rank, rank.restart_at_s)
+            return
+        view = self.ranks.service.view
+        if view is not None and not rank.has_joined and not self.rounds.keeps_processes:
+            worker_id = rank.process.worker_id
+            rank.job_rank = view.rank_of(worker_id)
+            rank.has_joined = rank.job_rank is not None
+            if view.finished and rank.is_replacement and not rank.has_joined and worker_id not in view.departed:
+                rank.process.kill()  # it may be far from the line at which it would learn that it comes too late
+                self.ranks.retire(rank)
+                return
+        if rank.process.poll() == EXIT_GOES_BACK and _has_asked_to_go_back(rank):
+            self._go_back()
+        elif rank.process.exit_code == EXIT_GOES_BACK and rank.process.mailbox.newest(Topic.BEGINS_AGAIN):
+            self._begin_again(rank)
+        elif (exit_code := rank.process.exit_code) is not None:
+            self.ranks.service.forget(rank.process.worker_id)
+            self.rounds.probation.note_exit(rank.process, exit_code, self.ranks.exit_report(rank))
+            self._note_lack_of_memory(rank)
+            if not self.rounds.ends_round(rank):
+                self._handle_exit(rank, exit_code)
+
+    def _begin_again(self, rank: Rank) -> None:
+        """With the seed of the others, which no spare has either. That is no failure."""
+        self.spares.end_doomed()
+        self.ranks.service.forget(rank.process.worker_id)
+        rank.restart_at_s = SYSTEM.monotonic()
+
+    def _note_lack_of_memory(self, rank: Rank) -> None:
+        """Once: each death says so, too."""
+        if self._has_lacked_memory or not self.ranks.is_out_of_memory(rank.process):
+            return
+        if self.ranks.service.why_killed(rank.process.worker_id):  # the kernel's victim was another process
+            return
+        self._has_lacked_memory = True
+        self.spares.start_no_more()
+        pool = min(MemoryGauge().pools(), key=lambda pool: pool.free_bytes)
+        problem = (
+            f"the kernel has killed {_describe(rank)} for lack of memory; {pool.name} has {size(pool.limit_bytes)}"
+        )
+        self.ranks.warn(f"{problem}. Give the job more, or use fewer workers or loader processes on this node")
+
+    def _replace_if_due(self, rank: Rank, due_s: float) -> None:
+        waited_s = SYSTEM.monotonic() - due_s
+        if self.ranks.is_job_finished and not self.rounds.keeps_processes:
+            self.ranks.retire(rank)
+        elif waited_s >= 0 and (rank.successor_variables or not self._gets_spare(rank, waited_s)):
+            self.ranks.restart(rank)
+
+    def _gets_spare(self, rank: Rank, waited_s: float) -> bool:
+        return self.spares.take_over(rank) or self.spares.is_worth_waiting_for(waited_s)
+
+    def _handle_exit(self, rank: Rank, exit_code: int) -> None:
+        report = self.ranks.exit_report(rank) if exit_code else None
+        worker_end = self._worker_end_of(rank, exit_code, report)
+        decision = decide(worker_end, rank.history, self._max_restarts)
+        rank.history = decision.history
+        self._show_traceback(rank, report)
+        if report is not None and report.trace:
+            self._script_errors.add(rank, report)
+        if decision.action is Action.DONE:
+            if exit_code < 0 and worker_end.is_job_finished:  # the others have finished before this end was seen
+                self._explain_exit(rank, exit_code, report)
+                if successor.variables_after(rank.process.mailbox, {}):
+                    self._has_failed_after_loop = True
+                    self._give_up(rank, MAIN_LEFT_UNDONE, report)
+            self.ranks.retire(rank)
+            return
+        self._explain_exit(rank, exit_code, report)
+        self._report_to_primary(rank, exit_code, report)
+        self._has_job_failed |= exit_code == EXIT_REFUSED and rank.has_joined
+        self.spares.note_failure(report)
+        is_hopeless = exit_code in (EXIT_REFUSED, EXIT_DIFFERS) or decision.history.failures >= FAILURES_MAX
+        self._choose_next_process(rank)
+        if not is_hopeless and not rank.successor_variables and self.spares.take_over(rank):
+            return
+        if decision.action is Action.GIVE_UP:
+            if report is not None and report.lacks_state and exit_code != EXIT_DIFFERS:
+                agent_log.warning("local rank %d is not replaced any more: %s", rank.local_rank, decision.why)
+            self._has_failed_after_loop |= worker_end.is_job_finished
+            self._give_up(rank, decision.why, report)
+            if (problem := self._script_errors.why_job_cannot_go_on()) and not self.fall_back_on_probation():
+                self.kill_all()
+                raise LaunchError(problem)
+            return
+        rank.restart_at_s = SYSTEM.monotonic() + decision.delay_s
+        if decision.delay_s:
+            agent_log.warning("local rank %d is crash-looping; restart in %.1f s", rank.local_rank, decision.delay_s)
+        self._check_rank(rank)
+
+    def _choose_next_process(self, rank: Rank) -> None:
+        """No spare can replace a worker that has run the script's setup as the main one."""
+        rank.successor_variables = successor.variables_after(rank.process.mailbox, rank.successor_variables)
+
+    def _worker_end_of(self, rank: Rank, exit_code: int, report: ExitReport | None) -> WorkerEnd:
+        has_finished_steps = exit_code > 0 and self.ranks.service.has_finished(rank.process.worker_id)
+        return WorkerEnd(
+            exit_code=exit_code,
+            has_joined=rank.has_joined and (report is None or not report.lacks_state),
+            is_job_finished=self.ranks.is_job_finished or has_finished_steps,
+            failed_after_loop=exit_report.failed_after_loop(exit_code, report),
+        )
+
+    def _show_traceback(self, rank: Rank, report: ExitReport | None) -> None:
+        if report is not None and report.trace:
+            self.ranks.error_printer.show(_describe(rank), report)
+
+    def _explain_exit(self, rank: Rank, exit_code: int, report: ExitReport | None) -> None:
+        service = self.ranks.service
+        if report is None:
+            why = service.why_killed(rank.process.worker_id)
+            how = f"was ended: {why}" if why else f"died: {self.ranks.describe_exit(rank.process)}"
+            has_left = exit_code == EXIT_FENCED and not why
+            agent_log.warning("%s %s", _describe(rank), "has left, as it was told to" if has_left else how)
+        elif exit_code == EXIT_REFUSED and rank.is_replacement and not rank.has_joined and service.error is None:
+            agent_log.warning("%s is not replaced any more: %s", _describe(rank), report.error)
+        elif exit_code == EXIT_DIFFERS:
+            why = report.error if report.is_faulty else f"the new worker {report.error}"
+            agent_log.warning("%s is not replaced any more, as %s", _describe(rank), why)
+
+    def _report_to_primary(self, rank: Rank, exit_code: int, report: ExitReport | None) -> None:
+        """Report a worker's failure, but only one that could happen to the members as well."""
+        was_catching_up = report is not None and report.lacks_state and exit_code != EXIT_REFUSED
+        if was_catching_up or exit_code in (EXIT_FENCED, EXIT_ORPHAN, EXIT_DIFFERS):
+            return
+        if report is None:
+            error = f"it ended with {describe_exit(exit_code)}; see its messages above" if exit_code > 0 else ""
+            report = ExitReport(error=error)
+        failed = Failed(
+            worker_id=rank.process.worker_id,
+            error=report.error,
+            step=report.step,
+            epoch=report.epoch,
+            lasting=exit_code == EXIT_REFUSED,
+        )
+        self.ranks.service.failed(failed)
+
+    def _give_up(self, rank: Rank, why: str, report: ExitReport | None) -> None:
+        message = self.ranks.give_up(rank, why)
+        if report is None:
+            agent_log.error("%s is not restarted: %s", _describe(rank), message)
+        self.first_failure = self.first_failure or (message if report is None else report.error)
+
+    # -- all ranks ---------------------------------------------------------------------------------------------
+
+    def _go_back(self) -> None:
+        """All workers end, to resume from an older checkpoint. No spare has the script's state of that step."""
+        self.spares.kill_all()
+        self.kill_newcomers()
+        deadline = Deadline(GO_BACK_S)
+        for rank in self.ranks.active:
+            exit_code = rank.process.wait(deadline)
+            rank.process.kill()
+            self.ranks.service.forget(rank.process.worker_id)
+            if exit_code == EXIT_DIFFERS:
+                self._handle_exit(rank, exit_code)
+            else:
+                self._choose_next_process(rank)
+                rank.restart_at_s = SYSTEM.monotonic()
+
+    def restart_all(self, service: "NodeService") -> None:
+        """This node was fenced, and has joined the job anew with this service."""
+        self.ranks.service = service
+        self.ranks.report_retired()
+        self.spares.forget_view()
+        if self.rounds.has_peers:
+            self.rounds.rejoin_peers()
+            return
+        for rank in self.ranks.active:
+            rank.successor_variables = {}  # the others have gone on, with another main worker
+            rank.restart_at_s = SYSTEM.monotonic()
+
+    def let_end(self, deadline: Deadline) -> None:
+        """After the end of the job: let members exit by themselves, as they may save a last step, and kill the rest."""
+        if self.rounds.has_peers:
+            self.rounds.let_end(deadline)
+        else:
+            self.spares.kill_all()
+            self.kill_newcomers()
+            for rank in self.ranks.active:
+                if exit_code := rank.process.wait(deadline):
+                    report = self.ranks.exit_report(rank)
+                    self._show_traceback(rank, report)
+                    if report is not None:  # otherwise it may be a newcomer that was killed above
+                        self.rounds.probation.note_exit(rank.process, exit_code, report)
+        self.kill_all()
+
+    def kill_newcomers(self) -> None:
+        view = self.ranks.service.view
+        for rank in self.ranks.active:
+            if not rank.has_joined and (view is None or view.rank_of(rank.process.worker_id) is None):
+                rank.process.kill()
+
+    def kill_all(self) -> None:
+        self.ranks.kill_all()
+        self.spares.kill_all()
+
+    def close(self) -> None:
+        """Kill all processes with SIGKILL, as SIGTERM would only make them leave after the step."""
+        self.ranks.kill_all()
+        self.rounds.close()
+        self.spares.close()
+        self.ranks.logs.stop()
+        self._program.close()
+        seal.remove_abandoned_folders()
+
+
+def _has_asked_to_go_back(rank: Rank) -> bool:
+    """A script may end with the same status. Where the storage can't tell, a member is believed."""
+    folder = current_run_folder()
+    if folder is None or rank.process.marks.keeps_processes:
+        return False
+    return outages.attempt(lambda: patient_reads.exists(folder / GOING_BACK_FILE), True)
+
+
+def _describe(rank: Rank) -> str:
+    name = f"rank {rank.job_rank}" if rank.has_joined else f"local rank {rank.local_rank}"
+    return f"{name} (pid {rank.process.pid})"

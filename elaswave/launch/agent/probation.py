@@ -1,0 +1,100 @@
+"""If a job fails in its first two steps, and its script has not asked to be elastic, the fault may be elaswave's.
+
+The script then runs once more as under torchrun. A worker that commits the second step tells its agent. For the agents
+of other nodes, it also removes a file that marks the probation: that works on a full disk, too.
+"""
+
+import os
+from functools import partial
+from pathlib import Path
+
+from elaswave.base import outages, patient_reads
+from elaswave.base.background_writes import background
+from elaswave.base.processes import describe_exit
+from elaswave.config.given import given_to_launcher
+from elaswave.launch.agent.local_ranks import LocalRanks
+from elaswave.launch.agent.worker_process import WorkerProcess
+from elaswave.launch.launch_settings import CHECKPOINT_VARIABLE_PREFIX
+from elaswave.launch.restarts.agent.rounds import EXTERNAL_SIGNALS
+from elaswave.launch.worker.arrival import first_folder
+from elaswave.launch.worker.exit_report import FALLBACK_STEPS_MAX, ExitReport
+from elaswave.run.run_folder import PROBATION_FILE, has_begun
+
+ERROR_FILE = "first-error.txt"  # in the run folder
+
+
+def resume_setting() -> str:
+    """`checkpoint.resume`, as far as a launcher is told."""
+    settings = {given.key: given.value for given in given_to_launcher(os.environ)}
+    return settings.get("checkpoint.resume") or os.environ.get(f"{CHECKPOINT_VARIABLE_PREFIX}RESUME", "")
+
+
+def suspicious_failure(exit_code: int, report: ExitReport | None, resume: str) -> ExitReport | None:
+    """The error of a job's first failed worker, if a run without elaswave might succeed and would lose nothing."""
+    if report is None:
+        has_crashed = exit_code < 0 and -exit_code not in EXTERNAL_SIGNALS
+        return ExitReport(error=describe_exit(exit_code)) if has_crashed and not resume else None
+    may_resume = bool(resume) if report.has_resumed is None else report.has_resumed
+    has_trained = report.step >= FALLBACK_STEPS_MAX and (report.steps_trained > 0 or not report.is_accumulating)
+    return None if may_resume or has_trained or report.has_finished else report
+
+
+class Probation:
+    """Create it before the workers have trained."""
+
+    def __init__(self, ranks: LocalRanks) -> None:
+        self._ranks = ranks
+        self._folder = first_folder()
+        self._has_seen_failure = False
+        self._first_failure: ExitReport | None = None
+        self._has_file = False
+        self._is_over = ranks.service.view is not None  # stays so if the storage can't tell
+        outages.attempt(self._create_file, None)
+
+    def _create_file(self) -> None:
+        self._is_over = self._folder is None or has_begun(self._folder)
+        if self._folder is not None and not self._is_over:
+            (self._folder / PROBATION_FILE).touch()
+            self._has_file = True
+
+    def _ask_workers(self) -> None:
+        self._is_over = self._is_over or any(rank.process.has_trained for rank in self._ranks)
+
+    def _is_running(self) -> bool:
+        self._ask_workers()
+        if self._is_over or self._folder is None:
+            return False
+        return not self._has_file or outages.attempt(partial(patient_reads.exists, self._folder / PROBATION_FILE), True)
+
+    def note_exit(self, process: WorkerProcess, exit_code: int, report: ExitReport | None) -> None:
+        """Later failures may only follow from the first one."""
+        self._ask_workers()  # before this one's rank gets another process
+        if exit_code and not self._has_seen_failure:
+            self._has_seen_failure = True
+            if process.marks.has_become_elastic:
+                self._first_failure = suspicious_failure(exit_code, report, resume_setting())
+
+    def note_end_of_job(self, error: str) -> None:
+        """Perhaps only the workers of other nodes have failed."""
+        if not self._has_seen_failure:
+            self._first_failure = suspicious_failure(1, ExitReport(error=error), resume_setting())
+
+    def concerns_workers(self) -> bool:
+        """Whether the job is on probation, and the script of this node's workers has become elastic without asking."""
+        is_any_elastic = any(rank.process.marks.has_become_elastic for rank in self._ranks)
+        return (self._first_failure is not None or is_any_elastic) and self._is_running()
+
+    def fail(self) -> tuple[ExitReport, Path] | None:
+        """The job is about to end with an error. If it is on probation: its first error, and the file with that."""
+        failure = self._first_failure
+        if failure is None or self._folder is None or not self._is_running():
+            return None
+        self._first_failure = None
+        path = self._folder / ERROR_FILE
+        text = failure.trace or f"{failure.error}\n"
+        background.write(path, lambda: path.write_text(text, encoding="utf-8"), retries=True)
+        return failure, path
+
+    def close(self) -> None:
+        if self._folder is not None:
+            outages.attempt((self._folder / PROBATION_FILE).unlink, None)

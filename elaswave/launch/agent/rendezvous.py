@@ -1,0 +1,348 @@
+"""The rendezvous handler behind `torchrun --rdzv-backend=elaswave`: every agent runs a node's service, and survivors
+are never restarted.
+
+torchrun comes here through `elaswave_torchrun.py`, its entry point in the group `torchrun.handlers`.
+"""
+
+import dataclasses
+import gc
+import logging
+import os
+import sys
+from datetime import timedelta
+from pathlib import Path
+from types import TracebackType
+from typing import TYPE_CHECKING, cast
+
+from torch.distributed.elastic.rendezvous.api import (
+    RendezvousHandler,
+    RendezvousInfo,
+    RendezvousParameters,
+    RendezvousStoreInfo,
+)
+
+from elaswave.base.clock import Deadline
+from elaswave.base.limits import raise_open_files_limit
+from elaswave.base.linux import require_linux
+from elaswave.base.log import agent_log
+from elaswave.base.topology import LOOPBACK_ONLY
+from elaswave.errors import ElasWaveError, LaunchError
+from elaswave.launch import bootstrap
+from elaswave.launch.agent import torchrun_flags
+from elaswave.launch.agent.output import MonitorProcess
+from elaswave.launch.agent.torchrun_flags import TorchrunFlags
+from elaswave.launch.worker.notices import end_as_first_process
+from elaswave.run import run_folder
+
+if TYPE_CHECKING:
+    from torch.distributed import Store
+
+    from elaswave.config import Elasticity
+    from elaswave.control.service.node import NodeService
+
+WORKERS_PER_NODE = "ELASWAVE_WORKERS_PER_NODE"  # workers of this node, where torchrun's command line does not tell
+WORKERS = "ELASWAVE_WORKERS"
+"""For workers: how many workers the job starts with. Unlike WORLD_SIZE it is the same for workers that join later."""
+POLL_S = 0.2
+SEARCH_REPORTED_S = 5.0  # a node that has not found its job says why after this time, and each time it has doubled
+SINGLE_NODE_GRACE_S = 0.05  # how long the node of a single-node job waits for an existing primary
+
+
+def create_handler(params: RendezvousParameters) -> "ElasticRendezvous":
+    """Check all settings before any process is started, and replace torchrun's agent by ours."""
+    _show_our_errors_plainly()
+    require_linux()
+    from elaswave.config.given import launcher_overrides
+    from elaswave.config.loading import check_overrides
+    from elaswave.control.protocol.secret import variables_on_one_machine
+    from elaswave.launch.agent import torch_contract
+    from elaswave.launch.command import COMMAND_VARIABLE, Command, program_words
+    from elaswave.launch.launch_settings import FOLLOWED_VARIABLE, RANKS_PENDING, are_loopback
+
+    end_as_first_process()
+    raise_open_files_limit()  # before any process starts: a script's own store has a connection to every rank
+    if os.environ.get(FOLLOWED_VARIABLE) == "1":
+        agent_log.setLevel(logging.ERROR)
+    if (message := torch_contract.why_too_old()) is not None:
+        raise LaunchError(message)
+    flags = torchrun_flags.of_running_torchrun()
+    settings = _settings_of(params, flags)
+    check_overrides(launcher_overrides(os.environ))
+    if COMMAND_VARIABLE not in os.environ:
+        torchrun = program_words("torchrun", "torch.distributed.run")
+        is_torchrun = Path(sys.argv[0]).name in ("torchrun", "run.py")
+        program = torchrun if is_torchrun else sys.argv[:1]
+        os.environ.update(Command.of(program, sys.argv[1:], os.environ).as_variable())
+    handler = ElasticRendezvous(params, settings, flags)
+    if handler.meeting.is_at_master:
+        _explain_master(*handler.seeds[0], flags.node_rank)
+    if params.max_nodes == 1 or are_loopback(handler.seeds):
+        os.environ.update(variables_on_one_machine())
+    if params.min_nodes > 1 and are_loopback(handler.seeds):
+        remedy = "unless all run on this one, name a host that all can reach"
+        agent_log.warning("the job needs %d nodes, and %s: %s", params.min_nodes, LOOPBACK_ONLY, remedy)
+    problems = torch_contract.problems()
+    if not problems:
+        from elaswave.launch.agent import local_agent
+
+        os.environ.pop(bootstrap.SUPERVISE, None)
+        if params.max_nodes > 1 and not handler.has_parent_launcher:  # `elaswave run` has one node, whatever it allows
+            os.environ[RANKS_PENDING] = "1"
+        local_agent.install()
+        gc.freeze()  # imported modules are never garbage: skipping them lets the agent exit faster
+        return handler
+    handler.is_supervised = True
+    os.environ[bootstrap.SUPERVISE] = "1"
+    agent_log.warning(
+        "torchrun's agent cannot be replaced; each worker gets a supervisor instead "
+        "(start your own scripts with -m elaswave.launch.supervise): %s",
+        "; ".join(problems),
+    )
+    return handler
+
+
+class ElasticRendezvous(RendezvousHandler):
+    """An agent's side of the control plane, as a rendezvous handler of torchrun.
+
+    Attributes:
+        local_world_size: workers of this node; set by the agent, as torchrun doesn't pass it to handlers.
+        is_leaving: SIGTERM arrived: this node leaves, and the job continues.
+        is_supervised: torchrun's own agent runs the workers, and supervisors replace them.
+        has_parent_launcher: another process of ElasWave runs this agent, and tells the user about signals.
+    """
+
+    def __init__(self, params: RendezvousParameters, settings: "Elasticity", flags: TorchrunFlags) -> None:
+        from elaswave.run.event_files import JsonlSink
+
+        self.settings = settings
+        self.meeting = torchrun_flags.meeting_of(params.endpoint, flags, params.min_nodes, params.max_nodes)
+        self.seeds = self.meeting.seeds
+        self.local_world_size: int | None = None
+        self.is_leaving = False
+        self.is_supervised = False
+        self.has_parent_launcher = bootstrap.PARENT_PID in os.environ
+        self.max_nodes = params.max_nodes
+        self._params = params
+        self.flags = flags
+        self._service: NodeService | None = None
+        self._events = JsonlSink()
+        self._monitor = MonitorProcess(settings.monitor)
+        self._known_folder = run_folder.known_before_start(params.run_id, os.environ)
+
+    def get_backend(self) -> str:
+        return torchrun_flags.BACKEND
+
+    @property
+    def use_agent_store(self) -> bool:
+        return False  # otherwise workers would connect to a TCPStore at MASTER_ADDR:MASTER_PORT
+
+    def get_run_id(self) -> str:
+        return self._params.run_id
+
+    def is_closed(self) -> bool:
+        return False
+
+    def set_closed(self) -> None:
+        """Nothing to close: a job ends when its workers have finished."""
+
+    def num_nodes_waiting(self) -> int:
+        return 0  # any other value makes torchrun restart all local workers
+
+    def node(self) -> "NodeService":
+        """The node's service; exists only after `next_rendezvous`."""
+        if self._service is None:
+            raise LaunchError("the node's service is not running")
+        return self._service
+
+    def next_rendezvous(self) -> RendezvousInfo:
+        """Start the node's service, find the job, and set the workers' environment, with their ranks at the start."""
+        from elaswave.launch.launch_settings import free_port
+
+        if self._service is None:
+            self.enter_job()
+        elif self.is_supervised:
+            raise self._service.error or LaunchError("a worker of this node failed for good; see its message above")
+        # torchrun then assigns ranks without the store, on which nodes that join later would block
+        os.environ["TORCH_ELASTIC_WORKER_IDENTICAL"] = "1"
+        # a run that goes on with other workers may keep its steps: with the number that it began with
+        os.environ.setdefault(WORKERS, str(self._params.min_nodes * self._workers_per_node()))
+        index = self.node().node_index
+        size = max(index + 1, self._params.min_nodes)
+        store = RendezvousStoreInfo("127.0.0.1", free_port())  # for a script that creates its own process group
+        return RendezvousInfo(cast("Store", ExitBarrier(self)), index, size, store)
+
+    def enter_job(self) -> "NodeService":
+        """Join the job or found it; a node that was in it before only joins. Returns early if this node leaves."""
+        from elaswave.launch.launch_settings import variables_for_workers
+
+        self._stop_service()
+        former_peers = [] if self._service is None else self._service.peers
+        service = self._make_service(former_peers)
+        self._service = service
+        service.start()
+        if not self._await_admission(service):
+            return service
+        folder = self._folder_of(service.job_started)
+        self._events.open(run_folder.ensure(folder, service.node_index), service.node_id)
+        self._monitor.start(folder)
+        os.environ.update(service.worker_env() | variables_for_workers(self.settings))
+        os.environ[run_folder.RUN_FOLDER_VARIABLE] = str(folder)
+        os.environ[bootstrap.PARENT_PID] = str(os.getpid())
+        return service
+
+    def enter_new_job(self) -> "NodeService":
+        """The job has ended, and its nodes found another one in the same run folder."""
+        self._stop_service()
+        self._service = None
+        self._known_folder = run_folder.current_run_folder()
+        return self.enter_job()
+
+    def _await_admission(self, service: "NodeService") -> bool:
+        """False if this node is told to leave before. The service's search has a limit, and raises when it is over."""
+        next_report = Deadline(SEARCH_REPORTED_S)
+        while not service.wait_admitted(Deadline(POLL_S)):
+            if self.is_leaving:
+                return False
+            if next_report.passed():
+                next_report = Deadline(2 * next_report.timeout_s)
+                agent_log.warning("%s", service.waits_for())
+        return True
+
+    def shutdown(self) -> bool:
+        self._stop_service()
+        self._events.close()
+        return True
+
+    def wait_for_others(self, deadline: Deadline) -> None:
+        """After the end of this node's workers, wait until the view has no members, or this node leaves the job."""
+        while not (self.is_leaving or deadline.passed()):
+            view = self.node().wait_empty(Deadline(POLL_S))
+            if view is None or not view.members or self.node().error is not None:
+                return
+
+    def _stop_service(self) -> None:
+        self._monitor.stop()
+        if self._service is not None:
+            self._service.stop()
+
+    def _folder_of(self, started: str) -> Path:
+        return self._known_folder or run_folder.of_torchrun(self.get_run_id(), started, os.environ)
+
+    def _make_service(self, former_peers: list[tuple[str, int]]) -> "NodeService":
+        from elaswave.control.detector import Timeouts
+        from elaswave.control.protocol.secret import job_secret
+        from elaswave.control.protocol.tls import Tls
+        from elaswave.control.service.node import NodeService
+        from elaswave.launch.launch_settings import GRACE_VARIABLE
+        from elaswave.run.events import Recorder
+
+        timeouts = Timeouts.from_settings(self.settings)
+        if os.environ.get(GRACE_VARIABLE) or self.max_nodes == 1:  # a single-node job has no other primary
+            timeouts = dataclasses.replace(
+                timeouts, grace_s=float(os.environ.get(GRACE_VARIABLE) or SINGLE_NODE_GRACE_S)
+            )
+        run_id = self.get_run_id()
+        # all nodes must derive the same path before they have agreed on anything
+        witness_folder = self._known_folder or run_folder.parent_of_runs(os.environ)
+        return NodeService(
+            run_id=run_id,
+            secret=job_secret(run_id),
+            seeds=self.seeds,
+            bind=self._bind_address(),
+            may_hold_seed=not (self.meeting.is_at_master and self.flags.node_rank),
+            wished_index=torchrun_flags.wished_index(self.flags, self._params.min_nodes),
+            expected_workers=self._workers_per_node(),
+            min_nodes=self._params.min_nodes,
+            max_nodes=self.max_nodes,
+            folder_of=self._folder_of,
+            min_workers=self.settings.min_workers,
+            run_folder=witness_folder,
+            former_peers=former_peers,
+            timeouts=timeouts,
+            recorder=Recorder((self._events,), {"pid": os.getpid()}),
+            tls=Tls.from_settings(self.settings),
+        )
+
+    def _workers_per_node(self) -> int:
+        """Only our own agent tells this handler."""
+        from torch.distributed.run import determine_local_world_size
+
+        workers = self.local_world_size or os.environ.get(WORKERS_PER_NODE) or self.flags.nproc_per_node
+        if not workers:
+            raise LaunchError(f"cannot determine the number of workers of this node; set {WORKERS_PER_NODE}")
+        return int(str(determine_local_world_size(str(workers))))
+
+    def _bind_address(self) -> str:
+        from torch.distributed import is_nccl_available
+
+        from elaswave.launch.agent import link_address
+        from elaswave.launch.launch_settings import are_loopback
+
+        bind = self.settings.bind if "bind" in self.settings.model_fields_set else ""
+        local_addr = self._params.local_addr or ""
+        if self.max_nodes == 1 or are_loopback(self.seeds):
+            return link_address.for_one_host(self.seeds, bind, local_addr)
+        network = link_address.observe(self.seeds, bind, local_addr, os.environ, has_nccl=is_nccl_available())
+        choice = link_address.choose(network)
+        for warning in choice.warnings:
+            agent_log.warning("%s", warning)
+        return choice.address
+
+
+class ExitBarrier:
+    """Stands in for torchrun's store, which its agent uses only to wait until every worker of the job has finished."""
+
+    def __init__(self, handler: ElasticRendezvous) -> None:
+        self._handler = handler
+        self.timeout = timedelta(seconds=300)
+
+    def set_timeout(self, timeout: timedelta) -> None:
+        self.timeout = timeout
+
+    def add(self, _key: str, _amount: int) -> int:
+        return 0
+
+    def set(self, _key: str, _value: object) -> None:
+        """Does nothing: no process reads the value."""
+
+    def wait(self, _keys: list[str], *_: object) -> None:
+        self._handler.wait_for_others(Deadline(self.timeout.total_seconds()))
+
+
+def _explain_master(host: str, port: int, node_rank: int) -> None:
+    """torchrun has just said that it ignores these flags. Its own first node would listen on all interfaces."""
+    from elaswave.control.service.tcp import is_this_host
+
+    agent_log.info("--master-addr and --node-rank do apply: the nodes meet at %s, port %d", host, port)
+    if node_rank == 0 and not is_this_host(host):
+        agent_log.warning(
+            "this node has --node-rank=0, and %s is no address of its host; if the others reach it there, as through "
+            "NAT, give this node alone 0.0.0.0 as the master's address",
+            host,
+        )
+
+
+def _settings_of(params: RendezvousParameters, flags: TorchrunFlags) -> "Elasticity":
+    from elaswave.launch.launch_settings import elasticity_of
+
+    module_words = flags.script_words if flags.module and "PYTHON_EXEC" not in os.environ else []
+    settings = elasticity_of(params.config, os.environ, module_words)
+    timeouts = torchrun_flags.longer_timeouts(flags, settings, os.environ)
+    return elasticity_of(params.config | timeouts, os.environ, module_words) if timeouts else settings
+
+
+def _show_our_errors_plainly() -> None:
+    """Print ElasWave errors and failed workers' errors without torchrun's traceback, and nothing about signals."""
+    previous_hook = sys.excepthook
+
+    def show(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+        if issubclass(kind, ElasWaveError):
+            agent_log.error(f"error: {error}")
+        elif kind.__name__ == "ChildFailedError":
+            sys.stderr.write(f"{error}\n")
+        elif kind.__name__ == "SignalException":  # it came before the workers had started
+            raise SystemExit(128 + error.sigval)  # type: ignore[attr-defined]
+        else:
+            previous_hook(kind, error, trace)
+
+    sys.excepthook = show

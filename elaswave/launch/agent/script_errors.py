@@ -1,0 +1,59 @@
+"""Errors of a script that the job outlives, but that must not end as a success.
+
+A worker that fails is replaced, and the others compute its batches. Nobody repeats what it does behind the last step,
+such as saving the model. A task of the main worker in which the next one fails, too, is left undone. And a job of which
+only one worker can start is not the job that was asked for.
+"""
+
+from collections import Counter
+
+from elaswave.launch.agent.local_ranks import LocalRanks, Rank
+from elaswave.launch.worker.exit_report import ExitReport
+
+REPORTS_MAX = 32
+
+
+class ScriptErrors:
+    """The exceptions with which the workers of one node have ended."""
+
+    def __init__(self, ranks: LocalRanks) -> None:
+        self._ranks = ranks
+        self._start_errors: dict[int, str] = {}  # by local rank: of its first process, before any step
+        self._behind_batches: dict[str, ExitReport] = {}  # by worker id
+
+    def add(self, rank: Rank, report: ExitReport) -> None:
+        if not rank.is_replacement and report.step <= 0:
+            self._start_errors[rank.local_rank] = report.error
+        if report.computed_step >= 0 and not report.lacks_state:
+            self._behind_batches[rank.process.worker_id] = report
+            if len(self._behind_batches) > REPORTS_MAX:
+                del self._behind_batches[next(iter(self._behind_batches))]
+
+    def why_job_has_failed(self) -> str:
+        """All workers of this node have ended; empty if no error stands against their success."""
+        for worker_id, report in self._behind_batches.items():
+            final_step = self._ranks.service.final_step_after(worker_id)
+            if final_step is None or final_step == report.computed_step:
+                return f"the script has failed after step {report.computed_step}: {report.error}"
+        reports = self._behind_batches.values()
+        of_main = Counter((report.computed_step, report.error) for report in reports if report.is_main)
+        for (step, error), times in of_main.items():
+            if times > 1:
+                return f"{times} main workers in a row have failed after step {step}: {error}"
+        return self._why_one_is_left()
+
+    def why_job_cannot_go_on(self) -> str:
+        """A rank was given up; empty unless the whole job is down to the only worker that could start."""
+        view = self._ranks.service.view
+        active = self._ranks.active
+        is_alone = len(active) == 1 and view is not None and view.worker_ids() == (active[0].process.worker_id,)
+        return self._why_one_is_left() if is_alone else ""
+
+    def _why_one_is_left(self) -> str:
+        if not self._start_errors:
+            return ""
+        trained = self._ranks.service.trained_ranks()
+        errors = [error for local_rank, error in self._start_errors.items() if local_rank not in trained]
+        if not errors or len(errors) < len(self._ranks) - 1:
+            return ""
+        return f"{len(errors)} of {len(self._ranks)} workers have failed before their first step: {errors[-1]}"

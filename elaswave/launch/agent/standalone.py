@@ -1,0 +1,44 @@
+"""A user has asked for our backend, and a launcher has put another one in its place."""
+
+import os
+import sys
+from collections.abc import Callable
+
+from torch.distributed.elastic.rendezvous.api import RendezvousHandler, RendezvousParameters
+
+from elaswave.base.log import agent_log
+from elaswave.base.patches import Patch
+from elaswave.launch.agent import rendezvous, torchrun_flags
+from elaswave.launch.agent.torchrun_flags import BACKEND
+
+TORCHRUN_STANDALONE = Patch(
+    name="torchrun-standalone",
+    reads=("torch.distributed.elastic.rendezvous.api:rendezvous_handler_registry._registry",),
+    reason=(
+        "`--standalone` puts c10d in the place of the backend that was asked for, and `accelerate launch` ignores "
+        "`PET_RDZV_BACKEND`. So torch's backends c10d and static are wrapped: the first job runs with ElasWave, and "
+        "the second says that it doesn't."
+    ),
+    tested="torch",
+    switch="Only with `--rdzv-backend=elaswave`.",
+)
+
+
+def create_handler(
+    create_torch_handler: Callable[[RendezvousParameters], RendezvousHandler], params: RendezvousParameters
+) -> RendezvousHandler:
+    TORCHRUN_STANDALONE.check()
+    flags = torchrun_flags.of_running_torchrun()
+    backend, run_id = torchrun_flags.as_typed(sys.argv, flags, os.environ)
+    if backend != BACKEND or not flags.training_script:
+        return create_torch_handler(params)
+    if not flags.standalone:
+        agent_log.warning(
+            "this job runs without elaswave, as its launcher has chosen the backend %s; "
+            "put --rdzv_backend=elaswave on that launcher's command line",
+            params.backend,
+        )
+        return create_torch_handler(params)
+    params.backend = BACKEND
+    params.run_id = run_id  # and not torch's random one, as a job resumes by its name
+    return rendezvous.create_handler(params)

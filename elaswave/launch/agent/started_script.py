@@ -1,0 +1,432 @@
+"""A worker's script: its agent reads it once, when the job starts, and workers run that text as Python would.
+
+The agent learns what the script imports at its top, for the fork server, and whether it will join the job. Workers get
+these facts and a copy of the text, so that a replacement computes the same even if the user has edited the file since.
+
+`python -u -m elaswave.launch.agent.started_script WORDS...` does what `python -u WORDS...` does, in that way.
+"""
+
+import ast
+import builtins
+import contextlib
+import io
+import json
+import linecache
+import logging
+import os
+import re
+import runpy
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass
+from importlib.machinery import PathFinder, SourceFileLoader
+from importlib.util import decode_source
+from pathlib import Path
+from types import ModuleType
+
+from elaswave.base import linux
+from elaswave.base.user_code import is_user_code
+from elaswave.config.loading import load_command
+from elaswave.errors import ConfigError
+from elaswave.launch import bootstrap
+from elaswave.launch.launch_settings import (
+    ATOMIC_SAVE,
+    FALLBACK,
+    OWN_PROCESSES,
+    RESUME_ARGS,
+    RESUME_CHECK,
+    TRAINER_MODULE,
+    UNPATCHED,
+    is_switched_on,
+)
+from elaswave.launch.restarts import resumes
+from elaswave.launch.restarts.agent import stored_record
+from elaswave.launch.restarts.board import Board
+from elaswave.launch.restarts.worker import safe_restarts
+from elaswave.launch.unedited import first_use, frameworks, marks, start_seed
+from elaswave.launch.worker import arrival, gpu_gate, trial
+from elaswave.launch.worker.late_compiler import COMPILER
+from elaswave.launch.worker.unused_settings import script_arguments
+
+FACTS_VARIABLE = "ELASWAVE_SCRIPT_FACTS"  # for workers: `ScriptFacts` as JSON
+PYTHON = (sys.executable, "-u")
+FILES_MAX = 100
+SOURCE_BYTES_MAX = 1 << 20
+RANK_AT_IMPORT = frozenset({"lightning", "lightning_fabric", "pytorch_lightning", "torchmetrics"})
+"""Packages that read their rank when they are imported, so that each worker has to import them itself."""
+UNKNOWN_VARIABLE = "*"  # stands for variables whose names are not in the text
+_USES_COMPILER = re.compile(
+    rb"torch\.compile\b|torch\.utils\.checkpoint\b|torch\.utils import .*\bcheckpoint\b"
+    rb"|\b(?:DistributedDataParallel|FullyShardedDataParallel|fully_shard|deepspeed\.initialize)\b"
+)
+"""torch imports its compiler when something is compiled, but also when activations are recomputed, and for these."""
+_PROCESS_GROUP_VARIABLES = frozenset({"LOCAL_RANK", "MASTER_ADDR", "MASTER_PORT", "RANK", "WORLD_SIZE"})
+"""Variables for process groups, which scripts set for processes of their own; no import depends on them."""
+_IMPORTS_ELASWAVE = re.compile(rb"^[ \t]*(?:from[ \t]+elaswave\b|import\b.*\belaswave\b)", re.MULTILINE)
+_IMPORTS_ACCELERATE = re.compile(
+    rb"^[ \t]*(?:from[ \t]+accelerate\b(?!\.(?:logging|utils)\b)|import\b.*\baccelerate\b)", re.MULTILINE
+)
+_CREATES_GROUP = re.compile(rb"\b(?:init_process_group|init_device_mesh|deepspeed\.init\w*)\b")
+_SETS_NAMED = frozenset({"setdefault", "pop", "putenv", "unsetenv"})
+_SETS_ANY = frozenset({"update", "clear", "load_dotenv"})
+
+
+@dataclass(frozen=True, slots=True)
+class ScriptImports:
+    modules: tuple[str, ...] = ()  # installed modules that it imports, in order
+    # environment variables that it sets before it imports torch; `UNKNOWN_VARIABLE` for computed names
+    variables: frozenset[str] = frozenset()
+    uses_elaswave: bool = False  # it or a module of the user's imports it, perhaps in a function
+    uses_accelerate: bool = False  # the same for accelerate and more than its tools
+    creates_group: bool = False  # its own text creates torch's process group
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ScriptFacts:
+    """What an agent tells its workers about their script."""
+
+    program: str  # its absolute path, or the name of a module
+    copy_path: str  # of its text; empty for a module
+    board_path: str
+    uses_elaswave: bool
+    uses_accelerate: bool
+    creates_group: bool
+
+
+# -- in the agent ----------------------------------------------------------------------------------------------
+
+
+class StartedScript:
+    """The program of `python WORDS...` as it is now.
+
+    Attributes:
+        is_known: it is a module, or a file that could be read; anything else is left to Python.
+    """
+
+    def __init__(self, words: Sequence[str]) -> None:
+        self.words = tuple(words)
+        self.imports = ScriptImports()
+        self._program = ""
+        self._text: bytes | None = None
+        self._copy_descriptor: int | None = None
+        self._board: Board | None = None
+        if len(words) > 1 and words[0] == "-m":
+            self._program = words[1]
+            self.imports = _imports_of_module(words[1], words[2:])
+        elif words and (text := _read_file(Path(words[0]))) is not None:
+            self._program = os.path.abspath(words[0])
+            self._text = text
+            self.imports = _imports_of_script(words[0], text)
+        self.is_known = bool(self._program)
+        self.name = os.path.basename(self._program)
+        self._check_restart_settings()
+
+    def _check_restart_settings(self) -> None:
+        """Now, and not at the first failure."""
+        for switch in (ATOMIC_SAVE, FALLBACK, RESUME_CHECK):
+            is_switched_on(switch, os.environ)
+        if resumes.split_arguments(os.environ.get(RESUME_ARGS, "")) and not self.words:
+            remedy = "needs a Python script or module; start it without --no-python and PYTHON_EXEC"
+            raise ConfigError(RESUME_ARGS, os.environ[RESUME_ARGS], remedy)
+
+    @property
+    def board(self) -> Board:
+        """Made at its first use, when the run folder is known."""
+        if self._board is None:
+            self._board = Board.create()
+            self._board.reset(stored_record.first_record(self.words))
+        return self._board
+
+    @property
+    def joins_job(self) -> bool:
+        """Whether its spares should start with the workers; those of the trainer have no files to find."""
+        return self.imports.uses_elaswave and not self.imports.creates_group and self._program != TRAINER_MODULE
+
+    def variables(self) -> dict[str, str]:
+        """What a worker needs in its environment to `run` this script."""
+        facts = ScriptFacts(
+            program=self._program,
+            copy_path=self._copy_path(),
+            board_path=self.board.path,
+            uses_elaswave=self.imports.uses_elaswave,
+            uses_accelerate=self.imports.uses_accelerate,
+            creates_group=self.imports.creates_group,
+        )
+        return {FACTS_VARIABLE: json.dumps(asdict(facts))}
+
+    def _copy_path(self) -> str:
+        if self._text is None:
+            return ""
+        if self._copy_descriptor is None:
+            self._copy_descriptor = linux.memfd_create("script")  # leaves no file when the agent is killed
+            with open(self._copy_descriptor, "wb", closefd=False) as file:
+                file.write(self._text)
+        return f"/proc/{os.getpid()}/fd/{self._copy_descriptor}"
+
+    def close(self) -> None:
+        if self._board is not None:
+            self._board.close()
+            self._board = None
+        if self._copy_descriptor is not None:
+            os.close(self._copy_descriptor)
+            self._copy_descriptor = None
+
+
+def _read_file(path: Path) -> bytes | None:
+    """None for what is missing, or is no file, such as a pipe; the worker reports that."""
+    try:
+        return path.read_bytes() if path.is_file() else None
+    except OSError:
+        return None
+
+
+def _imports_of_script(script: str, text: bytes) -> ScriptImports:
+    scanner = _ImportScanner(os.path.dirname(os.path.realpath(script)))
+    scanner.read_text(Path(script), text, package="")
+    return scanner.imports()
+
+
+def _imports_of_module(name: str, arguments: Sequence[str]) -> ScriptImports:
+    scanner = _ImportScanner(os.getcwd())
+    scanner.import_module(name)
+    scanner.modules = [module for module in scanner.modules if module != name]  # it runs as `__main__`
+    scanner.uses_elaswave |= name.startswith("elaswave.")
+    if name == TRAINER_MODULE:
+        scanner.modules += _modules_of_trainer(arguments)
+    return scanner.imports()
+
+
+def _modules_of_trainer(words: Sequence[str]) -> Iterator[str]:
+    """Modules that the trainer imports only with some settings. Wrong settings are ignored: the worker reports them."""
+    with contextlib.suppress(ConfigError, SystemExit):
+        config = load_command(words, TRAINER_MODULE)
+        if config.checkpoint.every_steps:
+            yield "elaswave.state.checkpoint.tensors"
+        if config.training.activation_checkpointing:
+            yield COMPILER
+
+
+class _ImportScanner:
+    """Reads statements in the order in which Python runs them, also those of the user's own modules."""
+
+    def __init__(self, first_folder: str) -> None:
+        """`first_folder`: where the workers' Python looks for modules before it looks where the agent's does."""
+        self.modules: list[str] = []
+        self.uses_elaswave = False
+        self._uses_accelerate = False
+        self._creates_group = False
+        self._has_imported_torch = False
+        self._compiles = False
+        self._variables: set[str] = set()  # that are set before torch is imported
+        self._variables_in_functions: set[str] = set()
+        self._has_changed_imports = False  # later imports may depend on what the script has done
+        self._paths = [first_folder, *sys.path[1:]]
+        self._files_read = set[Path]()
+
+    def imports(self) -> ScriptImports:
+        may_set_variables = self._has_changed_imports or self._variables_in_functions  # which may say how to compile
+        modules = [*self.modules, COMPILER] if self._compiles and not may_set_variables else self.modules
+        variables = self._variables if self._has_imported_torch else self._variables | self._variables_in_functions
+        return ScriptImports(
+            modules=tuple(dict.fromkeys(modules)),
+            variables=frozenset(variables),
+            uses_elaswave=self.uses_elaswave,
+            uses_accelerate=self._uses_accelerate,
+            creates_group=self._creates_group,
+        )
+
+    def import_module(self, name: str) -> None:
+        """`import a.b`, or `from a import b`, where b may be an attribute."""
+        root, *rest = name.split(".")
+        if root in sys.stdlib_module_names or root == "elaswave":
+            return
+        try:
+            spec = PathFinder.find_spec(root, self._paths)
+        except (ImportError, ValueError):
+            return
+        if spec is None:
+            return
+        folders = [Path(folder) for folder in spec.submodule_search_locations or ()]  # a package may have no file
+        files = [Path(spec.origin)] if spec.origin else folders
+        if root == "torch" or not all(is_user_code(str(file)) for file in files):
+            self._has_imported_torch |= root == "torch"
+            if not self._has_changed_imports and root not in RANK_AT_IMPORT:
+                self.modules.append(name)
+            return
+        if spec.origin:
+            self._read_module(files[0], root if folders else "")
+        for folder in folders:
+            for depth, part in enumerate(rest, 1):
+                self._read_module(folder / f"{part}.py", ".".join([root, *rest[: depth - 1]]))
+                folder /= part
+                self._read_module(folder / "__init__.py", ".".join([root, *rest[:depth]]))
+
+    def _read_module(self, path: Path, package: str) -> None:
+        """Read a file of the user's, a module of `package`."""
+        if (
+            path not in self._files_read
+            and len(self._files_read) < FILES_MAX
+            and (text := _read_file(path)) is not None
+        ):
+            self.read_text(path, text, package)
+
+    def read_text(self, path: Path, text: bytes, package: str) -> None:
+        """Errors are ignored: the worker reports them."""
+        is_first_file = not self._files_read
+        self._files_read.add(path)
+        self._compiles |= _USES_COMPILER.search(text) is not None
+        self.uses_elaswave |= _IMPORTS_ELASWAVE.search(text) is not None
+        self._uses_accelerate |= _IMPORTS_ACCELERATE.search(text) is not None
+        self._creates_group |= is_first_file and _CREATES_GROUP.search(text) is not None
+        if len(text) > SOURCE_BYTES_MAX:
+            self._variables.add(UNKNOWN_VARIABLE)
+            return
+        try:
+            statements = ast.parse(text).body
+        except (SyntaxError, ValueError, RecursionError):
+            return
+        for statement in statements:
+            self._read_statement(statement, package)
+
+    def _read_statement(self, statement: ast.stmt, package: str) -> None:
+        if isinstance(statement, ast.Import):
+            for alias in statement.names:
+                self.import_module(alias.name)
+        elif isinstance(statement, ast.ImportFrom):
+            parts = package.split(".")
+            base = parts[: len(parts) - statement.level + 1] if statement.level else []
+            for alias in statement.names:
+                self.import_module(".".join([*base, *filter(None, (statement.module,)), alias.name]).removesuffix(".*"))
+        elif isinstance(statement, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
+            self._variables_in_functions |= set(_variables_set(statement)) - _PROCESS_GROUP_VARIABLES
+        elif isinstance(statement, ast.Try | ast.If | ast.With):
+            handlers = [inner for handler in getattr(statement, "handlers", ()) for inner in handler.body]
+            ends = (*getattr(statement, "orelse", ()), *getattr(statement, "finalbody", ()))
+            for inner in (*statement.body, *handlers, *ends):
+                self._read_statement(inner, package)
+        else:
+            names = set(_variables_set(statement)) - _PROCESS_GROUP_VARIABLES
+            self._has_changed_imports |= bool(names) or "sys.path" in ast.unparse(statement)
+            if not self._has_imported_torch:
+                self._variables |= names
+
+
+def _variables_set(code: ast.AST) -> Iterator[str]:
+    """Names of the environment variables that a piece of code sets or removes."""
+    for node in ast.walk(code):
+        if (
+            isinstance(node, ast.Subscript)
+            and not isinstance(node.ctx, ast.Load)
+            and _last_name(node.value) == "environ"
+        ):
+            yield _variable_name(node.slice)
+        elif isinstance(node, ast.AugAssign) and _last_name(node.target) == "environ":
+            yield UNKNOWN_VARIABLE
+        elif isinstance(node, ast.Call):
+            function = node.func
+            of_environment = isinstance(function, ast.Attribute) and _last_name(function.value) in {"environ", "os"}
+            if _last_name(function) in _SETS_NAMED and of_environment:
+                yield _variable_name(node.args[0]) if node.args else UNKNOWN_VARIABLE
+            elif _last_name(function) == "load_dotenv" or (_last_name(function) in _SETS_ANY and of_environment):
+                yield UNKNOWN_VARIABLE
+
+
+def _last_name(node: ast.AST) -> str:
+    if isinstance(node, ast.Attribute):
+        return node.attr
+    return node.id if isinstance(node, ast.Name) else ""
+
+
+def _variable_name(node: ast.AST) -> str:
+    return node.value if isinstance(node, ast.Constant) and isinstance(node.value, str) else UNKNOWN_VARIABLE
+
+
+# -- in a worker -----------------------------------------------------------------------------------------------
+
+
+def run(words: Sequence[str]) -> None:
+    """Do what `python WORDS...` does: sealed if this process comes late, and elastic if the script is unedited."""
+    logging.getLogger("__main__").setLevel(logging.NOTSET)  # torchrun's, in a fork of its process
+    _print_whole_lines()
+    arrival.seal_if_late()
+    trial.install()
+    main = ModuleType("__main__")
+    sys.modules["__main__"] = main
+    main.__annotations__ = {}
+    if words[0] == "-m":
+        sys.argv = script_arguments(["-m", *words[2:]])
+        _make_elastic_if_unedited(words[1])
+        runpy._run_module_as_main(words[1])  # type: ignore[attr-defined]
+    else:
+        sys.argv = script_arguments(words)
+        sys.path[0] = os.path.dirname(os.path.realpath(words[0]))
+        path = os.path.abspath(words[0])
+        _make_elastic_if_unedited(path)
+        _run_file(path, main)
+
+
+def _print_whole_lines() -> None:
+    """Unbuffered, `print` writes a text and its line end apart, and the line of another worker may come in between."""
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(line_buffering=True, write_through=False)
+
+
+def original_of(path: str, environ: Mapping[str, str]) -> Path:
+    """Where a worker finds the text that a script had when the job began; the script itself if there is no copy."""
+    facts = _facts_about(path, environ)
+    return Path(path if facts is None else facts.copy_path)
+
+
+def _facts_about(program: str, environ: Mapping[str, str]) -> ScriptFacts | None:
+    """None without an agent, and for any other program, such as one that the script has started."""
+    if FACTS_VARIABLE not in environ:
+        return None
+    facts = ScriptFacts(**json.loads(environ[FACTS_VARIABLE]))
+    return facts if facts.program == program else None
+
+
+def _make_elastic_if_unedited(program: str) -> None:
+    facts = _facts_about(program, os.environ)
+    if facts is None:
+        return
+    if UNPATCHED in os.environ:
+        marks.create()
+        marks.note_group()
+        safe_restarts.install(facts.board_path)  # without it, a restart might overwrite the script's checkpoints
+        return
+    if not (facts.creates_group or os.environ.get(OWN_PROCESSES)):
+        gpu_gate.install_with_torch()
+    if facts.uses_elaswave and not os.environ.get(OWN_PROCESSES):
+        first_use.watch()
+    else:
+        if not (facts.creates_group or os.environ.get(OWN_PROCESSES)):
+            start_seed.install()
+        frameworks.install(uses_accelerate=facts.uses_accelerate, creates_group=facts.creates_group)
+        safe_restarts.install(facts.board_path)
+
+
+def _run_file(path: str, main: ModuleType) -> None:
+    try:
+        text = original_of(path, os.environ).read_bytes()
+    except OSError as error:
+        sys.stderr.write(f"{PYTHON[0]}: can't open file {path!r}: [Errno {error.errno}] {error.strerror}\n")
+        sys.exit(2)
+    with contextlib.suppress(SyntaxError, ValueError):  # an unknown encoding, which `compile` reports
+        lines = [f"{line}\n" for line in decode_source(text).removesuffix("\n").split("\n")]
+        linecache.cache[path] = (len(text), None, lines, path)  # tracebacks show the text that runs
+    loader = SourceFileLoader("__main__", path)
+    vars(main).update(__file__=path, __loader__=loader, __builtins__=builtins, __cached__=None)
+    try:
+        exec(compile(text, path, "exec"), vars(main))
+    except Exception as error:
+        trace = error.__traceback__
+        while trace is not None and trace.tb_frame.f_code.co_filename != path:  # skips the frames above the script
+            trace = trace.tb_next
+        sys.last_value = error  # as Python sets it; a job that ends at the exit looks for it
+        sys.excepthook(type(error), error.with_traceback(trace), trace)
+        sys.exit(1)
+
+
+if __name__ == "__main__":
+    bootstrap.die_with_parent()  # as a forked worker does: the script may take long to come to its job
+    run(sys.argv[1:])

@@ -1,0 +1,167 @@
+"""One process of a worker or a spare: how it is started, and how it ends with all that it has started.
+
+Everything here runs in the agent's main thread, as the kernel kills a worker when the thread that started it ends.
+"""
+
+import json
+import os
+import secrets
+import signal
+import socket
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import torch
+from torch.distributed.elastic.multiprocessing.subprocess_handler import SubprocessHandler
+
+from elaswave.base.clock import Deadline
+from elaswave.base.device import WORKSPACE
+from elaswave.base.gpus import NODE_GPUS, GpuListing
+from elaswave.base.linux import require_memfd
+from elaswave.base.process_watch import wait_for_end
+from elaswave.base.processes import kill_session
+from elaswave.launch import bootstrap, seal
+from elaswave.launch.agent import copies, started_script
+from elaswave.launch.agent.fork_server import AdoptedProcess, ForkServer
+from elaswave.launch.agent.started_script import PYTHON, StartedScript
+from elaswave.launch.bootstrap import WORKER_ID
+from elaswave.launch.launch_settings import HAS_SET_WORKSPACE, UNPATCHED
+from elaswave.launch.mailbox import Mailbox, Topic
+from elaswave.launch.unedited.marks import Marks
+from elaswave.launch.worker.exit_report import ERROR_FILE
+
+USES_FORK_SERVER = "ELASWAVE_FORK_SERVER"  # 0 starts an interpreter for every worker
+
+
+class Program:
+    """What the workers of this node run: torchrun's command, with the script as it was when the agent began.
+
+    The fork server begins its imports at once. It may be a fork of the agent, so create this before any thread.
+    """
+
+    def __init__(self, command: Sequence[str]) -> None:
+        require_memfd()
+        self.command_length = len(command)
+        self.script = StartedScript(_words_of(command))
+        has_fork_server = self.script.is_known and os.environ.get(USES_FORK_SERVER) != "0"
+        self._fork_server = ForkServer(self.script) if has_fork_server else None
+        self._gpu_listing = GpuListing() if torch.version.cuda else None
+
+    def variables(self) -> dict[str, str]:
+        """What every worker is told about the script and the node."""
+        gpus = [] if self._gpu_listing is None else self._gpu_listing.result()
+        return self.script.variables() | ({NODE_GPUS: json.dumps(gpus)} if gpus else {})
+
+    def fork(self, words: Sequence[str], env: Mapping[str, str], stdout: int, stderr: int) -> AdoptedProcess | None:
+        """Start `python -u WORDS...` within milliseconds; None if it needs an interpreter of its own."""
+        return None if self._fork_server is None else self._fork_server.fork(words, env, stdout, stderr)
+
+    def close(self) -> None:
+        if self._fork_server is not None:
+            self._fork_server.stop()
+            self._fork_server = None
+        if self._gpu_listing is not None:
+            self._gpu_listing.close()
+        self.script.close()
+
+
+def _words_of(command: Sequence[str]) -> Sequence[str]:
+    """What follows `python -u`; nothing if this is another program."""
+    return command[len(PYTHON) :] if tuple(command[: len(PYTHON)]) == PYTHON else ()
+
+
+def without_own_settings(environment: Mapping[str, str]) -> dict[str, str]:
+    """Those for cuBLAS and glibc. The seed of hashes stays: torchrun's workers may draw the same."""
+    plain = bootstrap.without_tunable(environment)
+    if plain.pop(HAS_SET_WORKSPACE, ""):
+        plain.pop(WORKSPACE, None)
+    return plain
+
+
+class WorkerProcess(SubprocessHandler):
+    """Starts a process with a new worker id.
+
+    Args:
+        program: what it runs.
+        env: its variables, besides those of the agent.
+        copy: the connection of an understudy's copy, which is adopted in place of a new process.
+        options: the other arguments of torch's class.
+    """
+
+    def __init__(
+        self, program: Program, env: Mapping[str, str], copy: socket.socket | None = None, **options: Any
+    ) -> None:
+        self.worker_id = secrets.token_hex(6)
+        self.mailbox = Mailbox()
+        self.marks = Marks(self.worker_id, self.mailbox)
+        self._program = program
+        self._copy_connection = copy
+        variables = {**env, WORKER_ID: self.worker_id, **self.mailbox.variables}
+        variables |= bootstrap.worker_variables(os.environ)
+        try:
+            super().__init__(env=variables | program.variables(), **options)
+        except BaseException:
+            self.mailbox.close()
+            raise
+
+    def _popen(self, args: tuple[str, ...], env: dict[str, str]) -> Any:
+        stdout = 1 if self._stdout is None else self._stdout.fileno()
+        stderr = 2 if self._stderr is None else self._stderr.fileno()
+        if self._copy_connection is not None:
+            variables = {name: env[name] for name in (WORKER_ID, ERROR_FILE, *self.mailbox.variables) if name in env}
+            return copies.adopt(self._copy_connection, args, variables, stdout, stderr)
+        wrapper = args[: len(args) - self._program.command_length]  # numactl, for torchrun's --numa-binding
+        words = _words_of(args[len(wrapper) :])
+        if not words or not self._program.script.is_known:
+            return super()._popen(args, env)
+        if UNPATCHED in env:
+            env = without_own_settings(env)
+        elif not wrapper and (forked := self._program.fork(words, env, stdout, stderr)) is not None:
+            return forked
+        command = (*wrapper, *PYTHON, "-m", started_script.__name__, *words)  # begins like a forked one
+        return super()._popen(command, env)
+
+    @property
+    def pid(self) -> int:
+        return self.proc.pid
+
+    @property
+    def exit_code(self) -> int | None:
+        """As of the last `poll`, `wait` or `kill`; None while it runs."""
+        return self.proc.returncode
+
+    @property
+    def has_trained(self) -> bool:
+        """Whether it has committed the job's second step, or a later one."""
+        return bool(self.mailbox.newest(Topic.TRAINED))
+
+    def poll(self) -> int | None:
+        """The exit code, None while it runs; once it has ended, also kills the processes that it has started."""
+        self.marks.record()
+        if self.exit_code is None and os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT):
+            self.kill()
+        return self.exit_code
+
+    def wait(self, deadline: Deadline) -> int | None:
+        """Like `poll`, once the process has ended or the deadline has passed."""
+        if self.exit_code is None:
+            wait_for_end(self.pid, deadline)
+        return self.poll()
+
+    def send_signal(self, number: int) -> None:
+        if self.exit_code is None:
+            os.kill(self.pid, number)
+
+    def kill(self) -> None:
+        if self.exit_code is not None:
+            self.mailbox.close()  # torch may have reaped it
+            return
+        self.send_signal(signal.SIGKILL)  # a process that was just forked leads no session yet
+        kill_session(self.pid)  # before it is reaped: until then its pid can't be reused
+        self.proc.wait()
+        self.mailbox.close()
+        self.marks.record()
+        seal.remove_abandoned_folders()
+        for file in (self._stdout, self._stderr):
+            if file is not None:
+                file.close()

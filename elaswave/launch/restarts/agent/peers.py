@@ -1,0 +1,103 @@
+"""How the announcements of `rounds` reach the nodes: through the control plane, or not at all on a single node."""
+
+import contextlib
+import secrets
+from typing import TYPE_CHECKING
+
+from elaswave.base.clock import Deadline
+from elaswave.base.topology import View
+from elaswave.control.protocol.codec import from_json, to_json
+from elaswave.control.protocol.messages import Failed, Fate
+from elaswave.errors import ElasWaveError, ProtocolError
+from elaswave.launch.restarts.agent import rounds
+from elaswave.launch.restarts.agent.rounds import Announcement, Nodes
+
+if TYPE_CHECKING:
+    from elaswave.control.service.node import NodeService
+
+END_SPREADS_S = 2.0  # how long a node that ends the job waits until the primary has told all
+
+
+class NoPeers:
+    """The processes of this node need no others."""
+
+    node_id = "alone"
+    min_nodes = 1
+    is_finished = False
+
+    def __init__(self) -> None:
+        self._nodes: Nodes = {}
+
+    def announce(self, announcement: Announcement) -> None:
+        self._nodes = {self.node_id: announcement}
+
+    def nodes(self) -> Nodes:
+        return self._nodes
+
+    def variables(self, nodes: Nodes, _local_rank: int) -> dict[str, str]:
+        return {"MASTER_PORT": str(nodes[self.node_id].port)}
+
+    def finish(self) -> None:
+        self.is_finished = True
+
+    def end_job(self, _error: str) -> None:
+        """There is nobody to tell."""
+
+
+class Peers:
+    """Every node is one member of the job, with its announcement as its address.
+
+    So nodes that die, come or are cut off are noticed as they are in any job, and only one side of a cut goes on.
+    """
+
+    def __init__(self, service: "NodeService") -> None:
+        self._service = service
+        self.node_id = secrets.token_hex(6)
+        self.min_nodes = service.min_nodes
+        self._announced: Announcement | None = None
+        self._is_member = False
+        self._read_view: View | None = None
+        self._nodes: Nodes = {}  # of that view
+
+    def announce(self, announcement: Announcement) -> None:
+        if announcement != self._announced:
+            self._announced = announcement
+            self._service.announce(self.node_id, to_json(announcement))
+
+    def nodes(self) -> Nodes:
+        """Those of the newest view; none while this node is not in it."""
+        view = self._service.view
+        if view is not None and view.member(self.node_id) is not None:
+            self._is_member = True
+            if view is not self._read_view:
+                self._read_view = view
+                self._nodes = announcements_in(view)
+            return self._nodes
+        if self._is_member:  # the others have gone on without it, and take it back as a new one
+            self.node_id = secrets.token_hex(6)
+            self._announced = None
+            self._is_member = False
+        return {}
+
+    def variables(self, nodes: Nodes, local_rank: int) -> dict[str, str]:
+        return rounds.variables_of(nodes, self.node_id, local_rank)
+
+    @property
+    def is_finished(self) -> bool:
+        return self._service.view is not None and self._service.view.finished
+
+    def finish(self) -> None:
+        self._service.withdraw(Fate.FINISHED)
+
+    def end_job(self, error: str) -> None:
+        self._service.failed(Failed(worker_id=self.node_id, error=error, lasting=True))
+        with contextlib.suppress(ElasWaveError):
+            self._service.wait(lambda: False, Deadline(END_SPREADS_S), "end the job")
+
+
+def announcements_in(view: View) -> Nodes:
+    """The announcements of the nodes in a view; empty if its members are workers."""
+    try:
+        return {member.worker_id: from_json(Announcement, dict(member.address)) for member in view.members}
+    except ProtocolError:
+        return {}

@@ -1,0 +1,191 @@
+"""The agent's side of the steps and saves of a script that keeps its processes.
+
+It reads what the workers post on the board, writes the run's events, and carries the record to the next start.
+"""
+
+import os
+from collections.abc import Iterable
+from pathlib import Path
+
+from elaswave.base import processes
+from elaswave.base.clock import SYSTEM, Deadline
+from elaswave.base.log import agent_log
+from elaswave.launch.agent.local_ranks import LocalRanks, Rank
+from elaswave.launch.agent.started_script import StartedScript
+from elaswave.launch.command import short_path
+from elaswave.launch.launch_settings import RESUME_ARGS
+from elaswave.launch.restarts import resumes
+from elaswave.launch.restarts.agent import stored_record
+from elaswave.launch.restarts.resumes import ResumeRecord, Verdict
+from elaswave.launch.restarts.staged_files import StagedFile
+from elaswave.run.event_files import JsonlSink
+from elaswave.run.events import Recorder
+from elaswave.run.run_folder import current_run_folder
+from elaswave.run.script_events import ScriptEnd, ScriptResumed, ScriptStarted, ScriptStep, ScriptStopped
+
+INTERVAL_SHARE = 0.01  # of the time since a start: the least between two events of steps, and two announcements
+STEP_INTERVAL_MAX_S = 2.0
+ANNOUNCE_INTERVAL_MAX_S = 60.0  # each announcement makes a new view, and a script may save in every step
+
+
+class ScriptSteps:
+    """Follows one start after another; `record` is the newest that this node knows."""
+
+    def __init__(self, ranks: LocalRanks, script: StartedScript) -> None:
+        self._ranks = ranks
+        self._script = script
+        self._board = script.board
+        self._step_recorder: Recorder | None = None  # a file of its own, of which displays read only samples
+        self._reset(self._board.record_at_start(), "")
+
+    def _reset(self, record: ResumeRecord, cause: str) -> None:
+        self.record = record
+        self._record_at_start = record
+        self._cause = cause
+        self._began_s = SYSTEM.monotonic()
+        self._is_running = True
+        self._has_told_start = False
+        self._has_told_stop = False
+        self._told_step: tuple[int, int] | None = None  # with the step of the checkpoint
+        self._next_step_event = Deadline(0.0)
+        self._shared: ResumeRecord | None = None
+        self._next_sharing = Deadline(0.0)
+
+    def begin(self, cause: str) -> None:
+        """All processes are about to start again; `cause` is empty unless that is a restart."""
+        record = resumes.for_next_start(self.record)
+        self._board.reset(record)
+        self._reset(record, cause)
+
+    def learn(self, records: Iterable[ResumeRecord | None]) -> None:
+        self.record = max([self.record, *filter(None, records)], key=lambda record: record.order)
+
+    def poll(self) -> ResumeRecord | None:
+        """While the processes run; returns what to announce, so that the record outlives the node of rank 0."""
+        posted = self._board.record()
+        self.learn([posted])
+        self._tell_start()
+        if posted is None:
+            return None
+        shared = self._shared
+        is_urgent = shared is None or shared.verdict is not posted.verdict or not shared.checkpoints
+        if posted != shared and (is_urgent or self._next_sharing.passed()):
+            self._shared = posted
+            if shared is not None and posted.checkpoints != shared.checkpoints:
+                self._next_sharing = self._interval(ANNOUNCE_INTERVAL_MAX_S)
+            stored_record.store(self._script.words, resumes.stopped(posted, self._board.steps()[0]))
+        if self._next_step_event.passed():
+            self._tell_step(posted)
+        return self._shared
+
+    def _interval(self, most_s: float) -> Deadline:
+        return Deadline(min(most_s, INTERVAL_SHARE * (SYSTEM.monotonic() - self._began_s)))
+
+    def collect(self) -> None:
+        """All processes have ended: take what they have posted last, and clean up after their saves."""
+        if not self._is_running:
+            return
+        self._is_running = False
+        posted = self._board.record()
+        steps_taken = self._board.steps()[0]
+        self.learn([posted])
+        self.record = resumes.stopped(self.record, steps_taken)
+        if posted is not None:
+            self._tell_step(posted)
+            stored_record.store(self._script.words, self.record)
+        elif stored := stored_record.of_this_run(self._script.words):  # rank 0's last announcement may not have come
+            self.learn([resumes.with_steps_of_other_rank(stored, steps_taken)])
+        for rank in self._ranks:
+            for path, folder in self._board.saves(rank.local_rank):
+                self._clean_up_save(rank, path, folder)
+
+    def close(self) -> None:
+        self.collect()
+        if self._step_recorder is not None:
+            self._step_recorder.close()
+
+    @property
+    def has_progressed(self) -> bool | None:
+        """Whether this start has resumed from a later step than the one before; None if its steps don't tell."""
+        if self.record.verdict is not Verdict.RESUMED:
+            return None
+        return self.record.from_step > self._record_at_start.from_step
+
+    @property
+    def why_stopped(self) -> str:
+        """Empty unless the script has ignored its checkpoint."""
+        if self.record.verdict is not Verdict.IGNORED:
+            return ""
+        return resumes.describe_stop(self.record, self._script.name, os.environ.get(RESUME_ARGS, ""))
+
+    # -- saves -------------------------------------------------------------------------------------------------
+
+    def is_saving(self, rank: Rank) -> bool:
+        return bool(self._board.saves(rank.local_rank))
+
+    def _clean_up_save(self, rank: Rank, path: str, folder: str) -> None:
+        outcome = "the file may be cut"
+        if folder:
+            file = StagedFile(Path(path), Path(folder))
+            try:
+                outcome = "the file is as it was before" if file.is_unpublished() else "the file is not cut"
+                outcome += ". If the checkpoint has further files, they may be of another step"
+                file.clean_up()
+            except OSError as error:
+                outcome = f"other hard links of the file may be cut: {error}"
+        message = f"rank {rank.environment['RANK']} ended while it saved {short_path(path)}; {outcome}"
+        self._ranks.warn(message)
+
+    # -- events ------------------------------------------------------------------------------------------------
+
+    def _tell_start(self) -> None:
+        """Not while the script may yet turn out to be elastic."""
+        ranks = list(self._ranks)
+        if self._has_told_start or any(rank.restart_at_s is not None for rank in ranks):
+            return
+        if not (self.record.initial or self._board.steps()[0] or ranks[0].process.marks.creates_group):
+            return
+        self._has_told_start = True
+        pids = {int(rank.environment["RANK"]): rank.process.pid for rank in ranks}
+        self._ranks.service.recorder.emit(
+            ScriptStarted,
+            start=self._record_at_start.start,
+            script=self._script.name,
+            node_id=self._ranks.service.node_id,
+            members=[(rank, pid, processes.started_ticks(pid)) for rank, pid in pids.items()],
+            cause=self._cause,
+        )
+
+    def _tell_step(self, record: ResumeRecord) -> None:
+        if not record.is_training or not self._has_told_start:
+            return
+        steps_taken, t = self._board.steps()
+        step = record.step_after(steps_taken)
+        if self._told_step is None:
+            if record.verdict is not Verdict.FIRST:
+                self._tell_resume(record)
+            self._record_step(record, record.from_step + 1, record.first_step_t)
+        if step > record.from_step and (step, record.checkpoint_step) != self._told_step:
+            self._record_step(record, step, t)
+
+    def _record_step(self, record: ResumeRecord, step: int, t: float) -> None:
+        if self._step_recorder is None:
+            sink = JsonlSink(current_run_folder(), worker_id=next(iter(self._ranks)).process.worker_id)
+            self._step_recorder = Recorder((sink,), {"rank": 0})
+        self._step_recorder.emit(ScriptStep, start=record.start, step=step, done_t=t, checkpoint=record.checkpoint_step)
+        self._told_step = step, record.checkpoint_step
+        self._next_step_event = self._interval(STEP_INTERVAL_MAX_S)
+
+    def _tell_resume(self, record: ResumeRecord) -> None:
+        message = resumes.describe_restart(record, self._script.name)
+        agent_log.warning("%s", message)
+        self._ranks.service.recorder.emit(
+            ScriptResumed, start=record.start, step=record.from_step, lost_steps=record.lost_steps, message=message
+        )
+
+    def tell_stop(self, end: ScriptEnd, *, failed_t: float | None = None, error: str = "") -> None:
+        """Of a restart once; the end of the job may follow it."""
+        if self._has_told_start and not (end is ScriptEnd.RESTART and self._has_told_stop):
+            self._has_told_stop = True
+            start = self._record_at_start.start
+            self._ranks.service.recorder.emit(ScriptStopped, start=start, end=end, failed_t=failed_t, error=error)

@@ -1,0 +1,67 @@
+"""Keeps the record of a script's checkpoints in the run folder, for other nodes and for a job that Slurm requeues.
+
+Only the scheduler's word makes a job the successor of another: a user who repeats a command may want to start over.
+"""
+
+import hashlib
+import json
+import os
+from collections.abc import Sequence
+from pathlib import Path
+
+from elaswave.base import outages, patient_reads
+from elaswave.base.background_writes import background
+from elaswave.base.files import write_file
+from elaswave.control.protocol.codec import from_json, to_json
+from elaswave.errors import ProtocolError
+from elaswave.launch.restarts import resumes
+from elaswave.launch.restarts.resumes import ResumeRecord
+from elaswave.run.run_folder import current_run_folder
+
+
+def _file_name(words: Sequence[str]) -> str:
+    """One job of Slurm may run several commands."""
+    digest = hashlib.sha256(json.dumps([os.environ.get("SLURM_JOB_ID"), *words]).encode()).hexdigest()
+    return f"resume-{digest[:12]}.json"
+
+
+def store(words: Sequence[str], record: ResumeRecord) -> None:
+    if (folder := current_run_folder()) is not None:
+        path = folder / _file_name(words)
+        background.write(path, lambda: write_file(path, json.dumps(to_json(record))), retries=True)
+
+
+def _read(path: Path) -> ResumeRecord | None:
+    try:
+        return from_json(ResumeRecord, json.loads(path.read_text()))
+    except (ValueError, ProtocolError):
+        return None
+    except OSError as error:
+        if error.errno in patient_reads.OUTAGE_ERRORS:
+            raise
+        return None
+
+
+def of_this_run(words: Sequence[str]) -> ResumeRecord | None:
+    folder = current_run_folder()
+    return None if folder is None else outages.attempt(lambda: _read(folder / _file_name(words)), None)
+
+
+def first_record(words: Sequence[str]) -> ResumeRecord:
+    """That with which a job begins."""
+    folder = current_run_folder()
+    if folder is None or "SLURM_JOB_ID" not in os.environ or os.environ.get("SLURM_RESTART_COUNT", "0") == "0":
+        return ResumeRecord()
+    try:
+        return patient_reads.wait_out(
+            lambda: _newest_before(folder, _file_name(words))
+        )  # or the script would start over
+    except PermissionError:
+        return ResumeRecord()
+
+
+def _newest_before(folder: Path, file_name: str) -> ResumeRecord:
+    """A node that joins late learns of this run from the others."""
+    earlier = (run / file_name for run in folder.parent.iterdir() if run.resolve() != folder.resolve())
+    records = map(resumes.for_next_start, filter(None, map(_read, earlier)))
+    return max(records, key=lambda record: record.order, default=ResumeRecord())

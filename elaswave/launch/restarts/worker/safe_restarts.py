@@ -1,0 +1,47 @@
+"""Prepares a worker for a script that may keep its processes: its resume arguments, and the watch of steps and saves.
+
+Importing this module must not import torch.
+"""
+
+import os
+import sys
+
+from elaswave.launch import seal
+from elaswave.launch.launch_settings import ATOMIC_SAVE, RESUME_ARGS, RESUME_CHECK, is_switched_on
+from elaswave.launch.restarts import resumes
+from elaswave.launch.restarts.board import Board
+from elaswave.launch.unedited import marks
+from elaswave.launch.unedited.gates import Gates
+from elaswave.launch.worker.arrival import is_spare
+from elaswave.launch.worker.import_hooks import AfterImport
+from elaswave.launch.worker.node_client import given_local_rank
+from elaswave.run.run_folder import current_run_folder
+
+
+def install(board_path: str) -> None:
+    """Call this before the script's first line. Nothing of it acts once the script has become elastic."""
+    if not marks.is_plain() or is_spare() or seal.is_sealed():
+        return
+    board = Board.open(board_path)
+    sys.argv.extend(resumes.arguments_for(board.record_at_start(), os.environ.get(RESUME_ARGS, "")))
+    rank = int(os.environ["RANK"])
+    local_rank = int(given_local_rank())
+    AfterImport(["torch"], lambda _: _watch(board, rank, local_rank)).begin()
+
+
+def _watch(board: Board, rank: int, local_rank: int) -> None:
+    from elaswave.launch.restarts.worker.resume_watch import ResumeWatch
+    from elaswave.launch.restarts.worker.saves import Saver
+    from elaswave.launch.restarts.worker.steps import StepCounter
+
+    watch = None
+    if rank == 0:
+        watch = ResumeWatch(board, Gates(current_run_folder()), is_checked=is_switched_on(RESUME_CHECK, os.environ))
+    if local_rank == 0:
+        StepCounter(board, watch).install()
+    if is_switched_on(ATOMIC_SAVE, os.environ):
+        Saver(board, rank, local_rank, watch).install()
+
+
+def describe_plan() -> str:
+    return resumes.describe_plan(os.environ.get(RESUME_ARGS, ""), is_checked=is_switched_on(RESUME_CHECK, os.environ))

@@ -1,0 +1,112 @@
+"""How a worker's process comes into its job: with the first ones, or later, and then sealed."""
+
+import os
+import time
+from pathlib import Path
+
+from elaswave.base.clock import Deadline
+from elaswave.errors import DeadlineExceeded
+from elaswave.launch import seal
+from elaswave.launch.launch_settings import OWN_PROCESSES, RANKS_PENDING, elasticity_of
+from elaswave.launch.worker import successor
+from elaswave.launch.worker.exit_report import ERROR_FILE, exit_with, is_worker, this_worker
+from elaswave.run.run_folder import BEGAN_FILE, current_run_folder, has_begun, of_first_training
+
+SPARE = "ELASWAVE_SPARE"
+WORKERS = "ELASWAVE_WORKERS"  # that the job starts with, as its nodes have agreed
+EVERY_OPERATION = "ELASWAVE_REPLAY_EVERY_OPERATION"  # a replay runs all steps, and computes a batch in each
+ALL_RESTART = "ELASWAVE_ALL_RESTART"  # 1: the processes before this one had a process group of their own, and no job
+POLL_S = 0.05
+
+hidden_variables: dict[str, str] = {}  # of the launcher, which frameworks must not find in the environment
+_arrived_pid = 0  # the process that has called `seal_if_late`
+
+
+def is_spare() -> bool:
+    return os.environ.get(SPARE) == "1"
+
+
+def initial_workers() -> int:
+    """Workers that the job starts with; this sets the size of a step, which never changes."""
+    return int(os.environ.get(WORKERS) or hidden_variables.get("WORLD_SIZE") or os.environ.get("WORLD_SIZE", "1"))
+
+
+def launched_workers() -> int:
+    """In a worker whose launcher is hidden. They are fewer than the script's ranks if it has asked for more."""
+    return int(hidden_variables.get("WORLD_SIZE", "0"))
+
+
+def has_one_node() -> bool:
+    """In a worker whose launcher is hidden."""
+    return RANKS_PENDING not in os.environ and hidden_variables.get("GROUP_WORLD_SIZE", "1") == "1"
+
+
+def first_folder() -> Path | None:
+    """The run folder of the script's first training."""
+    folder = current_run_folder()
+    return None if folder is None else of_first_training(folder)
+
+
+def is_late() -> bool:
+    """Whether other workers run the script's code before this process, and have done or will do all that it does."""
+    return is_spare() or has_begun(first_folder())
+
+
+def starts_as_main() -> bool:
+    """Whether this process is the main one until it is in its job; a spare or a later worker is not."""
+    is_first_rank = os.environ.get("RANK", hidden_variables.get("RANK", "0")) == "0"
+    return successor.is_successor() or (is_first_rank and not is_late())
+
+
+def seal_if_successor() -> None:
+    """Before it is told that it is the main worker: a supervisor or a shell script starts it without a seal."""
+    if successor.is_successor() and _arrived_pid != os.getpid():
+        seal_if_late()
+
+
+def job_paths() -> list[str]:
+    """Beginnings of the paths that elaswave writes, also in a sealed process."""
+    error_file = os.environ.get(ERROR_FILE, os.devnull)
+    paths = [first_folder(), None if error_file == os.devnull else os.path.dirname(error_file)]
+    return [str(path) for path in paths if path]
+
+
+def seal_if_late() -> None:
+    """Call this before the script's first line. A script that keeps its own processes starts anew, as a whole."""
+    global _arrived_pid
+    _arrived_pid = os.getpid()
+    successor.begin_setup(0)
+    starts_anew = os.environ.get(OWN_PROCESSES) or os.environ.get(ALL_RESTART)
+    if is_worker() and not starts_anew and is_late():
+        folder = first_folder()
+        seal.begin(job_paths(), folder and folder / BEGAN_FILE, _first_step_timeout_s())
+
+
+def take_over() -> None:
+    """A spare has got a rank; before the first step, that makes it one of the first workers."""
+    if not has_begun(first_folder()) and not this_worker.is_replaying:
+        seal.end()
+
+
+def _first_step_timeout_s() -> float:
+    """How long the first workers may take to come, to get ready, and to compute a step."""
+    settings = elasticity_of({}, os.environ)
+    return settings.wait_for_workers_s + settings.start_timeout_s + settings.collective_timeout_s
+
+
+def wait_for_first_step() -> None:
+    """While sealed, let the first workers create what the script needs: they may not expect another process to do so.
+
+    Ends this process if they take too long.
+    """
+    folder = first_folder()
+    if folder is None or has_begun(folder) or not seal.is_sealed():
+        return
+    deadline = Deadline(_first_step_timeout_s())
+    while not has_begun(folder):
+        if deadline.passed():
+            problem = f"this spare has waited {deadline.timeout_s:g} s for the first step of the job"
+            error = DeadlineExceeded(f"{problem}; if the script needs that long, raise elasticity.start_timeout_s")
+            exit_with(error)  # the script might catch it, and go on
+            raise error
+        time.sleep(POLL_S)

@@ -1,0 +1,222 @@
+"""A worker's end: how far it was in the job, its error report, and the exit status that decides on a restart.
+
+The report goes to the worker's mailbox, so it also arrives before the worker has joined the job. The agent reads it,
+and shows an error that all workers hit only once. torchrun's error file gets a copy.
+"""
+
+import contextlib
+import io
+import json
+import os
+import sys
+import traceback
+from collections.abc import Callable
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from types import TracebackType
+from typing import Any
+
+from elaswave import errors
+from elaswave.base import outages
+from elaswave.base.clock import SYSTEM
+from elaswave.base.files import write_file
+from elaswave.launch import bootstrap, mailbox, seal
+from elaswave.launch.mailbox import Mailbox, Topic
+from elaswave.launch.worker.refusal_text import refusal_text
+
+ERROR_FILE = "TORCHELASTIC_ERROR_FILE"  # torchrun's variable that names a worker's error file
+NODE_SOCKET = "ELASWAVE_NODE_SOCKET"
+FALLBACK_STEPS_MAX = 2  # that a fallback may throw away
+TEXT_MAX = 2000
+TRACE_MAX = 20_000
+_LASTING_ERRORS = errors.ConfigError | errors.RefusedError | errors.AuthenticationError | errors.LaunchError
+_LASTING_ERRORS |= errors.Unrecoverable | errors.CorruptState | errors.NumericsError
+"""Errors that a restarted worker would hit again: a wrong setting, a job that refuses this worker or has failed, lost
+or corrupt state, a gradient beyond the range of exact sums."""
+_EXIT_STATUSES = (
+    (errors.Dismissed, 0),
+    (errors.Fenced, bootstrap.EXIT_FENCED),
+    (errors.Differs, bootstrap.EXIT_DIFFERS),
+    (_LASTING_ERRORS, bootstrap.EXIT_REFUSED),
+)
+
+
+def exit_status_of(error: BaseException) -> int | None:
+    """Exit status of a worker that ends with `error`; None when the error doesn't decide about a restart."""
+    if this_worker.is_replaying and isinstance(error, errors.ConfigError):
+        return bootstrap.EXIT_DIFFERS  # the others have passed this place of the script
+    return next((status for kind, status in _EXIT_STATUSES if isinstance(error, kind)), None)
+
+
+@dataclass(slots=True, kw_only=True)
+class WorkerStatus:
+    step: int = -1  # the last committed one; -1 before the first
+    epoch: int = -1  # of its view; -1 before any
+    computed_step: int = -1  # the last one whose batches it has been through, once its script has left the loop
+    has_finished: bool = False  # it has seen the end of the job: only the script's own work is left
+    is_main: bool = False  # when that was last asked
+    lacks_gpu: bool = False  # it is a standby from which all GPUs are hidden
+    is_catching_up: bool = False  # it is a member without the state
+    is_replaying: bool = False  # it replays steps that the others have done
+    steps_trained: int = 0  # by this process, in all its trainings
+    is_accumulating: bool = False  # its last step has only added to the gradients, and doesn't count as trained
+    has_resumed: bool | None = None  # from a checkpoint of elaswave; None unless it has looked for one
+    has_joined_late: bool = False  # others had trained before, for any number of steps
+    is_unedited: bool = False  # its script doesn't import elaswave
+    knows_rank: bool = False  # its script is unedited, and may divide its data by rank
+    guessed_call: str = ""  # a collective of the present pass that has returned a guess for the other ranks
+
+    @property
+    def has_earlier_work(self) -> bool:
+        """Whether its run had steps before this process began."""
+        return self.has_joined_late or self.is_replaying or bool(self.has_resumed)
+
+    @property
+    def may_fall_back(self) -> bool:
+        """Whether the script can begin again without losing its work."""
+        return self.steps_trained <= FALLBACK_STEPS_MAX and not self.has_earlier_work
+
+    @property
+    def lacks_state(self) -> bool:
+        return self.is_catching_up or self.is_replaying
+
+
+this_worker = WorkerStatus()
+on_uncaught_error: Callable[[BaseException], None] | None = None  # the last chance to save a training
+
+
+@dataclass(slots=True, kw_only=True)
+class ExitReport(WorkerStatus):
+    error: str  # the last line of the traceback; for an ElasWave error, only the message
+    trace: str = ""  # the whole traceback; empty for an ElasWave error, whose message says what to do
+    refused: bool = False  # the script asks for something that is not elastic, early enough to fall back
+    is_faulty: bool = False  # its processor computes wrong results
+    failed_at: float = 0.0  # wall time at which it was sent
+
+
+def is_worker() -> bool:
+    """Whether this process is a worker, and not a child process of one."""
+    return NODE_SOCKET in os.environ and bootstrap.is_worker_itself()
+
+
+def install() -> None:
+    """In a worker, report uncaught errors of the script to the agent; does nothing in any other process."""
+    if is_worker() and getattr(sys.excepthook, "__module__", "") != __name__:
+        sys.excepthook = _reporting_hook(sys.excepthook)
+
+
+def _reporting_hook(
+    previous_hook: Callable[[type[BaseException], BaseException, TracebackType | None], Any],
+) -> Callable[[type[BaseException], BaseException, TracebackType | None], None]:
+    def show(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+        seal.show_output()
+        error = _blamed_on_collective(_blamed_on_sums(error))
+        # torch's process groups collect what hooks print, and lose it when one exits
+        stream = sys.__stderr__ if isinstance(sys.stderr, io.StringIO) and sys.__stderr__ else sys.stderr
+        if on_uncaught_error is not None:
+            with contextlib.redirect_stderr(stream):
+                on_uncaught_error(error)
+        status = exit_status_of(error)
+        if status is None:
+            if not send(error):
+                previous_hook(kind, error, trace)
+            return
+        if status and not send(error):
+            stream.write(f"elaswave: error: {error}\n")
+            stream.flush()
+        raise SystemExit(status)
+
+    return show
+
+
+def _blamed_on_sums(error: BaseException) -> BaseException:
+    """No check before the first step knows the activations, and the script may fit without the job's gradient sums."""
+    is_out_of_memory = isinstance(error, getattr(sys.modules.get("torch"), "OutOfMemoryError", ()))
+    if not (is_out_of_memory and this_worker.is_unedited and this_worker.epoch >= 0 and this_worker.may_fall_back):
+        return error
+    why = "has run out of device memory in its first steps; smaller batches or --training.numerics=compact need less"
+    return errors.ConfigError("the training", type(error).__name__, why)
+
+
+def _blamed_on_collective(error: BaseException) -> BaseException:
+    """If the error is the script's own after all, it shows again when the script has fallen back."""
+    call = this_worker.guessed_call
+    if not call or not isinstance(error, Exception) or isinstance(error, errors.ElasWaveError):
+        return error
+    why = f"has returned a guess for a rank without a worker, and the script has then raised {error!r}"
+    return errors.ConfigError("a collective", call, why)
+
+
+def send(error: BaseException) -> bool:
+    """Report an error to the agent; false when the caller has to print it."""
+    if not is_worker():
+        return False
+    report = replace(report_of(error), failed_at=SYSTEM.wall())
+    is_posted = mailbox.post(Topic.EXIT_REPORT, asdict(report))
+    if (path := os.environ.get(ERROR_FILE, "")) not in ("", os.devnull):
+        outages.attempt(lambda: _write(Path(path), report), None)
+    return is_posted and os.environ.get(bootstrap.SUPERVISED) != "1" and _shares_stderr()
+
+
+def exit_with(error: BaseException) -> None:
+    """End this worker with an error where an exception can't be raised; returns in any other process."""
+    if not is_worker():
+        return
+    status: object = 1
+    try:
+        sys.excepthook(type(error), error, error.__traceback__)
+    except SystemExit as chosen_exit:
+        status = chosen_exit.code
+    finally:
+        sys.stdout.flush()
+        sys.stderr.flush()
+        os._exit(status if isinstance(status, int) else 1)
+
+
+def is_refusal(error: BaseException) -> bool:
+    """Whether the script asks for something that is not elastic. Workers that know their ranks differ on purpose."""
+    if isinstance(error, errors.WorkersDiffer | errors.RefusedError):
+        return this_worker.knows_rank
+    return isinstance(error, errors.ConfigError)
+
+
+def text_of(error: BaseException) -> str:
+    return refusal_text(error) if this_worker.knows_rank and is_refusal(error) else str(error)
+
+
+def report_of(error: BaseException) -> ExitReport:
+    if exit_status_of(error) is not None:
+        refused = is_refusal(error) and this_worker.may_fall_back
+        is_faulty = isinstance(error, errors.Faulty)
+        return ExitReport(error=text_of(error)[:TEXT_MAX], refused=refused, is_faulty=is_faulty, **asdict(this_worker))
+    line = "".join(traceback.format_exception_only(error)).strip()
+    trace = "".join(traceback.format_exception(error))
+    return ExitReport(error=line[:TEXT_MAX], trace=trace[-TRACE_MAX:], **asdict(this_worker))
+
+
+def _write(path: Path, report: ExitReport) -> None:
+    values = {"message": report.error, "timestamp": int(report.failed_at), "elaswave": asdict(report)}
+    path.parent.mkdir(parents=True, exist_ok=True)
+    write_file(path, json.dumps(values))
+
+
+def _shares_stderr() -> bool:
+    """Whether the agent prints to the same place as this worker, so that an error need not be shown twice."""
+    try:
+        our_stderr = os.fstat(2)
+        agent_stderr = os.stat(f"/proc/{os.getppid()}/fd/2")
+    except OSError:
+        return False
+    return os.path.samestat(our_stderr, agent_stderr)
+
+
+def read(worker_mailbox: Mailbox) -> ExitReport | None:
+    fields = worker_mailbox.newest(Topic.EXIT_REPORT)
+    return None if fields is None else ExitReport(**fields)
+
+
+def failed_after_loop(exit_code: int, report: ExitReport | None) -> bool:
+    """Whether a script failed, or chose an exit status, after its training loop rather than inside it."""
+    if exit_code <= 0 or exit_code in (bootstrap.EXIT_FENCED, bootstrap.EXIT_ORPHAN):
+        return False
+    return exit_code != bootstrap.EXIT_REFUSED if report is None else report.has_finished

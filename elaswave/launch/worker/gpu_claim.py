@@ -1,0 +1,130 @@
+"""Which GPU a worker uses: the one that its local rank had when the agent started, found by its UUID.
+
+A framework's worker sees only that GPU. A framework's standby sees none until it has a rank, so whatever its script
+does, it gets no context beside a worker's. `gpu_gate` lets it run up to its first use of the GPU all the same.
+"""
+
+import os
+import threading
+from collections.abc import Callable
+
+from elaswave.base import gpus
+from elaswave.base.clock import Deadline
+from elaswave.base.gpus import NODE_GPUS, VISIBLE, Gpu
+from elaswave.base.process_watch import wait_for_end
+from elaswave.errors import ElasWaveError, Faulty, Fenced
+from elaswave.launch.worker.arrival import is_late, is_spare
+from elaswave.launch.worker.exit_report import exit_with, is_worker, this_worker
+
+WAITS_EARLY = "ELASWAVE_STANDBY_WAITS_EARLY"  # set by an agent whose standby has failed without a GPU
+GPUS_OF_RANKS = "ELASWAVE_GPUS_OF_RANKS"
+"""Set with torchrun's `--virtual-local-rank`: the one GPU that each local rank sees, with commas between them."""
+NO_GPU = "999"  # hides all from the driver, while libraries that read the variable count one
+EXIT_TIMEOUT_S = 30.0  # for the process that had the GPU before
+
+
+class GpuClaim:
+    """Of this process. Without the agent's list of GPUs it does nothing, and workers choose by index.
+
+    Attributes:
+        is_exclusive: the script is to see one GPU.
+        seen: the UUIDs that the driver shows, once the GPU is claimed.
+        index: of this worker's GPU among those.
+    """
+
+    def __init__(self) -> None:
+        self.is_exclusive = False
+        self.seen: list[str] = []
+        self.index: int | None = None
+        self._is_visible_fixed = False
+        self._fixed_visible: str | None = None
+        self._predecessor_pid = 0
+        self._wait_for_rank: Callable[[], None] = lambda: None
+
+    @property
+    def _visible(self) -> str | None:
+        return self._fixed_visible if self._is_visible_fixed else os.environ.get(VISIBLE)
+
+    def fix_visible(self) -> None:
+        """The driver would start here, and ignore later changes of the variable."""
+        self._fixed_visible = self._visible
+        self._is_visible_fixed = True
+
+    @property
+    def candidates(self) -> list[Gpu]:
+        """The GPUs of this node's workers; the script may have chosen some of the agent's."""
+        return gpus.select(gpus.parse(os.environ.get(NODE_GPUS, "")), self._visible)
+
+    def make_exclusive(self, local_rank: int, wait_for_rank: Callable[[], None]) -> None:
+        """Hide the other GPUs, if the driver has not started yet."""
+        if self.is_exclusive:
+            return
+        self.fix_visible()
+        self.is_exclusive = True
+        self._wait_for_rank = wait_for_rank
+        are_alike = len({gpu.model for gpu in self.candidates}) == 1
+        if not is_spare():
+            self._claim(local_rank)
+        elif WAITS_EARLY in os.environ or gpus.has_driver_started() or not are_alike:
+            wait_for_rank()
+        else:
+            os.environ[VISIBLE] = NO_GPU
+            this_worker.lacks_gpu = True
+
+    def on_activated(self, local_rank: int, predecessor_pid: int) -> None:
+        """This standby has a rank."""
+        self._predecessor_pid = predecessor_pid
+        if self.is_exclusive:
+            self._claim(local_rank)
+        elif GPUS_OF_RANKS in os.environ:
+            os.environ[VISIBLE] = os.environ[GPUS_OF_RANKS].split(",")[local_rank]
+
+    def before_first_use(self) -> None:
+        """torch is about to initialize CUDA."""
+        if not self.is_exclusive:
+            gpus.start_driver(self._visible)
+        elif this_worker.lacks_gpu and is_worker():
+            if threading.current_thread() is not threading.main_thread():  # which alone may talk to the agent
+                _end_with(Fenced("a thread of the script needs the GPU"))
+            self._wait_for_rank()
+
+    def index_for(self, local_rank: int) -> int:
+        """Stands for the local rank in the choice of a device."""
+        if is_late() and self.candidates and is_worker():
+            self._claim(local_rank)
+        return local_rank if self.index is None else self.index
+
+    def _claim(self, local_rank: int) -> None:
+        if self.index is not None:
+            return
+        gpu = self.candidates[local_rank % len(self.candidates)]
+        if self.is_exclusive:
+            os.environ[VISIBLE] = gpu.label
+        self.seen = gpus.start_driver(gpu.uuid if self.is_exclusive else self._visible)
+        if gpu.uuid not in self.seen and this_worker.lacks_gpu and gpus.GpuListing(gpu.uuid).result():
+            _end_with(Fenced("a library has started CUDA's driver before this standby had a GPU"))
+        this_worker.lacks_gpu = False
+        if gpu.uuid not in self.seen:
+            _end_with(Faulty(f"the driver no longer finds its GPU {gpu.label} ({gpu.uuid})"))
+        self.index = self.seen.index(gpu.uuid)
+        _wait_for_exit(self._predecessor_pid)
+
+
+def gpus_of_ranks(visible: str | None, workers: int) -> str:
+    """The value of `GPUS_OF_RANKS`, as torchrun deals out the GPUs that its agent sees."""
+    labels = map(str, range(workers)) if visible is None else visible.split(",")[:workers]
+    return ",".join(label.strip() for label in labels)
+
+
+def _end_with(error: ElasWaveError) -> None:
+    exit_with(error)  # the script might catch it, and continue on the CPU
+    raise error
+
+
+def _wait_for_exit(pid: int) -> None:
+    """The driver frees a process's memory when its files close, which may be seconds after its death is known."""
+    if pid:
+        wait_for_end(pid, Deadline(EXIT_TIMEOUT_S))
+
+
+gpu_claim = GpuClaim()

@@ -1,0 +1,148 @@
+"""Puts off the start of CUDA's driver until a worker uses its GPU, or has claimed one.
+
+Imports and argument parsers ask whether there is a GPU, and of which kind. That would start the driver, after which a
+process can't choose its GPU any more. Such questions are answered from the agent's list.
+
+Only private functions are replaced: torch's compiler knows the public ones by their identity.
+"""
+
+import os
+import sys
+from collections.abc import Callable
+from functools import cache
+from importlib import import_module
+from typing import Any
+
+from elaswave.base.gpus import VISIBLE, Gpu, GpuModel
+from elaswave.base.patches import Patch
+from elaswave.launch.worker.arrival import is_spare
+from elaswave.launch.worker.exit_report import is_worker, this_worker
+from elaswave.launch.worker.gpu_claim import GPUS_OF_RANKS, gpu_claim
+from elaswave.launch.worker.import_hooks import AfterImport
+
+GPU_GATE = Patch(
+    name="gpu-gate",
+    replaces=(
+        "torch._C:{_cuda_init, _cuda_getDevice, _cuda_setDevice, _cuda_getDeviceCount}",
+        "torch.cuda:{_lazy_init, _device_count_nvml}",
+    ),
+    reads=("sys:_getframe",),
+    reason=(
+        "Until a worker first uses its GPU, questions about it are answered without starting the driver. So no import "
+        "keeps a worker from choosing its GPU, and a standby loads its data before it has one."
+    ),
+    tested="torch",
+    switch="`ELASWAVE_OWN_PROCESSES=1` runs an unedited script as torchrun does.",
+)
+
+
+class KnownProperties:
+    """Stands for torch's properties of a device; to ask for any other is a use of the GPU."""
+
+    def __init__(self, index: int, model: GpuModel) -> None:
+        vars(self).update(model._asdict())
+        self._index = index
+
+    def _real(self) -> object:
+        cuda = sys.modules["torch.cuda"]
+        cuda.init()
+        return cuda.get_device_properties(self._index)
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return getattr(self._real(), name)
+
+    def __repr__(self) -> str:
+        return repr(self._real())
+
+
+class Gate:
+    """Takes itself out of torch when that initializes CUDA."""
+
+    def __init__(self, torch: Any) -> None:
+        self._questions = {torch.cuda.current_device.__code__, torch.cuda.get_device_properties.__code__}
+        replacements = {
+            (torch._C, "_cuda_init"): self._initialize,
+            (torch._C, "_cuda_getDevice"): self._current_index,
+            (torch._C, "_cuda_setDevice"): self._set_index,
+            (torch._C, "_cuda_getDeviceCount"): self._count_as_driver,
+            (torch.cuda, "_device_count_nvml"): self._count_as_nvml,
+            (torch.cuda, "_lazy_init"): self._initialize_unless_asking,
+        }
+        self._places = [*replacements]
+        self._plain: dict[str, Callable[..., Any]] = {name: getattr(module, name) for module, name in replacements}
+        self._is_open = False  # other modules may have kept a replacement
+        for (module, name), replacement in replacements.items():
+            setattr(module, name, replacement)
+        torch.cuda._get_device_properties = self._properties  # torch defines it as it initializes CUDA
+
+    @property
+    def _shown(self) -> list[Gpu]:
+        """The GPUs that answers are about; none if the driver has to answer."""
+        if self._is_open or gpu_claim.seen:
+            return []
+        return gpu_claim.candidates[:1] if gpu_claim.is_exclusive else gpu_claim.candidates
+
+    def _initialize(self) -> None:
+        gpu_claim.before_first_use()
+        self._is_open = True
+        for module, name in self._places:
+            setattr(module, name, self._plain[name])
+        self._plain["_cuda_init"]()
+
+    def _initialize_unless_asking(self) -> None:
+        gpu_claim.fix_visible()
+        if not self._shown or sys._getframe(1).f_code not in self._questions:
+            self._plain["_lazy_init"]()
+
+    def _properties(self, index: int) -> KnownProperties:
+        return KnownProperties(index, self._shown[index].model)
+
+    def _current_index(self) -> int:
+        return 0 if self._shown else self._plain["_cuda_getDevice"]()
+
+    def _set_index(self, index: int) -> None:
+        if not this_worker.lacks_gpu:  # which will see only one
+            self._plain["_lazy_init"]()
+            self._plain["_cuda_setDevice"](index)
+
+    def _count_as_driver(self) -> int:
+        gpu_claim.fix_visible()
+        return len(self._shown) or self._plain["_cuda_getDeviceCount"]()
+
+    def _count_as_nvml(self) -> int:
+        return len(gpu_claim.seen or self._shown) or self._plain["_device_count_nvml"]()
+
+
+def install_with_torch() -> None:
+    """Call this before the script's first line."""
+    if GPUS_OF_RANKS in os.environ and is_spare():
+        os.environ[VISIBLE] = os.environ[GPUS_OF_RANKS]
+        AfterImport(["torch"], lambda _: _keep_standby_off_gpus()).begin()
+    elif gpu_claim.candidates:
+        AfterImport(["torch"], lambda _: install()).begin()
+
+
+def _keep_standby_off_gpus() -> None:
+    """With `--virtual-local-rank` a script takes GPU 0, and which one that is depends on the rank that it replaces."""
+    if install():
+        gpu_claim.make_exclusive(0, _wait_for_rank)
+    elif sys.modules["torch"].accelerator.current_accelerator() is not None:
+        _wait_for_rank()  # nothing would tell of the first use
+
+
+def _wait_for_rank() -> None:
+    import_module("elaswave.core.joining").wait_for_local_rank()
+
+
+@cache
+def install() -> bool:
+    """False if this process must choose its GPU by index: the agent knows none, or torch doesn't fit."""
+    if not (gpu_claim.candidates and is_worker()) or GPU_GATE.problem():
+        return False
+    GPU_GATE.check()
+    torch = sys.modules["torch"]
+    if not torch.cuda.is_initialized():
+        Gate(torch)
+    return True

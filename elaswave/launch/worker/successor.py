@@ -1,0 +1,164 @@
+"""Only a process that has run the script's setup as the main worker can be the main worker.
+
+The setup is the code before the first batch. A script that asks `is_main` there may open, create or configure anything
+on the answer. So when that worker ends, its launcher starts a *successor*: a process that runs the script from its
+first line, sealed, and is told "yes". `script/loop/succession.py` brings it to where the others are.
+
+Imports no torch: frameworks ask before the script has joined its job.
+"""
+
+import json
+import os
+import sys
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from types import FrameType
+
+from elaswave.base.patches import Patch
+from elaswave.launch import mailbox
+from elaswave.launch.mailbox import Mailbox, Topic
+from elaswave.launch.worker.exit_report import is_worker, this_worker
+from elaswave.run.run_folder import SUCCESSION_FOLDER, of_first_training
+
+MAIN_WORKER_QUESTIONS = Patch(
+    name="main-worker-questions",
+    reads=("sys:_getframe",),
+    reason=(
+        "Only the script's own questions for the main worker need a successor, not those of a framework; and that "
+        "finds the place at which the others wait for it by the lines that ask."
+    ),
+    tested="python",
+    switch="`elasticity.script_state=explicit`: every question before the first batch counts as the script's.",
+)
+
+ATTEMPT = "ELASWAVE_SUCCESSOR"  # set in a successor: its number among those in a row, from 1
+TRACKER_RUNS = "ELASWAVE_SUCCESSOR_RUNS"  # JSON: by training, the variables from which trackers take their runs
+ATTEMPTS_MAX = 3  # successors in a row that end before they take part; then a survivor takes over
+
+FRAMEWORKS = ("elaswave", "accelerate", "transformers", "trl", "lightning", "pytorch_lightning", "lightning_fabric")
+"""What these open on the main worker, the integrations open again in a survivor."""
+PASSING_ON = (
+    *("is_", "<lambda>", "__bool__", "claim", "note_answer"),
+    *("process_index", "local_process_index", "global_rank", "local_rank"),
+)
+"""Beginnings of the names of their functions that only relay the question."""
+
+
+@dataclass(slots=True, kw_only=True)
+class Setup:
+    """What this process knows of the setup of its script's present training."""
+
+    is_running: bool = True
+    is_of_main: bool = False  # this process is the main worker in it
+    is_explicit: bool = False  # no frame may be read
+    has_skipped: bool = False  # the script was told "no" in a setup
+    needs_successor: bool = False
+    tell_node: Callable[[], None] | None = None
+    tracker_runs: dict[str, dict[str, str]] = field(default_factory=dict)
+
+
+setup = Setup()
+
+
+def is_successor() -> bool:
+    return ATTEMPT in os.environ and is_worker()
+
+
+# -- in a worker -----------------------------------------------------------------------------------------------
+
+
+def begin_setup(training_index: int) -> None:
+    """The script begins, or has come to a later training. A successor's trackers continue the known runs."""
+    setup.is_running = True
+    if is_successor():
+        runs = json.loads(os.environ.get(TRACKER_RUNS, "{}"))
+        setup.tracker_runs = runs | setup.tracker_runs
+        if variables := runs.get(str(training_index)):
+            os.environ.update({"WANDB_RESUME": "allow", **variables})
+
+
+def note_answer(is_main: bool, *, is_of_script: bool = False) -> bool:
+    """Somebody asks whether this is the main worker; returns the answer. `is_main`: it is so for the job.
+
+    A replay has no main worker. But its first step may have a part of the setup, such as a callback that opens a log.
+    """
+    this_worker.is_main = is_main
+    if not setup.is_running or not (is_of_script or is_script_asking()):
+        return is_main
+    if not (is_main or setup.is_of_main):
+        setup.has_skipped = is_worker()
+        return False
+    # A successor makes its request when it takes part: until then, its launcher counts the attempts.
+    if is_worker() and not (setup.needs_successor or setup.has_skipped or is_successor()):
+        request_successor()
+        if setup.tell_node is not None:
+            setup.tell_node()
+    return True
+
+
+def is_script_asking() -> bool:
+    """Whether the question for the main worker that is being answered is the script's, and not a framework's own."""
+    caller = find_caller(1, _passes_on)
+    return caller is None or package_of(caller) not in FRAMEWORKS
+
+
+def _passes_on(frame: FrameType) -> bool:
+    return package_of(frame) in FRAMEWORKS and frame.f_code.co_name.startswith(PASSING_ON)
+
+
+def find_caller(depth: int, is_relay: Callable[[FrameType], bool] = lambda _: False) -> FrameType | None:
+    """The frame so far above the one that asks, or the next above it that is no relay; None if none may be read."""
+    if setup.is_explicit:
+        return None
+    MAIN_WORKER_QUESTIONS.check()
+    frame = sys._getframe(depth + 1)
+    while frame.f_back is not None and is_relay(frame):
+        frame = frame.f_back
+    return frame
+
+
+def package_of(frame: FrameType) -> str:
+    return frame.f_globals.get("__name__", "").partition(".")[0]
+
+
+class Answer(int):
+    """For a framework's attribute that scripts read in place of asking."""
+
+    def __bool__(self) -> bool:
+        return note_answer(self != 0)
+
+
+def on_connected(tell_node: Callable[[], None]) -> None:
+    """This process has reached its node, which it tells by this function that no spare can replace it."""
+    setup.tell_node = tell_node
+    if setup.needs_successor or is_successor():
+        tell_node()
+
+
+def note_tracker_runs(training_index: int, variables: Mapping[str, str]) -> None:
+    setup.tracker_runs[str(training_index)] = dict(variables)
+    if setup.needs_successor:
+        request_successor()
+
+
+def request_successor() -> None:
+    """When this process ends, its launcher starts a successor in its place."""
+    setup.needs_successor = True
+    if is_worker():
+        mailbox.post(Topic.SUCCESSOR, setup.tracker_runs)
+
+
+def folder_in(run_folder: Path) -> Path:
+    return of_first_training(run_folder) / SUCCESSION_FOLDER
+
+
+# -- in a launcher ---------------------------------------------------------------------------------------------
+
+
+def variables_after(worker_mailbox: Mailbox, variables: Mapping[str, str]) -> dict[str, str]:
+    """Those for the process that follows a worker, which was given `variables`; none unless it is a successor."""
+    if (runs := worker_mailbox.newest(Topic.SUCCESSOR)) is not None:
+        return {ATTEMPT: "1", TRACKER_RUNS: json.dumps(runs)}
+    attempt = int(variables.get(ATTEMPT, ATTEMPTS_MAX))
+    return {**variables, ATTEMPT: str(attempt + 1)} if attempt < ATTEMPTS_MAX else {}

@@ -1,0 +1,193 @@
+"""A worker's side of `elaswave doctor SCRIPT`: it measures its optimizers' steps, and waits after the last one.
+
+The same code runs under stock torchrun. An update is the change of the weights from one call of `step()` to the next,
+so it is seen however a framework shards or wraps them. What a framework tells is left to `trial_observers`.
+
+Importing this module must not import torch.
+"""
+
+import hashlib
+import json
+import os
+import random
+import resource
+import sys
+import time
+import weakref
+from dataclasses import asdict, dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+from elaswave.base.clock import SYSTEM, Deadline
+from elaswave.base.heap import live_instances
+from elaswave.base.patches import Patch
+from elaswave.launch import seal
+from elaswave.launch.worker import trial_observers
+from elaswave.launch.worker.exit_report import this_worker
+from elaswave.launch.worker.import_hooks import AfterImport
+
+TRIAL_PROBE = Patch(
+    name="trial-probe",
+    reads=("gc:get_objects",),
+    reason="In a trial of a script, the heap is searched once for samplers that shuffle: they excuse other updates.",
+    tested="python",
+    switch="Only with `elaswave doctor SCRIPT`.",
+)
+
+PLAN_VARIABLE = "ELASWAVE_TRIAL"
+STEPS = 12
+KILLED_STEP = 4
+SAMPLES_MAX = 1 << 20  # weights of one optimizer
+FIRST_PAUSE_S = 0.5  # survivors wait for a replacement so long, and twice as long in each further step
+PAUSE_MAX_S = 8.0  # a longer one would count as a hang
+POLL_S = 0.05
+REPLACED_MARK = "replaced"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TrialPlan:
+    folder: str  # for the measurements
+    has_kill: bool
+    timeout_s: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Measurement:
+    """Of one step of one optimizer in one process."""
+
+    pid: int
+    series: int  # tells the optimizers of a process apart
+    step: int
+    rate: float  # the largest of its groups
+    update_squares: float
+    elements: int
+    weights_digest: str  # of those before the step; only in the first
+    began_s: float  # monotonic
+    seconds: float
+    peak_bytes: int
+    device: str
+    is_elastic: bool
+    world_size: int  # of torch's default process group; 1 without one, and in a job
+    has_drawn: bool  # random numbers, or its order of samples
+    seed: int
+
+
+def read_measurements(folder: Path) -> list[Measurement]:
+    return [Measurement(**fields) for fields in trial_observers.read_lines(folder, "steps-*.jsonl")]
+
+
+@dataclass(slots=True, kw_only=True)
+class _Call:
+    series: int
+    step: int
+    rate: float
+    weights: Any
+    generators: int
+    began_s: float
+
+
+class Probe:
+    def __init__(self, plan: TrialPlan, torch: Any) -> None:
+        self._plan = plan
+        self._torch = torch
+        self._series_count = 0
+        # By optimizer and first parameter: DeepSpeed calls one optimizer for each part of its parameters.
+        self._last_calls = weakref.WeakKeyDictionary[Any, dict[int, _Call]]()
+
+    def before_step(self, optimizer: Any, *_: object) -> None:
+        from elaswave.launch.worker.fingerprints import is_empty_step, local_shard, parameters_of
+
+        if self._torch.compiler.is_compiling() or seal.is_sealed():
+            return
+        parameters = [parameter for parameter in parameters_of(optimizer) if parameter.requires_grad]
+        calls = self._last_calls.setdefault(optimizer, {})
+        if not parameters or (not calls and is_empty_step(optimizer)):
+            return
+        shards = [*map(local_shard, parameters)]
+        elements = sum(shard.numel() for shard in shards)
+        stride = elements // SAMPLES_MAX | 1  # odd, so that it passes through the columns of a matrix
+        weights = self._torch.cat([shard.reshape(-1)[::stride].cpu().double() for shard in shards])
+        last = calls.get(id(parameters[0]))
+        if last is None:
+            self._series_count += 1
+        else:
+            self._record(last, weights, elements)
+            self._pause_after(last.step)
+        calls[id(parameters[0])] = _Call(
+            series=last.series if last else self._series_count,
+            step=last.step + 1 if last else 1,
+            rate=max(float(group.get("lr") or 0) for group in optimizer.param_groups),
+            weights=weights,
+            generators=self._generators(),
+            began_s=SYSTEM.monotonic(),
+        )
+
+    def _record(self, call: _Call, weights: Any, elements: int) -> None:
+        cuda = self._torch.cuda
+        is_comparable = elements > 0 and weights.shape == call.weights.shape  # a failure changes shards
+        distributed = self._torch.distributed
+        has_group = this_worker.epoch < 0 and distributed.is_initialized()
+        device_bytes = cuda.max_memory_allocated() if cuda.is_initialized() else 0
+        measurement = Measurement(
+            seconds=SYSTEM.monotonic() - call.began_s,
+            began_s=call.began_s,
+            pid=os.getpid(),
+            series=call.series,
+            step=call.step,
+            rate=call.rate,
+            update_squares=float((weights - call.weights).square().mean()) * elements if is_comparable else 0.0,
+            elements=elements if is_comparable else 0,
+            weights_digest=hashlib.sha256(call.weights.numpy().tobytes()).hexdigest()[:16] if call.step == 1 else "",
+            peak_bytes=device_bytes or resource.getrusage(resource.RUSAGE_SELF).ru_maxrss << 10,
+            device="GPU" if device_bytes else "host",
+            is_elastic=this_worker.epoch >= 0,
+            world_size=distributed.get_world_size() if has_group else 1,
+            has_drawn=self._shuffles or self._generators() != call.generators,
+            seed=self._torch.initial_seed(),
+        )
+        with Path(self._plan.folder, f"steps-{os.getpid()}.jsonl").open("a") as file:
+            file.write(json.dumps(asdict(measurement)) + "\n")
+
+    def _generators(self) -> int:
+        import numpy
+
+        torch = self._torch
+        states = [torch.get_rng_state(), *([torch.cuda.get_rng_state()] if torch.cuda.is_initialized() else [])]
+        return hash((random.getstate(), str(numpy.random.get_state()), *(state.numpy().tobytes() for state in states)))
+
+    @cached_property
+    def _shuffles(self) -> bool:
+        data = self._torch.utils.data
+        drawing = data.RandomSampler, data.SubsetRandomSampler, data.WeightedRandomSampler
+        samplers = live_instances(data.Sampler)
+        return any(isinstance(sampler, drawing) or getattr(sampler, "shuffle", False) for sampler in samplers)
+
+    def _pause_after(self, step: int) -> None:
+        """The script must not come to its end, where it may publish its model."""
+        replaced = Path(self._plan.folder, REPLACED_MARK)
+        if step >= STEPS:
+            time.sleep(self._plan.timeout_s)  # `doctor` ends this process
+        elif this_worker.has_joined_late:
+            replaced.touch()
+        elif self._plan.has_kill and step > KILLED_STEP:
+            deadline = Deadline(min(PAUSE_MAX_S, FIRST_PAUSE_S * 2 ** (step - KILLED_STEP - 1)))
+            while not (replaced.exists() or deadline.passed()):
+                time.sleep(POLL_S)
+
+
+def install() -> None:
+    """Call this before the script's first line; it does nothing outside of a trial."""
+    if PLAN_VARIABLE not in os.environ:
+        return
+    TRIAL_PROBE.check()
+    seal.watch_safetensors()
+    plan = TrialPlan(**json.loads(os.environ[PLAN_VARIABLE]))
+    trial_observers.install(plan.folder)
+
+    def add_hook(name: str) -> None:
+        from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+        register_optimizer_step_pre_hook(Probe(plan, sys.modules[name]).before_step)
+
+    AfterImport(["torch"], add_hook).begin()

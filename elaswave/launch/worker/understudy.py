@@ -1,0 +1,182 @@
+"""A standby that waits before the first step leaves a fork of itself behind when it gets a rank.
+
+The standby itself becomes the worker, as it has the connection to the node, and all its threads. The agent adopts the
+fork as the next standby. So however many workers fail, the beginning of the script never runs again.
+"""
+
+import contextlib
+import ctypes
+import fcntl
+import mmap
+import os
+import random
+import socket
+import stat
+import threading
+import time
+import warnings
+from collections.abc import Callable
+from pathlib import Path
+
+from elaswave.base import background_writes
+from elaswave.base.clock import Deadline
+from elaswave.base.fork_channel import receive_message, send_message
+from elaswave.base.log import worker_log
+from elaswave.launch import bootstrap, seal
+from elaswave.launch.worker import arrival
+from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
+
+ADOPTION_SOCKET = "ELASWAVE_ADOPTION_SOCKET"  # name of the socket at which the agent adopts copies
+ADOPTION_S = 30.0
+POLL_S = 0.002
+SHARED_BYTES_MAX = 256 << 20  # of shared memory, of which a copy gets one of its own
+HARMLESS_THREADS = ("elaswave-heartbeat", background_writes.THREAD_NAME, "tqdm_monitor")
+MAP_FIXED = 0x10
+NO_COPIES_MARK = "no-copies"  # a file in the run folder: the user knows why there are none
+
+_agent_connection: socket.socket | None = None
+
+
+def announce_copy() -> None:
+    """Tell the agent that this spare will leave a copy, or close the connection if it can't."""
+    global _agent_connection
+    if _agent_connection is None and ADOPTION_SOCKET in os.environ:
+        _agent_connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        _agent_connection.settimeout(ADOPTION_S)
+        try:
+            _agent_connection.connect("\0" + os.environ[ADOPTION_SOCKET])
+        except OSError:
+            _agent_connection.close()
+            del os.environ[ADOPTION_SOCKET]
+            _agent_connection = None
+
+
+def leave_copy(prepare: Callable[[], str], close_connections: Callable[[], None]) -> bool:
+    """This spare has got a rank: fork the next one. True in that copy, once the agent has adopted it.
+
+    Args:
+        prepare: makes the process fit for a fork; returns why it isn't, or nothing.
+        close_connections: closes the connections of the job in the copy, without a word to their peers.
+    """
+    global _agent_connection
+    agent_connection = _agent_connection
+    _agent_connection = None
+    if agent_connection is None:
+        return False
+    with agent_connection:
+        shared = _shared_memory()
+        if why := _why_no_copy(shared) or prepare():
+            _print_once(f"further replacements will run the script from its first line, as {why}")
+            return False
+        contents = {start: ctypes.string_at(start, size) for start, size in shared}
+        positions = _file_positions()
+        random_state = random.getstate()  # Python seeds this generator anew in a fork
+        try:
+            intermediate_pid = _fork()
+        except OSError as error:
+            _print_once(f"further replacements will run the script from its first line, as a fork has failed: {error}")
+            return False
+        if intermediate_pid:
+            threading.Thread(target=_reap, args=(intermediate_pid,), name="elaswave-reaper", daemon=True).start()
+            return False
+        try:
+            os.setsid()
+            close_connections()
+            _separate_from_original(agent_connection, positions, contents)
+            _be_adopted(agent_connection)
+        except BaseException:
+            os._exit(bootstrap.EXIT_ORPHAN)
+    random.setstate(random_state)
+    return True
+
+
+def _fork() -> int:
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", DeprecationWarning)  # about forking with threads, which were looked at
+        return os.fork()
+
+
+def _reap(pid: int) -> None:
+    with contextlib.suppress(ChildProcessError):
+        os.waitpid(pid, 0)
+
+
+def _why_no_copy(shared: list[tuple[int, int]]) -> str:
+    """A copy would lack threads and children, and wait for ever for what they hold."""
+    threads = [thread for thread in threading.enumerate() if thread is not threading.main_thread()]
+    if names := [thread.name for thread in threads if thread.name not in HARMLESS_THREADS]:
+        return f"it has threads that a fork would lack ({', '.join(names)})"
+    with contextlib.suppress(OSError):
+        if any(path.read_text() for path in Path("/proc/self/task").glob("*/children")):
+            return "it has processes of its own, which a fork would lack"
+    if seal.has_temporary_files():
+        return "it has temporary files, which it would change or remove under a fork"
+    if (size := sum(size for _, size in shared)) > SHARED_BYTES_MAX:
+        return f"it shares {size >> 20} MB of memory, which a fork would change, too"
+    return ""
+
+
+def _print_once(text: str) -> None:
+    with contextlib.suppress(KeyError, OSError):
+        Path(os.environ[RUN_FOLDER_VARIABLE], NO_COPIES_MARK).touch(exist_ok=False)
+        worker_log.warning(text)
+
+
+def _shared_memory() -> list[tuple[int, int]]:
+    """Start and size of the memory that a fork would share with this process, as in `multiprocessing.Value`."""
+    ranges = list[tuple[int, int]]()
+    for line in Path("/proc/self/maps").read_text().splitlines():
+        addresses, permissions, *_ = line.split()
+        if permissions == "rw-s" and seal.original_of(line) is None:  # a stand-in gives way to the real file
+            start, stop = (int(address, 16) for address in addresses.split("-"))
+            ranges.append((start, stop - start))
+    return ranges
+
+
+def _file_positions() -> dict[int, int]:
+    files = [descriptor for descriptor, status in seal.open_descriptors() if stat.S_ISREG(status.st_mode)]
+    return {descriptor: os.lseek(descriptor, 0, os.SEEK_CUR) for descriptor in files}
+
+
+def _separate_from_original(
+    agent_connection: socket.socket, positions: dict[int, int], contents: dict[int, bytes]
+) -> None:
+    """Share nothing with the worker: no position in a file, no connection, no memory."""
+    for descriptor, status in seal.open_descriptors():
+        if descriptor in positions:
+            flags = fcntl.fcntl(descriptor, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND)
+            with contextlib.suppress(OSError):
+                reopened = os.open(f"/proc/self/fd/{descriptor}", flags)
+                os.lseek(reopened, positions[descriptor], os.SEEK_SET)
+                seal.replace_descriptor(descriptor, reopened)
+        elif (
+            stat.S_ISSOCK(status.st_mode) or stat.S_ISFIFO(status.st_mode)
+        ) and descriptor != agent_connection.fileno():
+            stand_in, peer = socket.socketpair()  # a pool of connections finds it closed, and makes another
+            peer.close()
+            seal.replace_descriptor(descriptor, stand_in.detach())
+    map_memory = ctypes.CDLL(None).mmap
+    map_memory.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_long]
+    for start, content in contents.items():
+        flags = mmap.MAP_SHARED | mmap.MAP_ANONYMOUS | MAP_FIXED
+        map_memory(start, len(content), mmap.PROT_READ | mmap.PROT_WRITE, flags, -1, 0)
+        ctypes.memmove(start, content, len(content))
+
+
+def _be_adopted(agent_connection: socket.socket) -> None:
+    """Fork once more: when the process in between has ended, the kernel makes the agent the parent."""
+    agent = int(os.environ[bootstrap.PARENT_PID])
+    deadline = Deadline(ADOPTION_S)
+    send_message(agent_connection, {})
+    request, (stdout, stderr) = receive_message(agent_connection)
+    if _fork():
+        os._exit(0)
+    while os.getppid() != agent:
+        if deadline.passed():
+            raise TimeoutError
+        time.sleep(POLL_S)
+    os.setsid()
+    bootstrap.die_with_parent(agent)
+    os.environ.update({**request, arrival.SPARE: "1", bootstrap.WORKER_PID: str(os.getpid())})
+    seal.begin_copy(stdout, stderr)
+    send_message(agent_connection, {"pid": os.getpid()})
