@@ -25,9 +25,16 @@ class ConfigError(ElasWaveError, ValueError):
         self.for_frameworks = message
         return self
 
-    def __reduce__(self) -> tuple[type[Self], tuple[str, object, str]]:
+    def __reduce__(self) -> tuple[type[Self], tuple[str, object, str], dict[str, object]]:
         """Make the error picklable, so that another process can raise it."""
-        return type(self), (self.key, self.value, self.remedy)
+        return type(self), (self.key, self.value, self.remedy), vars(self)
+
+
+class NotElastic(ConfigError):
+    """The script is valid, but does something that is not elastic; the message gives the reason and a remedy.
+
+    An unedited script that gets it in its first steps falls back: it begins again, and restarts after a failure.
+    """
 
 
 class WorkersDiffer(ConfigError):

@@ -3,7 +3,7 @@
 from collections.abc import Container, Mapping
 from typing import Any
 
-from elaswave.errors import ConfigError
+from elaswave.errors import ConfigError, NotElastic
 
 AUTO = "auto"  # in a DeepSpeed config: the framework fills in its own value
 NOT_SUPPORTED = "has no counterpart in elastic training; remove it"
@@ -57,8 +57,11 @@ class Keys:
     def error(self, name: str, value: Any, why: str) -> ConfigError:
         return ConfigError(f"{self._source}{name}", value, why)
 
+    def refusal(self, name: str, value: Any, why: str) -> NotElastic:
+        return NotElastic(f"{self._source}{name}", value, why)
+
     def finish(self, without_effect: Container[str]) -> tuple[str, ...]:
-        """Returns the keys left that change no result; raises ConfigError with all others that turn something on."""
+        """Returns the keys left that change no result; raises NotElastic with all others that turn something on."""
         refused = [
             key
             for key, value in self._left.items()
@@ -66,5 +69,5 @@ class Keys:
         ]
         if refused:
             others = f"; likewise {', '.join(refused[1:])}" if refused[1:] else ""
-            raise self.error(refused[0], self._left[refused[0]], NOT_SUPPORTED + others)
+            raise self.refusal(refused[0], self._left[refused[0]], NOT_SUPPORTED + others)
         return tuple(f"{self._source}{key}" for key in self._left)

@@ -17,7 +17,7 @@ from torch.utils._pytree import tree_map_only
 
 from elaswave.base.clock import SYSTEM, Clock
 from elaswave.base.log import worker_log
-from elaswave.errors import ConfigError
+from elaswave.errors import ConfigError, NotElastic
 
 CPU = torch.device("cpu")
 HUGE_PAGE_BYTES = 2 << 20
@@ -195,7 +195,7 @@ def enter(device: torch.device, *, exactly: bool = True, replaces: bool = False)
         if device.type == "cuda" and (workspace := os.environ.get(WORKSPACE, "")) not in REPRODUCIBLE_WORKSPACES:
             remedy = f"leave it out, use {REPRODUCIBLE_WORKSPACES[0]!r}, or {FAST_NUMERICS_REMEDY}"
             problem = f"matrix products are not deterministic; {remedy}"
-            raise ConfigError(WORKSPACE, workspace, problem)
+            raise NotElastic(WORKSPACE, workspace, problem)
     if replaces:
         wait_until_freed(lambda: memory(device).free_bytes)
 
@@ -291,7 +291,7 @@ def usage(device: torch.device, *, exactly: bool = True) -> Usage:
         problem = (
             f"kernels chosen by their speed give other results on each worker; remove it, or use {FAST_NUMERICS_REMEDY}"
         )
-        raise ConfigError("torch.backends.cudnn.benchmark", True, problem)
+        raise NotElastic("torch.backends.cudnn.benchmark", True, problem)
     fields: Usage = {
         "device": str(device),
         "device_bytes": peak_memory(device),

@@ -3,7 +3,7 @@
 Their classes are distinct, and the adapter derives from them. So a process adapts one of the two.
 """
 
-from elaswave.errors import ConfigError
+from elaswave.errors import NotElastic
 
 UNIFIED = "lightning"
 STANDALONE = "pytorch-lightning"
@@ -20,7 +20,7 @@ _chosen: str | None = None
 def choose(distribution: str) -> None:
     global _chosen
     if _chosen not in (None, distribution):
-        raise ConfigError("the package", distribution, IMPORTED_TOGETHER.format(other=_chosen))
+        raise NotElastic("the package", distribution, IMPORTED_TOGETHER.format(other=_chosen))
     _chosen = distribution
 
 

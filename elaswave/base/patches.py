@@ -13,7 +13,7 @@ from pathlib import Path
 from elaswave.base.foreign_code import exists, source_digest
 from elaswave.base.lightning_names import as_chosen, distribution_of
 from elaswave.base.releases import TESTED, Release, install_advice, installed, release_of
-from elaswave.errors import ConfigError
+from elaswave.errors import NotElastic
 
 PACKAGE = Path(__file__).parents[1]
 
@@ -86,8 +86,8 @@ class Patch:
         release = release_of(installed(self.package) or "0.0")
         return all(release >= first for group, first in self.since.items() if target in _expanded(group))
 
-    def error(self, problem: str) -> ConfigError:
-        return ConfigError(distribution_of(self.package), installed(self.package), f"{problem}: {self.remedy}")
+    def error(self, problem: str) -> NotElastic:
+        return NotElastic(distribution_of(self.package), installed(self.package), f"{problem}: {self.remedy}")
 
     def check(self) -> None:
         """Raise ConfigError if the installed release doesn't fit; from now on the patch counts as in use."""

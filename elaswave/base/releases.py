@@ -6,7 +6,7 @@ from importlib import metadata
 from typing import NamedTuple
 
 from elaswave.base.lightning_names import distribution_of
-from elaswave.errors import ConfigError
+from elaswave.errors import NotElastic
 
 Release = tuple[int, int]
 
@@ -77,7 +77,7 @@ def check_torch_for_fsdp(version: str) -> None:
     """Raise ConfigError unless models of `fully_shard` can be trained with this version of torch."""
     if not TORCH_FOR_FSDP.include(release_of(version)):
         remedy = f"pip install '{TORCH_FOR_FSDP.requirement('torch')}'"
-        raise ConfigError(
+        raise NotElastic(
             "torch",
             str(version),
             f"a script that imports fully_shard, or calls job.mesh, needs {TORCH_FOR_FSDP}: {remedy}",

@@ -4,8 +4,10 @@ import glob
 import os
 import sys
 import sysconfig
+from collections.abc import Callable
 from contextlib import suppress
 from functools import cache, lru_cache
+from types import FrameType
 
 _INSTALL_FOLDERS = frozenset({"site-packages", "dist-packages"})
 _PACKAGE = os.path.dirname(os.path.dirname(__file__))
@@ -24,6 +26,13 @@ def is_user_code(file: str | None) -> bool:
         return False
     folders = (os.path.join(entry, "") for entry in sys.path)
     return not any(file.removeprefix(folder) in _installed_in(folder) for folder in folders if file.startswith(folder))
+
+
+def behind_relays(frame: FrameType, is_relay: Callable[[FrameType], bool]) -> FrameType:
+    """This frame, or the next above it that does more than pass a call on."""
+    while frame.f_back is not None and is_relay(frame):
+        frame = frame.f_back
+    return frame
 
 
 @cache

@@ -25,7 +25,7 @@ from transformers.trainer_callback import ExportableState
 from transformers.utils.logging import set_verbosity
 
 from elaswave.base.internals import TRAINER_INTERNALS
-from elaswave.errors import ConfigError
+from elaswave.errors import NotElastic
 from elaswave.integrations.interface import launched
 from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.releases import check_releases
@@ -209,7 +209,7 @@ class Elastic(_AnyTrainer):
     def hyperparameter_search(self, *_: Any, **__: Any) -> Any:
         """Not elastic: trials have different lengths."""
         why = "is not elastic; search with transformers' own Trainer, then train with this one"
-        raise ConfigError("trainer", "hyperparameter_search", why)
+        raise NotElastic("trainer", "hyperparameter_search", why)
 
     def _inner_training_loop(self, *args: Any, resume_from_checkpoint: str | None = None, **more: Any) -> Any:
         saved = saved_scales(resume_from_checkpoint)
@@ -352,7 +352,7 @@ class Elastic(_AnyTrainer):
                     self.__load_best_in_step()
                 elif self.control.should_epoch_stop:
                     why = "an epoch can't be left before its end; set should_training_stop, or a smaller max_steps"
-                    raise ConfigError("control.should_epoch_stop", True, why)
+                    raise NotElastic("control.should_epoch_stop", True, why)
             if self.__is_offered_again(step):
                 assert self.__next_step is not None
                 self.__begin_again(self.__next_step, trial, ignore_keys_for_eval)

@@ -14,7 +14,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from elaswave.base.device import Read, fetch_all
 from elaswave.core.identity import option_texts, shapes_identity, text_of
-from elaswave.errors import ConfigError
+from elaswave.errors import ConfigError, NotElastic
 from elaswave.script.module_tree import ModuleTree
 from elaswave.script.variables.objects import attributes_of, set_attribute
 from elaswave.state import rng, states
@@ -167,7 +167,7 @@ class Kept:
         trained_name = next((names[id(parameter)] for parameter in parameters if id(parameter) in names), "")
         if trained_name and not any(candidate is optimizer for candidate in candidates):
             why = f"trains {trained_name} of a kept model, and is not kept: call job.keep(model, optimizer) with it"
-            error = ConfigError("optimizer", type(optimizer).__name__, why)
+            error = NotElastic("optimizer", type(optimizer).__name__, why)
             raise error.or_for_frameworks(UNKNOWN_OPTIMIZER.format(type(optimizer).__name__, trained_name))
         self._checked_optimizers.add(id(optimizer))
 
@@ -438,16 +438,14 @@ def _check_module(module: nn.Module, *, takes_sharded: bool) -> None:
     for name, layer in module.named_modules():
         if isinstance(layer, nn.SyncBatchNorm):
             why = "is a SyncBatchNorm, which needs all workers at once; use BatchNorm"
-            raise ConfigError("model", name, why)
+            raise NotElastic("model", name, why)
         if isinstance(layer, nn.parallel.DistributedDataParallel) or type(layer).__name__ == "FullyShardedDataParallel":
-            raise ConfigError(
-                "model", type(layer).__name__, "keep the plain module; elaswave takes the wrapper's place"
-            )
+            raise NotElastic("model", type(layer).__name__, "keep the plain module; elaswave takes the wrapper's place")
     for name, parameter in module.named_parameters():
         if isinstance(parameter, nn.parameter.UninitializedParameter):
-            raise ConfigError("model", name, "has no shape yet; run the model once on a batch, right after it is made")
+            raise NotElastic("model", name, "has no shape yet; run the model once on a batch, right after it is made")
         if is_sharded(parameter) and not takes_sharded:
             why = (
                 "is sharded over a process group of its own: leave out init_process_group, as ew.join() takes its place"
             )
-            raise ConfigError("model", name, why)
+            raise NotElastic("model", name, why)

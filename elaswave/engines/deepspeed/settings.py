@@ -16,7 +16,7 @@ from elaswave.base.log import log
 from elaswave.base.patches import Patch
 from elaswave.engines.deepspeed.config import ZeroConfig, read_config
 from elaswave.engines.deepspeed.engine import import_deepspeed
-from elaswave.errors import ConfigError
+from elaswave.errors import ConfigError, NotElastic
 
 DEEPSPEED_CONFIG = Patch(
     name="deepspeed-config",
@@ -79,10 +79,10 @@ def check_engine(settings: Mapping[str, Any]) -> None:
     """Refuse what a stock engine can't do elastically."""
     stage = look_up(settings, "zero_optimization.stage")
     if stage not in (1, 2):
-        raise ConfigError("zero_optimization.stage", stage, STAGE_ADVICE)
+        raise NotElastic("zero_optimization.stage", stage, STAGE_ADVICE)
     for key, why in REFUSED_KEYS.items():
         if not is_off(value := look_up(settings, key)):
-            raise ConfigError(key, value, why)
+            raise NotElastic(key, value, why)
 
 
 # DeepSpeed no longer reads an `elasticity` block. Here it still means what it did: the batch that is divisible by the

@@ -12,7 +12,7 @@ from torch import nn
 from elaswave.base import device as devices
 from elaswave.base.formatting import size
 from elaswave.config import Numerics
-from elaswave.errors import ConfigError
+from elaswave.errors import NotElastic
 from elaswave.script.optimizer_trials import step_apart
 from elaswave.state.numerics.flat_sums import dtype_of_sums
 
@@ -48,7 +48,7 @@ def check_fit(
     remedy = "shard the model, see docs/sharded.md, or train fewer parameters"
     if (with_compact := needed(Numerics.COMPACT)) <= available:
         remedy = f"use --training.numerics=compact, which is reproducible, too, and needs {size(with_compact)}"
-    raise ConfigError("training.numerics", str(numerics), f"{problem}; {remedy}")
+    raise NotElastic("training.numerics", str(numerics), f"{problem}; {remedy}")
 
 
 def _state_to_come(optimizer: torch.optim.Optimizer, group: Mapping[str, Any]) -> int:

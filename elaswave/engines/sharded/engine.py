@@ -45,7 +45,7 @@ from elaswave.engines.sharded.vacancy import Vacancy
 from elaswave.engines.sharded.whole_steps import WholeSteps
 from elaswave.engines.sharded.whole_tensors import WholeTensors
 from elaswave.engines.sharded.whole_weights import WholeWeights
-from elaswave.errors import ConfigError, Differs, ElasWaveError, LaunchError, PeerLost
+from elaswave.errors import ConfigError, Differs, ElasWaveError, LaunchError, NotElastic, PeerLost
 from elaswave.launch.worker.exit_report import this_worker
 from elaswave.links.group import Group, GroupSpec
 from elaswave.links.spans import Messages
@@ -295,7 +295,7 @@ class ShardedEngine(LoopEngine):
         unkept_name, meshes = torch_fsdp.others_of(kept.units)
         if unkept_name:
             why = "is sharded, but not kept: call job.keep with it, too; or delete it, if its training is over"
-            raise ConfigError("job.keep", unkept_name, why)
+            raise NotElastic("job.keep", unkept_name, why)
         grid = torch_fsdp.grid_of(kept.units, torch_fsdp.context_of(meshes, kept.units))
         self.meshes.learn(meshes, kept.units, grid)
         if not self.has_begun:

@@ -13,7 +13,7 @@ from elaswave.base.patches import Patch
 from elaswave.engines.sharded import torch_fsdp
 from elaswave.engines.sharded.master_weights import fill_from_owners
 from elaswave.engines.sharded.torch_fsdp import own_rows, part_of
-from elaswave.errors import ConfigError
+from elaswave.errors import NotElastic
 from elaswave.state import states
 from elaswave.state.numerics.collectives import CollectiveGroup
 
@@ -70,7 +70,7 @@ def gathered(engine: "ShardedEngine", parameters: Sequence[Any], *, main_modifie
     """
     GATHERED_PARAMETERS.check()
     if main_modifies and engine.loop.is_computing:
-        raise ConfigError(NAME, "modifier_rank", "changes weights within a batch; do that between two steps")
+        raise NotElastic(NAME, "modifier_rank", "changes weights within a batch; do that between two steps")
     wanted = {*map(id, parameters)} - _open.keys()
     all_parts = [part for _, unit in engine.kept.units for part in unit.fsdp_params]
     parts = [part for part in all_parts if id(part.sharded_param) in wanted]
@@ -134,4 +134,4 @@ def _adopt_from_main(engine: "ShardedEngine", parts: Sequence[Any], wholes: Sequ
 
 def _refuse_gradient(_: torch.Tensor) -> NoReturn:
     why = "would lose the gradient of a gathered parameter; use it under no_grad(), or in its own module's forward"
-    raise ConfigError(NAME, "backward()", why)
+    raise NotElastic(NAME, "backward()", why)

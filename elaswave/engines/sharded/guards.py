@@ -10,7 +10,7 @@ from torch.utils._pytree import tree_leaves
 
 from elaswave.base.log import log
 from elaswave.engines.sharded import torch_fsdp
-from elaswave.errors import ConfigError, LaunchError
+from elaswave.errors import LaunchError, NotElastic
 from elaswave.script.kept import is_sharded
 
 if TYPE_CHECKING:
@@ -46,7 +46,7 @@ class BatchGradients:
                 "gets a gradient outside of its module's forward, as from a penalty on model.parameters(): compute "
                 "that in forward, where the parameter is whole, or use the optimizer's weight_decay"
             )
-            raise ConfigError("a sharded parameter", f"of shape {tuple(parameter.shape)}", why)
+            raise NotElastic("a sharded parameter", f"of shape {tuple(parameter.shape)}", why)
         if self._expected.pop(parameter):
             rows = torch_fsdp.own_rows(cast(torch.Tensor, parameter.grad))  # nobody may read them: they need no memory
             parameter.grad = torch_fsdp.with_rows(rows.new_empty(()).expand_as(rows), parameter)
@@ -74,7 +74,7 @@ def _refuse_gradient(parameter: nn.Parameter) -> NoReturn:
         "is read or changed after a backward(), but no worker has the gradient of one batch of a sharded model: call "
         "backward() only in the loop over the step's batches, and clip, log or zero gradients after that loop"
     )
-    raise ConfigError(".grad of a sharded parameter", f"of shape {tuple(parameter.shape)}", why)
+    raise NotElastic(".grad of a sharded parameter", f"of shape {tuple(parameter.shape)}", why)
 
 
 def refuse_global_batch(dims: Any, module: nn.Module, _: Any, output: Any) -> None:
@@ -83,7 +83,7 @@ def refuse_global_batch(dims: Any, module: nn.Module, _: Any, output: Any) -> No
     for tensor in tree_leaves(output):
         if is_sharded(tensor) and not data_parallel.isdisjoint(tensor.device_mesh.mesh_dim_names or ()):
             why = "returns a DTensor of the batches of all workers: return its to_local(), and compute the loss of that"
-            raise ConfigError("dp_mesh_dims", torch_fsdp.name_of_module(module), why)
+            raise NotElastic("dp_mesh_dims", torch_fsdp.name_of_module(module), why)
 
 
 class UnkeptTensors:
@@ -147,7 +147,7 @@ def _apart_from(tensors: Iterable[torch.Tensor], known: Iterable[Any]) -> list[t
 
 
 def _refuse_unkept(shape: tuple[int, ...]) -> NoReturn:
-    raise ConfigError("job.keep", f"a tensor of shape {shape}", NOT_KEPT)
+    raise NotElastic("job.keep", f"a tensor of shape {shape}", NOT_KEPT)
 
 
 def check_same_block(loop: "Loop", activity: str) -> None:

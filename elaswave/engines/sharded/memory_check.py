@@ -18,7 +18,7 @@ from elaswave.engines.sharded.memory import ModelSize
 from elaswave.engines.sharded.memory_verdicts import Host, Outcome, Routes, Verdict, judge_devices, judge_hosts
 from elaswave.engines.sharded.shards import copy_routes
 from elaswave.engines.sharded.torch_fsdp import leaf_of
-from elaswave.errors import ConfigError
+from elaswave.errors import NotElastic
 from elaswave.launch.worker.exit_report import this_worker
 
 if TYPE_CHECKING:
@@ -89,7 +89,7 @@ def _carry_out(engine: "ShardedEngine", judge: Callable[[ModelSize], Verdict]) -
         return
     outcome, text = judge_with(min(gather_json(workers.group, _optimizer_bytes(engine))))
     if outcome is Outcome.REFUSED:
-        raise ConfigError("the sharded model", type(engine.kept.modules[0]).__name__, text)
+        raise NotElastic("the sharded model", type(engine.kept.modules[0]).__name__, text)
     if outcome is Outcome.NARROWED:
         engine.gradients.narrow()
     if text and workers.is_first:

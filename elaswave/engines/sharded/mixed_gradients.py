@@ -18,7 +18,7 @@ from elaswave.base.patches import Patch
 from elaswave.core.carrier import gather_json
 from elaswave.engines.sharded import torch_fsdp
 from elaswave.engines.sharded.sums import WEIGHED_TOO_LATE
-from elaswave.errors import ConfigError
+from elaswave.errors import ConfigError, NotElastic
 from elaswave.script.kept import is_sharded
 
 if TYPE_CHECKING:
@@ -60,7 +60,7 @@ class MixedGradients:
         for parameter in engine.kept.parameters():
             if parameter.requires_grad and not is_sharded(parameter):
                 why = "is trained, but not sharded, which context and expert parallelism need: wrap the root last"
-                raise ConfigError("fully_shard", engine.kept.names_by_id().get(id(parameter), "a parameter"), why)
+                raise NotElastic("fully_shard", engine.kept.names_by_id().get(id(parameter), "a parameter"), why)
         if self._torch_backward is None:
             WEIGHTED_BACKWARD.check()
             self._torch_backward = torch.autograd.backward
@@ -77,7 +77,7 @@ class MixedGradients:
     def batch_weight(self) -> float:
         if self._weights is None and self._engine.is_live:
             why = "has begun by another function, which can't weigh it: call loss.backward()"
-            raise ConfigError("context or expert parallelism", "a backward pass", why)
+            raise NotElastic("context or expert parallelism", "a backward pass", why)
         return self._weights.mean if self._weights else 1.0
 
     def after_batch(self) -> None:
@@ -96,7 +96,7 @@ class MixedGradients:
         if engine.grid.mixes_gradients and (factor := self._factor(may_double=grad_tensors is None)) != 1.0:
             if grad_tensors is not None and factor:
                 why = "may have the batch's weight in it already, or not: give backward() a loss, or weigh all alike"
-                raise ConfigError("context or expert parallelism", "the gradient that backward() is given", why)
+                raise NotElastic("context or expert parallelism", "the gradient that backward() is given", why)
             with torch.enable_grad():
                 tensors = tensors * factor if torch.is_tensor(tensors) else [loss * factor for loss in tensors]
         try:

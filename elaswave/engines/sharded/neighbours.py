@@ -12,7 +12,7 @@ from elaswave.engines.sharded.optimizers import StepCallbacks
 from elaswave.engines.sharded.shards import ShardRows, packed_on_device
 from elaswave.engines.sharded.torch_fsdp import has_step_hooks, leaf_of, memory_of
 from elaswave.engines.sharded.twins import Numbers, StepDigests, Twins, add_digest, outvoted, sampled_parameters
-from elaswave.errors import ConfigError
+from elaswave.errors import NotElastic
 from elaswave.state.numerics.digests import Digests
 
 if TYPE_CHECKING:
@@ -101,5 +101,5 @@ class Neighbours:
         if len(ranks) == len(reports) > 2:  # no processor is faulty in all workers at once
             names = " or ".join(type(optimizer).__name__ for optimizer in self._engine.kept.optimizers)
             why = "gives each worker other weights for the same shard, as if it summed over all parameters; use another"
-            raise ConfigError("optimizer", names, why)
+            raise NotElastic("optimizer", names, why)
         return tuple(self._engine.loop.workers.ids[rank] for rank in sorted(ranks))

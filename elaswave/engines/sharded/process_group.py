@@ -14,7 +14,7 @@ from elaswave.engines.sharded.carried_group import CarriedGroup
 from elaswave.engines.sharded.grid import ALL
 from elaswave.engines.sharded.side_stream import PostedMessages, run_beside
 from elaswave.engines.sharded.torch_fsdp import in_backward, name_of
-from elaswave.errors import ConfigError, PeerLost
+from elaswave.errors import NotElastic, PeerLost
 from elaswave.links.process_group import OPERATIONS, ElasticProcessGroup, completed_work
 from elaswave.links.spans import Messages
 
@@ -87,7 +87,7 @@ class JobGroup(ElasticProcessGroup):
     @property
     def _engine(self) -> "ShardedEngine":
         if (engine := self._weak_engine()) is None:
-            raise ConfigError("a sharded tensor", "torch.distributed", "needs the workers of a job that has ended")
+            raise NotElastic("a sharded tensor", "torch.distributed", "needs the workers of a job that has ended")
         return engine
 
     @property
@@ -179,7 +179,7 @@ class JobGroup(ElasticProcessGroup):
     def check(self, operation: str) -> None:
         if self._thread != threading.get_ident() and not in_backward():
             why = "is used by another thread than the one that has joined the job; call it from that one"
-            raise ConfigError("torch.distributed", operation, why)
+            raise NotElastic("torch.distributed", operation, why)
         if not self._engine.has_begun and self._engine.wants_only_shapes:
             return
         if not self._engine.has_begun and operation != "barrier":
@@ -187,7 +187,7 @@ class JobGroup(ElasticProcessGroup):
                 "communicates before job.steps, where a worker that joins later has no others; do the same on every "
                 "worker instead, such as loading the checkpoint"
             )
-            raise ConfigError("torch.distributed", operation, why)
+            raise NotElastic("torch.distributed", operation, why)
         if operation != "barrier":
             self._engine.check_not_ended(f"torch.distributed.{operation}")
         if self._engine.loop.replay.is_on:
@@ -198,13 +198,13 @@ class JobGroup(ElasticProcessGroup):
                 "workers. Move it after that loop; use step.weigh(tokens) to divide by the tokens of all batches, and "
                 "step.log for sums and means of numbers"
             )
-            raise ConfigError("torch.distributed", operation, why)
+            raise NotElastic("torch.distributed", operation, why)
         if self._engine.loop.has_asked_for_main and not self._engine.loop.is_computing:
             self._engine.ahead.must_wait = True  # it may pass on what only the main worker has
         self._engine.ahead.must_wait |= self._engine.whole_tensors.writes
         if self._axes is None:
             why = "is used with a group that isn't one of a device mesh: take one of init_device_mesh"
-            raise ConfigError("torch.distributed", operation, why)
+            raise NotElastic("torch.distributed", operation, why)
 
 
 def _for_each(operation: Callable[..., dist.Work], group: JobGroup, outputs: Any, inputs: Any, opts: Any) -> dist.Work:

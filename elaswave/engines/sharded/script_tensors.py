@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import torch
 
 from elaswave.engines.sharded.torch_fsdp import own_rows, place_in_memory
-from elaswave.errors import ConfigError
+from elaswave.errors import NotElastic
 from elaswave.launch.worker.exit_report import this_worker
 from elaswave.script.variables.changes import format_paths
 from elaswave.script.variables.objects import is_of_script
@@ -70,7 +70,7 @@ class ScriptTensors:
         of_shards = [path for path in lasting if tensors[path].shape in self._shard_shapes]
         averages = [path for path in of_shards if path in written or path in replaced]
         if averages and self._engine.grid.shards > 1 and loop.inspector.follows_framework and this_worker.may_fall_back:
-            raise ConfigError("a tensor", format_paths(averages[:1]), OF_SHARD)
+            raise NotElastic("a tensor", format_paths(averages[:1]), OF_SHARD)
         if of_shards:
             loop.hints.tell_any_script("shards", f"{format_paths((averages or of_shards)[:1])} {OF_SHARD}")
         if sum(tensors[path].nbytes for path in written) > COPIED_MAX:

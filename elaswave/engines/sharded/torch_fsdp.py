@@ -34,7 +34,7 @@ from torch.utils.hooks import RemovableHandle
 from elaswave.base.heap import live_instances
 from elaswave.base.patches import Patch
 from elaswave.engines.sharded.grid import AXES_BY_NAME, Degrees, Grid
-from elaswave.errors import ConfigError
+from elaswave.errors import NotElastic
 from elaswave.state.states import WHOLE, ShardedLeaf
 
 FSDP_RESHARDING = Patch(
@@ -154,7 +154,7 @@ def leaf_for(sharding: Sharding, degrees: Degrees) -> ShardedLeaf:
     rows, *more = [*dropwhile(lambda placement: placement == Replicate(), placements)] or [None]
     if not isinstance(rows, Shard | _StridedShard) or rows.dim or len(more) > 1:
         why = "is a DTensor that isn't sharded on dimension 0; keep its full_tensor()"
-        raise ConfigError("job.keep", str(placements), why)
+        raise NotElastic("job.keep", str(placements), why)
     along = None if not more else more[0].dim if isinstance(more[0], Shard) else WHOLE
     return ShardedLeaf(tuple(shape), dtype, partners, along)
 
@@ -265,7 +265,7 @@ def _check(module: FSDPModule, unit: Unit) -> None:
         divided = (part for part in unit.fsdp_params if part.is_dtensor)
         why = next(filter(None, (_why_uneven(module, part, partners) for part in divided)), "")
     if why:
-        raise ConfigError("fully_shard", name_of_module(module), why)
+        raise NotElastic("fully_shard", name_of_module(module), why)
 
 
 def _why_uneven(module: Any, part: Any, partners: int) -> str:
@@ -358,7 +358,7 @@ def grid_of(units: Sequence[tuple[Any, Unit]], context: int = 1) -> Grid:
             degrees = experts if _is_of_experts(part.sharded_param.device_mesh.mesh_dim_names) else tensor
             degrees.add(workers // info.mesh.size())
     if max(len(replicas), len(tensor), len(experts)) > 1:
-        raise ConfigError("fully_shard", "the models", "have different meshes: use one for all, and one for experts")
+        raise NotElastic("fully_shard", "the models", "have different meshes: use one for all, and one for experts")
     group = Grid.of_one_group(max(tensor, default=1), context, max(experts, default=1))
     return replace(group, replicas=max(replicas), shards=workers // (max(replicas) * group.partners))
 
@@ -374,7 +374,7 @@ def context_of(meshes: Sequence[DeviceMesh], units: Sequence[tuple[Any, Unit]]) 
     ]
     context = max(sizes, default=1)
     if grid.num_parts % (context * grid.tensor):
-        raise ConfigError("fully_shard", f"cp={context}", "must shard over the context-parallel workers, too")
+        raise NotElastic("fully_shard", f"cp={context}", "must shard over the context-parallel workers, too")
     return context
 
 
@@ -454,7 +454,7 @@ def _axes_of(grid: Grid, of_units: Mapping[str | None, str], name: str | None, s
     if axes := grid.axes_of(size, distance, name):
         return axes
     why = "is none of replicas, shards, `cp` and tensor parallelism, in this order; nor `ep`, as the last of its mesh"
-    raise ConfigError("init_device_mesh", f"dimension {name or f'of size {size}'}", why)
+    raise NotElastic("init_device_mesh", f"dimension {name or f'of size {size}'}", why)
 
 
 def _stand_for(old: dist.ProcessGroup, new: dist.ProcessGroup) -> None:

@@ -22,7 +22,7 @@ from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.optimizers import shard_state
 from elaswave.engines.sharded.quantized_optimizers import Quantizer, quantizer_of
 from elaswave.engines.sharded.torch_fsdp import leaf_of, own_rows, rows_of, with_rows
-from elaswave.errors import ConfigError
+from elaswave.errors import NotElastic
 from elaswave.script.kept import is_sharded
 from elaswave.script.optimizer_trials import step_apart, steps_by_row, why_not_whole
 from elaswave.state import states
@@ -90,7 +90,7 @@ class WholeSteps:
             return
         elif obstacle := why_not_whole(optimizer):
             why = f"can't step each parameter of a sharded model by itself: {obstacle}. See docs/optimizers.md"
-            raise ConfigError("optimizer", type(optimizer).__name__, why)
+            raise NotElastic("optimizer", type(optimizer).__name__, why)
         before = optimizer.register_step_pre_hook(self._begin)
         self._hooks[optimizer] = before, optimizer.register_step_post_hook(lambda *_: self._endings.pop()())
 
@@ -107,7 +107,7 @@ class WholeSteps:
             return
         if not engine.has_begun and any(group.get("lr") for group in optimizer.param_groups):
             why = "needs whole parameters, and so the other workers: call it within job.steps"
-            raise ConfigError("optimizer.step()", type(optimizer).__name__, why)
+            raise NotElastic("optimizer.step()", type(optimizer).__name__, why)
         engine.check_all_do(f"steps {type(optimizer).__name__}")
         step = WholeStep(engine, optimizer, self._quantizers.get(optimizer))
         step.begin()
@@ -208,7 +208,7 @@ class WholeStep:
         for name, value in state.items():
             if isinstance(value, torch.Tensor) and type(value) not in (torch.Tensor, nn.Parameter):
                 why = f"keeps {name} as a {type(value).__name__}, which can't be sharded: use a state of plain tensors"
-                raise ConfigError("job.keep", type(self._optimizer).__name__, why)
+                raise NotElastic("job.keep", type(self._optimizer).__name__, why)
             is_alike = isinstance(value, torch.Tensor) and value.shape == parameter.shape
             outline.append((name, value.dtype, None) if is_alike else (name, None, value))
         return outline
@@ -321,4 +321,4 @@ def _among_zeros(sharded: Any) -> torch.Tensor:
 
 def _refuse_use(optimizer: Optimizer) -> NoReturn:
     why = "steps whole parameters on other workers, and uses the model meanwhile: do that in a hook, or after the step"
-    raise ConfigError("optimizer.step()", type(optimizer).__name__, why)
+    raise NotElastic("optimizer.step()", type(optimizer).__name__, why)

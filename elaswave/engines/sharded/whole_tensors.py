@@ -18,7 +18,7 @@ from elaswave.base.device import scratch
 from elaswave.base.kernels import in_torch, loops
 from elaswave.engines.sharded.kept import ShardedKept
 from elaswave.engines.sharded.torch_fsdp import AllGather, local_of
-from elaswave.errors import ConfigError
+from elaswave.errors import NotElastic
 from elaswave.links.reports import Summary
 from elaswave.script.kept import is_sharded
 from elaswave.state.numerics.digests import flat
@@ -120,7 +120,7 @@ class WholeTensors:
 
         if engine.loop.is_computing and any(unit.mesh_info.is_spmd_mesh for _, unit in self._kept.units):
             why = "of the batches of all workers, which depends on their number: compute it of to_local()"
-            raise ConfigError("dp_mesh_dims", "the model", f"{what} {why}")
+            raise NotElastic("dp_mesh_dims", "the model", f"{what} {why}")
         engine.check_not_ended("the norm or sum of a sharded tensor")
         return own_numbers() if engine.member.has_finished else self._surviving(work)
 

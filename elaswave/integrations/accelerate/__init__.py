@@ -23,7 +23,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.hooks import RemovableHandle
 
 from elaswave.base.internals import ACCELERATOR_INTERNALS
-from elaswave.errors import ConfigError
+from elaswave.errors import NotElastic
 from elaswave.integrations.accelerate import checkpoints
 from elaswave.integrations.accelerate.shares import share_of
 from elaswave.integrations.interface import data_parallel, launched
@@ -89,13 +89,13 @@ class Accelerator(accelerate.Accelerator):
         check_script_state(job, is_sharded=self.__sharded is not None)
         for name, why in REFUSED_ARGUMENTS.items():
             if more.get(name) is not None:
-                raise ConfigError(f"Accelerator.{name}", type(more[name]).__name__, why)
+                raise NotElastic(f"Accelerator.{name}", type(more[name]).__name__, why)
         super().__init__(*args, **more)
         config = self.dataloader_config
         for name in ("split_batches", "dispatch_batches"):
             if getattr(config, name):
                 text = "a step has whole batches of the loader; leave it out"
-                raise ConfigError(f"DataLoaderConfiguration.{name}", True, text)
+                raise NotElastic(f"DataLoaderConfiguration.{name}", True, text)
         places_batches = self.device_placement
         if self.__sharded is not None:
             self.__sharded.configure(self)
@@ -205,7 +205,7 @@ class Accelerator(accelerate.Accelerator):
     def backward(self, loss: torch.Tensor, **more: Any) -> None:
         """See accelerate. Pass the loss of the batch alone; a full step's gradient is the mean over its batches."""
         if self.gradient_accumulation_steps > 1 and not self.__asks_to_accumulate:
-            difference = ConfigError("gradient_accumulation_steps", self.gradient_accumulation_steps, NOT_ACCUMULATED)
+            difference = NotElastic("gradient_accumulation_steps", self.gradient_accumulation_steps, NOT_ACCUMULATED)
             launched.fall_back_or_warn(difference, is_resumed=self.__training.is_resumed)
         factor = self.__training.loss_factor
         if not more.pop("scale_wrt_gas", True):  # of DeepSpeed
@@ -242,7 +242,7 @@ class Accelerator(accelerate.Accelerator):
     def set_trigger(self) -> None:
         """Not elastic: the trigger would be known to one worker only."""
         why = "is known to one worker only; decide by a value that is the same on every worker, such as an evaluation"
-        raise ConfigError("accelerator.set_trigger", "called", why)
+        raise NotElastic("accelerator.set_trigger", "called", why)
 
     def save_state(self, output_dir: str | None = None, *args: Any, **more: Any) -> Any:
         """See accelerate. The main process writes. The checkpoint appears complete or not at all."""
@@ -302,7 +302,7 @@ class Accelerator(accelerate.Accelerator):
         """See accelerate. Before the first training loop the run resumes; after a loop it keeps its position."""
         if self.__training.is_training:
             why = "can't be loaded within a loop over the training data; load it before or after that loop"
-            raise ConfigError("a checkpoint", str(input_dir or "the newest"), why)
+            raise NotElastic("a checkpoint", str(input_dir or "the newest"), why)
         self.__training.check_can_resume()
         is_resuming = not self.__runtime.has_entered
         if not is_resuming and self.__runtime.is_catching_up:

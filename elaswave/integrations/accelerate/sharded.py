@@ -19,7 +19,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from elaswave.engines.sharded.master_weights import optimized, showing_masters
-from elaswave.errors import ConfigError
+from elaswave.errors import ConfigError, NotElastic
 from elaswave.integrations.interface import launched
 from elaswave.integrations.sharding import fsdp1
 from elaswave.integrations.sharding.exports import prepare_exports
@@ -71,7 +71,7 @@ def _read_plugins(arguments: dict[str, Any]) -> "ShardedModels | None":
     parallelism = arguments.pop("parallelism_config", None)
     deepspeed = arguments.pop("deepspeed_plugin", None) or arguments.pop("deepspeed_plugins", None)
     if isinstance(deepspeed, dict):
-        raise ConfigError(
+        raise NotElastic(
             "Accelerator.deepspeed_plugins", ", ".join(deepspeed), "all models are sharded alike; give one"
         )
     if deepspeed is None and is_on(variables, USE_DEEPSPEED):
@@ -90,7 +90,7 @@ def _read_plugins(arguments: dict[str, Any]) -> "ShardedModels | None":
 def _options_of(plugin: Any) -> dict[str, Any]:
     """For `read_fsdp`. The other fields tune FSDP1's speed, or the way in which it gathers a state."""
     if not isinstance(plugin.ignored_modules, str | None):
-        raise ConfigError("fsdp_plugin.ignored_modules", "modules", "give a regular expression for their names")
+        raise NotElastic("fsdp_plugin.ignored_modules", "modules", "give a regular expression for their names")
     strategies = {name: getattr(plugin, name) for name in ("sharding_strategy", "reshard_after_forward")}
     as_they_are = (
         *("ignored_modules", "min_num_params", "cpu_ram_efficient_loading"),
@@ -129,7 +129,7 @@ class ShardedModels:
     def configure(self, accelerator: Any) -> None:
         """Before a job is joined, so that an unedited script can keep its processes if this raises ConfigError."""
         if accelerator.mixed_precision not in ("no", "bf16"):
-            raise ConfigError("Accelerator.mixed_precision", accelerator.mixed_precision, FP16_REFUSAL)
+            raise NotElastic("Accelerator.mixed_precision", accelerator.mixed_precision, FP16_REFUSAL)
         sharding = self.sharding
         self.sharding = replace(
             sharding, bf16=accelerator.mixed_precision == "bf16" if sharding.bf16 is None else sharding.bf16
@@ -245,7 +245,7 @@ class ShardedModels:
                 why = (
                     f"has neither {name}/ nor {path.name}: DeepSpeed's own checkpoints, and unsharded ones, aren't read"
                 )
-                raise ConfigError("a checkpoint", str(folder), why)
+                raise NotElastic("a checkpoint", str(folder), why)
             (owner,) = owners.values()
             owner.load_state_dict(torch.load(path, map_location="cpu", mmap=True, weights_only=True))
 

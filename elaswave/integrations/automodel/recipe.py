@@ -31,7 +31,7 @@ from elaswave.base.internals import AUTOMODEL_INTERNALS
 from elaswave.base.log import log
 from elaswave.base.patches import Patch
 from elaswave.config import Training
-from elaswave.errors import ConfigError
+from elaswave.errors import NotElastic
 from elaswave.integrations.automodel import experts, settings
 from elaswave.integrations.automodel.checkpoints import Checkpoints, stored_position
 from elaswave.integrations.interface.runtime import ShardedRuntime
@@ -276,7 +276,7 @@ def _for_job(loader: Any) -> DataLoader[Any]:
     """The same batches; a job refuses a `DistributedSampler` that it sees, though this one is for a single rank."""
     if isinstance(loader.dataset, IterableDataset):
         why = "is iterable, which is not elastic with NeMo Automodel; set ELASWAVE_OWN_PROCESSES=1"
-        raise ConfigError("dataset", type(loader.dataset).__name__, why)
+        raise NotElastic("dataset", type(loader.dataset).__name__, why)
     names = ("batch_sampler", "num_workers", "pin_memory", "persistent_workers", "prefetch_factor")
     options = {name: getattr(loader, name) for name in names}
     return DataLoader(loader.dataset, collate_fn=partial(_collate_copies, loader.collate_fn), **options)

@@ -20,7 +20,7 @@ from torch.utils.data import (
     SequentialSampler,
 )
 
-from elaswave.errors import ConfigError
+from elaswave.errors import ConfigError, NotElastic
 
 DROPS_ROUND = "drop_last drops the samples that don't fill a batch on every worker"
 SHORT_STEP = "the gradient of an epoch's shorter last step is divided by the full number of accumulated batches"
@@ -35,7 +35,7 @@ def world_changes(workers: int) -> list[str]:
 def refuse_split_by_node(loader: Any) -> None:
     if getattr(getattr(loader.dataset, "_distributed", None), "world_size", 1) > 1:
         why = "gives each process other samples; leave it out, as elaswave shares out the batches"
-        raise ConfigError("DataLoader.dataset", "split_dataset_by_node", why)
+        raise NotElastic("DataLoader.dataset", "split_dataset_by_node", why)
 
 
 def _drops_last(loader: Any) -> bool:

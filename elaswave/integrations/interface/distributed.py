@@ -14,7 +14,7 @@ import torch.distributed.nn as dist_nn
 from torch.distributed import distributed_c10d
 
 from elaswave.base.patches import Patch
-from elaswave.errors import ConfigError
+from elaswave.errors import NotElastic
 from elaswave.integrations.interface.world import Place, World, is_script_calling, reduction_of, with_rows_of
 from elaswave.links.process_group import completed_work
 
@@ -174,7 +174,7 @@ class Distributed:
     def _gather(self, name: str, value: Any, count: int) -> list[Any]:
         values = self._world.gather(name, value)
         if count and len(values) != count:
-            raise ConfigError("a collective", name, AFTER_EVALUATION)
+            raise NotElastic("a collective", name, AFTER_EVALUATION)
         return values
 
 

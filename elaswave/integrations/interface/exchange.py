@@ -21,7 +21,7 @@ from elaswave.base.clock import Deadline
 from elaswave.base.files import write_file
 from elaswave.core.joining import wait_for_local_rank
 from elaswave.core.stay import Stay, current_stay
-from elaswave.errors import ConfigError, DeadlineExceeded, PeerLost
+from elaswave.errors import ConfigError, DeadlineExceeded, NotElastic, PeerLost
 from elaswave.job import Job
 from elaswave.launch.launch_settings import elasticity_of
 from elaswave.launch.worker import arrival
@@ -71,13 +71,13 @@ def shares_folder_with_main(folder: Path) -> bool:
 def check_storable(call: str, value: Any) -> None:
     if not states.is_storable(value):
         why = f"can't send a {type(value).__name__}; use tensors, arrays, numbers, strings, and lists and dicts of them"
-        raise ConfigError("a collective", call, why)
+        raise NotElastic("a collective", call, why)
 
 
 def _text_of(call: str, value: Any, bytes_max: int) -> str:
     check_storable(call, value)
     if (text := states.as_text(value, bytes_max)) is None:
-        raise ConfigError("a collective", call, f"outside of a training, a worker sends at most {bytes_max >> 20} MB")
+        raise NotElastic("a collective", call, f"outside of a training, a worker sends at most {bytes_max >> 20} MB")
     return text
 
 
@@ -168,9 +168,9 @@ class BeforeTraining:
             return None
         files_max = FILES_MAX if self._share_bytes_left is None else SHARE_FILES_MAX
         if self._num_exchanges > files_max:
-            raise ConfigError("a collective", call, f"more than {files_max} of them come before the first training")
+            raise NotElastic("a collective", call, f"more than {files_max} of them come before the first training")
         if not (arrival.has_one_node() or (source == 0 and shares_folder_with_main(folder))):
-            raise ConfigError("a collective", call, "comes before the training, where several nodes have no links yet")
+            raise NotElastic("a collective", call, "comes before the training, where several nodes have no links yet")
         ranks = self._ranks_of_node() if source is None else [source]
         files = self._meet(folder, call, self._text_of(call, value), ranks, job)
         return {rank: states.from_text(path.read_text(), _device()) for rank, path in files.items()} or None
@@ -192,7 +192,7 @@ class BeforeTraining:
         check_storable(call, value)
         if (text := states.as_text(value, self._share_bytes_left)) is None:
             why = f"before the first training, a rank's evaluations send at most {SHARE_BYTES_MAX >> 20} MB in all"
-            raise ConfigError("a collective", call, why)
+            raise NotElastic("a collective", call, why)
         self._share_bytes_left -= len(text)
         return text
 

@@ -27,7 +27,7 @@ from elaswave.base.log import log
 from elaswave.base.patches import Patch
 from elaswave.config import Config, ScriptState
 from elaswave.core.stay import current_stay, leave_at_exit
-from elaswave.errors import ConfigError
+from elaswave.errors import ConfigError, NotElastic
 from elaswave.integrations.interface import accelerate_state
 from elaswave.integrations.interface.distributed import Distributed
 from elaswave.integrations.interface.exchange import shares_folder_with_main
@@ -152,7 +152,7 @@ def check_launcher() -> None:
     hide_launcher()
     has_own_group = has_process_group() and _held_job is None  # a job with sharded models provides one
     if unedited_script and has_launcher() and has_own_group:
-        raise ConfigError("torch.distributed", "the default process group", OWN_GROUP_REFUSAL)
+        raise NotElastic("torch.distributed", "the default process group", OWN_GROUP_REFUSAL)
     if not (has_launcher() or _is_size_declared) and int(os.environ.get("WORLD_SIZE", "1")) > 1:
         why = "start them with torchrun --rdzv-backend=elaswave, see docs/starting.md"
         raise ConfigError("WORLD_SIZE", os.environ["WORLD_SIZE"], f"the workers have no job in common; {why}")
@@ -203,7 +203,7 @@ def check_joined(job: Job, package: str, entry: str) -> None:
     """Check, behind a training, that it took place in the job."""
     if not job.member.is_in_job:
         why = "has trained in each worker alone, past the classes of elaswave; is something replaced in the script?"
-        raise ConfigError(package, entry, why)
+        raise NotElastic(package, entry, why)
 
 
 initial_workers = arrival.initial_workers

@@ -26,7 +26,7 @@ from elaswave.base import lightning_names
 from elaswave.base.log import log
 from elaswave.base.topology import View
 from elaswave.core.stay import Stay, current_stay
-from elaswave.errors import ConfigError
+from elaswave.errors import NotElastic
 from elaswave.integrations.interface import exchange
 from elaswave.integrations.interface.role import Role
 from elaswave.job import Job, loop_of
@@ -336,7 +336,7 @@ class World:
 
     def reduce(self, name: str, tensor: torch.Tensor, reduction: str) -> torch.Tensor:
         if reduction not in REDUCTIONS:
-            raise ConfigError("a collective", f"{name} by {reduction}", f"use one of {', '.join(REDUCTIONS)}")
+            raise NotElastic("a collective", f"{name} by {reduction}", f"use one of {', '.join(REDUCTIONS)}")
         parts = self.gather(name, tensor)
         return REDUCTIONS[reduction](torch.stack([part.to(tensor.device) for part in parts]))
 
@@ -440,7 +440,7 @@ class World:
 
     def _exchange(self, call: str, rank: int, value: Any, source: int | None) -> exchange.Values | None:
         if main_tasks.is_alone or threading.current_thread() is not threading.main_thread():
-            raise ConfigError("a collective", call, "comes where one worker acts alone; call it in the main thread")
+            raise NotElastic("a collective", call, "comes where one worker acts alone; call it in the main thread")
         if (loop := self._loop) is not None:
             return exchange.in_training(loop, call, lambda: self.rank, value)
         if not hidden_variables:
@@ -461,7 +461,7 @@ class World:
         if missing and not is_following and not (len(present) > 1 and exchange.are_equal(present)):
             lacking = f"rank {', '.join(missing)}"
             if knew_rank and loop is None:
-                raise ConfigError("a collective", call, INCOMPLETE.format(ranks=lacking))
+                raise NotElastic("a collective", call, INCOMPLETE.format(ranks=lacking))
             self.tell(FILLED.format(call=call, ranks=lacking))
         return [values[rank] if rank in values else copy.deepcopy(_stand_in(present, rank)) for rank in ranks]
 

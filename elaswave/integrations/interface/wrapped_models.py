@@ -17,8 +17,8 @@ import torch
 from torch import nn
 
 from elaswave.base.patches import Patch
-from elaswave.base.user_code import is_user_code
-from elaswave.errors import ConfigError
+from elaswave.base.user_code import behind_relays, is_user_code
+from elaswave.errors import NotElastic
 from elaswave.integrations.interface import launched
 from elaswave.script.variables.stack import instruction_of
 
@@ -53,12 +53,12 @@ class _ModuleOfWrapper:
             return submodule
         if model not in _wrapped:
             raise AttributeError(NAME)  # torch then looks among the submodules
-        frame = _behind_forwarding(sys._getframe(1))
+        frame = behind_relays(sys._getframe(1), _is_forwarding)
         if submodule is None and _reads_attribute(frame.f_code, instruction_of(frame)):
             return model
         if submodule is not None and is_user_code(frame.f_code.co_filename) and not _is_method(frame, type(model)):
             place = f"at {os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
-            launched.fall_back_or_warn(ConfigError("model.module", place, AMBIGUOUS), is_resumed=False)
+            launched.fall_back_or_warn(NotElastic("model.module", place, AMBIGUOUS), is_resumed=False)
         raise AttributeError(NAME)
 
 
@@ -76,11 +76,9 @@ def offer_module(model: nn.Module, *, replaces_model: bool = True) -> None:
     _wrapped.add(model)
 
 
-def _behind_forwarding(frame: FrameType) -> FrameType:
+def _is_forwarding(frame: FrameType) -> bool:
     """A compiled model passes on the names that it doesn't know."""
-    while frame.f_code.co_name == "__getattr__" and frame.f_back is not None:
-        frame = frame.f_back
-    return frame
+    return frame.f_code.co_name == "__getattr__"
 
 
 @lru_cache(maxsize=256)

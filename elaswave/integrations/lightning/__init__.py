@@ -21,7 +21,7 @@ from typing import Any
 
 from elaswave.base.internals import LIGHTNING_INTERNALS
 from elaswave.base.patches import Patch
-from elaswave.errors import ConfigError
+from elaswave.errors import ConfigError, NotElastic
 from elaswave.integrations.interface import launched
 from elaswave.integrations.interface.releases import check_releases
 from elaswave.integrations.interface.world import is_script_calling
@@ -88,7 +88,7 @@ def elastic_strategy(strategy: Any) -> Any:
     if is_plain or isinstance(strategy, of_fabric.DDPStrategy | of_trainer.DDPStrategy):
         return NAME
     why = "is not elastic; leave it out, or use FSDPStrategy for a model that doesn't fit one worker"
-    raise ConfigError("strategy", strategy if isinstance(strategy, str) else type(strategy).__name__, why)
+    raise NotElastic("strategy", strategy if isinstance(strategy, str) else type(strategy).__name__, why)
 
 
 def sharded_strategy(strategy: Any, kind: type, precision: Any) -> Any:

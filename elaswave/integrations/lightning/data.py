@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader, IterableDataset, RandomSampler, SubsetR
 
 from elaswave.base import lightning_names
 from elaswave.config import ENDLESS
-from elaswave.errors import ConfigError
+from elaswave.errors import NotElastic
 from elaswave.integrations.interface import data_parallel, launched
 from elaswave.integrations.interface.step_size import LoopLimits
 from elaswave.integrations.lightning.package import (
@@ -82,7 +82,7 @@ class BatchOptions:
         if isinstance(interval, int) and trainer.limit_val_batches:
             if interval % self.accumulate:
                 why = f"would validate within a step; use a multiple of accumulate_grad_batches, {self.accumulate}"
-                raise ConfigError("Trainer(val_check_interval)", interval, why)
+                raise NotElastic("Trainer(val_check_interval)", interval, why)
             trainer.val_check_interval = interval // self.accumulate
         trainer.fit_loop.setup_data = self._set_up_data
         trainer.limit_train_batches = 1.0 if self.limit else 0  # the length of the loader has the limit in it
@@ -100,7 +100,7 @@ class BatchOptions:
         fit = self._trainer.fit_loop
         del fit.setup_data
         if self.accumulate > 1 and (counter := next(counters_of_batches(self._trainer), None)):
-            difference = ConfigError("Trainer(accumulate_grad_batches)", counter, ONCE_A_STEP.format(self.accumulate))
+            difference = NotElastic("Trainer(accumulate_grad_batches)", counter, ONCE_A_STEP.format(self.accumulate))
             launched.fall_back_or_warn(difference, is_resumed=is_resumed)
         elif self.accumulate > 1:
             self._show_batches_to_script()
@@ -177,7 +177,7 @@ class Epoch:
             return limit
         if self._trainer.max_steps < 0:
             why = "does not tell its length; say how many batches an epoch has: Trainer(limit_train_batches=...)"
-            raise ConfigError("train_dataloader", type(self._loader.dataset).__name__, why)
+            raise NotElastic("train_dataloader", type(self._loader.dataset).__name__, why)
         return None
 
     @property

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from torch.distributed.fsdp import FSDPModule, register_fsdp_forward_method
 
-from elaswave.errors import ConfigError
+from elaswave.errors import NotElastic
 from elaswave.integrations.interface.launched import role
 from elaswave.integrations.interface.loops.batchwise import check_script_state
 from elaswave.integrations.interface.runtime import Runtime, ShardedRuntime
@@ -127,7 +127,7 @@ class ShardedTrainerStrategy(TrainerStrategy):
             self.job = job_for_sharded_models(seed_of_lightning())
             self._mesh = self._asked.mesh(self.job, self.root_device)
         if self._asked.is_by_script and self._mesh is None:
-            raise ConfigError("ModelParallelStrategy", self.trainer.state.fn.value, "has its mesh only from `fit` on")
+            raise NotElastic("ModelParallelStrategy", self.trainer.state.fn.value, "has its mesh only from `fit` on")
         self.lightning_module._device_mesh = self._mesh
         super().setup_environment()
 
@@ -301,7 +301,7 @@ def _owners_in(state: Mapping[str, Any]) -> dict[str, Any]:
 def _model_among(owners: Owners) -> torch.nn.Module:
     models = [owner for owner in owners.values() if isinstance(owner, torch.nn.Module)]
     if len(models) != 1:
-        raise ConfigError("a sharded checkpoint", f"{len(models)} models", "has one model; save each in its own folder")
+        raise NotElastic("a sharded checkpoint", f"{len(models)} models", "has one model; save each in its own folder")
     return models[0]
 
 

@@ -10,7 +10,7 @@ from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 
-from elaswave.errors import ConfigError
+from elaswave.errors import NotElastic
 from elaswave.integrations.interface import launched
 from elaswave.integrations.lightning.package import (
     _materialize_distributed_module,
@@ -88,7 +88,7 @@ def _move_unsharded(module: nn.Module, device: torch.device) -> None:
 def read_strategy(strategy: Any, precision: Any) -> ShardingStrategy:
     """Raises ConfigError for what can't be carried out; `precision`: the argument of the Trainer or of Fabric."""
     if str(precision).startswith("16"):
-        raise ConfigError("precision", precision, FP16_REFUSAL)
+        raise NotElastic("precision", precision, FP16_REFUSAL)
     if isinstance(strategy, str) and strategy in BY_NAME:
         strategy = of_fabric.FSDPStrategy(**BY_NAME[strategy])
     if type(strategy) in FSDP_STRATEGIES:
@@ -96,7 +96,7 @@ def read_strategy(strategy: Any, precision: Any) -> ShardingStrategy:
     if type(strategy) in MODEL_PARALLEL_STRATEGIES:
         return _read_model_parallel(strategy)
     why = "is not elastic; use FSDPStrategy or ModelParallelStrategy themselves, see docs/lightning.md"
-    raise ConfigError("strategy", strategy if isinstance(strategy, str) else type(strategy).__name__, why)
+    raise NotElastic("strategy", strategy if isinstance(strategy, str) else type(strategy).__name__, why)
 
 
 def _read_fsdp_strategy(strategy: Any) -> ShardingStrategy:
@@ -133,7 +133,7 @@ def _read_model_parallel(strategy: Any) -> ShardingStrategy:
     )
     if not is_data_parallel:
         why = "is not elastic here; write tensor_parallel_size=1, or a loop of your own, see docs/sharded.md"
-        raise ConfigError("ModelParallelStrategy.tensor_parallel_size", partners, why)
+        raise NotElastic("ModelParallelStrategy.tensor_parallel_size", partners, why)
     return ShardingStrategy(
         sharding=Sharding(sharded_checkpoints=strategy._save_distributed_checkpoint),
         is_by_script=True,

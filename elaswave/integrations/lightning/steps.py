@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from torch.utils.data import DataLoader
 
-from elaswave.errors import ConfigError
+from elaswave.errors import NotElastic
 from elaswave.integrations.interface import step_size
 from elaswave.integrations.interface.world import is_script_calling
 from elaswave.integrations.lightning.data import Epoch
@@ -22,7 +22,7 @@ class StepLoader:
 
     def __init__(self, strategy: "TrainerStrategy", loader: DataLoader) -> None:
         if not isinstance(loader, DataLoader):
-            raise ConfigError("train_dataloader", type(loader).__name__, "use a DataLoader")
+            raise NotElastic("train_dataloader", type(loader).__name__, "use a DataLoader")
         find_planned_steps = partial(strategy.runtime.planned_steps_of_run, [strategy.trainer.lightning_module])
         self.loader = strategy.step_size.loader_for(loader, find_planned_steps, strategy.options.loop_limits)
         self._strategy = strategy

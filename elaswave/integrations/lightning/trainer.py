@@ -20,7 +20,7 @@ from torch.utils.data import DataLoader
 
 from elaswave.base.patches import Patch
 from elaswave.config import ENDLESS
-from elaswave.errors import ConfigError
+from elaswave.errors import NotElastic
 from elaswave.integrations.interface import data_parallel, launched, step_size
 from elaswave.integrations.interface.evaluation.shared_outputs import PLAIN, SharedOutputs, callable_modules
 from elaswave.integrations.interface.launched import role, world
@@ -97,12 +97,12 @@ def seed_of_lightning() -> int | None:
 def refuse_inelastic_options(trainer: Any, module: Any) -> None:
     for kind, why in REFUSED_CALLBACKS.items():
         if any(isinstance(callback, kind) for callback in trainer.callbacks):
-            raise ConfigError("Trainer(callbacks=...)", kind.__name__, why)
+            raise NotElastic("Trainer(callbacks=...)", kind.__name__, why)
     if not module.automatic_optimization:
         why = "a step is made by the Trainer; for several optimizers write the loop yourself, see docs/loop.md"
-        raise ConfigError("automatic_optimization", False, why)
+        raise NotElastic("automatic_optimization", False, why)
     if getattr(trainer, "_val_check_time_interval", None) is not None:
-        raise ConfigError("Trainer(val_check_interval)", "a time", "workers have different clocks; count batches")
+        raise NotElastic("Trainer(val_check_interval)", "a time", "workers have different clocks; count batches")
 
 
 def refuse_synchronized_statistics(trainer: Any, module: Any) -> None:
@@ -110,7 +110,7 @@ def refuse_synchronized_statistics(trainer: Any, module: Any) -> None:
     names = (name for name, layer in module.named_modules() if isinstance(layer, _BatchNorm))
     if trainer._accelerator_connector._layer_sync is not None and (name := next(names, None)) is not None:
         why = f"would normalize {name} over all ranks; leave it out, and its running statistics are means over the step"
-        raise ConfigError("Trainer(sync_batchnorm)", True, why)
+        raise NotElastic("Trainer(sync_batchnorm)", True, why)
 
 
 def _length_of_fit(trainer: Any, epoch: Epoch) -> dict[str, int]:
@@ -331,7 +331,7 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
         is_sharded = self.runtime.choose_engine(self.lightning_module)
         if self.reloads and (is_sharded or loader.epoch.is_stream):
             why = "is elastic only for an unsharded model and data with a length; change one loader's data set instead"
-            raise ConfigError(
+            raise NotElastic(
                 "Trainer(reload_dataloaders_every_n_epochs)", trainer.reload_dataloaders_every_n_epochs, why
             )
         progress = self.__progress = Progress(trainer, is_sharded=is_sharded)
@@ -362,7 +362,7 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
         loaders = self.trainer.fit_loop._combined_loader.flattened
         if len(loaders) != 1:
             why = "pair the data sets in one loader, by torch.utils.data.StackDataset"
-            raise ConfigError("train_dataloader", f"{len(loaders)} loaders", why)
+            raise NotElastic("train_dataloader", f"{len(loaders)} loaders", why)
         return loaders[0]
 
     def __begin_loop(self, loader: StepLoader, **extent: Any) -> None:
@@ -402,7 +402,7 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
         accumulate = self.options.accumulate
         if (before := saved.get("accumulate", accumulate)) != accumulate:
             why = f"the checkpoint was saved with {before}, and a run keeps the size of its steps"
-            raise ConfigError("Trainer(accumulate_grad_batches)", accumulate, why)
+            raise NotElastic("Trainer(accumulate_grad_batches)", accumulate, why)
         self.by_ranks.monitors.load(saved)
         position_of_older_checkpoint = {
             "loop": 0,

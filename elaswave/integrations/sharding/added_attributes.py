@@ -4,7 +4,7 @@ from collections.abc import Callable, Container
 from dataclasses import dataclass
 from typing import Any, NoReturn
 
-from elaswave.errors import ConfigError
+from elaswave.errors import NotElastic
 
 NOT_OFFERED = "needs DeepSpeed's own engine; see docs/deepspeed.md for what works, or set ELASWAVE_OWN_PROCESSES=1"
 
@@ -28,6 +28,6 @@ def add_attribute(kind: type, name: str, owners: Container[Any], value_of: Calla
 
 def refuse_call(name: str, _owner: Any = None) -> Callable[..., NoReturn]:
     def refuse(*_: Any, **__: Any) -> NoReturn:
-        raise ConfigError("deepspeed", name, NOT_OFFERED)
+        raise NotElastic("deepspeed", name, NOT_OFFERED)
 
     return refuse

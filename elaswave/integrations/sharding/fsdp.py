@@ -75,7 +75,7 @@ def _read_replicas(keys: Keys) -> dict[str, Any]:
     shard_size = keys.number("dp_shard_size") or 1
     for name in ("tp_size", "cp_size", "sp_size"):
         if (size := keys.number(name) or 1) > 1:
-            raise keys.error(name, size, "is not elastic here; shard with dp_shard_size and dp_replicate_size")
+            raise keys.refusal(name, size, "is not elastic here; shard with dp_shard_size and dp_replicate_size")
     return {"shard_size": shard_size} if replicas > 1 else {}
 
 
@@ -101,5 +101,5 @@ def _read_wrapping(keys: Keys) -> dict[str, Any]:
 def _read_precision(keys: Keys) -> bool | None:
     policy = keys.take("mixed_precision_policy")
     if policy not in (None, "bf16", "fp32"):
-        raise keys.error("mixed_precision_policy", policy, FP16_REFUSAL)
+        raise keys.refusal("mixed_precision_policy", policy, FP16_REFUSAL)
     return policy and policy == "bf16"

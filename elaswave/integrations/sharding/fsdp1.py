@@ -7,7 +7,7 @@ import torch
 from torch import nn
 from torch.distributed.fsdp import CPUOffloadPolicy
 
-from elaswave.errors import ConfigError
+from elaswave.errors import NotElastic
 
 WrapPolicy = Callable[[nn.Module], Callable[[nn.Module], bool]]  # of a model: whether a module is a block
 
@@ -34,7 +34,7 @@ def _without_options(options_by_module: dict[nn.Module, dict[str, Any]]) -> set[
     for module, options in options_by_module.items():
         if options:
             why = f"gives {type(module).__name__} options of its own; set them for the whole model"
-            raise ConfigError("auto_wrap_policy", ", ".join(options), why)
+            raise NotElastic("auto_wrap_policy", ", ".join(options), why)
     return {*options_by_module}
 
 

@@ -21,7 +21,7 @@ from elaswave.engines.sharded.grid import Grid, fit_grid
 from elaswave.engines.sharded.master_weights import add_masters, master_of, optimized
 from elaswave.engines.sharded.optimizers import use_shards
 from elaswave.engines.sharded.torch_fsdp import part_of, with_rows
-from elaswave.errors import ConfigError
+from elaswave.errors import ConfigError, NotElastic
 from elaswave.integrations.interface import launched
 from elaswave.integrations.sharding.fsdp1 import WrapPolicy
 from elaswave.integrations.sharding.pretrained import check_model_releases, end_loading, warn_if_held_whole
@@ -91,7 +91,7 @@ def shard_model(
         return
     if any(isinstance(module, fsdp.FSDPModule) for module in model.modules()):
         why = "has parts that are sharded already; save these with save_model, and load them again"
-        raise ConfigError("model", type(model).__name__, why)
+        raise NotElastic("model", type(model).__name__, why)
     if sharding.stays_whole:
         _keep_whole(model, sharding, mesh)
         use_masters(optimizers)
@@ -136,7 +136,7 @@ def use_masters(optimizers: Iterable[Any]) -> None:
         for group in optimizer.param_groups:
             if any(map(master_of, group["params"])) and hasattr(optimizer, "eval"):
                 why = "changes the weights in train() and eval(), but ZeRO-1 and 2 gather them only after its step"
-                raise ConfigError("optimizer", type(optimizer).__name__, why)
+                raise NotElastic("optimizer", type(optimizer).__name__, why)
             for whole in filter(master_of, group["params"]):
                 if state := optimizer.state.pop(whole, None):
                     master = optimized(whole)

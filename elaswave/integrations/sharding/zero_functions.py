@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 
 from elaswave.base.patches import Patch
-from elaswave.errors import ConfigError
+from elaswave.errors import NotElastic
 from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.sharding.added_attributes import refuse_call
 from elaswave.integrations.sharding.request import Sharding
@@ -90,14 +90,14 @@ def _gathering(parameters: list[torch.nn.Parameter], modifier_rank: int | None) 
     if engine is None or engine.computes_alone:
         if any(hasattr(parameter, "ds_id") for parameter in parameters):
             why = "needs the other workers; use it before the model is prepared, or from the first step on"
-            raise ConfigError(NAME, "outside of the training", why)
+            raise NotElastic(NAME, "outside of the training", why)
         yield
         if modifier_rank is not None:  # each worker will keep a shard of its own model
             for parameter in parameters:
                 parameter.data.copy_(world.broadcast(NAME, parameter.data, modifier_rank))
         return
     if modifier_rank not in (None, 0):
-        raise ConfigError(f"{NAME}.modifier_rank", modifier_rank, "may name a worker that has failed; use 0")
+        raise NotElastic(f"{NAME}.modifier_rank", modifier_rank, "may name a worker that has failed; use 0")
     with gathered(engine, parameters, main_modifies=modifier_rank == 0):
         yield
 

@@ -22,7 +22,7 @@ from elaswave.engines.sharded.engine import ShardedEngine
 from elaswave.engines.sharded.gathered import as_shards, is_gathered
 from elaswave.engines.sharded.master_weights import master_of, optimized
 from elaswave.engines.sharded.torch_fsdp import memory_of, own_rows, part_of
-from elaswave.errors import ConfigError
+from elaswave.errors import NotElastic
 from elaswave.integrations.sharding.added_attributes import NOT_OFFERED, add_attribute, refuse_call
 
 ZERO_PARAMETERS = Patch(
@@ -64,7 +64,7 @@ class Accessors:
         if (engine := self.engine) is None:
             if key is not None or parameter.dtype is not torch.float32:
                 why = "is freed when train() returns; use it in a callback, such as on_train_end"
-                raise ConfigError("deepspeed.utils.safe_get or safe_set", key or "the float32 weight", why)
+                raise NotElastic("deepspeed.utils.safe_get or safe_set", key or "the float32 weight", why)
             return parameter
         if (master := master_of(parameter)) is not None:
             master.adopt_changes()
@@ -79,7 +79,7 @@ class Accessors:
     def _gradient(self, parameter: nn.Parameter) -> Any:
         if self.engine is not None and self.engine.loop.is_computing:
             why = "no worker has the gradient before all batches of the step are done, as in on_pre_optimizer_step"
-            raise ConfigError("deepspeed.utils.safe_get or safe_set", "a gradient within a batch", why)
+            raise NotElastic("deepspeed.utils.safe_get or safe_set", "a gradient within a batch", why)
         return optimized(parameter).grad
 
     @as_shards()
@@ -167,7 +167,7 @@ def _setter(method: Callable[..., None], parameter: nn.Parameter) -> Callable[..
 
 
 def _refuse(name: str, _: nn.Parameter) -> NoReturn:
-    raise ConfigError("deepspeed", name, NOT_OFFERED)
+    raise NotElastic("deepspeed", name, NOT_OFFERED)
 
 
 OF_ALL_STAGES: dict[str, Callable[[Any], Any]] = {

@@ -7,7 +7,7 @@ from typing import Any
 from torch import nn
 
 from elaswave.engines.deepspeed.config import DEFAULT_CLIP_NORM
-from elaswave.errors import ConfigError
+from elaswave.errors import NotElastic
 from elaswave.integrations.sharding.request import Sharding
 from elaswave.integrations.sharding.zero import read_zero
 
@@ -33,7 +33,7 @@ def read_again(plugin: Any, before: Sharding) -> Sharding:
     for field, key in FIXED_KEYS.items():
         if (value := getattr(sharding.zero, field)) != getattr(before.zero, field):
             why = "was changed after the Accelerator was created; set it before"
-            raise ConfigError(f"deepspeed.{key}", value, why)
+            raise NotElastic(f"deepspeed.{key}", value, why)
     return sharding
 
 

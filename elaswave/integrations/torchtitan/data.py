@@ -15,7 +15,7 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 
 from elaswave.base.clock import SYSTEM
 from elaswave.base.log import log
-from elaswave.errors import ConfigError
+from elaswave.errors import ConfigError, NotElastic
 from elaswave.script.data.epochs import BatchPosition
 from elaswave.script.data.streams import REPORT_EVERY, Stream
 from elaswave.state import states
@@ -221,7 +221,7 @@ def _encoded(state: Any) -> str:
     text = states.as_text(state, STATE_BYTES_MAX)
     if text is None:
         why = f"has a state of more than {STATE_BYTES_MAX >> 20} MB, which workers can't hand over: buffer less"
-        raise ConfigError("dataloader", "state_dict()", why)
+        raise NotElastic("dataloader", "state_dict()", why)
     return base64.b64encode(zlib.compress(text.encode())).decode()
 
 

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Any
 
-from elaswave.errors import ConfigError
+from elaswave.errors import NotElastic
 from elaswave.integrations.interface import launched
 from elaswave.launch.unedited.assigned_methods import move_assigned_methods
 from elaswave.launch.worker.arrival import has_one_node
@@ -27,23 +27,23 @@ def check_arguments(args: Any) -> None:
     for name, (is_refused, why) in REFUSED.items():
         value = getattr(args, name, None)
         if is_refused(value):
-            raise ConfigError(f"TrainingArguments.{name}", str(value), why)
+            raise NotElastic(f"TrainingArguments.{name}", str(value), why)
     if args.save_on_each_node and not has_one_node():
         why = "can't be kept when a node is replaced; leave it out, and put output_dir on shared storage"
-        raise ConfigError("TrainingArguments.save_on_each_node", True, why)
+        raise NotElastic("TrainingArguments.save_on_each_node", True, why)
     if args.accelerator_config.split_batches and launched.initial_workers() > 1:
         why = "a step has whole batches; leave it out, and divide per_device_train_batch_size by the number of workers"
-        raise ConfigError("TrainingArguments.accelerator_config.split_batches", True, why)
+        raise NotElastic("TrainingArguments.accelerator_config.split_batches", True, why)
     if args.accelerator_config.dispatch_batches:
         why = "one worker would load the batches of all; leave it out"
-        raise ConfigError("TrainingArguments.accelerator_config.dispatch_batches", True, why)
+        raise NotElastic("TrainingArguments.accelerator_config.dispatch_batches", True, why)
     if args.n_gpu > 1:
         why = "start one worker for each GPU, with torchrun --nproc-per-node, or choose one by CUDA_VISIBLE_DEVICES"
-        raise ConfigError("TrainingArguments.n_gpu", args.n_gpu, why)
+        raise NotElastic("TrainingArguments.n_gpu", args.n_gpu, why)
 
 
 def check_assigned_methods() -> None:
     """What a library has assigned to the Trainer's class runs within the elastic methods, if these call their base."""
     if "_run_epoch" in move_assigned_methods():
         why = "would replace the elastic loop; change training_step, or use a callback"
-        raise ConfigError("Trainer._run_epoch", "assigned", why)
+        raise NotElastic("Trainer._run_epoch", "assigned", why)

@@ -12,7 +12,7 @@ from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, get_last_checkpoint
 
 from elaswave.base.log import log
-from elaswave.errors import ConfigError
+from elaswave.errors import NotElastic
 from elaswave.state.checkpoint import folders, remote
 
 SHARDS_FOLDER = "pytorch_model_fsdp_elaswave"
@@ -85,7 +85,7 @@ def _refuse_foreign_shards(checkpoint: Path) -> None:
             f"has the optimizer's state in {foreign.name}, a format of DeepSpeed or Accelerate; resume it with "
             "ELASWAVE_OWN_PROCESSES=1, or load only its weights with from_pretrained"
         )
-        raise ConfigError("resume_from_checkpoint", str(checkpoint), why)
+        raise NotElastic("resume_from_checkpoint", str(checkpoint), why)
 
 
 def finished_checkpoint(wanted: Any, output_dir: str) -> Any:

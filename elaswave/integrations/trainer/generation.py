@@ -13,7 +13,7 @@ from weakref import WeakKeyDictionary
 
 from torch import nn
 
-from elaswave.errors import ConfigError
+from elaswave.errors import NotElastic
 from elaswave.integrations.trainer.progress import other_modules
 from elaswave.integrations.trainer.steps import StepAbandoned
 from elaswave.job import Job, loop_of
@@ -46,7 +46,7 @@ def prepare_generation(model: Any, job: Job, *, reshards: bool) -> None:
             return plain_generate(*args, **options | {"synced_gpus": False})
         if loop_of(job).is_computing and not gathering.is_whole and not loop_of(job).replay.is_on:
             why = "generates in training_step, which with a sharded model is elastic only in GRPO, RLOO and online DPO"
-            raise ConfigError("trainer", type(model).__name__, why)
+            raise NotElastic("trainer", type(model).__name__, why)
         with _gathered(job, [model]):
             return plain_generate(*args, **options | {"synced_gpus": False})
 

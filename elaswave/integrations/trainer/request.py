@@ -9,7 +9,7 @@ from typing import Any
 
 from elaswave.base.config_keys import AUTO
 from elaswave.engines.deepspeed import settings
-from elaswave.errors import ConfigError
+from elaswave.errors import ConfigError, NotElastic
 from elaswave.integrations.sharding.fsdp import read_fsdp
 from elaswave.integrations.sharding.request import FP16_REFUSAL, Sharding
 from elaswave.integrations.sharding.variables import PARALLELISM_OPTIONS, fsdp_options, read_variables, take_variables
@@ -41,10 +41,10 @@ def take_sharding(args: Any) -> Sharding | None:
         return None
     for name, (refused, why) in REFUSED_OF_TRL.items():
         if getattr(args, name, None) is refused:
-            raise ConfigError(f"TrainingArguments.{name}", refused, why)
+            raise NotElastic(f"TrainingArguments.{name}", refused, why)
     if sharding.optimizer is None and REFUSED_OPTIMIZERS.search(str(args.optim)):
         why = "has a state that can't be sharded; use adamw_torch_fused or adamw_8bit"
-        raise ConfigError("TrainingArguments.optim", str(args.optim), why)
+        raise NotElastic("TrainingArguments.optim", str(args.optim), why)
     if sharding.zero is not None and sharding.zero.given.get("gradient_clipping") is None:
         args.max_grad_norm = sharding.clip_norm
     return _with_precision(sharding, args)
@@ -123,11 +123,11 @@ def _with_precision(sharding: Sharding, args: Any) -> Sharding:
     of_launcher = os.environ.get("ACCELERATE_MIXED_PRECISION", "no")
     precision = "fp16" if args.fp16 or args.fp16_full_eval else "bf16" if args.bf16 or sharding.bf16 else of_launcher
     if precision not in ("no", "bf16"):
-        raise ConfigError("mixed precision", precision, FP16_REFUSAL)
+        raise NotElastic("mixed precision", precision, FP16_REFUSAL)
     if precision == "bf16" and sharding.bf16 is False:
         raise ConfigError("TrainingArguments.bf16", True, f'the config of {sharding.origin} turns it off; write "auto"')
     if precision == "no" and args.bf16_full_eval:
-        raise ConfigError("TrainingArguments.bf16_full_eval", True, "would convert a sharded model; set bf16 instead")
+        raise NotElastic("TrainingArguments.bf16_full_eval", True, "would convert a sharded model; set bf16 instead")
     if sharding.bf16:
         args.bf16 = True
     args.bf16_full_eval = False  # FSDP2 gathers the weights in bfloat16

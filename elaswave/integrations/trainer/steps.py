@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from elaswave.errors import ConfigError
+from elaswave.errors import NotElastic
 from elaswave.integrations.interface.launched import world
 from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.interface.wrapped_models import offer_module
@@ -141,7 +141,7 @@ class TrainerSteps:
                 return torch.as_tensor(own_items).clamp(min=1)
             if counts.get(number, float(own_items)) != float(own_items):  # a filler has none
                 why = "can't be combined with accumulation and a get_batch_samples that changes labels; set it to True"
-                raise ConfigError("TrainingArguments.average_tokens_across_devices", False, why)
+                raise NotElastic("TrainingArguments.average_tokens_across_devices", False, why)
         return torch.full((), _total_of(counts), device=args.device)
 
     def _train_on(self, model: Any, step: Step, inputs: Any, items: Any, *, loss_factor: float = 1.0) -> None:
@@ -159,7 +159,7 @@ class TrainerSteps:
             batches, items = self._trainer.get_batch_samples(iter([inputs]), 1, self._trainer.args.device)
         if len(batches) != 1:
             why = "must return as many batches as it has taken, as any worker may compute each"
-            raise ConfigError("Trainer.get_batch_samples", f"{len(batches)} batches for 1", why)
+            raise NotElastic("Trainer.get_batch_samples", f"{len(batches)} batches for 1", why)
         return batches[0], items
 
     def _end_step(self, step: Step) -> float:

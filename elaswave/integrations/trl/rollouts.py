@@ -17,7 +17,7 @@ from torch.utils.data import IterableDataset
 
 from elaswave.base.internals import TRL_INTERNALS, TRL_SERVER_INTERNALS
 from elaswave.base.log import worker_log
-from elaswave.errors import ConfigError
+from elaswave.errors import NotElastic
 from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.releases import check_releases
 from elaswave.integrations.trainer.attributes import replaced
@@ -108,7 +108,7 @@ def steps_of(trainer: Any, job: Job, workers: int, checkpoint: str | None) -> Tr
             "generates for several batches at once, which is elastic only in GRPO, RLOO and distillation; set "
             "gradient_accumulation_steps, steps_per_generation and num_iterations to 1"
         )
-        raise ConfigError("trainer", type(trainer).__name__, why)
+        raise NotElastic("trainer", type(trainer).__name__, why)
     if hasattr(trainer, "_calculate_rewards_from_functions"):
         return PairRollouts(trainer, job, Schedule(workers=workers, accumulation=accumulation))
     if uses_servers(args):
@@ -236,12 +236,12 @@ class ScoredRollouts(Rollouts):
                 "does not tell its length, so later steps can't use what was generated; let steps_per_generation times "
                 "num_iterations divide gradient_accumulation_steps"
             )
-            raise ConfigError("train_dataset", type(trainer.train_dataset).__name__, why)
+            raise NotElastic("train_dataset", type(trainer.train_dataset).__name__, why)
         for name, is_set in CROSS_BATCH_ARGUMENTS.items():
             value = getattr(trainer.args, name, None)
             if value is not None and is_set(value) and schedule.workers > 1:
                 why = "needs statistics over the batches of all processes, but each is computed alone; leave it out"
-                raise ConfigError(f"TrainingArguments.{name}", value, why)
+                raise NotElastic(f"TrainingArguments.{name}", value, why)
 
     def _replacement_methods(self) -> dict[str, Any]:
         self._plain_generate = self._trainer._generate_and_score_completions

@@ -9,7 +9,7 @@ import math
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from elaswave.errors import ConfigError
+from elaswave.errors import NotElastic
 
 
 class GenerationUse(NamedTuple):
@@ -82,4 +82,4 @@ def _check_groups(completions: int, group: int | None, workers: int, remedy: str
     """Refuse groups that TRL would spread over several processes; it refuses other sizes itself."""
     if group and completions % group and not completions * workers % group:
         why = f"one worker scores all completions of a prompt, and has {completions}; {remedy} to make that a multiple"
-        raise ConfigError("TrainingArguments.num_generations", group, why)
+        raise NotElastic("TrainingArguments.num_generations", group, why)

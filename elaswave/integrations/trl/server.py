@@ -25,7 +25,7 @@ from trl.generation.vllm_client import VLLMClient
 
 from elaswave.base.clock import Deadline
 from elaswave.base.log import worker_log
-from elaswave.errors import ConfigError
+from elaswave.errors import ConfigError, NotElastic
 from elaswave.integrations.trl import calls
 from elaswave.integrations.trl.calls import (
     Call,
@@ -99,7 +99,7 @@ class Client(VLLMClient):
         except NoAnswer:
             return None
         if response.status_code == 404:
-            raise ConfigError("generation server", self.base_url, TOO_OLD)
+            raise NotElastic("generation server", self.base_url, TOO_OLD)
         return str(_content_of(response, self.base_url)["weight_version"])
 
     def set_weights_name(self, name: str) -> None:

@@ -23,7 +23,7 @@ from elaswave.base.lightning_names import STANDALONE, UNIFIED, choose
 from elaswave.base.log import log
 from elaswave.base.patches import Patch
 from elaswave.base.releases import installed
-from elaswave.errors import ConfigError, LaunchError
+from elaswave.errors import ConfigError, LaunchError, NotElastic
 from elaswave.launch.bootstrap import EXIT_FENCED
 from elaswave.launch.launch_settings import OWN_PROCESSES, RANKS_PENDING
 from elaswave.launch.restarts.worker import collectives, progress, safe_restarts
@@ -329,7 +329,7 @@ def _refuse_group_if_elastic() -> None:
     """A framework that has become elastic creates no process group, and has hidden what one is created from."""
     launched: Any = sys.modules.get(LAUNCHED)
     if launched is not None and launched.is_launcher_hidden():
-        raise ConfigError("the default process group", _call_into_torch(), launched.OWN_GROUP_REFUSAL)
+        raise NotElastic("the default process group", _call_into_torch(), launched.OWN_GROUP_REFUSAL)
 
 
 def _call_into_torch() -> str:
@@ -364,7 +364,7 @@ def _before_process_group() -> None:
     size = os.environ.get("WORLD_SIZE", "1")
     if RANKS_PENDING not in os.environ and os.environ.get("GROUP_WORLD_SIZE", "1") != "1":
         why = "that needs elaswave's own agent; install a torch that `elaswave doctor` accepts"
-        raise ConfigError("torchrun", script, f"creates a torch process group over several nodes: {why}")
+        raise NotElastic("torchrun", script, f"creates a torch process group over several nodes: {why}")
     marks.note_group()
     collectives.watch()
     if os.environ.get("RANK") == os.environ.get("TORCHELASTIC_RESTART_COUNT") == "0":

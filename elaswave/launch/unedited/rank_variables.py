@@ -11,7 +11,7 @@ from types import FrameType
 from typing import Any
 
 from elaswave.base.patches import Patch
-from elaswave.base.user_code import is_user_code
+from elaswave.base.user_code import behind_relays, is_user_code
 from elaswave.config import ScriptState
 from elaswave.launch.launch_settings import elasticity_of
 from elaswave.launch.worker import successor
@@ -85,8 +85,7 @@ def _note_rank_is_read() -> None:
 
 def _is_of_script(frame: FrameType) -> bool:
     """That includes the installed package whose module was started with `-m`."""
-    while frame.f_code.co_qualname in LOOKUPS and frame.f_back is not None:
-        frame = frame.f_back
+    frame = behind_relays(frame, lambda relay: relay.f_code.co_qualname in LOOKUPS)
     module = frame.f_globals.get("__name__", "")
     package = module.partition(".")[0]
     started_package = (getattr(sys.modules["__main__"], "__package__", None) or "").partition(".")[0]

@@ -135,7 +135,7 @@ def _blamed_on_sums(error: BaseException) -> BaseException:
     if not (is_out_of_memory and this_worker.is_unedited and this_worker.epoch >= 0 and this_worker.may_fall_back):
         return error
     why = "has run out of device memory in its first steps; smaller batches or --training.numerics=compact need less"
-    return errors.ConfigError("the training", type(error).__name__, why)
+    return errors.NotElastic("the training", type(error).__name__, why)
 
 
 def _blamed_on_collective(error: BaseException) -> BaseException:
@@ -144,7 +144,7 @@ def _blamed_on_collective(error: BaseException) -> BaseException:
     if not call or not isinstance(error, Exception) or isinstance(error, errors.ElasWaveError):
         return error
     why = f"has returned a guess for a rank without a worker, and the script has then raised {error!r}"
-    return errors.ConfigError("a collective", call, why)
+    return errors.NotElastic("a collective", call, why)
 
 
 def send(error: BaseException) -> bool:
@@ -174,7 +174,10 @@ def exit_with(error: BaseException) -> None:
 
 
 def is_refusal(error: BaseException) -> bool:
-    """Whether the script asks for something that is not elastic. Workers that know their ranks differ on purpose."""
+    """Whether the script may work if it falls back, where elaswave's settings and checks don't apply.
+
+    So this holds for any wrong setting, not only for `NotElastic`. Workers that know their ranks differ on purpose.
+    """
     if isinstance(error, errors.WorkersDiffer | errors.RefusedError):
         return this_worker.knows_rank
     return isinstance(error, errors.ConfigError)

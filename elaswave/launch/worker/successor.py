@@ -16,6 +16,7 @@ from pathlib import Path
 from types import FrameType
 
 from elaswave.base.patches import Patch
+from elaswave.base.user_code import behind_relays
 from elaswave.launch import mailbox
 from elaswave.launch.mailbox import Mailbox, Topic
 from elaswave.launch.worker.exit_report import is_worker, this_worker
@@ -112,10 +113,7 @@ def find_caller(depth: int, is_relay: Callable[[FrameType], bool] = lambda _: Fa
     if setup.is_explicit:
         return None
     MAIN_WORKER_QUESTIONS.check()
-    frame = sys._getframe(depth + 1)
-    while frame.f_back is not None and is_relay(frame):
-        frame = frame.f_back
-    return frame
+    return behind_relays(sys._getframe(depth + 1), is_relay)
 
 
 def package_of(frame: FrameType) -> str:

@@ -17,7 +17,7 @@ from torch.utils.data._utils import fetch
 
 from elaswave.base.patches import Patch
 from elaswave.config import ENDLESS
-from elaswave.errors import ConfigError
+from elaswave.errors import ConfigError, NotElastic
 from elaswave.script.data import streams
 from elaswave.script.data.epochs import BatchPosition
 from elaswave.script.data.generators import OwnGenerators
@@ -114,13 +114,13 @@ class Batches:
     ) -> None:
         if not isinstance(loader, DataLoader):
             why = "give a torch.utils.data.DataLoader; for a data set: DataLoader(data, batch_size, shuffle=True)"
-            raise ConfigError("loader", type(loader).__name__, why)
+            raise NotElastic("loader", type(loader).__name__, why)
         if isinstance(loader.sampler, DistributedSampler):
             why = "gives each rank other samples; leave it out and use shuffle=True, as elaswave shares out the batches"
-            raise ConfigError("loader.sampler", "DistributedSampler", why)
+            raise NotElastic("loader.sampler", "DistributedSampler", why)
         is_stream = isinstance(loader.dataset, IterableDataset)
         if not is_stream and loader.batch_sampler is None:
-            raise ConfigError("loader", "batch_size=None", "a step is divided into batches; give batch_size")
+            raise NotElastic("loader", "batch_size=None", "a step is divided into batches; give batch_size")
         self._loader = loader
         self._seed = seed
         self._upcoming = upcoming

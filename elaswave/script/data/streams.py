@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from elaswave.base.internals import DATASETS_INTERNALS
 from elaswave.base.patches import Patch
-from elaswave.errors import ConfigError
+from elaswave.errors import ConfigError, NotElastic
 from elaswave.launch.bootstrap import die_with_parent
 from elaswave.launch.worker import child_signals
 from elaswave.script.data.epochs import BatchPosition
@@ -189,7 +189,7 @@ def count_lanes(data: Any, per_round: int) -> int:
     split = getattr(data, "_distributed", None)
     if split is not None and split.world_size > 1:
         why = "gives each rank other samples; leave split_dataset_by_node out: elaswave shares the stream out"
-        raise ConfigError("loader.dataset", f"split for {split.world_size} nodes", why)
+        raise NotElastic("loader.dataset", f"split for {split.world_size} nodes", why)
     parts = _parts(data)
     if not parts or not {type(part).__name__ for part in parts} <= SHARDABLE_PARTS or not is_resumable(data):
         return 0
@@ -297,7 +297,7 @@ class Lane:
         torch.utils.data._utils.worker._worker_info = None  # otherwise `datasets` would split the shards again
         if get_worker_info() is not None:
             why = f"can't be read in loader processes with torch {torch.__version__}; set num_workers=0"
-            raise ConfigError("loader", type(self._data).__name__, why)
+            raise NotElastic("loader", type(self._data).__name__, why)
         return self._data.shard(*((1, 0) if self._reads_all_shards else (self._num_lanes, self._index)), False)
 
     def _begin_pass(self, state: Any = None) -> None:

@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from elaswave.errors import ConfigError
+from elaswave.errors import NotElastic
 from elaswave.script.kept import is_sharded
 
 if TYPE_CHECKING:
@@ -53,7 +53,7 @@ class UnusedGradients:
                 "finds no gradients: they were written to the tensors that .grad had before the loop, as a captured "
                 "CUDA graph does. Each batch begins with .grad = None; after the replay, set .grad to a clone of those"
             )
-            raise ConfigError("optimizer.step()", f"step {self._loop.member.step + 1}", why)
+            raise NotElastic("optimizer.step()", f"step {self._loop.member.step + 1}", why)
 
     def note_commit(self, step: "Step") -> None:
         self._committed = step, self._is_updated
@@ -83,7 +83,7 @@ class UnusedGradients:
             "step; to leave a step out, call zero_grad() in it"
         )
         if (was_suspect or first - loop.cursor.steps_before <= EARLY_STEPS) and not self._has_gradients():
-            raise ConfigError("optimizer.step()", f"step {step.number}", why)
+            raise NotElastic("optimizer.step()", f"step {step.number}", why)
         loop.hints.tell("unused", why)
 
     def _has_gradients(self) -> bool:

@@ -6,7 +6,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from elaswave.errors import ConfigError
+from elaswave.errors import NotElastic
 from elaswave.script.kept import is_sharded
 from elaswave.state import max_norm
 
@@ -117,10 +117,10 @@ class ForwardUpdatedParameters:
             self.of_first_batch = [parameter.detach().clone() for parameter in self._names]
         self._set(self._start_values)
 
-    def _refuse(self, name: str) -> ConfigError:
+    def _refuse(self, name: str) -> NotElastic:
         why = "and not from the first batch on" if self._copies_fit else "and is too large to be copied for every batch"
         text = f"is changed in the loop over the batches, {why}: update it after that loop, once in a step"
-        return ConfigError("model", name, text)
+        return NotElastic("model", name, text)
 
     @torch.no_grad()
     def _set(self, values: Sequence[torch.Tensor]) -> None:

@@ -10,7 +10,7 @@ from elaswave.base.device import PendingRead
 from elaswave.base.log import log
 from elaswave.core.recheck.machine import describe_machine
 from elaswave.core.recheck.verdict import FEW_ELEMENTS, outvoted
-from elaswave.errors import ConfigError, Differs, WorkersDiffer
+from elaswave.errors import Differs, NotElastic, WorkersDiffer
 from elaswave.script.kept import LOOSE
 from elaswave.script.loop.workers import DIFFERS
 from elaswave.state import states
@@ -47,7 +47,7 @@ class StateComparison:
         digest = loop.batches.digest_at((loop.request.first_epoch, 0))
         if len({*loop.workers.run_together(lambda: loop.workers.gather("compares its first batch", digest))}) > 1:
             why = "gives each worker other batches, as if it were split by rank; leave that to elaswave"
-            raise ConfigError("the dataset", type(loop.script.loader.dataset).__name__, why)
+            raise NotElastic("the dataset", type(loop.script.loader.dataset).__name__, why)
 
     def begin(self) -> None:
         loop = self._loop

@@ -9,7 +9,7 @@ from torch import nn
 
 from elaswave.base.device import PendingRead
 from elaswave.config import Numerics
-from elaswave.errors import ConfigError
+from elaswave.errors import NotElastic
 from elaswave.script.kept import Kept, is_sharded
 from elaswave.script.loop.data_flow import DataFlow, find_carried_state
 from elaswave.script.variables.changes import format_paths
@@ -163,7 +163,7 @@ class Gradients:
                 "gets other inputs when the same batch is computed twice, so results would depend on which worker "
                 f"computes what. {self._changes}{CARRY_NOTHING}"
             )
-            raise ConfigError("an operation", entry, text)
+            raise NotElastic("an operation", entry, text)
 
     def remember_first_computation(self) -> None:
         """Store digests of the gradients after the first computation of a batch, and remove the gradients."""
@@ -229,13 +229,13 @@ class Gradients:
             "docs/loop_rules.md"
         )
 
-    def _refuse(self, parameter: nn.Parameter) -> ConfigError:
+    def _refuse(self, parameter: nn.Parameter) -> NotElastic:
         text = (
             "has different gradients when the same batch is computed twice, so results would depend on which worker "
             f"computes what. {self._changes}{CARRY_NOTHING}. Or a kernel is not deterministic; or this processor is "
             "faulty, which elaswave doctor --burn-in 600 tests"
         )
-        return ConfigError("model", self._kept.names_by_id().get(id(parameter), str(tuple(parameter.shape))), text)
+        return NotElastic("model", self._kept.names_by_id().get(id(parameter), str(tuple(parameter.shape))), text)
 
 
 def _digests(parameters: Sequence[nn.Parameter]) -> Digests:

@@ -19,7 +19,7 @@ from elaswave.core.ending import errors_end_worker, exit_status, is_left_by_choi
 from elaswave.core.engine import StepResult
 from elaswave.core.member import Member
 from elaswave.core.step import commit_step
-from elaswave.errors import ConfigError, Dismissed
+from elaswave.errors import ConfigError, Dismissed, NotElastic
 from elaswave.launch import seal
 from elaswave.launch.unedited import start_seed
 from elaswave.launch.worker import successor
@@ -356,7 +356,7 @@ class Loop:
         self._closed_step = step
         if not step.whole:
             why = "was left before all its batches were computed; run `for batch in step` to its end"
-            raise ConfigError("job.steps", f"step {step.number}", why).or_for_frameworks(LEFT_BEFORE_BACKWARD)
+            raise NotElastic("job.steps", f"step {step.number}", why).or_for_frameworks(LEFT_BEFORE_BACKWARD)
         self.member.liveness.note_point(step.number, StepPart.COMMIT)  # the device may still compute
         self.comparison.commit()
         self.comparison.count_writes()
@@ -391,7 +391,7 @@ class Loop:
         """Find the loop's data, buffers and generators; returns the position that the script has loaded, if any."""
         if self.is_in_step:
             why = "begins inside another training loop; evaluate with job.share(loader), or end the first loop before"
-            raise ConfigError("job.steps", f"step {self.member.step + 1}", why).or_for_frameworks(NESTED_LOOPS)
+            raise NotElastic("job.steps", f"step {self.member.step + 1}", why).or_for_frameworks(NESTED_LOOPS)
         if self.script.is_explicit and not self.member.is_in_with_block:
             why = "can't tell a `break` from an error without looking into the script; write `with ew.join() as job:`"
             raise ConfigError("elasticity.script_state", "explicit", why)

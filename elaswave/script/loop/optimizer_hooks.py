@@ -6,7 +6,7 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 
-from elaswave.errors import ConfigError
+from elaswave.errors import ConfigError, NotElastic
 from elaswave.script.kept import is_sharded
 from elaswave.script.loop.main_tasks import main_tasks
 from elaswave.script.loop.succession import as_successor
@@ -53,7 +53,7 @@ class OptimizerHooks:
         self.has_stepped = True
         if loop.is_computing and not self.steps_by_closure:
             why = "must come after the loop over the step's batches: within it, a worker has only its own gradients"
-            raise ConfigError("optimizer.step()", f"step {loop.member.step + 1}", why)
+            raise NotElastic("optimizer.step()", f"step {loop.member.step + 1}", why)
         if self._is_kept(optimizer):
             loop.before_update()
             if not loop.is_catching_up:

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import torch
 from torch.utils._pytree import tree_leaves
 
-from elaswave.errors import ConfigError
+from elaswave.errors import NotElastic
 from elaswave.state import states
 
 CERTAIN = "certain"  # in place of the digest of an answer that was no guess
@@ -87,7 +87,7 @@ def _check_same_call(reports: Sequence[Report], index: int) -> None:
     caller = min(names, default=None)
     for rank, report in enumerate(reports if caller is not None else ()):
         if (rank in names or report.finished) and names.get(rank) != names[caller or 0]:
-            raise ConfigError("a collective", names[caller or 0], UNEQUAL_CALLS.format(caller, rank))
+            raise NotElastic("a collective", names[caller or 0], UNEQUAL_CALLS.format(caller, rank))
 
 
 class _Unanswered(BaseException):

@@ -8,7 +8,7 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from elaswave.base.device import PendingRead
-from elaswave.errors import ConfigError, CorruptState
+from elaswave.errors import ConfigError, CorruptState, NotElastic
 from elaswave.links.reports import Summary, concatenation
 from elaswave.state import states
 
@@ -207,7 +207,7 @@ class NoCommunication(TorchDispatchMode):
                 "communicates with other workers in the loop over the step's batches, where each has a different "
                 "number of them. Move it after that loop; use step.log for sums and means of numbers"
             )
-            raise ConfigError("torch.distributed", func.__name__.partition(".")[0], why)
+            raise NotElastic("torch.distributed", func.__name__.partition(".")[0], why)
         return func(*args, **(kwargs or {}))
 
 

@@ -14,7 +14,7 @@ from torch import nn
 
 from elaswave.base.device import CPU, SCALES_PREFIX, Scalars
 from elaswave.base.ranges import Range, Ranges, join
-from elaswave.errors import ConfigError
+from elaswave.errors import ConfigError, NotElastic
 
 if TYPE_CHECKING:
     from elaswave.engines.layers.pipeline.table import Parameter
@@ -255,7 +255,7 @@ class _Trial:
             raise
         except Exception as error:
             why = f"cannot be sharded: a trial on flat parts of weights raised {type(error).__name__}: {error}"
-            raise ConfigError("optimizer.name", type(self.optimizer).__name__, why) from error
+            raise NotElastic("optimizer.name", type(self.optimizer).__name__, why) from error
 
     def copied(self, schema: Schema) -> "_Trial":
         other = copy.copy(self)
@@ -309,7 +309,7 @@ def _refuse(optimizer: torch.optim.Optimizer, why: str, remedy: str = "use an el
     if any(group.get("fused") for group in optimizer.param_groups):
         why = "fused=True rounds the last elements of a tensor in another way"
         remedy = "leave it out"
-    return ConfigError("optimizer.name", type(optimizer).__name__, f"cannot be sharded: {why}; {remedy}")
+    return NotElastic("optimizer.name", type(optimizer).__name__, f"cannot be sharded: {why}; {remedy}")
 
 
 def maker_of(optimizer: torch.optim.Optimizer) -> MakeOptimizer:
@@ -318,7 +318,7 @@ def maker_of(optimizer: torch.optim.Optimizer) -> MakeOptimizer:
     plain = torch.optim.Optimizer([torch.zeros(1)], {})
 
     def refusal(why: str) -> ConfigError:
-        return ConfigError("optimizer", kind.__name__, why)
+        return NotElastic("optimizer", kind.__name__, why)
 
     if optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks:
         raise refusal(

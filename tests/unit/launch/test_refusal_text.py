@@ -1,22 +1,27 @@
 """An unedited script is told its own line, and never of ElasWave's API."""
 
 import ast
+import pickle
+import re
 import sys
 from pathlib import Path
 
 import pytest
 
 import elaswave
-from elaswave.errors import ConfigError
+from elaswave.errors import ConfigError, NotElastic
 from elaswave.integrations.interface.loops.script_loop import _is_next_of_iter
+from elaswave.launch.worker.exit_report import is_refusal
 from elaswave.launch.worker.refusal_text import OWN_API, refusal_text, without_own_api
+
+ERRORS = re.compile("ConfigError|NotElastic")
 
 
 def refusals_in_source():
     """Every text of the package as a remedy, also those that no script of a framework is known to reach."""
     for path in Path(elaswave.__file__).parent.rglob("*.py"):
         source = path.read_text(encoding="utf-8")
-        for node in ast.walk(ast.parse(source)) if "ConfigError" in source and OWN_API.search(source) else ():
+        for node in ast.walk(ast.parse(source)) if ERRORS.search(source) and OWN_API.search(source) else ():
             if isinstance(node, ast.Constant) and isinstance(node.value, str) and OWN_API.search(node.value):
                 yield ConfigError("job.keep", "a value", node.value)
 
@@ -34,6 +39,14 @@ def test_the_cause_stays_and_the_innermost_line_of_the_script_is_named():
     assert (
         refusal_text(caught.value) == f"{place}: Teacher: is sharded, but not kept: or delete it; see docs/unedited.md"
     )
+
+
+def test_a_refusal_keeps_its_class_and_both_texts_in_another_process():
+    error = NotElastic("job.steps", "step 1", "is nested; use job.share").or_for_frameworks("two loops are nested")
+    copy = pickle.loads(pickle.dumps(error))
+    assert (type(copy), str(copy), without_own_api(copy)) == (NotElastic, str(error), "two loops are nested")
+    assert isinstance(copy, ConfigError)
+    assert is_refusal(copy)
 
 
 def test_optimizer_step_is_no_word_of_the_api():

@@ -12,7 +12,7 @@ from typing import Any, Protocol
 import torch
 from torch.utils.data import DataLoader
 
-from elaswave.errors import ConfigError, PeerLost
+from elaswave.errors import NotElastic, PeerLost
 from elaswave.integrations.interface.evaluation.rounds_outside import OutsideRanks
 from elaswave.integrations.interface.launched import world
 from elaswave.integrations.interface.world import ImitatedRank
@@ -211,7 +211,7 @@ class Rounds:
 def _exchange(loop: Loop, rank: int, name: str, value: Any) -> list[Any] | None:
     """None if a worker has failed, which the job notices after the batch."""
     if not states.is_storable(value):
-        raise ConfigError("a collective", name, UNSENDABLE)
+        raise NotElastic("a collective", name, UNSENDABLE)
     if not loop.step_is_abandoned:
         with suppress(PeerLost):
             return [part for _, part in loop.workers.gather_by_rank(f"calls {name} in an evaluation", rank, value)]

@@ -22,7 +22,7 @@ from types import CodeType, FrameType, GeneratorType, MethodWrapperType
 from typing import Any
 
 from elaswave.base.heap import live_instances, with_subclasses
-from elaswave.errors import ConfigError
+from elaswave.errors import ConfigError, NotElastic
 from elaswave.integrations.interface.loops.generator_loops import why_it_counts
 from elaswave.script.variables.counters import count_of
 from elaswave.script.variables.iterators import is_native_iterator_type
@@ -90,8 +90,8 @@ def place_of(frame: FrameType) -> str:
     return f"at {os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
 
 
-def refusal_at(place: str, obstacle: str) -> ConfigError:
-    return ConfigError("the training loop", place, f"{obstacle}, {REMEDY}")
+def refusal_at(place: str, obstacle: str) -> NotElastic:
+    return NotElastic("the training loop", place, f"{obstacle}, {REMEDY}")
 
 
 def refusal_of_frames(frames: list[FrameType]) -> ConfigError | None:

@@ -19,7 +19,7 @@ from elaswave.base.log import worker_log
 from elaswave.config import Config, ScriptState
 from elaswave.core.ending import errors_end_worker
 from elaswave.engines.selection import loop_for_kept_models
-from elaswave.errors import ConfigError
+from elaswave.errors import ConfigError, NotElastic
 from elaswave.integrations.interface import data_parallel, launched, step_size
 from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.loops.loader_epochs import LoaderEpochs
@@ -197,7 +197,7 @@ class BatchwiseTraining:
         """The script loads a checkpoint."""
         if self._has_entered and not (self._has_trained or self.job.step):
             why = "comes too late to resume, after a loop without training; load it right after the model is prepared"
-            raise ConfigError("a checkpoint", "loaded", why)
+            raise NotElastic("a checkpoint", "loaded", why)
 
     def batches(self, loader: DataLoader, number: int, skipped: int, to_device: Callable[[Any], Any]) -> Iterator[Any]:
         """This worker's batches.
@@ -351,7 +351,7 @@ class BatchwiseTraining:
                 "Resume with gradient_accumulation_steps as before; if the run began with N workers, with "
                 "ELASWAVE_WORKERS=N"
             )
-            raise ConfigError("skip_first_batches", skipped, why)
+            raise NotElastic("skip_first_batches", skipped, why)
 
     def _batches_of(self, step: Step) -> Iterator[Any]:
         loop = loop_of(self.job)
@@ -388,9 +388,9 @@ class BatchwiseTraining:
             why = (
                 NOT_CARRIED.format(where=where, backward=self._backward_name) if loop.kept.optimizers else NO_OPTIMIZER
             )
-            raise ConfigError("optimizer.step()", f"not called in step {step.number}", why)
+            raise NotElastic("optimizer.step()", f"not called in step {step.number}", why)
         if loop.carried_gradients.are_edited():
-            difference = ConfigError(".grad", "changed between two updates", EDITED_GRADIENTS)
+            difference = NotElastic(".grad", "changed between two updates", EDITED_GRADIENTS)
             launched.fall_back_or_warn(difference, is_resumed=self.is_resumed)
 
     def _carry_gradients(self) -> None:
@@ -420,10 +420,10 @@ class BatchwiseTraining:
                 f"batches, weigh each instead; to ignore a batch, use a loss of 0: {self._backward_name}(0 * loss). "
                 "If this loop evaluates, put it within torch.no_grad(), or call eval() on all prepared models before"
             )
-            raise ConfigError(self._backward_name, "not called", why)
+            raise NotElastic(self._backward_name, "not called", why)
         if self._next_batch is not NO_BATCH and self._learning_rates() != rates:
             why = "changed a learning rate before the step was complete; prepare the scheduler with the optimizer"
-            raise ConfigError("scheduler.step", f"step {self.job.step + 1}", why)
+            raise NotElastic("scheduler.step", f"step {self.job.step + 1}", why)
 
     @contextmanager
     def _watching_outputs(self) -> Iterator[None]:
@@ -494,13 +494,13 @@ class BatchwiseTraining:
         place = [(frame.f_code, frame.f_lineno) for frame in frames]
         self._place_of_backward = self._place_of_backward or place
         if place != self._place_of_backward:
-            raise ConfigError(self._backward_name, "called in two places", BRANCHES_BY_COUNTER)
+            raise NotElastic(self._backward_name, "called in two places", BRANCHES_BY_COUNTER)
 
     def _after_backward(self, loss: torch.Tensor) -> None:
         """Check the script's backward call, and fetch the next batch: if there is none, the step is complete."""
         if not self.is_training:
             why = "must be in a loop over a prepared loader, which begins after model.train() and outside of no_grad()"
-            raise ConfigError(self._backward_name, "not in a training loop", why)
+            raise NotElastic(self._backward_name, "not in a training loop", why)
         if self._step is None:  # the others have finished this loop
             for parameter in loop_of(self.job).kept.parameters():
                 parameter.grad = None
@@ -508,7 +508,7 @@ class BatchwiseTraining:
         self._step.log(loss=loss)
         if not self._awaits_backward:
             why = "was called again for the same batch; add the losses and call it once, or see docs/loop.md"
-            raise ConfigError(self._backward_name, "called twice", why)
+            raise NotElastic(self._backward_name, "called twice", why)
         self._check_loop()
         self._advance()
         self._check_iterators()
@@ -519,7 +519,7 @@ class BatchwiseTraining:
                 raise refusal
             # The script counts the step as done and may leave its loop, but this worker has a further batch in the
             # step, or repeats it. There the count is put back, and the script will leave its loop again.
-            self._script_loop.trap_exit(ConfigError("return", f"step {self._step.number}", LEFT_TOO_SOON))
+            self._script_loop.trap_exit(NotElastic("return", f"step {self._step.number}", LEFT_TOO_SOON))
 
     def _check_loop(self) -> None:
         """A run that has begun with this loop is not taken from its checkpoint."""
@@ -542,7 +542,7 @@ class BatchwiseTraining:
             return
         script.moved_iterators = {}
         for path in sorted(path for number, path in moved.items() if number not in self._script_loop.feeding_ids):
-            difference = ConfigError("the iterator", f"{path}, {self._script_loop.place}", ADVANCED_IN_BODY)
+            difference = NotElastic("the iterator", f"{path}, {self._script_loop.place}", ADVANCED_IN_BODY)
             if this_worker.may_fall_back and not self.is_resumed:
                 raise difference
             if path not in self._told:

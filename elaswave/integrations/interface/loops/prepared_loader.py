@@ -10,7 +10,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from elaswave.engines.selection import loop_for_kept_models
-from elaswave.errors import ConfigError
+from elaswave.errors import ConfigError, NotElastic
 from elaswave.integrations.interface import exchange, launched
 from elaswave.integrations.interface.evaluation.shared_outputs import SharedOutputs
 from elaswave.integrations.interface.launched import role, world
@@ -143,7 +143,7 @@ class Loader:
             batches = self._length(evaluates=True) if self._training.job._has_begun else self._imitated_length
             lengths = {"rounds": self._length(evaluates=False), "batches": batches}
             if told != lengths["batches" if evaluates else "rounds"]:
-                difference = ConfigError("len(loader)", place, EARLY_LENGTH.format(told=told, **lengths))
+                difference = NotElastic("len(loader)", place, EARLY_LENGTH.format(told=told, **lengths))
                 if self._will_be_divided(told):
                     loop = loop_for_kept_models(self._training.job)
                     loop.ranks.obstacle = loop.ranks.obstacle or difference
