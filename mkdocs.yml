@@ -12,6 +12,7 @@ hooks: [docs/site_hooks.py]
 extra_css: [site.css]
 exclude_docs: |
   site_hooks.py
+  moved.toml
   __pycache__/
 plugins:
   - search:
@@ -37,75 +38,49 @@ markdown_extensions:
 
 nav:
   - Home: index.md
-  - Tutorial:
+  - Start:
+      - install.md
       - tutorial.md
-      - from_ddp.md
+      - doctor.md
+  - Your framework:
+      - unedited.md
+      - transformers.md
+      - torchtitan.md
+      - accelerate.md
+      - lightning.md
+      - deepspeed.md
+      - parity.md
+  - Operate:
+      - starting.md
+      - clusters.md
+      - devices.md
+      - planning.md
+      - checkpoints.md
+      - monitoring.md
+      - troubleshooting.md
+  - Your own loop:
+      - loop.md
+      - sharded.md
+      - pipeline.md
+      - continual.md
       - repository/examples/README.md
-  - How-to:
-      - Frameworks:
-          - transformers.md
-          - accelerate.md
-          - lightning.md
-          - deepspeed.md
-          - torchtitan.md
-          - automodel.md
-          - reinforcement.md
-          - unedited.md
-      - Your own loop:
-          - loop.md
-          - loop_forms.md
-          - data.md
-          - optimizers.md
-          - sharded.md
-          - snapshots.md
-          - pipeline.md
-          - model.md
-          - huggingface.md
-          - continual.md
-      - Running jobs:
-          - starting.md
-          - stopping.md
-          - clusters.md
-          - devices.md
-          - doctor.md
-          - monitoring.md
-          - troubleshooting.md
-          - stuck.md
-          - faults.md
-          - planning.md
-          - scale.md
-          - releases.md
-      - Developing:
-          - extending.md
-          - repository/CONTRIBUTING.md
-          - repository/tests/README.md
-  - Explanation:
+  - Understand:
       - recovery.md
       - new_workers.md
-      - main_worker.md
-      - around_training.md
-      - collectives.md
       - ranks.md
-      - parity.md
       - wrong_results.md
-      - clocks.md
       - guarantees.md
-      - security.md
       - benchmarks.md
-      - comparison.md
-      - architecture.md
   - Reference:
       - api.md
-      - loop_rules.md
-      - sharded_rules.md
-      - trainer_rules.md
-      - restart_rules.md
-      - replay_rules.md
-      - checkpoint_rules.md
       - commands.md
       - settings.md
-      - environment.md
       - events.md
       - scenarios.md
       - patches.md
-      - glossary.md
+      - upgrading.md
+  - Develop:
+      - repository/CONTRIBUTING.md
+      - architecture.md
+      - extending.md
+      - repository/tests/README.md

@@ -2,10 +2,13 @@
 
 Links in the sources are relative paths in the repository, so they work in a clone and on a code host as well. In the
 site, README.md is the home page, other Markdown files are pages, and any other file is shown as highlighted source.
+The addresses in moved.toml get pages that redirect.
 """
 
+import json
 import posixpath
 import re
+import tomllib
 from pathlib import Path
 
 from mkdocs.config.defaults import MkDocsConfig
@@ -14,6 +17,13 @@ from mkdocs.structure.files import File, Files, InclusionLevel
 ROOT = Path(__file__).parents[1]
 OUTSIDE = "repository"  # the site's folder for files outside of docs/
 FENCE_OR_LINK = re.compile(r"^```.*?^```$|\]\((?![a-z]+:)(?P<path>[^)\s#]+)", re.MULTILINE | re.DOTALL)
+REDIRECT = """<!doctype html>
+<meta charset="utf-8">
+<title>This page has moved</title>
+<script>location.replace({sections}[location.hash] || "{target}")</script>
+<noscript><meta http-equiv="refresh" content="0; url={target}"></noscript>
+<p>This page has <a href="{target}">moved</a>.</p>
+"""
 
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:
@@ -36,6 +46,28 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
         else:
             files.append(File.generated(config, _site_path(path), content=text, inclusion=InclusionLevel.NOT_IN_NAV))
     return files
+
+
+def on_post_build(config: MkDocsConfig) -> None:
+    site = Path(config.site_dir)
+    moved = tomllib.loads((ROOT / "docs/moved.toml").read_text(encoding="utf-8"))
+    for page in (address for address in moved if "#" not in address):
+        new_page = moved[page].partition("#")[0]
+        headings = re.findall(r'<h[2-6] id="([^"]+)"', _built(site, new_page).read_text(encoding="utf-8"))
+        sections = {f"#{heading}": _url(f"{new_page}#{heading}") for heading in headings}
+        sections |= {old.removeprefix(page): _url(new) for old, new in moved.items() if old.startswith(f"{page}#")}
+        redirect = _built(site, page)
+        redirect.parent.mkdir(exist_ok=True)
+        redirect.write_text(REDIRECT.format(sections=json.dumps(sections), target=_url(moved[page])), encoding="utf-8")
+
+
+def _built(site: Path, page: str) -> Path:
+    return site / page.removesuffix(".md") / "index.html"
+
+
+def _url(address: str) -> str:
+    """As seen from another page of the site."""
+    return f"../{address.replace('.md', '/')}"
 
 
 def _site_path(path: str) -> str:

@@ -86,8 +86,8 @@ class PipelineCalls:
         Args:
             model: a causal language model of transformers, also with PEFT's adapters; an `nn.Sequential`, a list of
                 modules or LayerSpecs; or an object with `layers()` and `loss_sum(output, targets)`.
-            dataset: a `torch.utils.data.Dataset` of pairs (input, target), map-style or iterable; see docs/data.md.
-                For a model of transformers, samples may be dicts with `input_ids`.
+            dataset: a `torch.utils.data.Dataset` of pairs (input, target), map-style or iterable; see
+                docs/pipeline.md#data. For a model of transformers, samples may be dicts with `input_ids`.
             loss: a loss of torch with any reduction, or (output, targets) -> sum of the losses, or (sum, count).
             collate: list of samples -> (inputs, targets), or a data collator of transformers.
 

@@ -111,7 +111,7 @@ class Job(Handle, PipelineCalls, FormerNames):
         """True on the one worker that logs and saves. If it fails, another one takes over, so don't store the value.
 
         If the script reads it before its first batch, a failure of the main worker makes the others wait for one start
-        of the script: see docs/main_worker.md.
+        of the script: see docs/new_workers.md#the-main-worker.
 
         Example:
             for step in job.steps(loader):

@@ -60,12 +60,12 @@ class Elasticity(Section):
     """A worker or node that is silent for this long counts as dead (the lease)."""
     hang_factor: Annotated[float, Field(ge=0)] = 10.0
     """Replace a worker that blocks others without progress for this many step times; 0 disables. Work of unknown
-    duration, such as a first step, gets three quarters of `collective_timeout_s`: see docs/recovery.md."""
+    duration, such as a first step, gets three quarters of `collective_timeout_s`: see docs/troubleshooting.md."""
     hang_s: Seconds = 10.0
     """Lower bound of that limit; capped at three quarters of `collective_timeout_s`."""
     on_hang: Annotated[Literal["auto", "replace", "warn"], Field(repr=False)] = "auto"
-    """What follows when a worker [hangs](stuck.md), after its stacks were saved: `replace` it, or only `warn`. `auto`
-    replaces a worker of a job, and warns of an unedited script that keeps its own processes."""
+    """What follows when a worker [hangs](troubleshooting.md#hangs), after its stacks were saved: `replace` it, or only
+    `warn`. `auto` replaces a worker of a job, and warns of an unedited script that keeps its own processes."""
     tries: Count = 20
     """End the job after this many consecutive failures in the same step; 0: no limit. A repeating exception ends it
     sooner."""
@@ -74,8 +74,8 @@ class Elasticity(Section):
     start_timeout_s: Seconds = 1800.0
     """Timeout from the start of a worker's process to its first step: for imports, downloads, data and the model."""
     leave_timeout_s: Seconds = 20.0
-    """How long a stop or planned leave may take before the worker is killed. It [gets more](stopping.md#time-to-save)
-    if `notice_s` is longer, or if steps and checkpoints need it."""
+    """How long a stop or planned leave may take before the worker is killed. It [gets
+    more](checkpoints.md#time-to-save) if `notice_s` is longer, or if steps and checkpoints need it."""
     notice_s: Annotated[float, Field(ge=0, le=86_400, repr=False)] = 0.0
     """How long the scheduler waits between its signal and SIGKILL. The job warns if a step and a checkpoint take
     longer. 0: unknown, or the notice of `spot_cloud`."""

@@ -203,7 +203,7 @@ class Optimizer(Section):
     """The optimizer and its learning-rate schedule.
 
     Of a script's own optimizer, only `warmup_steps`, `schedule`, `min_lr` and `scheduler` change the learning rates,
-    and only if they are set; see docs/optimizers.md.
+    and only if they are set; see docs/pipeline.md#learning-rates.
     """
 
     name: str = "adamw"

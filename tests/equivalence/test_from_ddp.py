@@ -1,14 +1,15 @@
-"""The page about DDP keeps its word: the elastic script learns what the DDP script does, although a worker dies."""
+"""The section about DDP keeps its word: the elastic script learns what the DDP script does, although a worker dies."""
 
 import re
 from pathlib import Path
 
 import pytest
 from support import warm
+from support.documented import section
 from support.torchrun_job import ROOT, TrainJob
 from support.training import fault
 
-PAGE = (ROOT / "docs" / "from_ddp.md").read_text()
+PAGE = section(ROOT / "docs" / "loop.md", "From DDP")
 SCRIPTS = dict(re.findall(r"```python\n# (\w+\.py)\n(.*?)```", PAGE, re.DOTALL))
 
 

@@ -5,11 +5,12 @@ from pathlib import Path
 
 import pytest
 from support import warm
+from support.documented import section
 from support.torchrun_job import ROOT, TrainJob
 from support.training import fault
 
 SCRIPT = str(ROOT / "tests/support/ordinary_script.py")
-FORMS = ROOT / "docs/loop_forms.md"
+FORMS = section(ROOT / "docs/loop.md", "Recipes")
 RESULT = re.compile(r"bits \w+ of \d+ samples")
 
 
@@ -40,7 +41,7 @@ def test_what_depends_on_the_workers_is_refused(mistake, told, job: TrainJob):
 @pytest.mark.slow
 def test_the_forms_of_the_manual_have_the_bits_of_one_process(job: TrainJob, tmp_path: Path, monkeypatch):
     script = tmp_path / "forms.py"
-    script.write_text("\n".join(re.findall(r"```python\n(.*?)```", FORMS.read_text(), re.DOTALL)))
+    script.write_text("\n".join(re.findall(r"```python\n(.*?)```", FORMS, re.DOTALL)))
     monkeypatch.chdir(tmp_path)
     alone = warm.run([str(script)], timeout_s=100)
     assert alone.returncode == 0, alone.stderr

@@ -174,6 +174,6 @@ def _markdown(docstring: str) -> str:
             lines[-1] += f" {line.strip()}"
         else:
             lines.append(line.strip())
-    text = re.sub(r"docs/(\w+\.md)", r"[\1](\1)", "\n".join(lines).strip())
+    text = re.sub(r"docs/(\w+\.md)(#[\w-]+)?", r"[\1](\1\2)", "\n".join(lines).strip())
     example = example_of(docstring)
     return f"{text}\n\n```python\n{example}\n```\n" if example else f"{text}\n"

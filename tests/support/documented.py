@@ -22,6 +22,12 @@ def commands() -> list[tuple[str, tuple[str, ...]]]:
     return [(document, words) for words, document in found.items()]
 
 
+def section(page: Path, heading: str) -> str:
+    """The text under a heading of the second level, with its subsections."""
+    _, text = page.read_text().split(f"\n## {heading}\n")
+    return text.partition("\n## ")[0]
+
+
 def _texts() -> Iterator[tuple[str, str]]:
     for pattern in DOCUMENTS:
         for path in sorted(ROOT.glob(pattern)):

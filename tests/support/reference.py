@@ -19,6 +19,7 @@ from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
 from support.api_reference import api_page
+from support.diagrams import DIAGRAMS
 
 from elaswave.base.patches import declared_patches
 from elaswave.base.releases import TESTED
@@ -45,14 +46,16 @@ ELASWAVE_SETTINGS="--checkpoint.every_steps 50" torchrun ... train.py
 ```
 
 Spares start before the script, so its config can't set their number: use `elaswave run --spares 2`, or
-`--rdzv-conf=spares=2` with torchrun. Invalid settings are refused before anything starts.
+`--rdzv-conf=spares=2` with torchrun. Invalid settings are refused before anything starts. What must be known before a
+config is read has [environment variables](starting.md#environment-variables).
 """
 
 
 SCENARIOS_HEAD = """# Scenarios
 
 A scenario is a TOML file with a list of faults, for the option `--faults` of `elaswave launch` and `elaswave run`, and
-for `elaswave inject` ([fault injection](faults.md)). [`configs/faults/`](../configs/README.md) has one of every kind.
+for `elaswave inject` ([fault injection](guarantees.md#inject-faults)).
+[`configs/faults/`](../configs/README.md) has one of every kind.
 
 ```toml
 [[fault]]
@@ -98,7 +101,7 @@ def settings_page() -> str:
     for name, field in Config.model_fields.items():
         section = field.annotation
         parts.append(f"## [{name}]\n\n{inspect.cleandoc(section.__doc__)}\n\n{_table(section)}")
-    return re.sub(r"docs/(\w+\.md)", r"[\1](\1)", "\n".join(parts))
+    return re.sub(r"docs/(\w+\.md)(#[\w-]+)?", r"[\1](\1\2)", "\n".join(parts))
 
 
 def _table(section: type[BaseModel], keys: list[str] | None = None) -> str:
@@ -237,7 +240,7 @@ libraries and inspects running code. This page is generated from the declaration
 a patch without one.
 
 A patch is applied only in processes that need it. The entries named `-internals` list the private names that an engine
-or adapter relies on. If a release lacks one, an unedited script [falls back to restarts](releases.md#other-releases).
+or adapter relies on. If a release lacks one, an unedited script [falls back to restarts](install.md#other-releases).
 `elaswave doctor` checks all patches.
 
 Outside of a worker, `import elaswave` changes nothing in torch. It only sets a default for `CUBLAS_WORKSPACE_CONFIG`,
@@ -286,6 +289,7 @@ PAGES = {
     "patches.md": patches_page,
     "scenarios.md": scenarios_page,
     "settings.md": settings_page,
+    **DIAGRAMS,
 }
 
 if __name__ == "__main__":

@@ -1,6 +1,7 @@
-"""Every relative link of the documents leads to a file that is there, and to a heading in it."""
+"""Links of the documents, and pages that the code names, lead to files that are there, and to headings in them."""
 
 import re
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -9,6 +10,8 @@ ROOT = Path(__file__).parents[2]
 PAGES = sorted({ROOT / "README.md", *(path for name in ("docs", "examples") for path in (ROOT / name).rglob("*.md"))})
 LINK = re.compile(r"\]\(([^)\s]+)\)")
 FENCE = re.compile(r"^```.*?^```$", re.MULTILINE | re.DOTALL)
+NAMED_PAGE = re.compile(r"\bdocs/\w+\.md(?:#[\w-]+)?")
+OF_OTHER_PROJECTS = {"docs/performance.md", "docs/validation.md"}  # sources that benchmarks cite
 
 
 def anchors(page: Path) -> set[str]:
@@ -28,11 +31,15 @@ def broken(page: Path) -> list[str]:
     for link in LINK.findall(FENCE.sub("", page.read_text())):
         if re.match(r"[a-z]+:", link):
             continue
-        path, _, anchor = link.partition("#")
-        target = page.parent / path if path else page
-        if not target.exists() or (anchor and anchor not in anchors(target)):
+        if not exists(link, page):
             wrong.append(link)
     return wrong
+
+
+def exists(link: str, page: Path) -> bool:
+    path, _, anchor = link.partition("#")
+    target = page.parent / path if path else page
+    return target.exists() and (not anchor or anchor in anchors(target))
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
@@ -44,3 +51,19 @@ def test_a_link_that_leads_nowhere_is_found(tmp_path: Path):
     page = tmp_path / "page.md"
     page.write_text("# One `thing`, two\n[a](#one-thing-two) [b](#three) [c](gone.md) [d](https://example.org/x#y)\n")
     assert broken(page) == ["#three", "gone.md"]
+
+
+def test_messages_and_comments_name_pages_that_exist():
+    patterns = ("elaswave/**/*.py", "examples/*.*", "configs/**/*.*", "launch/**/*.*", "docker/*")
+    files = [file for pattern in patterns for file in ROOT.glob(pattern)]
+    named = {(link, file.name) for file in files for link in NAMED_PAGE.findall(file.read_text())}
+    assert len(named) > 30
+    missing = {(link, name) for link, name in named if not exists(link, ROOT / "README.md")}
+    assert {(link, name) for link, name in missing if link not in OF_OTHER_PROJECTS} == set()
+
+
+def test_moved_pages_lead_to_pages_that_exist():
+    listing = ROOT / "docs/moved.toml"
+    moved = tomllib.loads(listing.read_text())
+    assert [new for new in moved.values() if not exists(new, listing)] == []
+    assert [old for old in moved if exists(old, listing) or old.partition("#")[0] not in moved] == []

@@ -1,9 +1,11 @@
-"""The tutorial's script runs as it stands, and the README shows its loop."""
+"""The tutorial's script runs as it stands, and the README shows its loop and today's figures."""
 
 import re
 import subprocess
 import sys
 from pathlib import Path
+
+from support import goodput
 
 ROOT = Path(__file__).parents[2]
 
@@ -23,3 +25,11 @@ def test_bring_your_own_model(tmp_path: Path) -> None:
 
 def test_the_loop_of_the_readme_is_that_of_the_tutorial() -> None:
     assert first_script("docs/tutorial.md").endswith(first_script("README.md"))
+
+
+def test_the_goodput_of_the_readme_follows_from_the_benchmarks() -> None:
+    assert goodput.table() in (ROOT / "README.md").read_text(), "run `python -m support.goodput` in tests/"
+
+
+def test_the_readme_is_short() -> None:
+    assert (ROOT / "README.md").stat().st_size <= 8000

@@ -64,7 +64,7 @@ def describe(finding: Finding, suspects: Sequence[WorkerProfile], others: Sequen
             return (
                 f"workers get different {what} from the same gradients, and too few workers agree to continue. An "
                 "optimizer that sums over all parameters, or draws random numbers, can't step shards: see "
-                f"docs/optimizers.md. If yours does neither, test {who} with `{BURN_IN}`"
+                f"docs/sharded.md#optimizers. If yours does neither, test {who} with `{BURN_IN}`"
             )
         case Cause.UNDECIDED:
             return (

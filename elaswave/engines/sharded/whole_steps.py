@@ -89,7 +89,7 @@ class WholeSteps:
         elif steps_by_row(optimizer, exactly=exactly):
             return
         elif obstacle := why_not_whole(optimizer):
-            why = f"can't step each parameter of a sharded model by itself: {obstacle}. See docs/optimizers.md"
+            why = f"can't step each parameter of a sharded model by itself: {obstacle}. See docs/sharded.md#optimizers"
             raise NotElastic("optimizer", type(optimizer).__name__, why)
         before = optimizer.register_step_pre_hook(self._begin)
         self._hooks[optimizer] = before, optimizer.register_step_post_hook(lambda *_: self._endings.pop()())

@@ -51,7 +51,7 @@ if not launched.is_hiding_deferred:
     launched.hide_launcher()  # before a script asks for a device
 
 REFUSED_ARGUMENTS = {  # arguments that are not elastic, and what to do instead
-    "megatron_lm_plugin": "leave it out, or see docs/model.md for models that don't fit",
+    "megatron_lm_plugin": "leave it out, or see docs/pipeline.md for models that don't fit",
     "torch_tp_plugin": "every worker computes whole batches; leave it out",
 }
 NOT_ACCUMULATED = (

@@ -1,1 +1,1 @@
-"""NeMo Automodel's recipe for language models, on the sharded engine; see docs/automodel.md."""
+"""NeMo Automodel's recipe for language models, on the sharded engine; see docs/torchtitan.md."""

@@ -300,7 +300,7 @@ def _new_recipe(kind: type, *arguments: Any, **options: Any) -> Any:
     config = next(iter((*arguments, *options.values())), None)
     refused = ", ".join(settings.refusals(config)) if kind is PlainRecipe else f"the recipe {kind.__name__}"
     if refused and starts_as_main():
-        log.warning(f"not elastic: {refused}; see docs/automodel.md")
+        log.warning(f"not elastic: {refused}; see docs/torchtitan.md#nemo-automodel")
     return object.__new__(kind if refused else Recipe)
 
 

@@ -71,7 +71,7 @@ VISIBLE_VARIABLES = ("RANK", "WORLD_SIZE")  # scripts derive sizes from these; A
 NODE_SOCKET = "ELASWAVE_NODE_SOCKET"
 LOCAL_RANK = "ELASWAVE_LOCAL_RANK"  # for a script that calls `elaswave.join` itself
 OWN_GROUP_REFUSAL = (
-    "is used beside the framework, and has a fixed size; leave it to the framework, or see docs/from_ddp.md"
+    "is used beside the framework, and has a fixed size; leave it to the framework, or see docs/loop.md#from-ddp"
 )
 
 _held_job: Job | None = None

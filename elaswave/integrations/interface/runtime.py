@@ -80,7 +80,7 @@ class Runtime:
             structure: returns what is missing from that state, so that only a replay makes it.
             steps_by_closure: the optimizer's step computes the batches.
             replays_batches: false if a replayed step can do without any.
-            runs_ahead: the step before an interrupted one may be offered again, too; see docs/snapshots.md.
+            runs_ahead: the step before an interrupted one may be offered again, too; see docs/sharded.md.
         """
         loop = self._loop
         loop.corrections = corrections

@@ -368,6 +368,6 @@ def _before_process_group() -> None:
     marks.note_group()
     collectives.watch()
     if os.environ.get("RANK") == os.environ.get("TORCHELASTIC_RESTART_COUNT") == "0":
-        what = f"{safe_restarts.describe_plan()}; to continue in place, see docs/from_ddp.md"
+        what = f"{safe_restarts.describe_plan()}; to continue in place, see docs/loop.md#from-ddp"
         log.info(f"{script} keeps its {size} processes: {what}")
         warn_without_job()

@@ -226,7 +226,7 @@ class Gradients:
             f"in step {step}, two computations of a batch gave different gradients. The job continues, but its "
             "results are not bitwise reproducible. Probably a kernel adds atomically, as fused experts do. "
             f"{self._changes}If the next batch shows that it depends on the one before it, the script is refused: see "
-            "docs/loop_rules.md"
+            "docs/loop.md#what-raises-an-error"
         )
 
     def _refuse(self, parameter: nn.Parameter) -> NotElastic:

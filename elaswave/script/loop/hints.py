@@ -20,7 +20,8 @@ COMPACT_BITS_MIN = 16  # with fewer, a gradient of a thousandth of the largest i
 LOOP_PACKAGES = ("elaswave.engines.loop.", "elaswave.script.")  # their frames lie between a script's and a step's
 UNEVEN_LANES = (
     "the stream is read in lanes, each of which starts over by itself, and {imbalance}. Samples of shorter lanes are "
-    "repeated before those of longer ones have come once, so the training may skip some. {remedy}; see docs/data.md"
+    "repeated before those of longer ones have come once, so the training may skip some. {remedy}; "
+    "see docs/loop.md#streams"
 )
 EVEN_LANES = "Give all lanes equally many samples, or leave out steps= and write one loop for each pass"
 NEW_RUN = "This run keeps the order in which an earlier release has begun it; a new one gets the batches of its loader"

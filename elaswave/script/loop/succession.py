@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 POLL_S = 0.02
 WAITING = (
     "the others wait for a new main worker to run the script from its first line, as it asks `is_main` before its "
-    "first batch; see docs/main_worker.md"
+    "first batch; see docs/new_workers.md#the-main-worker"
 )
 JOIN = Request(journal=None, events=None, state="", point=None)
 MISSED = "has not come to the place of the script at which the others wait for a main worker"

@@ -26,7 +26,7 @@ from elaswave.script.variables.objects import LONG_CONTAINER, Reached, Roots, is
 from elaswave.script.variables.values import PARTS_MAX
 
 REBOUND_BYTES_MAX = 16 << 10  # a larger tensor that each step binds anew is probably a batch
-REMEDY = "change them on all workers, see docs/main_worker.md"
+REMEDY = "change them on all workers, see docs/new_workers.md#the-main-worker"
 
 
 class MainValues:

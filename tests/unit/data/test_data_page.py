@@ -1,15 +1,17 @@
-"""The example of docs/data.md runs as it stands, and learns."""
+"""The example of a data set in docs/pipeline.md runs as it stands, and learns."""
 
 import re
 import subprocess
 import sys
 from pathlib import Path
 
-PAGE = Path(__file__).parents[3] / "docs" / "data.md"
+from support.documented import section
+
+PAGE = Path(__file__).parents[3] / "docs" / "pipeline.md"
 
 
 def test_the_example_trains(tmp_path: Path) -> None:
-    code = re.search(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL)
+    code = re.search(r"```python\n(.*?)```", section(PAGE, "Data"), re.DOTALL)
     assert code is not None
     script = tmp_path / "sentences.py"
     script.write_text(code.group(1))
