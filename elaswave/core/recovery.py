@@ -18,9 +18,9 @@ from elaswave.core.replacements import (
     choose_replacement,
     make_room_if_chosen,
     merge_timings,
-    wait_for_replacements,
     wait_for_standby,
 )
+from elaswave.core.waiting import ReplacementWait
 from elaswave.errors import PeerLost, Unrecoverable
 from elaswave.launch import bootstrap
 from elaswave.links.group import GroupSpec
@@ -141,7 +141,7 @@ def _compare_measurements(member: Member, recovery: Recovery, view: View) -> Vie
         member.timings.is_loop_left = True
     recovery.choice, recovery.reason_of_choice = choose_replacement(timings, recovery.before, view)
     if recovery.choice is Choice.WAIT:
-        newer_view = wait_for_replacements(member, view, PATIENCE * (timings.arrival_s or 0.0))
+        newer_view = ReplacementWait.to_save_time(member, PATIENCE * (timings.arrival_s or 0.0)).next_view()
         if newer_view is not None:
             return newer_view
     if is_plan_stale:

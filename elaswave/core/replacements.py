@@ -2,17 +2,16 @@
 
 from collections import deque
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from statistics import median
 from typing import TYPE_CHECKING
 
-from elaswave.base.clock import SYSTEM, Clock, Deadline
+from elaswave.base.clock import SYSTEM, Clock
 from elaswave.base.topology import View, absent_from, lost_between
 from elaswave.core.carrier import gather_rows
 from elaswave.core.choice import Choice, Outlook, decide
-from elaswave.core.views import at_boundary
-from elaswave.errors import DeadlineExceeded, Fenced
+from elaswave.core.waiting import ReplacementWait
+from elaswave.errors import Fenced
 from elaswave.launch.worker import exit_report, successor
 from elaswave.launch.worker.node_client import NodeClient
 
@@ -24,7 +23,6 @@ REMEMBERED = 8  # number of last steps, recoveries and arrivals whose median is 
 NOT_MEASURED = -1
 LOOP_LEFT = 1 << 40  # in place of a step number, and larger than any real one
 PATIENCE = 2.0  # stop waiting after this multiple of the expected time
-POLL_S = 0.02
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,24 +126,6 @@ def choose_replacement(timings: MedianTimings, before: View | None, view: View) 
     return decide(outlook)
 
 
-def wait_for_replacements(member: "Member", view: View, limit_s: float) -> View | None:
-    """Wait for the view with the replacements; None after the timeout, or if none is coming. Collective."""
-    limit_us = round(1e6 * limit_s)
-    began_s = member.recorder.clock.monotonic()
-    while True:
-        waited_us = round(1e6 * (member.recorder.clock.monotonic() - began_s))
-        is_in_vain = not member.client.coming_ranks
-        rows = gather_rows(member.world(), [member.newest_epoch(), waited_us, is_in_vain])
-        member.agreed_epoch = min(row[0] for row in rows)
-        target = at_boundary(view, member.newer_views, member.agreed_epoch)
-        if target is not None and not target.paused:
-            return target
-        if max(row[1] for row in rows) > limit_us or all(row[2] for row in rows):
-            return None
-        with suppress(DeadlineExceeded):
-            member.client.wait_view(member.newest_epoch(), Deadline(POLL_S, member.recorder.clock))
-
-
 def wait_for_standby(member: "Member", view: View) -> View | None:
     """The view with a failed worker's replacement, which can replay from then on; None if it takes too long.
 
@@ -155,7 +135,7 @@ def wait_for_standby(member: "Member", view: View) -> View | None:
         return None
     own_row = [member.liveness.losses_after(member.step), round(1e6 * member.engine.patience_for_standby_s())]
     losses, limits_us = zip(*gather_rows(member.world(), own_row), strict=True)
-    return wait_for_replacements(member, view, min(limits_us) / 1e6) if max(losses) <= 1 else None
+    return ReplacementWait.to_save_time(member, min(limits_us) / 1e6).next_view() if max(losses) <= 1 else None
 
 
 def make_room_if_chosen(client: "Client", *, is_last: bool, at_once: bool) -> None:

@@ -20,7 +20,7 @@ from elaswave.base.clock import Deadline
 from elaswave.base.files import write_file
 from elaswave.base.topology import View
 from elaswave.core.checkpoints import Checkpoints
-from elaswave.core.replacements import POLL_S
+from elaswave.core.waiting import POLL_S
 from elaswave.errors import DeadlineExceeded, LaunchError, Unrecoverable
 from elaswave.launch import seal
 from elaswave.launch.bootstrap import EXIT_GOES_BACK

@@ -102,19 +102,20 @@ class Admission:
         """In a recovery: wait until all new members have replayed all steps, and admit them; false if they haven't."""
         deadline = Deadline(min(limit_s, self._member.mesh.timeout_s / 2), self._member.recorder.clock)
         while self._new_members():
-            self._listen_for_signals()
-            if not all(gather_json(self._workers.group, self._wait_for_signals(deadline.left_s()))):
+            if not self._welcome_within(deadline.left_s()):
                 return False
-            self.welcome()
         return True
 
     def meet_replacements(self, limit_s: float) -> None:
         """The others wait for missing ranks: meet their replacements, if these are ready within the limit."""
-        self._listen_for_signals()
-        if all(gather_json(self._workers.group, self._wait_for_signals(limit_s))):
-            self.welcome()
-        else:
+        if not self._welcome_within(limit_s):
             wait_a_moment(self._loop)
+
+    def _welcome_within(self, limit_s: float) -> bool:
+        self._listen_for_signals()
+        if are_ready := all(gather_json(self._workers.group, self._wait_for_signals(limit_s))):
+            self.welcome()
+        return are_ready
 
     def _listen_for_signals(self) -> None:
         world = self._member.world()

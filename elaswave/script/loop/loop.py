@@ -19,6 +19,7 @@ from elaswave.core.ending import errors_end_worker, exit_status, is_left_by_choi
 from elaswave.core.engine import StepResult
 from elaswave.core.member import Member
 from elaswave.core.step import commit_step
+from elaswave.core.waiting import ReplacementWait
 from elaswave.errors import ConfigError, Dismissed, NotElastic
 from elaswave.launch import seal
 from elaswave.launch.unedited import start_seed
@@ -59,7 +60,6 @@ from elaswave.script.loop.sized_steps import Steps
 from elaswave.script.loop.step import Step
 from elaswave.script.loop.succession import as_successor, leader
 from elaswave.script.loop.trackers import Trackers
-from elaswave.script.loop.waiting import ReplacementWait
 from elaswave.script.loop.workers import ActiveWorkers, KnownWorkers
 from elaswave.script.replay.fallback import Fallback
 from elaswave.script.replay.inspection import Inspector
@@ -151,7 +151,7 @@ class Loop:
         self.ranks = Ranks(self)
         self.replayed = ReplayedSteps(self)
         self.inspector = Inspector(self)
-        self.waiting = ReplacementWait(self)
+        self.waiting = ReplacementWait(member, lambda: self.workers.group)
         self.verification = Verification(self)
         self.fallback = Fallback(self)
         self.unused_gradients = UnusedGradients(self)

@@ -16,11 +16,11 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from elaswave.base.log import worker_log
+from elaswave.core.waiting import show_progress
 from elaswave.errors import ConfigError, Differs, Fenced, PeerLost
 from elaswave.launch import seal
 from elaswave.launch.worker import successor
 from elaswave.launch.worker.node_client import NodeClient
-from elaswave.run.events import StepPart
 from elaswave.script.loop.handover import Answer, Handover, Point, Request
 
 if TYPE_CHECKING:
@@ -149,11 +149,8 @@ def _can_hand_over(loop: "Loop") -> bool:
 
 def wait_a_moment(loop: "Loop") -> None:
     """Without being taken for hung; raises PeerLost."""
-    member = loop.member
-    if not member.has_finished:
-        member.liveness.note_point(member.step, StepPart.SNAPSHOT)
-    member.mesh.announce_progress()
-    member.mesh.poll(POLL_S)
+    show_progress(loop.member)
+    loop.member.mesh.poll(POLL_S)
 
 
 def _state_of(loop: "Loop") -> dict[str, Any]:

@@ -8,9 +8,11 @@ import pytest
 from support.planning import view_of
 
 from elaswave.base.topology import View, ViewMember
-from elaswave.core import replacements
+from elaswave.core import replacements, waiting
 from elaswave.core.choice import Choice
-from elaswave.core.replacements import MedianTimings, Timings, choose_replacement, merge_timings, wait_for_replacements
+from elaswave.core.replacements import MedianTimings, Timings, choose_replacement, merge_timings
+from elaswave.core.views import WorkerViews
+from elaswave.core.waiting import ReplacementWait
 from elaswave.errors import DeadlineExceeded
 
 SEEN = MedianTimings(steps_left=100, step_s=1.0, shrink_s=0.5, admit_s=0.2, arrival_s=20.0)
@@ -102,32 +104,38 @@ def test_one_that_has_just_come_decides_as_the_others_do():
         assert choose_replacement(seen, None, LOST) == choose_replacement(seen, BEFORE, LOST)
 
 
+def row_of_other(epoch: int, waited_s: float, *, is_coming: bool = True) -> list[object]:
+    return [epoch, is_coming, waited_s, False, "a", False]
+
+
 def job_of(epochs: list[int], monkeypatch: pytest.MonkeyPatch) -> Any:
     """One whose other member has received views up to these epochs, look by look; each look takes 0.1 s."""
     watch, told = Watch(), iter(epochs)
-    job = SimpleNamespace(newer_views=[], world=lambda: None, recorder=SimpleNamespace(clock=watch), agreed_epoch=0)
-    job.newest_epoch = lambda: job.newer_views[-1].epoch if job.newer_views else 3
+    views = WorkerViews(current=LOST, entered_epoch=3)
+    job = SimpleNamespace(views=views, recorder=SimpleNamespace(clock=watch), agreed_epoch=0)
+    job.world = lambda: SimpleNamespace(rank=0)
+    job.newest_epoch = lambda: views.newest_epoch
 
     def look(newer_than: int, deadline: object) -> None:
         watch.at += 0.1
-        job.newer_views.append(BACK) if not job.newer_views and watch.at > 100.15 else None
-        if not job.newer_views:
+        views.newer.append(BACK) if not views.newer and watch.at > 100.15 else None
+        if not views.newer:
             raise DeadlineExceeded("not yet")
 
-    job.client = SimpleNamespace(wait_view=look, coming_ranks=(2,))
-    monkeypatch.setattr(replacements, "gather_rows", lambda group, row: [row, [next(told), 0, False]])
+    job.client = SimpleNamespace(wait_view=look, coming_ranks=(2,), node_id="a", node_signal=0)
+    monkeypatch.setattr(waiting, "gather_json", lambda group, row: [row, row_of_other(next(told), row[2])])
     return job
 
 
 def test_the_view_is_entered_once_all_have_it(monkeypatch: pytest.MonkeyPatch):
     job = job_of([3, 3, 3, 4], monkeypatch)
-    assert wait_for_replacements(job, LOST, limit_s=10.0) == BACK
+    assert ReplacementWait.to_save_time(job, 10.0).next_view() == BACK
     assert job.agreed_epoch == 4
 
 
 def test_nobody_waits_for_ever(monkeypatch: pytest.MonkeyPatch):
     job = job_of([3] * 99, monkeypatch)
-    assert wait_for_replacements(job, LOST, limit_s=2.0) is None
+    assert ReplacementWait.to_save_time(job, 2.0).next_view() is None
 
 
 @pytest.mark.parametrize(
@@ -138,8 +146,10 @@ def test_a_wait_for_a_coming_rank_ends_once_all_know_that_it_is_not(
 ):
     job = job_of([], monkeypatch)
     job.client.coming_ranks = coming
-    monkeypatch.setattr(replacements, "gather_rows", lambda group, row: [row, [row[0], 0, is_in_vain_for_other]])
-    assert wait_for_replacements(job, LOST, limit_s=10.0) == expected
+    monkeypatch.setattr(
+        waiting, "gather_json", lambda group, row: [row, row_of_other(row[0], 0.0, is_coming=not is_in_vain_for_other)]
+    )
+    assert ReplacementWait.to_save_time(job, 10.0).next_view() == expected
 
 
 def test_waiting_is_weighed_against_steps_that_are_longer_by_the_share_of_the_missing():
@@ -168,18 +178,18 @@ def test_only_the_last_measurements_count():
     assert timings.row(0)[1] == 1_000_000
 
 
-def test_the_wait_ends_when_the_member_that_has_waited_longest_is_past_the_limit(monkeypatch: pytest.MonkeyPatch):
+def test_the_wait_ends_when_all_members_are_past_the_limit(monkeypatch: pytest.MonkeyPatch):
     job = job_of([], monkeypatch)
-    waits_of_other = [0, 2_000_000, 2_000_001, 9_000_000]
-    rows = []
+    waits_of_other_s = [9.0, 0.05, 0.051]
+    waits_s = []
 
-    def gather_rows(group, row):
-        rows.append(row)
-        return [row, [3, waits_of_other.pop(0), False]]
+    def gather_json(group, row):
+        waits_s.append(row[2])
+        return [row, row_of_other(3, waits_of_other_s.pop(0))]
 
-    monkeypatch.setattr(replacements, "gather_rows", gather_rows)
-    assert wait_for_replacements(job, LOST, limit_s=2.0) is None
-    assert [waited_us for _, waited_us, _ in rows] == [0, 100_000, 200_000]
+    monkeypatch.setattr(waiting, "gather_json", gather_json)
+    assert ReplacementWait.to_save_time(job, 0.05).next_view() is None
+    assert waits_s == pytest.approx([0.0, 0.1, 0.2])
 
 
 def test_timings_of_another_length_are_refused():

@@ -4,9 +4,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from elaswave.core import waiting
+from elaswave.core.waiting import NOT_WAITING, ReplacementWait
 from elaswave.run.events import Recorder
-from elaswave.script.loop import waiting
-from elaswave.script.loop.waiting import NOT_WAITING, ReplacementWait
 
 
 class Survivor:
@@ -28,7 +28,7 @@ class Survivor:
             step=3,
         )
         self.group = SimpleNamespace(rank=rank)
-        self.wait = ReplacementWait(SimpleNamespace(member=member, workers=SimpleNamespace(group=self.group)))
+        self.wait = ReplacementWait(member, lambda: self.group)
         monkeypatch.setattr(waiting, "gather_json", self._gather)
         monkeypatch.setattr(waiting, "tell_user", self.lines.append)
 

@@ -1,19 +1,25 @@
-"""The one way in which the survivors of a loop wait for replacements, whatever they need them for."""
+"""The one way in which survivors wait for replacements, whatever their engine, and whatever they need them for."""
 
+from collections.abc import Callable
+from contextlib import suppress
 from itertools import compress
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, Self
 
+from elaswave.base.clock import Deadline
 from elaswave.base.formatting import duration
+from elaswave.base.topology import View
 from elaswave.core.carrier import gather_json
-from elaswave.errors import PeerLost
+from elaswave.errors import DeadlineExceeded, PeerLost
 from elaswave.launch.command import tell_user
+from elaswave.links.group import Group
 from elaswave.run.event_fields import Waiting
-from elaswave.script.loop.succession import wait_a_moment
+from elaswave.run.events import StepPart
 
 if TYPE_CHECKING:
-    from elaswave.script.loop.loop import Loop
+    from elaswave.core.member import Member
 
 NOT_WAITING = -1.0  # in place of the seconds that a worker has waited
+POLL_S = 0.02
 
 
 class Review(NamedTuple):
@@ -31,37 +37,65 @@ class Review(NamedTuple):
 
 
 class ReplacementWait:
-    def __init__(self, loop: "Loop") -> None:
-        self._loop = loop
+    """`survivors` gives the group of those that wait, which changes with each view."""
+
+    def __init__(self, member: "Member", survivors: Callable[[], Group]) -> None:
+        self._member = member
+        self._survivors = survivors
+        self._patience_s: float | None = None  # if the survivors can go on without the replacements
         self._since_s: float | None = None
         self._informs_user = False  # it has waited longest; the first worker may be a replacement that came meanwhile
 
+    @classmethod
+    def to_save_time(cls, member: "Member", patience_s: float) -> Self:
+        """A wait of all members that begins now. It counts as a part of their recovery, so the user isn't told."""
+        wait = cls(member, member.world)
+        wait._patience_s = patience_s
+        wait._since_s = member.recorder.clock.monotonic()
+        return wait
+
     @property
     def limit_s(self) -> float:
-        settings = self._loop.member.config.elasticity
+        if self._patience_s is not None:
+            return self._patience_s
+        settings = self._member.config.elasticity
         return settings.wait_for_workers_s + settings.start_timeout_s
 
     def review(self, reason: str, *, is_coming: bool = True) -> Review:
         """Collective; raises PeerLost. `reason`: for what the survivors need further workers."""
-        return self._review(reason, is_coming=is_coming, is_leaving=self._loop.member.client.is_leaving)
+        return self._review(reason, is_coming=is_coming, is_leaving=self._member.client.is_leaving)
 
     def review_between_steps(self, reason: str, *, is_coming: bool = True) -> Review:
         """For a wait that no stop ends, as the step boundary lets workers leave. By default a new node may join."""
         return self._review(reason, is_coming=is_coming, is_leaving=False)
 
-    def await_view(self, reason: str) -> None:
-        """In a recovery: raises PeerLost to enter a view with further members; returns if none comes. Collective."""
-        member = self._loop.member
-        while not (review := self.review_between_steps(reason)).why_over:
+    def next_view(self, reason: str = "") -> View | None:
+        """In a recovery: the view with further members, once all have it; None if none comes. Collective."""
+        member = self._member
+        is_needed = self._patience_s is None
+        while True:
+            review = self.review_between_steps(reason, is_coming=is_needed or bool(member.client.coming_ranks))
+            if not is_needed:  # all members have taken part
+                member.agreed_epoch = review.newest_epoch
             if (view := member.views.at_boundary(review.newest_epoch)) is not None and not view.paused:
-                member.views.agreed_next = view
-                raise PeerLost(view.epoch)
-            wait_a_moment(self._loop)
+                return view
+            if review.why_over:
+                return None
+            if is_needed:
+                show_progress(member)
+            with suppress(DeadlineExceeded):
+                member.client.wait_view(member.newest_epoch(), Deadline(POLL_S, member.recorder.clock))
+
+    def await_view(self, reason: str) -> None:
+        """Raises PeerLost, which makes the recovery enter the `next_view`; returns if none comes."""
+        if (view := self.next_view(reason)) is not None:
+            self._member.views.agreed_next = view
+            raise PeerLost(view.epoch)
         self.end()
 
     def _review(self, reason: str, *, is_coming: bool, is_leaving: bool) -> Review:
-        member = self._loop.member
-        group = self._loop.workers.group
+        member = self._member
+        group = self._survivors()
         now_s = member.recorder.clock.monotonic()
         waited_s = NOT_WAITING if self._since_s is None else now_s - self._since_s
         client = member.client
@@ -86,12 +120,19 @@ class ReplacementWait:
     def end(self) -> None:
         """Every survivor records it, as the one that has recorded the beginning may have failed."""
         if self._since_s is not None:
-            waited_s = self._loop.member.recorder.clock.monotonic() - self._since_s
+            waited_s = self._member.recorder.clock.monotonic() - self._since_s
             self._since_s = None
             self._emit(f"the job has waited {duration(waited_s)} for replacements", waited_s)
 
     def _emit(self, message: str, waited_s: float | None = None) -> None:
-        member = self._loop.member
+        member = self._member
         member.recorder.emit(Waiting, step=member.step, message=message, waited_s=waited_s)
         if self._informs_user:
             tell_user(message)
+
+
+def show_progress(member: "Member") -> None:
+    """A member that waits must not be taken for hung."""
+    if not member.has_finished:
+        member.liveness.note_point(member.step, StepPart.SNAPSHOT)
+    member.mesh.announce_progress()
