@@ -31,6 +31,7 @@ class Layout(NamedTuple):
     batches: int = 3
     recomputes: bool = False
     kills: str = ""
+    nodes: int = 1
 
     @property
     def group_size(self) -> int:
@@ -54,7 +55,9 @@ def draw_layout(seed: int) -> Layout:
         if layout.group_size > 1 and layout.workers <= WORKERS_MAX:
             place = chance.choice(["counted", "backward", "optimizer"])
             kill = f"{chance.randint(1, 5)}:{place}:{chance.randrange(layout.workers)}"
-            return layout._replace(recomputes=chance.random() < 0.5, kills=kill)
+            recomputes = chance.random() < 0.5
+            nodes = chance.choice([count for count in (1, 2, 3) if layout.workers % count == 0])
+            return layout._replace(recomputes=recomputes, kills=kill, nodes=nodes)
 
 
 def weights_of(job: TrainJob) -> dict[str, torch.Tensor]:
@@ -74,6 +77,7 @@ def numbers_of(shown: str) -> torch.Tensor:
         pytest.param(Layout(ep=2, shards=3, batches=5, kills="2:counted:0"), marks=slow),
         pytest.param(Layout(cp=2, ep=4, kills="4:optimizer:2"), marks=slow),
         pytest.param(Layout(tp=2, cp=2, ep=2, kills="2:backward:3"), marks=slow),
+        pytest.param(Layout(tp=2, ep=2, replicas=2, kills="3:backward:2", nodes=2), marks=slow),
         *(pytest.param(draw_layout(seed), marks=slow) for seed in SEEDS),
     ],
     ids=lambda layout: "-".join(map(str, layout)),
@@ -81,14 +85,16 @@ def numbers_of(shown: str) -> torch.Tensor:
 def test_a_layout_trains_as_under_torchrun_and_with_the_bits_of_one_healthy_group(
     layout: Layout, job: TrainJob, tmp_path: Path
 ):
-    agent = start(job, layout.workers, KILLS=layout.kills, **layout.environment)
-    wounded = bits(job, agent)
+    variables = {"KILLS": layout.kills, **layout.environment}
+    agents = [start(job, layout.workers // layout.nodes, nodes=layout.nodes, **variables) for _ in range(layout.nodes)]
+    wounded = bits(job, *agents)
+    numbers = numbers_of("".join(map(job.output, agents)))
     assert num_processes(job) == layout.workers + 1, job.story()
     assert violations(check(job.run_folder)) == []
     with closing(TrainJob(tmp_path / "stock")) as stock:
         plain = stock.stock_torchrun(layout.workers, [SCRIPT, str(stock.folder)], layout.environment | {"STOCK": "1"})
         assert stock.ended(plain) == 0, stock.story()
-        torch.testing.assert_close(numbers_of(job.output(agent)), numbers_of(stock.output(plain)), rtol=1e-5, atol=0)
+        torch.testing.assert_close(numbers, numbers_of(stock.output(plain)), rtol=1e-5, atol=0)
         torch.testing.assert_close(weights_of(job), weights_of(stock), rtol=0, atol=1e-5)
     with closing(TrainJob(tmp_path / "healthy")) as healthy:
         assert bits(healthy, start(healthy, layout.group_size, **layout._replace(replicas=1).environment)) == wounded

@@ -1,8 +1,11 @@
 """torchtitan survives failures with the bits of one worker, and shares checkpoints with plain torchtitan."""
 
+import os
 import pickle
 import re
 import signal
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -180,3 +183,12 @@ def test_a_pipeline_is_named_and_keeps_its_processes(tmp_path: Path, data: Path)
     shown = Titan(tmp_path, data, "llama", *PLAIN).train("stages", 2, *pipeline, status=int(torch.__version__ < "2.14"))
     assert "not elastic: parallelism.pipeline_parallel_degree = 2" in shown
     assert "keeps its 2 processes" in shown
+
+
+@slow
+def test_deepep_is_named_as_not_elastic(data: Path):
+    """Its kernels need GPUs, so no job runs."""
+    command = [sys.executable, "-m", "support.titan_refusals"]
+    variables = os.environ | {"TITAN_DATA": str(data), "PYTHONPATH": str(ROOT / "tests")}
+    shown = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=200, check=True).stdout
+    assert {"standard:", "deepep: DeepEPTokenDispatcher"} <= {*shown.splitlines()}

@@ -11,16 +11,18 @@ BITS = re.compile(r"^bits (\w+)$", re.MULTILINE)
 STEP = re.compile(r"^step (\d+) loss (\S+) norm (\S+)$", re.MULTILINE)
 
 
-def start(job: TrainJob, workers: int, *settings: str, restarts: int = 100, **environment: object) -> Process:
+def start(
+    job: TrainJob, workers: int, *settings: str, restarts: int = 100, nodes: int = 1, **environment: object
+) -> Process:
     variables = {"ELASWAVE_SPARES": "0"} | {name: str(value) for name, value in environment.items()}
     command = [SCRIPT, str(job.folder), *settings]
-    return job.torchrun(workers, command=command, environment=variables, restarts=restarts)
+    return job.torchrun(workers, str(nodes), command=command, environment=variables, restarts=restarts)
 
 
-def bits(job: TrainJob, agent: Process) -> str:
+def bits(job: TrainJob, *agents: Process) -> str:
     """Of the final weights."""
-    assert job.ended(agent) == 0, job.story()
-    (digest,) = BITS.findall(job.output(agent))
+    assert {*map(job.ended, agents)} == {0}, job.story()
+    (digest,) = BITS.findall("".join(map(job.output, agents)))
     return digest
 
 

@@ -77,12 +77,12 @@ def llama():
     return _recipe(llama3.model_registry("debugmodel"), layers)
 
 
-def experts(count=3):
+def experts(count=3, dispatch="standard"):
     """Fewer experts than some tests have workers; the routers are balanced by their biases."""
     rope = CosSinRoPE.Config(dim=8, max_seq_len=64, theta=10000)
     sizes = {"n_layers": 1, "dim": WIDTH, "n_heads": 4, "n_kv_heads": 2, "head_dim": 8, "moe_hidden_dim": 32}
     layers = qwen3._build_qwen3_moe_layers(
-        **sizes, num_experts=count, top_k=2, rope=rope, attn_backend="flex", moe_comm_backend="standard"
+        **sizes, num_experts=count, top_k=2, rope=rope, attn_backend="flex", moe_comm_backend=dispatch
     )
     config = _recipe(qwen3.model_registry("debugmodel_moe"), layers)
     for _, moe, _, _ in config.model_spec.model.traverse(MoE.Config):
