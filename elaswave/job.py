@@ -138,7 +138,7 @@ class Job(Handle, PipelineCalls, FormerNames):
         if type(member.engine) is Engine:
             return False
         loop: Loop | None = getattr(member.engine, "loop", None)
-        return member.view is not None if loop is None else loop.index >= 0
+        return member.view is not None if loop is None else loop.status.index >= 0
 
     # -- a training loop of your own ---------------------------------------------------------------------------
 
@@ -228,13 +228,15 @@ class Job(Handle, PipelineCalls, FormerNames):
                     train(step)
         """
         loop = loop_of(self)
-        if loop.index >= 0:
-            raise ConfigError("job.resume_epoch", f"training loop {loop.index + 1}", "call it before the first loop")
+        if loop.status.index >= 0:
+            raise ConfigError(
+                "job.resume_epoch", f"training loop {loop.status.index + 1}", "call it before the first loop"
+            )
         from elaswave.script.loop.checkpoints import loop_to_resume
 
-        loop.first_index = self.on_main(lambda: loop_to_resume(loop))  # new workers begin with the same loop
-        loop.has_skipped_epochs = loop.first_index > 0
-        return loop.first_index
+        loop.status.first_index = self.on_main(lambda: loop_to_resume(loop))  # new workers begin with the same loop
+        loop.status.has_skipped_epochs = loop.status.first_index > 0
+        return loop.status.first_index
 
     @property
     def position(self) -> dict[str, Any]:
@@ -368,7 +370,7 @@ class Job(Handle, PipelineCalls, FormerNames):
 
             job.on_stop(save)
         """
-        loop_of(self).on_stop = save
+        loop_of(self).engine.on_stop = save
 
     # -- the end -----------------------------------------------------------------------------------------------
 

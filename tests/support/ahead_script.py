@@ -50,7 +50,7 @@ def train_step(step, count):
         if "perturbs" in FORM:
             scale(model, 0.5)
         step.log(loss=loss, size=x.abs().mean())
-    window_kills.reach("recomputation" if job.member.engine.loop.is_recomputing else "optimizer")
+    window_kills.reach("recomputation" if job.member.engine.loop.status.is_recomputing else "optimizer")
     nn.utils.clip_grad_norm_(model.parameters(), 0.1)
     optimizer.step()
     scheduler.step()

@@ -34,7 +34,7 @@ class ReplicatedEngine(LoopEngine):
     def __init__(self, member: Member) -> None:
         super().__init__(member, Kept())
         loop = self.loop
-        loop.assignment = BatchAssignment(loop.workers)
+        loop.assignment = BatchAssignment(loop.workers, loop.ranks)
         loop.gradients = Gradients(loop.kept, member.config.training.numerics)
         loop.saver = StateSaver(member, loop.kept, lambda: self.state_to_send() | script_state_of(loop))
         self._holders: list[Holders] = []
@@ -67,19 +67,21 @@ class ReplicatedEngine(LoopEngine):
         kept = loop.kept
         workers = loop.workers
         num_kept = len(kept.objects)
-        has_new = num_kept > loop.num_shared
+        has_new = num_kept > self.num_shared
         data = loop.batches.identity()
         if has_new:
             loop.gradients.is_proven = False
 
         def share() -> None:
-            workers.gather(f"begins training loop {loop.index + 1}, with {num_kept} kept objects and data {data}", None)
+            workers.gather(
+                f"begins training loop {loop.status.index + 1}, with {num_kept} kept objects and data {data}", None
+            )
             if has_new:
-                own_states = [kept.extra_state(), kept.states(loop.num_shared)] if workers.is_first else None
+                own_states = [kept.extra_state(), kept.states(self.num_shared)] if workers.is_first else None
                 extra_state, new_states = states.broadcast(workers.group, own_states, 0)
                 if not workers.is_first:
                     kept.load_extra_state(extra_state)
-                    kept.load(new_states, loop.num_shared)
+                    kept.load(new_states, self.num_shared)
 
         workers.run_together(share)
 
@@ -97,7 +99,7 @@ class ReplicatedEngine(LoopEngine):
     def adopt_state(self, sent: Mapping[str, Any]) -> None:
         load_state(self.loop, sent)
         self.member.checkpoints.saved_step = sent["saved"]
-        self.loop.main_id = sent["main"]
+        self.loop.status.main_id = sent["main"]
         for holders, holders_state in zip(self._holders, sent["holders"], strict=True):
             holders.load_state_dict(holders_state)
 

@@ -114,7 +114,7 @@ class RunAhead:
         self._count()
         recomputation = self._recomputation
         self._recomputation = None
-        loop.is_recomputing = loop.is_silent = False
+        loop.status.is_recomputing = loop.status.is_silent = False
         if recomputation is None:
             return
         loop.script.go_forward()
@@ -138,7 +138,7 @@ class RunAhead:
         """All workers have queued one for their batches; a chunk that went before it would hold it up."""
         loop = self._loop
         rounds = self._engine.rounds
-        if not (loop.is_computing and rounds.all_batches):
+        if not (loop.status.is_computing and rounds.all_batches):
             return
         self._num_in_batch += 1
         transit = self._snapshots.transit
@@ -150,7 +150,7 @@ class RunAhead:
         self._engine.communicate(lambda: transit.queue(num_due))
 
     def after_batch(self) -> None:
-        if self._loop.is_computing:
+        if self._loop.status.is_computing:
             self._num_per_batch = self._num_in_batch
             self._num_in_batch = 0
 
@@ -186,8 +186,8 @@ class RunAhead:
         """For `after_restoring`; `has_left`: the script won't take the pending step again."""
         loop = self._loop
         pending = self.pending
-        takes_steps = loop.is_in_step or loop.step_is_abandoned or loop.boundaries.is_between_steps
-        has_left = loop.is_left or loop.is_ending or not takes_steps
+        takes_steps = loop.is_in_step or loop.status.step_is_abandoned or loop.boundaries.is_between_steps
+        has_left = loop.status.is_left or loop.status.is_ending or not takes_steps
         recomputation = self._recomputation if pending is None else (pending.number, pending.weights_digest)
         return {"computed": recomputation and [*recomputation], "has_left": pending is not None and has_left}
 
@@ -200,7 +200,7 @@ class RunAhead:
             return True
         if self._recomputation is None:
             self._recomputation = computed
-            loop.is_recomputing = loop.is_silent = True
+            loop.status.is_recomputing = loop.status.is_silent = True
             loop.script.note_forward(is_in_next_step=self.pending is not None)
             if loop.workers.is_first:
                 worker_log.info(f"the snapshot of step {computed.step} had not arrived, so that step is computed again")

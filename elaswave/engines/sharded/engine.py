@@ -103,7 +103,7 @@ class ShardedEngine(LoopEngine):
         self.unkept = UnkeptTensors(self.kept, lambda: loop.is_in_step and self.is_live)
         self.meshes = torch_fsdp.Meshes()
         self.gradients = ShardedGradients(self, lambda: self.kept.units)
-        self.rounds = RoundAssignment(loop.workers)
+        self.rounds = RoundAssignment(loop.workers, loop.ranks)
         loop.gradients = self.gradients
         loop.assignment = self.rounds
         loop.saver = RowSaver(
@@ -111,7 +111,7 @@ class ShardedEngine(LoopEngine):
             self.kept,
             self.rows.committed,
             lambda: script_state_of(loop),
-            lambda: loop.weights_digest,
+            lambda: loop.status.weights_digest,
             lambda: self.script_grid,
             self.vacancy.served_parts,
         )
@@ -148,7 +148,7 @@ class ShardedEngine(LoopEngine):
         try:
             if isinstance(error, Exception) and not isinstance(error, ElasWaveError) and self._is_step_interrupted():
                 self.rows.script_error = f"{type(error).__name__}: {error}"
-                self.loop.step_is_abandoned = True
+                self.loop.status.step_is_abandoned = True
                 self.loop.workers.recover(within_step=True)
         finally:
             super().leave(member, error)
@@ -161,7 +161,7 @@ class ShardedEngine(LoopEngine):
             self.member.carrier.confirm(self.loop.workers.group)  # an aborted gather leaves arbitrary bytes
         except PeerLost:
             return True
-        return self.has_lost_member or self.loop.step_is_abandoned
+        return self.has_lost_member or self.loop.status.step_is_abandoned
 
     def close(self) -> None:
         self.kept.by_row.close()
@@ -202,7 +202,7 @@ class ShardedEngine(LoopEngine):
     def give_way_to(self, other: LoopEngine) -> None:
         """The script knows `fully_shard`, and has not used it."""
         self._leave_torch()
-        other.loop.on_stop = self.loop.on_stop
+        other.on_stop = self.on_stop
         other.loop.kept.buffer_rules = self.kept.buffer_rules
         for thing, copies in self._keep_calls:
             other.keep(thing, copies)
@@ -219,14 +219,18 @@ class ShardedEngine(LoopEngine):
         kept = self.kept
         workers = loop.workers
 
-        has_new = len(kept.objects) > loop.num_shared
-        has_new_data = loop.member.step == 0 and loop.index > 0  # those of the first loop may only have been evaluated
+        has_new = len(kept.objects) > self.num_shared
+        has_new_data = (
+            loop.member.step == 0 and loop.status.index > 0
+        )  # those of the first loop may only have been evaluated
 
         def share() -> None:
             data = f" and data {loop.batches.identity()}" if has_new_data else ""
-            workers.gather(f"begins training loop {loop.index + 1}, with {len(kept.objects)} kept objects{data}", None)
+            workers.gather(
+                f"begins training loop {loop.status.index + 1}, with {len(kept.objects)} kept objects{data}", None
+            )
             if has_new:
-                self.share_unsharded(source=0, takes=True, start=loop.num_shared)
+                self.share_unsharded(source=0, takes=True, start=self.num_shared)
 
         if has_new or has_new_data:
             workers.run_together(share)
@@ -253,8 +257,8 @@ class ShardedEngine(LoopEngine):
         """This new worker gets its rows when it begins the next step together with the others."""
         loop = self.loop
         adopt_position(loop, sent)
-        loop.main_id = sent["main"]
-        loop.num_shared = len(self.kept.objects)
+        loop.status.main_id = sent["main"]
+        self.num_shared = len(self.kept.objects)
 
     def load_checkpoint(self, stored: Mapping[str, Any]) -> None:
         self.rows.load_checkpoint(stored)
@@ -262,11 +266,11 @@ class ShardedEngine(LoopEngine):
     def save(self, timeout_s: float | None = None) -> None:
         if self.has_vacancy:  # the script's own ways to save need its model
             self.rows.save_before_end()
-            self.loop.stop_advice = self.member.checkpoints.advice()
+            self.stop_advice = self.member.checkpoints.advice()
         elif self.save_together is None:
             super().save(timeout_s)
         else:
-            self.loop.stop_advice = self.save_together()
+            self.stop_advice = self.save_together()
 
     @property
     def writes_checkpoints(self) -> bool:
@@ -328,14 +332,14 @@ class ShardedEngine(LoopEngine):
     def enter_loop(self, *, is_first_step: bool) -> None:
         self.has_begun = True
         self._first_step = self.member.step + 1
-        if self.loop.is_founder and self.script_grid.exchanges_tokens:
+        if self.loop.status.is_founder and self.script_grid.exchanges_tokens:
             fix_places(self.member.run_folder)
         if is_first_step:
             self.loop.workers.run_together(self._copy_first_rows)
 
     def _copy_first_rows(self) -> None:
         self.whole_weights.after_restoring()
-        if self.loop.is_founder:
+        if self.loop.status.is_founder:
             memory_check.check_hosts(self)
             memory_check.check_devices(self)
         self.loop.workers.group.barrier()  # in place of a step's vote; see `snapshots`
@@ -402,7 +406,7 @@ class ShardedEngine(LoopEngine):
 
     def confirm_results(self) -> None:
         if self.rounds.all_batches:
-            check_same_block(self.loop, "needs no further block")
+            check_same_block(self.member, self.loop.workers.group, "needs no further block")
         self.member.carrier.confirm(self.loop.workers.group)
 
     def agree(self) -> bool:
@@ -440,14 +444,14 @@ class ShardedEngine(LoopEngine):
         step = loop.present_step
         assert step is not None
         self.kept.reshard()
-        was_left = loop.is_left
-        loop.is_left = False
-        if step.whole and not loop.step_is_abandoned:
+        was_left = loop.status.is_left
+        loop.status.is_left = False
+        if step.whole and not loop.status.step_is_abandoned:
             try:
                 self._copy_new_rows(step, may_travel=not (was_left or self._num_repeats))
             except PeerLost:
-                loop.step_is_abandoned = True
-        if loop.step_is_abandoned:
+                loop.status.step_is_abandoned = True
+        if loop.status.step_is_abandoned:
             can_repeat = loop.ranks.sharded.note_interruption(step, was_left=was_left) and not was_left
             # what a framework has counted in this step is not put back, and a standby would take it over
             with self.swap.possible_in(step if can_repeat and not loop.inspector.follows_framework else None):
@@ -515,7 +519,7 @@ class ShardedEngine(LoopEngine):
             self.rows.install_again()
         else:
             loop.workers.recover()
-        loop.step_is_abandoned = False
+        loop.status.step_is_abandoned = False
         self.rows.is_restored = False
 
     def secure_step(self) -> None:
@@ -538,7 +542,7 @@ class ShardedEngine(LoopEngine):
         )
 
     def group_along(self, axes: str) -> Group:
-        self.swap.has_communicated |= not self.loop.is_computing
+        self.swap.has_communicated |= not self.loop.status.is_computing
         has_all = self.grid.stride(axes)[0] == self.grid.size
         return self.loop.workers.group if has_all else self.member.mesh.group(axes)
 
@@ -582,7 +586,7 @@ class ShardedEngine(LoopEngine):
 
     def communicate(self, work: Callable[[], Result]) -> Result | None:
         """Communicate on behalf of the script, which must not see a loss; None if the others can't answer."""
-        self.swap.has_communicated |= not self.loop.is_computing
+        self.swap.has_communicated |= not self.loop.status.is_computing
         if self.is_live and not self.served_check.is_on:
             try:
                 return work()
@@ -612,7 +616,7 @@ class ShardedEngine(LoopEngine):
         """In loops over batches, check that the workers' next collective is for the same block."""
         self.launch_posted()
         if self.rounds.all_batches:
-            self.communicate(lambda: check_same_block(self.loop, activity))
+            self.communicate(lambda: check_same_block(self.member, self.loop.workers.group, activity))
 
     def check_not_ended(self, what: str) -> None:
         if self.member.has_finished and self.grid.size > 1:
@@ -648,7 +652,7 @@ class ShardedEngine(LoopEngine):
             self.loop.workers.recover()
 
     def abandon_step(self) -> bool:
-        self.loop.step_is_abandoned |= self.loop.is_in_step
+        self.loop.status.step_is_abandoned |= self.loop.is_in_step
         return self.loop.is_in_step
 
     def recover_in_step(self) -> bool:
@@ -675,10 +679,10 @@ class ShardedEngine(LoopEngine):
                 loop.workers.recover(within_step=True)
         finally:
             self.rows.is_within_batches = False
-        if not loop.step_is_abandoned:
+        if not loop.status.step_is_abandoned:
             loop.present_step._begin_anew(self.gradients.open())
             loop.rechecks.skip_drawn_checks(loop.present_step.number)
-        return not loop.step_is_abandoned
+        return not loop.status.step_is_abandoned
 
     @property
     def is_repeating_step(self) -> bool:

@@ -69,7 +69,7 @@ def gathered(engine: "ShardedEngine", parameters: Sequence[Any], *, main_modifie
         main_modifies: all keep what the main worker changes; otherwise changes are dropped.
     """
     GATHERED_PARAMETERS.check()
-    if main_modifies and engine.loop.is_computing:
+    if main_modifies and engine.loop.status.is_computing:
         raise NotElastic(NAME, "modifier_rank", "changes weights within a batch; do that between two steps")
     wanted = {*map(id, parameters)} - _open.keys()
     all_parts = [part for _, unit in engine.kept.units for part in unit.fsdp_params]

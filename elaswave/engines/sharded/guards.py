@@ -9,13 +9,14 @@ from torch import nn
 from torch.utils._pytree import tree_leaves
 
 from elaswave.base.log import log
+from elaswave.core.member import Member
 from elaswave.engines.sharded import torch_fsdp
 from elaswave.errors import LaunchError, NotElastic
+from elaswave.links.group import Group
 from elaswave.script.kept import is_sharded
 
 if TYPE_CHECKING:
     from elaswave.engines.sharded.kept import ShardedKept
-    from elaswave.script.loop.loop import Loop
 
 Aliases = list[tuple[torch.Tensor, int | None]]
 ACTIVITY_MAX = 300  # characters of a peer's text in an error
@@ -150,19 +151,18 @@ def _refuse_unkept(shape: tuple[int, ...]) -> NoReturn:
     raise NotElastic("job.keep", f"a tensor of shape {shape}", NOT_KEPT)
 
 
-def check_same_block(loop: "Loop", activity: str) -> None:
+def check_same_block(member: Member, group: Group, activity: str) -> None:
     """Raise LaunchError if a neighbour does something else: a collective would mix the shards of two blocks.
 
     If any workers differ, two neighbours do, and no collective completes without them. So this takes one message,
     whatever the size of the job.
     """
-    group = loop.workers.group
     of_neighbour = group.pass_along(activity.encode()).decode(errors="replace")
     if of_neighbour != activity:
-        view = loop.member.view
+        view = member.view
         neighbour = view and view.rank_of(group.members[group.rank - 1])
         raise LaunchError(
-            f"rank {loop.member.rank} {activity}, but rank {neighbour} {of_neighbour[:ACTIVITY_MAX]}: with a sharded "
+            f"rank {member.rank} {activity}, but rank {neighbour} {of_neighbour[:ACTIVITY_MAX]}: with a sharded "
             "model all workers must call the same blocks in the same order. Shard blocks that only some batches use "
             "together with the module around them, or train without sharding"
         )

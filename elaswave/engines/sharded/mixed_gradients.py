@@ -90,7 +90,7 @@ class MixedGradients:
         self, backward: Callable[..., None], tensors: Any, grad_tensors: Any = None, *arguments: Any, **options: Any
     ) -> None:
         engine = self._engine
-        if self._loop.open_batch is None or self._loop.replay.is_on or torch_fsdp.in_backward():
+        if self._loop.status.open_batch is None or self._loop.replay.is_on or torch_fsdp.in_backward():
             backward(tensors, grad_tensors, *arguments, **options)
             return
         if engine.grid.mixes_gradients and (factor := self._factor(may_double=grad_tensors is None)) != 1.0:

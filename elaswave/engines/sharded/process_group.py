@@ -192,14 +192,14 @@ class JobGroup(ElasticProcessGroup):
             self._engine.check_not_ended(f"torch.distributed.{operation}")
         if self._engine.loop.replay.is_on:
             return  # nobody hears it, and the others have passed these checks with their own meshes
-        if self._engine.loop.is_computing and self._axes not in ("", *self._engine.grid.inner_axes):
+        if self._engine.loop.status.is_computing and self._axes not in ("", *self._engine.grid.inner_axes):
             why = (
                 "communicates in the loop over the step's batches, where the result would depend on the number of "
                 "workers. Move it after that loop; use step.weigh(tokens) to divide by the tokens of all batches, and "
                 "step.log for sums and means of numbers"
             )
             raise NotElastic("torch.distributed", operation, why)
-        if self._engine.loop.has_asked_for_main and not self._engine.loop.is_computing:
+        if self._engine.loop.status.has_asked_for_main and not self._engine.loop.status.is_computing:
             self._engine.ahead.must_wait = True  # it may pass on what only the main worker has
         self._engine.ahead.must_wait |= self._engine.whole_tensors.writes
         if self._axes is None:

@@ -322,13 +322,13 @@ class CommittedRows:
         if vacancy.lacking:
             self._keep_places()
             return
-        is_inside_step = loop.is_in_step or loop.step_is_abandoned or loop.is_ending or vacancy.is_open
+        is_inside_step = loop.is_in_step or loop.status.step_is_abandoned or loop.status.is_ending or vacancy.is_open
         is_outside_steps = bool(self.cut_for) and self.have_copies and not is_inside_step
         if all(gather_json(loop.workers.group, is_outside_steps and self._is_intact)):
             return  # only members without the state have come or gone
         self._is_installed = False
         self._engine.begin_resharding()
-        if self._committed is None and (loop.is_founder or self._begins_later_training):
+        if self._committed is None and (loop.status.is_founder or self._begins_later_training):
             self._equal_to_files = self._frozen_weights.equal_to_files()
             self.snapshots.committed = self._as_script_made_it(self._equal_to_files)
         own_state = self.present_state()
@@ -359,7 +359,7 @@ class CommittedRows:
         elif step_fits or not self.is_within_batches:  # otherwise the rest of the step needs the smaller shards
             self._install(snapshot.unsharded, own_state)
         self.is_restored = self.is_within_batches and not step_goes_on
-        loop.step_is_abandoned = self.is_restored
+        loop.status.step_is_abandoned = self.is_restored
         self._is_installed = True
         vacancy.close()
 
@@ -397,13 +397,13 @@ class CommittedRows:
         self.snapshots.adopt((plan.version, plan.layout_epoch))
         vacancy.open(plan)
         engine.has_lost_member = True
-        if self._committed is not None and (loop.step_is_abandoned or self._member.step != plan.version):
+        if self._committed is not None and (loop.status.step_is_abandoned or self._member.step != plan.version):
             adopt_position(loop, self._committed.unsharded)
-            loop.weight_digests = Digests()
+            loop.status.weight_digests = Digests()
         self._return_to(plan.version, reports)
         if can_wait or all(report["is_ending"] for report in reports):
             return
-        if loop.step_is_abandoned:
+        if loop.status.step_is_abandoned:
             loop.script.return_to_step()
         why = f"{vacancy.reason} outside of the script's steps"
         if all(report["awaits_new"] for report in reports):
@@ -460,7 +460,7 @@ class CommittedRows:
         if self._committed is None:
             return True
         only_joins = {*self.cut_for} < {*loop.workers.ids} and not loop.rechecks.referee.share
-        return not self._committed.is_interim and (loop.is_in_step or loop.step_is_abandoned or only_joins)
+        return not self._committed.is_interim and (loop.is_in_step or loop.status.step_is_abandoned or only_joins)
 
     @property
     def _has_same_place(self) -> bool:
@@ -568,7 +568,7 @@ class CommittedRows:
             self.save_before_end()
         else:
             self._loop.workers.agree()  # the first one that ends takes the others along
-        advice = self._loop.stop_advice or self._member.checkpoints.advice()
+        advice = self._loop.engine.stop_advice or self._member.checkpoints.advice()
         raise LaunchError(f"{why}. The job ends after step {self._member.step}. {advice}")
 
     def _restart_from_snapshot(self, script_error: str) -> NoReturn:
@@ -608,7 +608,7 @@ class CommittedRows:
     def _go_live(self) -> None:
         """The script's tensors are cut for the present members."""
         self.cut_for = self._loop.workers.ids
-        self._loop.step_is_abandoned = False
+        self._loop.status.step_is_abandoned = False
         self._engine.has_lost_member = False
         self._engine.gradients.restart(proven=self.committed().step > 0 and not self._loop.ranks.sharded.size)
 

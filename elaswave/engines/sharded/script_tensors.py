@@ -49,7 +49,7 @@ class ScriptTensors:
     def note_local(self, shard: torch.Tensor) -> None:
         """`to_local` returns this; libraries call that, too, and so do layers for their activations."""
         loop = self._engine.loop
-        caller = None if loop.is_computing else next(islice(loop.script.frames(), 1, None), None)
+        caller = None if loop.status.is_computing else next(islice(loop.script.frames(), 1, None), None)
         if caller is not None and is_of_script(caller.f_globals.get("__name__", "")):
             self.note_shard(shard)
 

@@ -47,12 +47,12 @@ class ServedCheck:
     @property
     def _is_checking(self) -> bool:
         engine = self._engine
-        return engine.rounds.is_recheck and self._loop.is_computing and self._loop.rechecks.checker is not None
+        return engine.rounds.is_recheck and self._loop.status.is_computing and self._loop.rechecks.checker is not None
 
     @property
     def is_on(self) -> bool:
         """Whether this worker serves, or its script computes the batch that the others serve."""
-        return self._is_serving or (self._is_checking and self._loop.open_batch is not None)
+        return self._is_serving or (self._is_checking and self._loop.status.open_batch is not None)
 
     def before_batches(self) -> None:
         """On all but the checker: serve it until its batch is over. Raises PeerLost."""

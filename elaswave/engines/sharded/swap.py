@@ -137,7 +137,7 @@ class Swap:
         """For `decide`."""
         loop = self._loop
         is_new = loop.admission.lacks_values
-        is_before_step = is_new and not (loop.is_in_step or loop.step_is_abandoned)
+        is_before_step = is_new and not (loop.is_in_step or loop.status.step_is_abandoned)
         return {
             "new": is_new,
             "within": self._engine.rows.is_within_batches or is_before_step,

@@ -89,14 +89,14 @@ class Vacancy:
         """`waits_until`: the last step behind which this worker comes to a place where new ones join."""
         loop = self._loop
         rows = self._engine.rows
-        has_left_steps = loop.is_left or loop.is_ending or not loop.boundaries.is_one_ahead
+        has_left_steps = loop.status.is_left or loop.status.is_ending or not loop.boundaries.is_one_ahead
         if rows.cut_for and (has_left_steps or rows.is_stranded or self._engine.whole_tensors.repeats):
             last_step = -1
         else:
             last_step = loop.epochs.last_step - 1 if loop.epochs.ends_with_data else sys.maxsize
         return {
             "waits_until": last_step,
-            "is_ending": loop.is_ending,
+            "is_ending": loop.status.is_ending,
             "has_trained": self._member.has_committed_step,
             "awaits_new": self._is_one_completed_soon and not self._member.client.is_leaving,
         }

@@ -118,7 +118,7 @@ class WholeTensors:
                 return [[1.0] for _ in groups]  # worthless, but a script may divide by it
             return reports.summaries["numbers"]
 
-        if engine.loop.is_computing and any(unit.mesh_info.is_spmd_mesh for _, unit in self._kept.units):
+        if engine.loop.status.is_computing and any(unit.mesh_info.is_spmd_mesh for _, unit in self._kept.units):
             why = "of the batches of all workers, which depends on their number: compute it of to_local()"
             raise NotElastic("dp_mesh_dims", "the model", f"{what} {why}")
         engine.check_not_ended("the norm or sum of a sharded tensor")

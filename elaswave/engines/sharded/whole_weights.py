@@ -130,7 +130,7 @@ class WholeWeights:
     def _take_gradient(self, number: int, master: Master, whole: nn.Parameter) -> None:
         engine = self._engine
         gradient = whole.grad
-        if gradient is None or engine.loop.open_batch is None:
+        if gradient is None or engine.loop.status.open_batch is None:
             return
         whole.grad = None
         if not (engine.is_live and master.sharded_param.requires_grad):
@@ -141,7 +141,7 @@ class WholeWeights:
             self._reduce_until(number)
 
     def after_batch(self) -> None:
-        if not (self._buckets and self._engine.loop.is_computing):
+        if not (self._buckets and self._engine.loop.status.is_computing):
             return
         for number in [*sorted(self._gradients, reverse=True), NO_BUCKET]:
             self._reduce_until(number)

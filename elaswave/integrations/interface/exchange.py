@@ -113,7 +113,7 @@ def in_training(loop: Loop, call: str, rank: Callable[[], int], value: Any) -> V
 
     def attempt() -> list[Any]:
         ranks.sharded.before_collective()
-        return workers.gather_by_rank(f"calls {call.partition(' ')[0]}", rank(), value)
+        return ranks.gather_by_rank(f"calls {call.partition(' ')[0]}", rank(), value)
 
     try:
         needs_shares = loop.engine.needing_ranks(arrival.initial_workers()) if ranks.has_evaluated else nullcontext()

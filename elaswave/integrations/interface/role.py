@@ -76,11 +76,11 @@ class Role:
         """Whether this worker is the main one, as far as it knows."""
         if self.is_in_extra_batch:
             return False  # so that these lines print and write nothing
-        if (loop := self._loop()) is not None and (loop.step_is_abandoned or loop.is_silent):
+        if (loop := self._loop()) is not None and (loop.status.step_is_abandoned or loop.status.is_silent):
             return False  # until the step is repeated; the main worker must not take over from itself then
         if (stay := current_stay()) is not None:
             self._set_is_main(main_tasks.is_main_after(stay))
-        elif loop is not None and (loop.main_id or loop.replay.has_replayed):
+        elif loop is not None and (loop.status.main_id or loop.replay.has_replayed):
             self._set_is_main(main_tasks.is_main_in(loop))
         elif self._is_main is None:
             self._is_main = self._is_main_at_start()

@@ -101,12 +101,12 @@ class Runtime:
     @property
     def step_is_abandoned(self) -> bool:
         """A worker of a sharded model has failed: this step's values are worthless, and it will be offered again."""
-        return self._loop.step_is_abandoned
+        return self._loop.status.step_is_abandoned
 
     @property
     def step_is_logged(self) -> bool:
         """False if it is abandoned, and if it is computed again after all have run it to its end."""
-        return not (self._loop.step_is_abandoned or self._loop.is_recomputing)
+        return not (self._loop.status.step_is_abandoned or self._loop.status.is_recomputing)
 
     @property
     def is_catching_up(self) -> bool:
@@ -118,7 +118,7 @@ class Runtime:
         """Whether it has begun the training with the others, who are so at the same line. It has a step by now."""
         loop = self._loop
         if not loop.engine.computes_alone:  # a first step may be offered again, with new workers
-            return loop.has_founded and not loop.replay.has_replayed
+            return loop.status.has_founded and not loop.replay.has_replayed
         is_first_step = self._member.step == loop.cursor.steps_before + loop.request.after
         return loop.is_in_step and is_first_step and not loop.is_catching_up
 
@@ -130,7 +130,7 @@ class Runtime:
     @property
     def batch_in_step(self) -> int:
         """The number of the batch that it computes; 0 between batches."""
-        return self._loop.open_batch or 0
+        return self._loop.status.open_batch or 0
 
     # -- steps -------------------------------------------------------------------------------------------------
 
@@ -179,10 +179,10 @@ class Runtime:
     def unrecorded(self) -> Iterator[None]:
         """For an evaluation that a new worker or a repeated step leaves out, or does in another way."""
         loop = self._loop
-        evaluations_before = loop.num_evaluations
+        evaluations_before = loop.status.num_evaluations
         with loop.replay.unrecorded():
             yield
-        loop.num_evaluations = evaluations_before
+        loop.status.num_evaluations = evaluations_before
 
     def leave_loop(self) -> None:
         """The framework has stopped, although the job has offered a further step."""
@@ -268,7 +268,7 @@ class Runtime:
         if is_waiting:
             self._member.liveness.note_loading(self.job.step)
         else:
-            part = StepPart.FORWARD if self._loop.is_computing else StepPart.SNAPSHOT
+            part = StepPart.FORWARD if self._loop.status.is_computing else StepPart.SNAPSHOT
             self._member.liveness.note_point(self.job.step, part)
 
 
@@ -330,7 +330,7 @@ class ShardedRuntime(Runtime):
     def replace_lost_save(self, step: Step, save: Callable[[], None]) -> None:
         """Call `save` if a failure has interrupted such a write. A new worker doesn't replay this."""
         if self._member.checkpoints.of_script.due_step == step.number and not self.is_catching_up:
-            self._loop.is_silent = False
+            self._loop.status.is_silent = False
             with self._loop.replay.unrecorded():
                 save()
 

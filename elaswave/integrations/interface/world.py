@@ -216,16 +216,16 @@ class World:
         if self._imitated is not None:
             return Place.BATCH
         loop = self._loop
-        if self._evaluations or (loop is not None and loop.is_computing and loop.open_batch is None):
+        if self._evaluations or (loop is not None and loop.status.is_computing and loop.status.open_batch is None):
             return Place.ALONE  # the latter loads a batch, which must be the same on every worker
-        is_in_batch = loop is not None and (loop.open_batch is not None or loop.script.will_put_back)
+        is_in_batch = loop is not None and (loop.status.open_batch is not None or loop.script.will_put_back)
         return Place.BATCH if is_in_batch else Place.OUTSIDE
 
     @property
     def may_have_smaller_batch(self) -> bool:
         """Whether this is a batch of an epoch's last step, where the frameworks would have made all equally large."""
         loop = self._loop
-        step = loop.present_step if loop is not None and loop.is_computing else None
+        step = loop.present_step if loop is not None and loop.status.is_computing else None
         return step is not None and step.ends_epoch and self._imitated is None
 
     @property
@@ -269,7 +269,7 @@ class World:
         loop = self._loop
         if place is Place.BATCH and loop is not None and loop.ranks.are_several:
             return loop.ranks.own
-        return 0 if place is Place.ALONE or loop is None else (loop.open_batch or 0) % self.size
+        return 0 if place is Place.ALONE or loop is None else (loop.status.open_batch or 0) % self.size
 
     @property
     def imitated_rank(self) -> int:
@@ -279,7 +279,7 @@ class World:
     def _membership(self) -> tuple[View, str, str] | None:
         """The view, this worker's id and the main one's; None before this worker has trained."""
         if (loop := self._loop) is not None and loop.member.view is not None:
-            return loop.member.view, loop.workers.own_id, loop.main_id
+            return loop.member.view, loop.workers.own_id, loop.status.main_id
         if (stay := self.stay) is not None and stay.has_state:
             view = stay.client.newest_view
             return view, stay.client.worker_id, next(filter(view.member, stay.successors), "")
@@ -362,7 +362,7 @@ class World:
                 main_tasks.meetings(stay).barrier()
         elif self._meets_real_ranks():
             pass
-        elif loop.is_computing or (loop.is_in_step and loop.script.visible_every):
+        elif loop.status.is_computing or (loop.is_in_step and loop.script.visible_every):
             self._role.claim_main_task()
             self._role.pass_barrier()
         else:
@@ -419,7 +419,7 @@ class World:
         """A batch that leaves no trace, as in a replay, gets its own value for every rank."""
         loop = self._loop
         assert loop is not None
-        if loop.is_computing and not loop.is_catching_up:
+        if loop.status.is_computing and not loop.is_catching_up:
             if is_of_script:
                 loop.collectives.note_script_call()
             if is_of_script and loop.collectives.were_imitated:

@@ -43,7 +43,7 @@ def write_on_main(job: Job, state: Any, write: Callable[[Any], object], *, in_bf
     """
     loop = loop_of(job)
     loop.close_left_step()
-    while not loop.step_is_abandoned:  # otherwise the step is repeated, and this call with it
+    while not loop.status.step_is_abandoned:  # otherwise the step is repeated, and this call with it
         is_receiver = loop.is_main
         whole_state = tree_map_only(DTensor, partial(_gather, loop.engine, keeps=is_receiver, in_bf16=in_bf16), state)
 

@@ -77,7 +77,7 @@ class Accessors:
         raise ValueError(f"the optimizer has no {key} for this parameter yet")
 
     def _gradient(self, parameter: nn.Parameter) -> Any:
-        if self.engine is not None and self.engine.loop.is_computing:
+        if self.engine is not None and self.engine.loop.status.is_computing:
             why = "no worker has the gradient before all batches of the step are done, as in on_pre_optimizer_step"
             raise NotElastic("deepspeed.utils.safe_get or safe_set", "a gradient within a batch", why)
         return optimized(parameter).grad

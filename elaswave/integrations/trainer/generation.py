@@ -44,7 +44,7 @@ def prepare_generation(model: Any, job: Job, *, reshards: bool) -> None:
     def generate(*args: Any, **options: Any) -> Any:
         if _is_gathered_by_script(model):
             return plain_generate(*args, **options | {"synced_gpus": False})
-        if loop_of(job).is_computing and not gathering.is_whole and not loop_of(job).replay.is_on:
+        if loop_of(job).status.is_computing and not gathering.is_whole and not loop_of(job).replay.is_on:
             why = "generates in training_step, which with a sharded model is elastic only in GRPO, RLOO and online DPO"
             raise NotElastic("trainer", type(model).__name__, why)
         with _gathered(job, [model]):
@@ -79,7 +79,7 @@ def _gathered(job: Job, models: Iterable[nn.Module]) -> Iterator[None]:
         if models:
             engine: Any = loop_of(job).engine
             engine.communicate(engine.confirm_results)  # a device has only queued the gathers
-            if engine.has_lost_member or engine.loop.step_is_abandoned:
+            if engine.has_lost_member or engine.loop.status.step_is_abandoned:
                 raise StepAbandoned
         yield
 

@@ -1,17 +1,22 @@
 """Each step begins without gradients: notices scripts that count on those of earlier steps, or on their memory."""
 
-from typing import TYPE_CHECKING
+from typing import NamedTuple
 
 import torch
 
+from elaswave.core.member import Member
 from elaswave.errors import NotElastic
-from elaswave.script.kept import is_sharded
-
-if TYPE_CHECKING:
-    from elaswave.script.loop.loop import Loop
-    from elaswave.script.loop.step import Step
+from elaswave.script.kept import Kept, is_sharded
+from elaswave.script.loop.hints import Hints
+from elaswave.script.loop.status import LoopStatus
 
 EARLY_STEPS = 2  # `if i % 4 == 0: optimizer.step()` leaves out the first or the second step
+
+
+class Committed(NamedTuple):
+    number: int
+    has_finite_gradients: bool
+    is_updated: bool  # an optimizer has stepped in it
 
 
 class UnusedGradients:
@@ -22,20 +27,23 @@ class UnusedGradients:
     out a bad step, and is told what has happened.
     """
 
-    def __init__(self, loop: "Loop") -> None:
-        self._loop = loop
+    def __init__(self, member: Member, kept: Kept, status: LoopStatus, hints: Hints) -> None:
+        self._member = member
+        self._kept = kept
+        self._status = status
+        self._hints = hints
         self.begin_loop()
 
     def begin_loop(self) -> None:
         self._gradient_before_loop = self._smallest_gradient()
         self._is_updated = False  # an optimizer has stepped since the last commit
-        self._committed: tuple[Step, bool] | None = None  # the last step, and whether an optimizer has stepped in it
+        self._committed: Committed | None = None
         self._first_unused = 0  # of the steps since the last update; 0: none
         self._was_suspect = False  # the last update has followed unused steps
 
     def _smallest_gradient(self) -> tuple[torch.Tensor, torch.Tensor] | None:
         """A gradient from before the loop, and a copy of it."""
-        gradients = [parameter.grad for parameter in self._loop.kept.parameters() if parameter.grad is not None]
+        gradients = [parameter.grad for parameter in self._kept.parameters() if parameter.grad is not None]
         dense = [gradient for gradient in gradients if not is_sharded(gradient) and not gradient.is_sparse]
         smallest = min(dense, key=torch.numel, default=None)
         return None if smallest is None else (smallest, smallest.detach().clone())
@@ -43,29 +51,29 @@ class UnusedGradients:
     def note_update(self) -> None:
         """An optimizer is about to step; raises ConfigError if gradients went to tensors of before the loop."""
         self._is_updated = True
-        if self._gradient_before_loop is None or self._loop.is_computing:
+        if self._gradient_before_loop is None or self._status.is_computing:
             return
         gradient, copy = self._gradient_before_loop
         self._gradient_before_loop = None
         is_written = not torch.allclose(gradient, copy, 0.0, 0.0, equal_nan=True)
-        if is_written and all(parameter.grad is None for parameter in self._loop.kept.parameters()):
+        if is_written and all(parameter.grad is None for parameter in self._kept.parameters()):
             why = (
                 "finds no gradients: they were written to the tensors that .grad had before the loop, as a captured "
                 "CUDA graph does. Each batch begins with .grad = None; after the replay, set .grad to a clone of those"
             )
-            raise NotElastic("optimizer.step()", f"step {self._loop.member.step + 1}", why)
+            raise NotElastic("optimizer.step()", f"step {self._member.step + 1}", why)
 
-    def note_commit(self, step: "Step") -> None:
-        self._committed = step, self._is_updated
+    def note_commit(self, step: int, *, is_finite: bool) -> None:
+        self._committed = Committed(step, is_finite, self._is_updated)
         self._is_updated = False
 
-    def check(self) -> None:
+    def check(self, batches_per_step: int) -> None:
         """The gradients of the last step are about to be discarded; raises ConfigError if the script counts on them."""
-        if self._committed is None or not self._loop.kept.optimizers:
+        if self._committed is None or not self._kept.optimizers:
             return
-        step, is_updated = self._committed
+        step = self._committed
         self._committed = None
-        if not is_updated:
+        if not step.is_updated:
             is_left = step.has_finite_gradients and self._has_gradients()
             self._first_unused = (self._first_unused or step.number) if is_left else 0
             return
@@ -75,17 +83,16 @@ class UnusedGradients:
         self._was_suspect = first > 0
         if not first:
             return
-        loop = self._loop
-        batches = (step.number - first + 1) * loop.epochs.batches_per_step
+        batches = (step.number - first + 1) * batches_per_step
         why = (
             f"the gradients of step {first} were never used: each step begins without gradients, so they don't add up "
             f"over steps. To accumulate, give job.steps batches_per_step={batches}, and call optimizer.step() in every "
             "step; to leave a step out, call zero_grad() in it"
         )
-        if (was_suspect or first - loop.cursor.steps_before <= EARLY_STEPS) and not self._has_gradients():
+        if (was_suspect or first - self._status.cursor.steps_before <= EARLY_STEPS) and not self._has_gradients():
             raise NotElastic("optimizer.step()", f"step {step.number}", why)
-        loop.hints.tell("unused", why)
+        self._hints.tell("unused", why)
 
     def _has_gradients(self) -> bool:
-        gradients = (parameter.grad for parameter in self._loop.kept.parameters() if parameter.grad is not None)
+        gradients = (parameter.grad for parameter in self._kept.parameters() if parameter.grad is not None)
         return any(is_sharded(gradient) or bool(gradient.any()) for gradient in gradients)

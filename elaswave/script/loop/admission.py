@@ -189,7 +189,7 @@ class Admission:
     def report_arrival(self) -> None:
         """Once this new worker has all its state: a shard comes only with the next step."""
         if self.is_unreported and self._loop.engine.state_outlives_loss:
-            report_recovery(self._member, self._workers.take_recovery_fields())
+            report_recovery(self._member, self._loop.regrouping.take_recovery_fields())
 
     def follow_views(self) -> None:
         """While it replays: enter the view in which the others wait for it."""
@@ -377,12 +377,13 @@ class Admission:
         with_state = [worker_id for worker_id in world.members if worker_id in (*workers.ids, *admitted)]
         staying = {*workers.ids, *loop.engine.able_to_compute(with_state)}  # others may wait for their groups
         active = [*filter(staying.__contains__, with_state)]
-        workers.regroup(workers.in_order(active, workers.main_among(active, workers.ids[0])))
-        loop.choose_main()
-        workers.loop_index = loop.index
+        regrouping = loop.regrouping
+        regrouping.regroup(regrouping.in_order(active, regrouping.main_among(active, workers.ids[0])))
+        regrouping.choose_main()
+        workers.loop_index = loop.status.index
         self._patience_s = PATIENCE_S
         if joins and workers.own_id not in admitted:
-            raise Differs(f"has other data in training loop {loop.index + 1} than the other workers. {DIFFERS}")
+            raise Differs(f"has other data in training loop {loop.status.index + 1} than the other workers. {DIFFERS}")
 
     def pass_values(self, lacking: Sequence[bool]) -> None:
         """All with the state are at the same place of their scripts; `lacking`: `lacks_values` of each."""

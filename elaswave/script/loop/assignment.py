@@ -5,6 +5,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from elaswave.script.loop.ranks import Ranks
     from elaswave.script.loop.workers import ActiveWorkers
 
 Computed = tuple[tuple[str, frozenset[int]], ...]  # each worker's id, and the batches that it has computed
@@ -28,8 +29,9 @@ class BatchAssignment:
     batches_at_once = 1
     pieces = 1
 
-    def __init__(self, workers: "ActiveWorkers") -> None:
+    def __init__(self, workers: "ActiveWorkers", ranks: "Ranks") -> None:
         self._workers = workers
+        self._ranks = ranks
         self.all_batches = range(0)
         self.num_fillers = 0
         self.current = 0
@@ -85,7 +87,7 @@ class BatchAssignment:
     def missing(self) -> list[int]:
         agreed, computed = self._redistributed
         size = len(self.all_batches)
-        ranks = self._workers.ranks
+        ranks = self._ranks
         if computed and agreed == self._workers.agreements and not ranks.are_real:
             planned = share_of_rest(self._workers.own_id, computed, size, ranks.size or size)
         else:
@@ -95,7 +97,7 @@ class BatchAssignment:
     @property
     def turn(self) -> int:
         """This worker's place among those that share the batches."""
-        return self._workers.turn_after_main
+        return self._ranks.turn_after_main
 
     @property
     def piece(self) -> int:
@@ -108,7 +110,7 @@ class BatchAssignment:
 
     def even_share(self, batches: int) -> Sequence[int]:
         """This worker's share of `batches` batches, if members stay the same: those of whole ranks, if it has ranks."""
-        ranks = self._workers.ranks
+        ranks = self._ranks
         if ranks.are_real:
             return range(ranks.own, batches, ranks.size)
         own_ranks = range(self.turn, ranks.size or batches, len(self._workers.ids))

@@ -205,7 +205,7 @@ class BatchCollectives:
             return
         try:
             with loop.replay.unrecorded():
-                pairs = loop.workers.gather_by_rank(f"calls {name}", loop.assignment.turn, value)
+                pairs = loop.ranks.gather_by_rank(f"calls {name}", loop.assignment.turn, value)
         except PeerLost:
             if loop.ranks.are_several:
                 loop.workers.recover()

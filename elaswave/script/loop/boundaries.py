@@ -73,7 +73,7 @@ class Boundaries:
         if is_new_member:
             workers.recover("start")
         elif workers.has_state:
-            self._loop.set_members(dict.fromkeys(workers.ids))
+            self._loop.regrouping.set_members(dict.fromkeys(workers.ids))
             try:
                 workers.loop_index = workers.run_together(self._meet_for_training)
             except Dismissed:
@@ -101,7 +101,7 @@ class Boundaries:
             inherited = states.broadcast(workers.group, loop.inherited_script_state if workers.is_first else None, 0)
             state.inherit_script_state(loop, inherited)
         if not loop.engine.computes_alone:
-            workers.make_groups()  # without new members, which may still replay an earlier training
+            self._loop.regrouping.make_groups()  # without new members, which may still replay an earlier training
             workers.group.barrier()
             loop.engine.redistribute_state(is_new_view=True)
         return loop_index
@@ -210,8 +210,10 @@ class Boundaries:
         if snapshots is not None:
             may_read = snapshots.point is None or self._member.step >= loop.epochs.last_step
             own_note = snapshots.offer(Meeting.BETWEEN_STEPS, may_read=may_read)
-        has_own_values = self.is_between_steps and not loop.is_recomputing  # they are put forward behind that step
-        changed_values = {} if loop.is_recomputing else loop.script.main_values.report()
+        has_own_values = (
+            self.is_between_steps and not loop.status.is_recomputing
+        )  # they are put forward behind that step
+        changed_values = {} if loop.status.is_recomputing else loop.script.main_values.report()
         awaits_main = main_tasks.awaits_successor(loop)
         is_hurried = loop.engine.is_repeating_step and not (awaits_main or loop.ranks.sharded.size)
         are_ready = not is_hurried and loop.admission.are_all_ready()
@@ -224,7 +226,7 @@ class Boundaries:
             own_note,
             loop.ranks.sharded.report() if has_own_values else None,
             snapshots is not None and loop.ranks.has_evaluated,
-            loop.main_id == workers.own_id and changed_values,
+            loop.status.main_id == workers.own_id and changed_values,
             loop.ranks.framework.must_settle,
         ]
         reports = exchange_reports(self._member, workers.group, own_report, partial(workers.exchange, activity)).rows
@@ -233,7 +235,7 @@ class Boundaries:
         )
         is_safe_point = snapshots is not None and snapshots.settle_meeting(notes)
         self._awaits_main = any(awaiting)
-        values_of_main = values[workers.ids.index(loop.main_id)]
+        values_of_main = values[workers.ids.index(loop.status.main_id)]
         loop.script.main_values.learn(values_of_main)
         if any(lacking):
             loop.admission.pass_values(lacking)
@@ -382,7 +384,7 @@ class Boundaries:
             last_recovery=member.last_recovery,
             engine_state=between_trainings,
             has_state=workers.has_state,
-            successors=(loop.main_id, *workers.ids),
+            successors=(loop.status.main_id, *workers.ids),
         )
         begin_stay(stay)
         member.stays_in_job = True

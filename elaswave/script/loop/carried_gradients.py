@@ -6,12 +6,14 @@ and reduced are they *hidden*.
 """
 
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
-if TYPE_CHECKING:
-    from elaswave.script.loop.loop import Loop
+from elaswave.core.member import Member
+from elaswave.script.kept import Kept
+from elaswave.script.loop.status import LoopStatus
+from elaswave.script.replay.replay import Replay
 
 KEY = "carried_gradients"  # in the state of a loop
 Gradients = dict[int, torch.Tensor]  # by the number of a kept parameter
@@ -22,8 +24,11 @@ class CarriedGradients:
     is_on: the script has left the gradients of a step unused. Until then each step begins without any.
     """
 
-    def __init__(self, loop: "Loop") -> None:
-        self._loop = loop
+    def __init__(self, member: Member, kept: Kept, replay: Replay, status: LoopStatus) -> None:
+        self._member = member
+        self._kept = kept
+        self._replay = replay
+        self._status = status
         self.is_on = False
         self._hidden: Gradients = {}
         self._are_shown = False
@@ -31,7 +36,7 @@ class CarriedGradients:
         self._watched: dict[int, tuple[torch.Tensor, int]] = {}  # as the script has got them, with their versions
 
     def _present(self) -> Gradients:
-        parameters = enumerate(self._loop.kept.parameters())
+        parameters = enumerate(self._kept.parameters())
         return {number: parameter.grad for number, parameter in parameters if parameter.grad is not None}
 
     def _watch(self) -> None:
@@ -43,11 +48,11 @@ class CarriedGradients:
             return
         self._are_shown = True
         if self.is_on:
-            self._displaced = [parameter.grad for parameter in self._loop.kept.parameters()]
+            self._displaced = [parameter.grad for parameter in self._kept.parameters()]
             self._set_gradients()
 
     def _set_gradients(self) -> None:
-        for number, parameter in enumerate(self._loop.kept.parameters()):
+        for number, parameter in enumerate(self._kept.parameters()):
             parameter.grad = self._hidden.get(number)
         self._hidden = {}
         self._watch()
@@ -57,7 +62,7 @@ class CarriedGradients:
         if self._are_shown and self.is_on:
             self._hidden = self._present()
             displaced = dict(enumerate(self._displaced))
-            for number, parameter in enumerate(self._loop.kept.parameters()):
+            for number, parameter in enumerate(self._kept.parameters()):
                 parameter.grad = displaced.get(number)
         self._are_shown = False
         self._displaced = []
@@ -65,16 +70,16 @@ class CarriedGradients:
 
     def add(self) -> None:
         """The gradients of a step's batches are reduced. The earlier ones stay until the step counts."""
-        if self._loop.replay.is_on:
+        if self._replay.is_on:
             return
-        parameters = self._loop.kept.parameters() if self._hidden else []
+        parameters = self._kept.parameters() if self._hidden else []
         for number, carried in self._hidden.items():
             parameter = parameters[number]
             if parameter.grad is None:
                 parameter.grad = carried.clone()
             else:
                 parameter.grad += carried
-        if self.is_on or self._loop.member.step == self._loop.cursor.steps_before:
+        if self.is_on or self._member.step == self._status.cursor.steps_before:
             self._watch()
 
     def are_edited(self) -> bool:
@@ -90,27 +95,25 @@ class CarriedGradients:
     def end_step(self, *, is_unused: bool) -> None:
         """The script's code of a step has run. They are copied, as the next reduction may use their memory."""
         self._watched = {}
-        if self._loop.replay.is_on or not (self.is_on or is_unused):
+        if self._replay.is_on or not (self.is_on or is_unused):
             return
         self._hidden = {number: gradient.detach().clone() for number, gradient in self._present().items()}
         self.is_on |= bool(self._hidden)
-        for parameter in self._loop.kept.parameters():
+        for parameter in self._kept.parameters():
             parameter.grad = None
 
-    def state(self) -> dict[str, Gradients]:
-        """Behind an update within a step, the earlier ones have been used."""
+    def state(self, *, is_used: bool) -> dict[str, Gradients]:
+        """`is_used`: an update within the present step has used the earlier ones."""
         if not self.is_on:
             return {}
         if self._are_shown:
             return {KEY: self._present()}
-        step = self._loop.present_step
-        is_used = step is not None and self._loop.optimizer_hooks.last_stepped == step.number
         return {KEY: {} if is_used else self._hidden}
 
     def load(self, state: Mapping[str, Any]) -> None:
         if KEY not in state and not self.is_on:
             return
-        parameters = self._loop.kept.parameters()
+        parameters = self._kept.parameters()
         self.is_on = KEY in state
         self._hidden = {number: tensor.to(parameters[number].device) for number, tensor in state.get(KEY, {}).items()}
         if self._are_shown:

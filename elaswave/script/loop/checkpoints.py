@@ -47,7 +47,7 @@ COPIES_SHARE = 0.8  # of the device's unused memory that copies may take; some o
 
 
 def save_if_due(loop: "Loop") -> None:
-    loop.verification.record()
+    loop.verification.record(is_noisy=loop.gradients.is_noisy)
     if not loop.member.checkpoints.is_due(loop.member.step):
         return
     loop.verification.note_checkpoint()
@@ -62,7 +62,7 @@ def save_step(loop: "Loop") -> None:
         if loop.ranks.owes_checkpoint:
             return
         if loop.saver.in_background:
-            _write_state(loop, lambda: loop.saver.start_saving(loop.weights_digest))
+            _write_state(loop, lambda: loop.saver.start_saving(loop.status.weights_digest))
         else:
             _save_now(loop)
 
@@ -112,12 +112,12 @@ def start_training(loop: "Loop") -> int:
         is_reviewed=loop.rechecks.referee.going_back.search is not None,
     )
     check_step_size(loop)
-    loop.is_founder = True
+    loop.status.is_founder = True
     if "seed" not in training.model_fields_set and loop.cursor.script_seed < SCRIPT_SEED_LIMIT:
         loop.move_to(loop.member.step, seed=key_of(training.seed, loop.cursor.script_seed))
     if loop.checkpoint_state is None:
-        return loop.index
-    if loop.has_skipped_epochs and loop.checkpoint_state["loop"] != loop.first_index:
+        return loop.status.index
+    if loop.status.has_skipped_epochs and loop.checkpoint_state["loop"] != loop.status.first_index:
         why = "is another one than `job.resume_epoch()` has found, before the data was known; name it by its path"
         raise ConfigError(folders.RESUME_SETTING, str(loop.member.checkpoints.origin), why)
     inherit_script_state(loop, loop.checkpoint_state)

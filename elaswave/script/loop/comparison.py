@@ -2,22 +2,23 @@
 
 import zlib
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
 from elaswave.base.device import PendingRead
 from elaswave.base.log import log
+from elaswave.core.member import Member
 from elaswave.core.recheck.machine import describe_machine
 from elaswave.core.recheck.verdict import FEW_ELEMENTS, outvoted
 from elaswave.errors import Differs, NotElastic, WorkersDiffer
-from elaswave.script.kept import LOOSE
-from elaswave.script.loop.workers import DIFFERS
+from elaswave.script.data.batches import Batches
+from elaswave.script.kept import LOOSE, Kept
+from elaswave.script.loop.buffers import Buffers
+from elaswave.script.loop.status import LoopStatus
+from elaswave.script.loop.workers import DIFFERS, ActiveWorkers
 from elaswave.state import states
 from elaswave.state.numerics.digests import Digests, flat
-
-if TYPE_CHECKING:
-    from elaswave.script.loop.loop import Loop
 
 RANKS_DIFFER = (
     "{name} differs between the ranks after step {step}. Change weights and learning rates only by values that are the "
@@ -32,42 +33,47 @@ class StateComparison:
     one process: a model in train() mode that draws samples there changes its statistics.
     """
 
-    def __init__(self, loop: "Loop") -> None:
-        self._loop = loop
+    _buffers: Buffers  # of the present loop
+
+    def __init__(self, member: Member, kept: Kept, workers: ActiveWorkers, status: LoopStatus) -> None:
+        self._member = member
+        self._kept = kept
+        self._workers = workers
+        self._status = status
         self._digests = Digests()
         self._is_watched = False  # a worker has changed buffers alone before
         self._versions: int | None = None
         self._num_writes: int | None = None  # to parameters, in the last step
 
-    def check_first_batches(self) -> None:
+    def begin_loop(self, buffers: Buffers) -> None:
+        self._buffers = buffers
+
+    def check_first_batches(self, batches: Batches, first_epoch: int) -> None:
         """Of iterable data. Data with indices was compared when the workers joined."""
-        loop = self._loop
-        if loop.batches.stream is None:
+        if batches.stream is None:
             return
-        digest = loop.batches.digest_at((loop.request.first_epoch, 0))
-        if len({*loop.workers.run_together(lambda: loop.workers.gather("compares its first batch", digest))}) > 1:
+        digest = batches.digest_at((first_epoch, 0))
+        if len({*self._workers.run_together(lambda: self._workers.gather("compares its first batch", digest))}) > 1:
             why = "gives each worker other batches, as if it were split by rank; leave that to elaswave"
-            raise NotElastic("the dataset", type(loop.script.loader.dataset).__name__, why)
+            raise NotElastic("the dataset", type(batches.loader.dataset).__name__, why)
 
     def begin(self) -> None:
-        loop = self._loop
-        self._digests = Digests(self._loop.workers.read)
-        if len(loop.workers.ids) > 1:
-            loop.kept.add_digests(self._digests)
-            loop.buffers.add_digests(self._digests)
+        self._digests = Digests(self._workers.read)
+        if len(self._workers.ids) > 1:
+            self._kept.add_digests(self._digests)
+            self._buffers.add_digests(self._digests)
 
     def pending_reads(self) -> list[PendingRead]:
         return self._digests.pending_reads()
 
     def report(self) -> dict[str, Any]:
         """What workers compare; a new worker does not know the digest of its weights in its first step."""
-        loop = self._loop
         results = self._digests.results()
-        trained = bytes(parameter.requires_grad for parameter in loop.kept.parameters())
+        trained = bytes(parameter.requires_grad for parameter in self._kept.parameters())
         return {
-            "weights": loop.weights_digest,
+            "weights": self._status.weights_digest,
             "others": [results.get(LOOSE, 0), len(trained), zlib.crc32(trained)],
-            "buffers": loop.buffers.digest(results),
+            "buffers": self._buffers.digest(results),
             "watched": self._is_watched,
         }
 
@@ -77,7 +83,7 @@ class StateComparison:
         weights = {report["weights"] for report in reports} - {""}
         others = {tuple(report["others"]) for report in reports}
         if len(weights) > 1 or len(others) > 1:
-            step = self._loop.member.step
+            step = self._member.step
             self._leave_out_new_members(reports)
             why = (
                 f"differs between the workers after step {step}. Something that the scripts decide by differs between "
@@ -92,15 +98,15 @@ class StateComparison:
 
     def _other_machines(self) -> str:
         """A further cause, if there is one: each worker steps its own optimizer."""
-        own_machine = describe_machine(self._loop.member.device)
-        machines = [*dict.fromkeys(self._loop.workers.gather("describes its machine", own_machine))]
+        own_machine = describe_machine(self._member.device)
+        machines = [*dict.fromkeys(self._workers.gather("describes its machine", own_machine))]
         if len(machines) == 1:
             return ""
         return f". Or the optimizer rounds otherwise on another kind of machine: {machines[0]}; but also {machines[1]}"
 
     def _leave_out_new_members(self, reports: Sequence[dict[str, Any]]) -> None:
         """If the oldest members agree, those that differ from them raise Differs, and the others PeerLost."""
-        workers = self._loop.workers
+        workers = self._workers
         joined_at = workers.gather("tells when it has joined", workers.agreements_at_joining)
         oldest = min(joined_at)
         of_oldest = [report for report, at in zip(reports, joined_at, strict=True) if at == oldest]
@@ -111,7 +117,7 @@ class StateComparison:
         name = self._first_difference()
         own_report = reports[workers.group.rank]
         if own_report["others"] != others or own_report["weights"] not in ("", weights):
-            raise Differs(f"has another {name} than the others after step {self._loop.member.step}. {DIFFERS}")
+            raise Differs(f"has another {name} than the others after step {self._member.step}. {DIFFERS}")
         workers.group.barrier()  # until those that differ are gone
 
     def find_wrong_update(self, reports: Sequence[Mapping[str, Any]]) -> tuple[str, str] | None:
@@ -119,14 +125,14 @@ class StateComparison:
 
         None if it may be the script's doing: that changes many elements, or writes to a parameter once more.
         """
-        workers = self._loop.workers
+        workers = self._workers
         digests = [report["weights"] for report in reports]
         suspect = outvoted(digests)
         if suspect is None or len({str(report["others"]) for report in reports}) > 1:
             return None
         witness = next(worker for worker, digest in enumerate(digests) if digest not in ("", digests[suspect]))
         key = self._first_different_key()
-        parameter = self._loop.kept.named_parameters().get(key)
+        parameter = self._kept.named_parameters().get(key)
         if parameter is None:
             return None
         own_values = flat(parameter)
@@ -141,15 +147,15 @@ class StateComparison:
         return _readable(self._first_different_key())
 
     def _first_different_key(self) -> str:
-        workers = self._loop.workers
-        own_digests = self._loop.kept.digest_each()
+        workers = self._workers
+        own_digests = self._kept.digest_each()
         first = states.broadcast(workers.group, own_digests if workers.is_first else None, 0)
         key = next((key for key in {**first, **own_digests} if first.get(key) != own_digests.get(key)), "")
         return next(filter(None, workers.gather("looks for a difference", key)), "0.weights")
 
     def count_writes(self) -> None:
         """A step's code has run; torch counts how often each tensor is changed in place."""
-        versions = sum(parameter._version for parameter in self._loop.kept.parameters())
+        versions = sum(parameter._version for parameter in self._kept.parameters())
         self._num_writes = None if self._versions is None else versions - self._versions
         self._versions = versions
 
@@ -163,17 +169,16 @@ class StateComparison:
 
     def equalize_buffers(self, activity: str = "compares its buffers") -> None:
         """Give all workers the buffers of the main one, if some differ; all call this with the same `activity`."""
-        loop = self._loop
-        if len(loop.workers.ids) == 1:
+        if len(self._workers.ids) == 1:
             return
-        difference = loop.workers.run_together(lambda: self._buffers_of_main(activity))
+        difference = self._workers.run_together(lambda: self._buffers_of_main(activity))
         if difference is None:
             return
         values, name = difference
         self._adopt_buffers(values)
-        if loop.member.step and not self._is_watched:
+        if self._member.step and not self._is_watched:
             self._is_watched = True
-            if loop.is_main:
+            if self._status.is_main:
                 log.warning(
                     f"the buffer {name} has changed on some workers only, between two steps. All have its "
                     "value on the main worker now. If that worker fails just then, the change is lost, too: use the "
@@ -182,26 +187,27 @@ class StateComparison:
 
     def follow_evaluation(self) -> None:
         """Collective; raises PeerLost. Ranks that evaluate in train() mode get the buffers of rank 0, as with DDP."""
-        if self._loop.buffers.values() and (difference := self._buffers_of_main("has evaluated")) is not None:
+        if self._buffers.values() and (difference := self._buffers_of_main("has evaluated")) is not None:
             self._adopt_buffers(difference[0])
 
     def _buffers_of_main(self, activity: str) -> tuple[list[torch.Tensor | None], str] | None:
         """With the name of one that differs on some worker; None if none does."""
-        loop = self._loop
-        workers = loop.workers
-        loop.buffers.begin()
+        workers = self._workers
+        self._buffers.begin()
         self.begin()
-        if len(set(workers.gather(activity, loop.buffers.digest(self._digests.results())))) == 1:
+        if len(set(workers.gather(activity, self._buffers.digest(self._digests.results())))) == 1:
             return None
-        own_values = loop.buffers.values()
-        source = workers.ids.index(loop.main_id)
-        values = states.broadcast(workers.group, own_values if loop.is_main else None, source, loop.member.device)
-        name = loop.kept.name_of_buffer(loop.buffers.first_differing(values))
+        own_values = self._buffers.values()
+        source = workers.ids.index(self._status.main_id)
+        values = states.broadcast(
+            workers.group, own_values if self._status.is_main else None, source, self._member.device
+        )
+        name = self._kept.name_of_buffer(self._buffers.first_differing(values))
         return values, next(filter(None, workers.gather("looks for a difference", name)), "")
 
     def _adopt_buffers(self, values: Sequence[torch.Tensor | None]) -> None:
-        self._loop.buffers.adopt(values)
-        self._loop.kept.note_buffers()
+        self._buffers.adopt(values)
+        self._kept.note_buffers()
         self.begin()
 
 

@@ -33,6 +33,9 @@ class LoopEngine(Engine):
     Attributes:
         computes_alone: this worker needs no other one to compute a batch.
         ends_unsharded: after the training the script has whole weights, which no successor of the main worker gets.
+        num_shared: number of kept objects that are the same on all workers.
+        on_stop: see `Job.on_stop`.
+        stop_advice: how to go on, once the state was saved at a stop.
     """
 
     takes_newcomers = False
@@ -45,6 +48,9 @@ class LoopEngine(Engine):
     def __init__(self, member: Member, kept: Kept) -> None:
         self.member = member
         member.engine = self
+        self.num_shared = 0
+        self.on_stop: Callable[[], str] | None = None
+        self.stop_advice = ""
         self.loop = Loop(member, self, kept)
 
     # -- for the core ------------------------------------------------------------------------------------------
@@ -82,7 +88,7 @@ class LoopEngine(Engine):
         return f"the batches of a step are shared out to {counted(len(self.loop.workers.ids), 'worker')}"
 
     def restore(self, times: dict[str, float], *, is_intact: bool) -> RecoveryFields | None:
-        return self.loop.workers.restore(times)
+        return self.loop.regrouping.restore(times)
 
     def group_with_state(self, world: Group) -> Group:
         return self.loop.workers.group
@@ -91,18 +97,18 @@ class LoopEngine(Engine):
         """The job was told to stop: save the state, and let the script do so in its own way."""
         loop = self.loop
         checkpoints.save_last(loop)
-        if loop.on_stop is not None and loop.workers.is_first:
-            loop.stop_advice = loop.on_stop()
+        if self.on_stop is not None and loop.workers.is_first:
+            self.stop_advice = self.on_stop()
 
     def wait_saved(self, timeout_s: float) -> None:
         self.loop.saver.wait()
 
     @property
     def loop_number(self) -> int:
-        return max(1, self.loop.index + 1)
+        return max(1, self.loop.status.index + 1)
 
     def stop_message(self) -> str:
-        return self.loop.stop_advice or self.member.checkpoints.stop_message(self.member.step)
+        return self.stop_advice or self.member.checkpoints.stop_message(self.member.step)
 
     def leave(self, member: Member, error: BaseException | None) -> None:
         try:

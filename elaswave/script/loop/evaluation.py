@@ -39,7 +39,7 @@ class Evaluation(SharedBatches):
         self._get_batch = get_batch
         self._first_batch = first_batch
         self._on_end = on_end
-        self._number = loop.num_evaluations
+        self._number = loop.status.num_evaluations
 
     def __len__(self) -> int:
         return self._size
@@ -75,7 +75,7 @@ class Evaluation(SharedBatches):
     def _shared_out(self) -> Iterator[Any]:
         loop = self._loop
         workers = self._loop.workers
-        if loop.is_computing:
+        if loop.status.is_computing:
             why = "must come after the loop over the step's batches, where all workers have the same weights"
             raise ConfigError("job.share", f"step {loop.member.step + 1}", why)
         activity = f"shares out {self._size} batches of an evaluation"
@@ -84,7 +84,7 @@ class Evaluation(SharedBatches):
                 loop.comparison.equalize_buffers("calls job.share")
             loop.assignment.begin(self._size)
             loop.buffers.begin()
-            while not loop.step_is_abandoned:
+            while not loop.status.step_is_abandoned:
                 try:
                     yield from self._compute()
                     loop.member.reach(StepPart.SNAPSHOT)
@@ -129,20 +129,22 @@ class Evaluation(SharedBatches):
 
 
 def share(loop: "Loop", loader: Any) -> Evaluation:
-    if loop.index < 0 or loop.member.has_finished:
+    if loop.status.index < 0 or loop.member.has_finished:
         why = (
             "workers share batches from the first step to the end of `with ew.join() as job:`; "
             "elsewhere, loop over the loader on every worker"
         )
-        raise ConfigError("job.share", "before job.steps" if loop.index < 0 else "after the job's end", why)
+        raise ConfigError("job.share", "before job.steps" if loop.status.index < 0 else "after the job's end", why)
     loop.close_left_step()
     main_tasks.pass_barrier()
-    loop.num_evaluations += 1
+    loop.status.num_evaluations += 1
 
     def upcoming(position: BatchPosition) -> Iterator[BatchPosition]:
         return ((0, number) for number in loop.assignment.missing() if number > position[1])
 
-    batches = Batches(loader, key_of(loop.cursor.seed, loop.member.step, EVALUATION, loop.num_evaluations), upcoming)
+    batches = Batches(
+        loader, key_of(loop.cursor.seed, loop.member.step, EVALUATION, loop.status.num_evaluations), upcoming
+    )
     if (size := batches.exact_size()) is None:
         why = "is iterable or endless, and has no known length, so it can't be shared out; loop over it on every worker"
         raise ConfigError("job.share", type(batches).__name__, why)

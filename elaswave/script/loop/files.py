@@ -44,7 +44,7 @@ class Files:
         self._knows_folders = False  # this worker has taken part when a file was written
 
     def _check_between_batches(self, call: str, argument: str) -> None:
-        if self._loop.is_computing:
+        if self._loop.status.is_computing:
             why = "must come after the loop over the step's batches, where all workers have the same weights"
             raise ConfigError(call, argument, why)
         self._loop.close_left_step()
@@ -86,7 +86,7 @@ class Files:
                 with main_tasks.standing_in():
                     result = (answer and answer.result) or try_work()
             rows = workers.gather(f"calls job.on_main for {name}", result)
-            return rows[workers.ids.index(loop.main_id)]
+            return rows[workers.ids.index(loop.status.main_id)]
 
         try:
             with loop.replay.unrecorded():
@@ -108,7 +108,7 @@ class Files:
                 if not self._loop.is_in_step:
                     self.write_due()
         elif self._loop.is_catching_up:
-            if not self._loop.step_is_abandoned:
+            if not self._loop.status.step_is_abandoned:
                 self._missed_path = path
                 self._first_missed_path = self._first_missed_path or path
                 self._missed_saves += 1
@@ -254,7 +254,7 @@ class Files:
         def attempt() -> tuple[Path, list[str | None]]:
             error = None
             offers = workers.gather(f"calls job.save for {path.name}", [str(path), self._knows_folders])
-            of_main = offers[workers.ids.index(loop.main_id)]
+            of_main = offers[workers.ids.index(loop.status.main_id)]
             known_paths = (offered for offered, knows_folders in (of_main, *offers) if knows_folders)
             used = next(known_paths, of_main[0])
             self._knows_folders = True

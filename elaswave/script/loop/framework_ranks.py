@@ -105,7 +105,7 @@ class FrameworkRanks:
     @property
     def _counts_batches(self) -> bool:
         """Behind a recomputed step, all variables are those of its first run, in which the failed rank took part."""
-        return self.is_on and not self._loop.is_recomputing
+        return self.is_on and not self._loop.status.is_recomputing
 
     @property
     def are_summed_in_epoch(self) -> bool:
@@ -334,7 +334,7 @@ class FrameworkRanks:
         """From here on, the neighbours get only changes."""
         loop = self._loop
         workers = loop.workers
-        ring = neighbours_in(loop)
+        ring = neighbours_in(loop.workers, loop.member.config.snapshot.copies)
         notes = workers.group.exchange_notes(self._own.committed.encode(), ring.receivers, ring.senders)
         self._ring = ring
         self._neighbours = [

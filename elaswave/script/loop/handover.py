@@ -24,6 +24,19 @@ from elaswave.state import states
 NEWEST_FILE = "newest"  # has the name of the newest request
 
 
+class SuccessorRole:
+    """How far this process acts for the main worker whose successor it is.
+
+    Attributes:
+        is_main: the script runs with the survivors' state, and for real.
+        has_taken_over: it has done so before, and is not sealed any more.
+    """
+
+    def __init__(self) -> None:
+        self.is_main = False
+        self.has_taken_over = False
+
+
 class Point(NamedTuple):
     """A place in a run of the script: after so many events of a line of the journal, the nth time at a call site."""
 

@@ -1,21 +1,18 @@
 """Lines for the user where a loop runs on, but probably not as its author means it. Each is told once."""
 
-import math
-from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 from elaswave.base.log import worker_log
 from elaswave.config import Numerics
+from elaswave.script.data.batches import Batches
 from elaswave.script.data.streams import ShardedStream
-from elaswave.script.kept import is_sharded
+from elaswave.script.kept import Kept, is_sharded
+from elaswave.script.loop.buffers import Buffers
+from elaswave.script.loop.status import LoopStatus
 from elaswave.script.variables.changes import format_paths
+from elaswave.script.variables.script import Script
 from elaswave.state.numerics.scales import compact_bits
 
-if TYPE_CHECKING:
-    from elaswave.script.loop.loop import Loop
-    from elaswave.script.loop.step import Step
-
-CALLS = "calls "  # begins the activity of a worker that is in a call of the script, such as job.save
 COMPACT_BITS_MIN = 16  # with fewer, a gradient of a thousandth of the largest is off by more than 1 %
 LOOP_PACKAGES = ("elaswave.engines.loop.", "elaswave.script.")  # their frames lie between a script's and a step's
 UNEVEN_LANES = (
@@ -27,33 +24,23 @@ EVEN_LANES = "Give all lanes equally many samples, or leave out steps= and write
 NEW_RUN = "This run keeps the order in which an earlier release has begun it; a new one gets the batches of its loader"
 
 
-def remedy_for(activities: Iterable[str]) -> str:
-    """What to do where workers do different things in their script, as `ActiveWorkers.gather` names them."""
-    for activity in activities:
-        if activity.startswith(CALLS):
-            call = activity.split()[1]
-            return f"call {call} on all of them, not under `if job.is_main:` or a condition that differs between them"
-    return (
-        'decide by a value that is the same on all, such as step["loss"]. For a clock, or a file that may appear, let '
-        "one worker decide: `if job.on_main(lambda: time.time() > deadline): break`"
-    )
-
-
 class Hints:
     """The main worker tells them, and only to scripts that call `job.steps` themselves: the remedies are for these."""
 
-    def __init__(self, loop: "Loop") -> None:
-        self._loop = loop
+    def __init__(self, kept: Kept, script: Script, status: LoopStatus) -> None:
+        self._kept = kept
+        self._script = script
+        self._status = status
         self._told_topics: set[str] = set()
         self._is_for_script = True
 
     def begin_loop(self) -> None:
-        modules = (frame.f_globals.get("__name__", "") for frame in self._loop.script.frames())
+        modules = (frame.f_globals.get("__name__", "") for frame in self._script.frames())
         caller = next((module for module in modules if not module.startswith((*LOOP_PACKAGES, "elaswave.job"))), "")
         self._is_for_script = not caller.startswith("elaswave.")
 
     def is_due(self, topic: str) -> bool:
-        return self._is_for_script and topic not in self._told_topics and bool(self._loop.is_main)
+        return self._is_for_script and topic not in self._told_topics and bool(self._status.is_main)
 
     def tell(self, topic: str, text: str) -> None:
         if self._is_for_script:
@@ -61,7 +48,7 @@ class Hints:
 
     def tell_any_script(self, topic: str, text: str) -> None:
         """Also one whose loop a framework runs."""
-        if topic not in self._told_topics and self._loop.is_main:
+        if topic not in self._told_topics and self._status.is_main:
             self._told_topics.add(topic)
             worker_log.warning(text)
 
@@ -75,22 +62,14 @@ class Hints:
             )
             self.tell("counted", text)
 
-    def look_at_step(self, step: "Step") -> None:
-        """Look at a step that is being committed."""
-        self._tell_of_idle_workers()
-        self._tell_of_uneven_lanes()
-        self._tell_of_changing_buffers(step)
-        self._tell_of_nonfinite_weights(step)
-        self._tell_of_coarse_sums(len(step.batches))
-
-    def _tell_of_uneven_lanes(self) -> None:
-        stream = self._loop.batches.stream
+    def tell_of_uneven_lanes(self, batches: Batches) -> None:
+        stream = batches.stream
         if isinstance(stream, ShardedStream) and stream.imbalance:
             remedy = EVEN_LANES if self._is_for_script else NEW_RUN
             self.tell_any_script("lanes", UNEVEN_LANES.format(imbalance=stream.imbalance, remedy=remedy))
 
-    def _tell_of_coarse_sums(self, num_batches: int) -> None:
-        if self._loop.gradients.numerics is Numerics.COMPACT and (bits := compact_bits(num_batches)) < COMPACT_BITS_MIN:
+    def tell_of_coarse_sums(self, numerics: Numerics, num_batches: int) -> None:
+        if numerics is Numerics.COMPACT and (bits := compact_bits(num_batches)) < COMPACT_BITS_MIN:
             text = (
                 f"with {num_batches} batches in a step, compact sums keep only {bits} bits of each tensor's largest "
                 "gradient, so its small gradients are rounded coarsely. Use fewer and larger batches, or "
@@ -98,36 +77,33 @@ class Hints:
             )
             self.tell_any_script("compact", text)
 
-    def _tell_of_idle_workers(self) -> None:
-        loop = self._loop
-        workers = len(loop.workers.ids)
-        batches = loop.epochs.batches_per_step
-        if batches < workers and loop.engine.computes_alone:
+    def tell_of_idle_workers(self, workers: int, batches: int) -> None:
+        if batches < workers:
             text = (
                 f"{workers - batches} of {workers} workers have nothing to compute, as a step has {batches} of the "
                 f"loader's batches: give job.steps(..., batches_per_step={workers}) or more"
             )
             self.tell("idle", text)
 
-    def _tell_of_changing_buffers(self, step: "Step") -> None:
-        refs = self._loop.buffers.changing_without_rule
-        if refs and len(step.batches) > 1 and self.is_due("buffers"):
-            names = [self._loop.kept.name_of_buffer(ref) for ref in refs]
+    def tell_of_changing_buffers(self, buffers: Buffers, num_batches: int) -> None:
+        refs = buffers.changing_without_rule
+        if refs and num_batches > 1 and self.is_due("buffers"):
+            names = [self._kept.name_of_buffer(ref) for ref in refs]
             text = (
                 f"forward() changes the buffers {format_paths(names)} in every batch, and a step keeps only what the "
-                f"first of its {len(step.batches)} batches has left there. Say how to combine the batches: "
+                f"first of its {num_batches} batches has left there. Say how to combine the batches: "
                 f'job.keep(model, buffers={{"{names[0]}": "mean"}}), or "sum" for a count, or "first"'
             )
             self.tell("buffers", text)
 
-    def _tell_of_nonfinite_weights(self, step: "Step") -> None:
-        """A GradScaler or the script may have left the step out, so only the weights tell."""
-        if (step.has_finite_gradients and math.isfinite(step.means.get("loss", 0.0))) or not self.is_due("nan"):
+    def tell_of_nonfinite_weights(self, step: int) -> None:
+        """After a loss or gradients that were not finite: a GradScaler or the script may have left the step out."""
+        if not self.is_due("nan"):
             return
-        for name, parameter in self._loop.kept.named_parameters().items():
+        for name, parameter in self._kept.named_parameters().items():
             if not is_sharded(parameter) and not parameter.isfinite().all():
                 text = (
-                    f"{name.partition('.')[2]} is nan or infinite after step {step.number}, whose loss or gradients "
+                    f"{name.partition('.')[2]} is nan or infinite after step {step}, whose loss or gradients "
                     "were not finite. The loop continues, as in plain torch: to skip such steps, call "
                     "optimizer.step() only if clip_grad_norm_(...).isfinite()"
                 )

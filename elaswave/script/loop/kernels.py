@@ -1,20 +1,21 @@
 """The deterministic kernels of a loop: which attention its run has, what that costs, and operations without one."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from elaswave.base.device import CPU
 from elaswave.base.log import worker_log
+from elaswave.core.member import Member
 from elaswave.launch.worker.exit_report import this_worker
+from elaswave.script.kept import Kept
 from elaswave.script.loop.saved_scales import take_attention
+from elaswave.script.loop.status import LoopStatus
+from elaswave.script.loop.workers import ActiveWorkers
 from elaswave.state.numerics import attention, overrides
 from elaswave.state.numerics.attention_price import CallCounter, describe_price
 from elaswave.state.numerics.exemptions import exemptions
 from elaswave.state.numerics.threads import is_strictness_ours
-
-if TYPE_CHECKING:
-    from elaswave.script.loop.loop import Loop
 
 ATTENTION = "attention"  # key in the states and positions of a run that has another one than torch's own
 COUNTED_STEP = 6  # of this process: the compiler is done by then, and step 4 has computed a batch twice
@@ -34,9 +35,14 @@ class Kernels:
     attention: the run's implementation, such as FA3; empty for torch's or the script's own.
     """
 
-    def __init__(self, loop: "Loop") -> None:
-        self._loop = loop
-        self._member = loop.member
+    def __init__(
+        self, member: Member, kept: Kept, workers: ActiveWorkers, status: LoopStatus, on_noise: Callable[[], None]
+    ) -> None:
+        self._member = member
+        self._kept = kept
+        self._workers = workers
+        self._status = status
+        self._on_noise = on_noise
         self.attention = ""
         self._loaded_attention = ""
         self._num_steps = 0
@@ -47,7 +53,7 @@ class Kernels:
         exemptions.on_use = self._note_exempted
 
     def begin_loop(self) -> None:
-        self._loaded_attention = take_attention(self._loop.kept.optimizers)
+        self._loaded_attention = take_attention(self._kept.optimizers)
         if this_worker.is_unedited:
             exemptions.install()
 
@@ -65,7 +71,7 @@ class Kernels:
             self._adopt(self._loaded_attention)
             return
         name = attention.installed_for(self._member.device)
-        if (problem := self._activate(name)) and self._loop.workers.is_first:
+        if (problem := self._activate(name)) and self._workers.is_first:
             worker_log.warning(UNUSABLE_ATTENTION.format(package=attention.PACKAGES[name], problem=problem))
 
     def marks(self) -> dict[str, str]:
@@ -76,8 +82,7 @@ class Kernels:
         self._adopt(saved.get(ATTENTION, ""))
 
     def _adopt(self, name: str) -> None:
-        loop = self._loop
-        if (problem := self._activate(name)) and (loop.workers.is_first or not loop.is_founder):
+        if (problem := self._activate(name)) and (self._workers.is_first or not self._status.is_founder):
             package = attention.PACKAGES.get(name, name)
             worker_log.warning(OTHER_ATTENTION.format(name=name, problem=problem, package=package))
 
@@ -95,7 +100,7 @@ class Kernels:
 
     def begin_step(self) -> None:
         """The main worker counts the calls of one step, and times them before the next."""
-        if self._num_steps > COUNTED_STEP or self._loop.is_catching_up:
+        if self._num_steps > COUNTED_STEP or self._status.is_catching_up:
             return
         self._num_steps += 1
         member = self._member
@@ -112,7 +117,7 @@ class Kernels:
 
     def _tells_price(self) -> bool:
         is_strict = overrides.ARE_POSSIBLE and is_strictness_ours()
-        return is_strict and self._loop.is_main and not this_worker.has_joined_late and self._member.device != CPU
+        return is_strict and self._status.is_main and not this_worker.has_joined_late and self._member.device != CPU
 
     def _stop_counting(self) -> CallCounter | None:
         counter = self._counter
@@ -131,7 +136,7 @@ class Kernels:
     def _note_exempted(self, name: str, is_on_device: bool) -> None:
         self._exempted = self._exempted or name
         if is_on_device:
-            self._loop.gradients.is_noisy = True
+            self._on_noise()
 
     def report(self) -> str | None:
         """For the other members, in every pass: any one may be the only one with such an operation. None: told."""
@@ -139,6 +144,6 @@ class Kernels:
 
     def learn(self, reports: Sequence[str | None]) -> None:
         name = next(filter(None, reports), "")
-        if name and None not in reports and self._loop.workers.is_first:
+        if name and None not in reports and self._workers.is_first:
             worker_log.warning(EXEMPTED.format(name=name))
         self._has_told_of_exempted = bool(name) or None in reports

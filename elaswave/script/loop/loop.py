@@ -50,13 +50,15 @@ from elaswave.script.loop.kernels import Kernels
 from elaswave.script.loop.main_tasks import main_tasks
 from elaswave.script.loop.once import Once
 from elaswave.script.loop.optimizer_hooks import OptimizerHooks
-from elaswave.script.loop.position import Cursor, Position, position_for_script
+from elaswave.script.loop.position import Position, position_for_script
 from elaswave.script.loop.ranks import Ranks
 from elaswave.script.loop.rechecks import Rechecks
 from elaswave.script.loop.refusals import LateRefusal
+from elaswave.script.loop.regrouping import Regrouping
 from elaswave.script.loop.reports import Reports
 from elaswave.script.loop.saved_scales import take_scales
 from elaswave.script.loop.sized_steps import Steps
+from elaswave.script.loop.status import Cursor, LoopStatus
 from elaswave.script.loop.step import Step
 from elaswave.script.loop.succession import as_successor, leader
 from elaswave.script.loop.trackers import Trackers
@@ -91,29 +93,15 @@ class Loop:
     """One worker's part of the training loops of a script.
 
     Attributes:
-        index: number of the loop that the script is in, from 0.
-        first_index: of the script's first loop; later than 0 if it has loaded a checkpoint, or `has_skipped_epochs`.
         older_batches_per_step: in a checkpoint that doesn't name its next batch; 0 if that is unknown.
-        num_shared: number of kept objects that are the same on all workers.
-        main_id: of the main worker, until it fails; then of the survivor that leads, until a successor has joined.
         after_handover: called in the main worker's successor, when it has loaded the state in the midst of a step.
         corrections: an adapter sets them before each of its loops.
         has_zero: the script has asked its framework for ZeRO.
-        is_founder: no worker had a state when this one began, and its loop has not begun yet.
-        checkpoint_state: of the checkpoint that it has read then, until the loop has begun that it belongs to.
+        checkpoint_state: of the checkpoint that a founder has read, until the loop has begun that it belongs to.
         inherited_script_state: what that checkpoint has of the script's own values, for as long.
-        weight_digests: has the digest of all weights after the last step, if they were compared.
         present_step: the one that the script has got, until it is committed.
-        is_left: the script has left its loop within that step.
-        is_behind_loop: it had gone on from there when the last step was committed.
-        is_ending: the script has come to the end of its training.
-        step_is_abandoned: a member was lost in this step, which will be offered again; nothing counts until then.
+        status: where this worker is; parts that need little else get it in place of the loop.
         may_run_ahead: a step may be offered before the last one counts, which is then offered again after a failure.
-        is_recomputing: the present or next step is such a one; all workers have run its code to its end.
-        is_silent: so no worker is told that it is the main one.
-        has_asked_for_main: the script has asked that in the present step.
-        is_computing: the script is in the loop over a step's batches.
-        open_batch: the number in its step of the batch that the script has got, if any.
     """
 
     # from the engine
@@ -131,7 +119,7 @@ class Loop:
     def __init__(self, member: Member, engine: "LoopEngine", kept: Kept) -> None:
         script_state = member.config.elasticity.script_state
         if member.stay is None:
-            replay = Replay(script_state)
+            replay = Replay(script_state, as_successor)
             between_trainings = BetweenTrainings(
                 replay=replay, changes=Changes(script_state), known_workers=KnownWorkers(), ready_signals={}
             )
@@ -142,61 +130,42 @@ class Loop:
         self.kept = kept
         self.replay: Replay = between_trainings.replay
         self.script = Script(script_state, between_trainings.changes, kept, member.recorder)
-        self.workers = ActiveWorkers(member, self, between_trainings.known_workers)
+        self.workers = ActiveWorkers(member, between_trainings.known_workers, engine.abandon_step)
+        self.status = LoopStatus(member, self.workers, self.replay)
+        self.generators = OwnGenerators()
+        self.hints = Hints(kept, self.script, self.status)
+        self.regrouping = Regrouping(self)
         self.admission = Admission(self, between_trainings.ready_signals)
         self.boundaries = Boundaries(self)
-        self.comparison = StateComparison(self)
+        self.comparison = StateComparison(member, kept, self.workers, self.status)
         self.rechecks = Rechecks(self)
         self.collectives = BatchCollectives(self)
         self.ranks = Ranks(self)
         self.replayed = ReplayedSteps(self)
         self.inspector = Inspector(self)
         self.waiting = ReplacementWait(member, lambda: self.workers.group)
-        self.verification = Verification(self)
-        self.fallback = Fallback(self)
-        self.unused_gradients = UnusedGradients(self)
-        self.carried_gradients = CarriedGradients(self)
-        self.generators = OwnGenerators()
+        self.fallback = Fallback(member, self.workers, self.replay, lambda: self.present_step is not None)
+        self.verification = Verification(member, self.workers, self.replay, self.status, self.fallback)
+        self.unused_gradients = UnusedGradients(member, kept, self.status, self.hints)
+        self.carried_gradients = CarriedGradients(member, kept, self.replay, self.status)
         self.reports = Reports(member, self.workers)
         self.trackers = Trackers(member.training_index)
         self.files = Files(self)
-        self.hints = Hints(self)
-        self.kernels = Kernels(self)
-        self.once = Once(self)
+        self.kernels = Kernels(member, kept, self.workers, self.status, self._note_noise)
+        self.once = Once(member, self.workers, self.replay, self.status, self.generators, self.seed_generators)
         self.late_refusal = LateRefusal(self)
         self.optimizer_hooks = OptimizerHooks(self)
 
-        self.index = -1
-        self.first_index = 0
-        self.has_skipped_epochs = False
-        self._cursor = Cursor(seed=member.config.training.seed)
         self.older_batches_per_step = 0
-        self.num_shared = 0
-        self.main_id = ""
-        self.is_founder = False
-        self.has_founded = False  # was that when it joined its first loop
         self.checkpoint_state: Mapping[str, Any] | None = None
         self.inherited_script_state: Mapping[str, Any] = {}
-        self.weight_digests = Digests()
-        self.on_stop: Callable[[], str] | None = None
-        self.stop_advice = ""
         self.after_handover: Callable[[], None] = lambda: None
         self.corrections = Corrections()
         self.has_zero = False
         self.compared_data = ""  # a digest of the first loop's, which all workers must have
 
         self.present_step: Step | None = None
-        self.num_evaluations = 0  # since the present step began
-        self.is_left = False
-        self.is_behind_loop = False
-        self.is_ending = False
-        self.step_is_abandoned = False
         self.may_run_ahead = not script_state.is_off
-        self.is_recomputing = False
-        self.is_silent = False
-        self.has_asked_for_main = False
-        self.is_computing = False
-        self.open_batch: int | None = None
         self._step_began_s = 0.0
         self._closed_step: Step | None = None
         self._attribute_generators: list[Generator] = []
@@ -257,7 +226,7 @@ class Loop:
             self.commit()
         self._wait_for_pending_step()
         self.boundaries.after_steps()
-        self.unused_gradients.check()
+        self.unused_gradients.check(self.epochs.batches_per_step)
         self.comparison.equalize_buffers()
         self.replay.record(ReplayKind.END, lambda: self.ranks.mode.main_rank)
 
@@ -271,8 +240,8 @@ class Loop:
         """Find the epoch of the next step, whose length may differ from earlier ones; false if the loop is over."""
         request = self.request
         last_step_before = self.epochs.last_step
-        assert self._cursor.next_batch is not None
-        epoch, number = self._cursor.next_batch
+        assert self.cursor.next_batch is not None
+        epoch, number = self.cursor.next_batch
         while epoch != self.epochs.stop_epoch:
             if self.member.step != self.epochs.final_step:
                 self.batches.begin_epoch(epoch)
@@ -285,10 +254,10 @@ class Loop:
             number = 0
         else:
             size = self.epochs.epoch_size
-        self._cursor = replace(self._cursor, next_batch=(epoch, number))
+        self.status.cursor = replace(self.cursor, next_batch=(epoch, number))
         self.epochs = replace(self.epochs, last_done_step=self.member.step, next_batch=(epoch, number), epoch_size=size)
         if self.epochs.last_step != last_step_before:
-            self.reports.update_config(self.index, self.epochs)
+            self.reports.update_config(self.status.index, self.epochs)
         return self.member.step < self.epochs.last_step
 
     def _next_batches(self) -> tuple[int, range]:
@@ -299,15 +268,15 @@ class Loop:
         num_left = self.batches.num_left((epoch, numbers[0]), len(numbers) + 1)
         if num_left <= self.epochs.batches_per_step:
             self.epochs = replace(self.epochs, final_step=self.member.step + (num_left > 0))
-            self.reports.update_config(self.index, self.epochs)
+            self.reports.update_config(self.status.index, self.epochs)
         return epoch, numbers[:num_left]
 
     def open_step(self, epoch: int, batches: range, *, ends_epoch: bool) -> Step:
         self.kernels.begin_step()
         self.present_step = Step(self, self.member.step + 1, epoch, batches, ends_epoch=ends_epoch)
         self._step_began_s = self.member.recorder.clock.monotonic()
-        self.num_evaluations = 0
-        self.has_asked_for_main = False
+        self.status.num_evaluations = 0
+        self.status.has_asked_for_main = False
         return self.present_step
 
     def offer(self, step: Step) -> Iterator[Step]:
@@ -317,7 +286,7 @@ class Loop:
         try:
             yield step
         except GeneratorExit:
-            self.is_left = True
+            self.status.is_left = True
             ends_job = not self.member.is_in_with_block
             is_left_at_top = self.engine.has_pending_step and not step.passes  # what follows may change the weights
             if (ends_job or is_left_at_top) and is_left_by_choice(_frame_of_script(self.script.frames())):
@@ -341,7 +310,7 @@ class Loop:
         if self.replay.is_on:
             self.replayed.commit(self._take_step())
         else:
-            self.is_behind_loop = self.is_left and not is_at_exit
+            self.status.is_behind_loop = self.status.is_left and not is_at_exit
             commit_step(self.member)
 
     def _take_step(self) -> Step:
@@ -360,15 +329,25 @@ class Loop:
         self.member.liveness.note_point(step.number, StepPart.COMMIT)  # the device may still compute
         self.comparison.commit()
         self.comparison.count_writes()
-        self.weight_digests = self.engine.digest_weights() if self.compares_weights(step.number) else Digests()
-        self.weight_digests.begin()
+        self.status.weight_digests = self.engine.digest_weights() if self.compares_weights(step.number) else Digests()
+        self.status.weight_digests.begin()
         self.verification.check(step.number)
         self.kept.check_storable()
-        self.unused_gradients.note_commit(step)
-        self.hints.look_at_step(step)
-        self._cursor = replace(self._cursor, next_batch=step._next_batch)
+        self.unused_gradients.note_commit(step.number, is_finite=step.has_finite_gradients)
+        self._give_hints(step)
+        self.status.cursor = replace(self.cursor, next_batch=step._next_batch)
         seconds = self.member.recorder.clock.monotonic() - self._step_began_s
         return StepResult(number=step.number, loss=step.means.get("loss", math.nan), seconds=seconds)
+
+    def _give_hints(self, step: Step) -> None:
+        hints = self.hints
+        if self.engine.computes_alone:
+            hints.tell_of_idle_workers(len(self.workers.ids), self.epochs.batches_per_step)
+        hints.tell_of_uneven_lanes(self.batches)
+        hints.tell_of_changing_buffers(self.buffers, len(step.batches))
+        if not (step.has_finite_gradients and math.isfinite(step.means.get("loss", 0.0))):
+            hints.tell_of_nonfinite_weights(step.number)
+        hints.tell_of_coarse_sums(self.gradients.numerics, len(step.batches))
 
     def report_step(self, result: StepResult) -> None:
         step = self._closed_step
@@ -377,9 +356,13 @@ class Loop:
         self.member.reach(StepPart.COMMIT)
         retain_freed_memory()
         num_rechecked = self.rechecks.num_compared
-        self.reports.record_commit(step, self.weight_digests, result.seconds, num_rechecked, self.engine.when_counted)
+        self.reports.record_commit(
+            step, self.status.weight_digests, result.seconds, num_rechecked, self.engine.when_counted
+        )
         self.replay.is_resuming = False
-        self.replay.record(ReplayKind.COMMIT, is_stored=not self.is_behind_loop)  # a resumed run would break again
+        self.replay.record(
+            ReplayKind.COMMIT, is_stored=not self.status.is_behind_loop
+        )  # a resumed run would break again
 
     def compares_weights(self, step: int) -> bool:
         """Whether workers compare their weights after a step."""
@@ -399,12 +382,12 @@ class Loop:
         self.close_left_step(resumes_script=False)
         position = bookmark.read(loader)
         if position is not None:  # new workers may find a later checkpoint; all meet in the loop with the same number
-            self.first_index = position["loop"]
-        if self.index < 0:
-            self._cursor = replace(
-                self._cursor, seed=self.member.config.training.seed, script_seed=torch.initial_seed()
+            self.status.first_index = position["loop"]
+        if self.status.index < 0:
+            self.status.cursor = replace(
+                self.cursor, seed=self.member.config.training.seed, script_seed=torch.initial_seed()
             )
-        self.index = max(self.first_index, self.index + 1)
+        self.status.index = max(self.status.first_index, self.status.index + 1)
         self.request = request
         this_worker.computed_step = -1
         if self.member.has_finished:
@@ -426,6 +409,7 @@ class Loop:
         bookmark.attach(loader, partial(position_for_script, self))
         kept = self.kept
         self.buffers = Buffers(kept.modules, kept.parameters(), kept.buffer_rules, kept.derived_parameters())
+        self.comparison.begin_loop(self.buffers)
         self.unused_gradients.begin_loop()
         self.kept.begin_loop()
         self.ranks.begin_loop(self.corrections.ranks if loader is self.corrections.loader else 0)
@@ -434,7 +418,7 @@ class Loop:
         self.generators.find({"modules": self.kept.modules, **variables}, self._attribute_generators)
         self._first_epoch_size = self.batches.size(request.first_epoch)
         self.epochs = request.epochs_after(self.member.step, self._first_epoch_size)
-        self._cursor = replace(self._cursor, next_batch=position.get("place") if position else None)
+        self.status.cursor = replace(self.cursor, next_batch=position.get("place") if position else None)
         return position
 
     def _begin_training(self) -> None:
@@ -450,7 +434,7 @@ class Loop:
             start_seed.follow(checkpoints.marks_to_resume(self))
             start_seed.compare_data(self.compared_data)
         num_steps = self.epochs.last_step - self.epochs.steps_before  # differs if workers have loaded different states
-        self.reports.update_config(self.index, self.epochs, num_steps)
+        self.reports.update_config(self.status.index, self.epochs, num_steps)
         member.prepare_offer()
         self.fallback.watch()
         main_tasks.follow(self)
@@ -464,10 +448,10 @@ class Loop:
         last_done = position["step"] + after if position else -after or None
         if not (yield from self.replayed.offer_steps(last_done)):
             return False
-        if self.workers.loop_index > self.index:  # the checkpoint of a later loop, without a journal
+        if self.workers.loop_index > self.status.index:  # the checkpoint of a later loop, without a journal
             self.replay.repeat_code()
             return False
-        if self.replay.was_resumed and self.replay.has_replayed and self.workers.loop_index < self.index:
+        if self.replay.was_resumed and self.replay.has_replayed and self.workers.loop_index < self.status.index:
             self.replayed.check_reached()
         return True
 
@@ -484,18 +468,18 @@ class Loop:
         self.late_refusal.watch()
         state.restore_script_state(self)
         self.checkpoint_state = None
-        self.has_founded |= self.is_founder
-        self.is_founder = False
+        self.status.has_founded |= self.status.is_founder
+        self.status.is_founder = False
         self.optimizer_hooks.has_stepped = False
-        self.num_shared = len(self.kept.objects)
+        self.engine.num_shared = len(self.kept.objects)
         if not self.replayed.has_entered:
             self.replay.record(ReplayKind.LOOP, lambda: self._journal_entry(older_values), is_stored=True)
-        self.epochs = request.epochs_after(self._cursor.steps_before, self._first_epoch_size)
-        if self._cursor.next_batch is None:
+        self.epochs = request.epochs_after(self.cursor.steps_before, self._first_epoch_size)
+        if self.cursor.next_batch is None:
             per_step = self.older_batches_per_step or request.batches_per_step
-            next_batch = request.batch_after(self.member.step - self._cursor.steps_before, per_step, self.batches.size)
-            self._cursor = replace(self._cursor, next_batch=next_batch)
-        self.reports.update_config(self.index, self.epochs)
+            next_batch = request.batch_after(self.member.step - self.cursor.steps_before, per_step, self.batches.size)
+            self.status.cursor = replace(self.cursor, next_batch=next_batch)
+        self.reports.update_config(self.status.index, self.epochs)
 
     def end_replay(self) -> None:
         """This process has the state, and is where the others are."""
@@ -507,48 +491,46 @@ class Loop:
 
     def _journal_entry(self, older_values: Any) -> dict[str, Any]:
         return {
-            "index": self.index,
+            "index": self.status.index,
             "epoch": self.request.epoch,
-            "before": self._cursor.steps_before,
+            "before": self.cursor.steps_before,
             "step": self.member.step,
-            "seeds": [self._cursor.seed, self._cursor.script_seed],
-            SET_EPOCH_KEY: self._cursor.first_set_epoch,
+            "seeds": [self.cursor.seed, self.cursor.script_seed],
+            SET_EPOCH_KEY: self.cursor.first_set_epoch,
             "older": self.replay.encode(older_values),
         }
 
     def _begin_with_state(self, position: Position | None) -> None:
-        is_new_loop = self.is_founder or self.workers.loop_index < self.index
+        is_new_loop = self.status.is_founder or self.workers.loop_index < self.status.index
         if self.checkpoint_state is not None:
             self.engine.load_checkpoint(self.checkpoint_state)
         elif is_new_loop:
             self._begin_new_loop(position)
-        if self.is_founder:
+        if self.status.is_founder:
             self.rechecks.begin_training()
         self.engine.enter_loop(is_first_step=is_new_loop or self.checkpoint_state is not None)
 
     def _begin_new_loop(self, position: Position | None) -> None:
         member = self.member
-        if self.is_founder:
+        if self.status.is_founder:
             choose_denormals(member, Denormals.FLUSH)
-        if self.is_founder and position is None:
+        if self.status.is_founder and position is None:
             self.kernels.begin_run(has_loaded_scales=self._loaded_scales is not None)
         last_trained = member.step
         self.move_to(last_trained, steps_before=last_trained, first_corrected_epoch=0, first_set_epoch=0)
-        if self.workers.loop_index < self.index:
-            self.workers.loop_index = self.index
+        if self.workers.loop_index < self.status.index:
+            self.workers.loop_index = self.status.index
             self.engine.share_newly_kept()
-        if self.is_founder and this_worker.knows_rank and position is None and not self.request.after:
-            self.comparison.check_first_batches()
+        if self.status.is_founder and this_worker.knows_rank and position is None and not self.request.after:
+            self.comparison.check_first_batches(self.batches, self.request.first_epoch)
         if position is not None:
-            self.move_to(
-                position["step"], steps_before=position["before"], seed=position.get("seed", self._cursor.seed)
-            )
+            self.move_to(position["step"], steps_before=position["before"], seed=position.get("seed", self.cursor.seed))
             state.adopt_corrections(self, position)
             self.batches.resume(position)
         exponents = position.get("exponents") if position is not None else self._loaded_scales
         if exponents is not None and self.gradients.fits(exponents):
             self.gradients.resume(exponents)
-        elif self.request.after and self.is_founder:
+        elif self.request.after and self.status.is_founder:
             self.hints.tell("after", OTHER_DIGITS)
         self.move_to(member.step + self.request.after)
         if member.step != last_trained:
@@ -570,7 +552,7 @@ class Loop:
 
         `is_at_exit`: no line behind the loop has run, so a resumed run can go on here.
         """
-        if self.present_step is None or not self.is_left:
+        if self.present_step is None or not self.status.is_left:
             return
         self.replay.pause()
         main_tasks.pass_barrier()
@@ -580,8 +562,8 @@ class Loop:
             self._wait_for_pending_step()
             self.replay.record(ReplayKind.COMMIT)
         self.present_step = None
-        self.is_left = False
-        is_resumed_here = self.checkpoint_state is not None and self.workers.loop_index == self.index
+        self.status.is_left = False
+        is_resumed_here = self.checkpoint_state is not None and self.workers.loop_index == self.status.index
         if is_at_exit and is_resumed_here and not self.replay.is_on:
             self._join_loop(None)
         if resumes_script:
@@ -590,10 +572,10 @@ class Loop:
     def end(self, *, is_early: bool = False) -> None:
         """End the job with all others, or raise LaunchError; `is_early`: the script has left its last loop too soon."""
         member = self.member
-        self.is_ending = True
-        if not member.is_in_job or self.index < 0 or member.has_finished or member.has_left:
+        self.status.is_ending = True
+        if not member.is_in_job or self.status.index < 0 or member.has_finished or member.has_left:
             return
-        self.is_left = True
+        self.status.is_left = True
         successor.setup.is_running = False
         self.replay.pause()
         self.replay.hold_back_events()
@@ -629,76 +611,59 @@ class Loop:
 
     @property
     def cursor(self) -> Cursor:
-        return self._cursor
+        return self.status.cursor
 
     def move_to(self, step: int, **cursor_fields: Any) -> None:
         """Continue after this step: the only way for other objects to change where the loop is."""
         self.member.set_step(step)
-        self._cursor = replace(self._cursor, **cursor_fields)
+        self.status.cursor = replace(self.cursor, **cursor_fields)
         if "seed" in cursor_fields:
             self.batches.reseed(self.data_seed)
 
     @property
     def is_in_step(self) -> bool:
-        return self.present_step is not None and not self.is_left
-
-    @property
-    def is_catching_up(self) -> bool:
-        """Whether this worker runs code that the others or an earlier run have finished, or that will run again."""
-        is_behind = not self.workers.has_state or self.replay.is_on or self.index < self.workers.loop_index
-        return is_behind or self.step_is_abandoned
+        return self.present_step is not None and not self.status.is_left
 
     @property
     def is_between_batches(self) -> bool:
         """Whether this worker is in its training, but outside the loop over a step's batches, as all soon are."""
-        is_in_batch = self.is_computing or self.script.will_put_back
+        is_in_batch = self.status.is_computing or self.script.will_put_back
         is_along = self.replay.is_following or not self.is_catching_up
-        return self.index >= 0 and is_along and not (self.member.has_finished or is_in_batch)
+        return self.status.index >= 0 and is_along and not (self.member.has_finished or is_in_batch)
+
+    @property
+    def is_catching_up(self) -> bool:
+        return self.status.is_catching_up
 
     @property
     def is_main(self) -> bool:
-        """Whether this worker does the job's own single tasks; `main_tasks` has the answer for the script."""
-        if self.replay.has_replayed or self.step_is_abandoned:
-            return False
-        if not self.main_id:  # the training has not begun
-            return self.member.starts_as_main
-        return self.workers.has_state and self.main_id == self.workers.own_id
+        return self.status.is_main
+
+    @property
+    def has_updated_in_step(self) -> bool:
+        """Whether a kept optimizer has changed the weights in the present step."""
+        return self.present_step is not None and self.optimizer_hooks.last_stepped == self.present_step.number
 
     def note_answer(self, is_main: bool) -> bool:
         """See `Engine.note_answer`."""
-        self.has_asked_for_main = True
-        is_training = self.main_id and not (self.is_catching_up or self.is_silent or self.member.has_finished)
+        self.status.has_asked_for_main = True
+        is_training = self.status.main_id and not (
+            self.is_catching_up or self.status.is_silent or self.member.has_finished
+        )
         takes_over_later = is_main and self.member.has_finished
         is_for_real = is_training or takes_over_later or self.replay.is_for_real
         return self.script.note_answer(is_main) if is_for_real else is_main
-
-    def set_members(self, batches_done: Mapping[str, Any]) -> None:
-        """Continue with these members: by worker id, the batches of the pass that each has; None counts as none."""
-        self.assignment.redistribute(batches_done)
-        self.choose_main()
-
-    def choose_main(self) -> None:
-        """The members with the state may be others."""
-        before = self.main_id
-        stay = self.member.stay
-        begins_later_training = not before and stay is not None and stay.has_state  # new workers weren't in the last
-        earlier_mains = stay.successors if stay is not None and begins_later_training else (before,)
-        self.main_id = self.workers.main_among(self.workers.ids, *earlier_mains)
-        if before not in ("", self.main_id) and self.is_main:
-            seal.move_to_ends()
-            self.trackers.take_over()
-
-    @property
-    def weights_digest(self) -> str:
-        """Of all weights after the last step, if known; waits until a device has computed it."""
-        return f"{self.weight_digests.total:016x}" if self.weight_digests.results() else ""
 
     # -- used while the script computes ------------------------------------------------------------------------
 
     @property
     def data_seed(self) -> int:
         """Seed for the order of the data; loops that continue each other's epochs have the same."""
-        return key_of(self._cursor.seed, self.index) if self.index and self.request.epoch is None else self._cursor.seed
+        return (
+            key_of(self.cursor.seed, self.status.index)
+            if self.status.index and self.request.epoch is None
+            else self.cursor.seed
+        )
 
     @property
     def must_prove(self) -> bool:
@@ -709,26 +674,29 @@ class Loop:
     @contextmanager
     def opening(self, number: int) -> Iterator[None]:
         """The script has this batch of the step."""
-        self.open_batch = number
+        self.status.open_batch = number
         self.collectives.has_called = False
         try:
             yield
         finally:
-            self.open_batch = None
+            self.status.open_batch = None
 
     def seed_generators(self, *position: int) -> None:
-        seed_all(self._cursor.seed, *position, script_generators=self._attribute_generators)
+        seed_all(self.cursor.seed, *position, script_generators=self._attribute_generators)
         if position[-1] < 0:  # between batches, where scripts save the state of generators
-            keep_initial_seed(self._cursor.script_seed)
+            keep_initial_seed(self.cursor.script_seed)
+
+    def _note_noise(self) -> None:
+        self.gradients.is_noisy = True
 
     def _reordered_loader(self, epoch: int) -> Any | None:
         reordered = self.corrections.reordered
-        return reordered(self.data_seed) if reordered and epoch >= self._cursor.first_corrected_epoch else None
+        return reordered(self.data_seed) if reordered and epoch >= self.cursor.first_corrected_epoch else None
 
     def _dataset_epoch(self, epoch: int) -> int | None:
         """See `Batches`. In a loop of the script's own, only a stream is told its pass, which the script can't see."""
         corrections = self.corrections
-        if self.batches.loader is corrections.loader and epoch >= self._cursor.first_set_epoch:
+        if self.batches.loader is corrections.loader and epoch >= self.cursor.first_set_epoch:
             return None if corrections.dataset_epoch is None else corrections.dataset_epoch(epoch)
         return epoch if self.batches.stream else None
 

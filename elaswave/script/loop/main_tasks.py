@@ -108,10 +108,10 @@ class MainTasks:
 
     def is_main_in(self, loop: "Loop") -> bool:
         """What the script is told, as far as this worker knows."""
-        if loop.is_silent:
+        if loop.status.is_silent:
             return False
         if as_successor.is_main:
-            return not loop.is_computing
+            return not loop.status.is_computing
         if loop.ranks.catch_up.is_for_real:
             return loop.ranks.own == 0
         if loop.ranks.awaits_main and not loop.member.has_finished:
@@ -147,7 +147,7 @@ class MainTasks:
         Args:
             do_all_wait: what follows may depend on the task; otherwise only the worker that would take over waits.
         """
-        if (loop := self._loop()) is not None and loop.is_silent:
+        if (loop := self._loop()) is not None and loop.status.is_silent:
             return
         self._wait_for_main(do_all_wait=do_all_wait)
         if self._position() is not None and (loop := self._loop()) is not None:
@@ -185,7 +185,7 @@ class MainTasks:
         loop = self._loop()
         position = self._position()
         is_claimed = position == self._last_claim_position
-        if loop is None or loop.index < 0 or loop.is_computing:
+        if loop is None or loop.status.index < 0 or loop.status.is_computing:
             work()
         elif is_claimed and not loop.is_main and task.number in self._assisted:
             self._assisted.remove(task.number)
@@ -243,7 +243,9 @@ class MainTasks:
         has_other_main = view is not None and view.main != "" and not successor.setup.needs_successor
         if not (successor.setup.has_skipped or has_other_main or as_successor.is_on_its_way()):
             return False
-        return not (self._is_alone or (loop is not None and loop.is_computing)) and self._is_main_thread_of_worker()
+        return (
+            not (self._is_alone or (loop is not None and loop.status.is_computing)) and self._is_main_thread_of_worker()
+        )
 
     def _newest_view(self) -> View | None:
         if (stay := current_stay()) is not None:
@@ -396,7 +398,7 @@ class MainTasks:
         """Returns a joint task if the main worker begins one here; raises PeerLost."""
         mesh = loop.member.mesh
         wait = Wait(mesh, position)
-        route = _route_in(loop) if self._do_all_wait else Route(loop.main_id, upstream=loop.main_id)
+        route = _route_in(loop) if self._do_all_wait else Route(loop.status.main_id, upstream=loop.status.main_id)
         mesh.wait(
             partial(wait.is_answered, route),
             timeout_s=PATIENCE_SHARE * mesh.timeout_s,
@@ -447,7 +449,7 @@ class MainTasks:
 
 
 def _in_line(loop: "Loop") -> list[str]:
-    return [worker_id for worker_id in loop.workers.ids[:2] if worker_id != loop.main_id]
+    return [worker_id for worker_id in loop.workers.ids[:2] if worker_id != loop.status.main_id]
 
 
 def _is_next_in_line(loop: "Loop") -> bool:
@@ -456,7 +458,7 @@ def _is_next_in_line(loop: "Loop") -> bool:
 
 
 def _route_in(loop: "Loop") -> Route:
-    return route_to(loop.main_id, loop.workers.own_id, loop.workers.ids)
+    return route_to(loop.status.main_id, loop.workers.own_id, loop.workers.ids)
 
 
 def _route_after(stay: Stay) -> Route:

@@ -5,13 +5,11 @@ A small note travels in its worker's row of the reports that all exchange anyway
 
 import base64
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from elaswave.errors import ProtocolError
 from elaswave.links.group import Group
-
-if TYPE_CHECKING:
-    from elaswave.script.loop.loop import Loop
+from elaswave.script.loop.workers import ActiveWorkers
 
 SIZE_BYTES = 8
 ROWS_BYTES_MAX = 16 << 10  # of the notes in all rows together
@@ -37,11 +35,10 @@ class Neighbours(NamedTuple):
         return dict(zip(senders, group.exchange_notes(own_note, receivers, senders), strict=True))
 
 
-def neighbours_in(loop: "Loop") -> Neighbours:
+def neighbours_in(workers: ActiveWorkers, copies: int) -> Neighbours:
     from elaswave.state.zero import ring  # a loop of the script's own needs nothing of that package
 
-    workers = loop.workers
-    holders = ring.holders(workers.domains_of(workers.ids), max(1, loop.member.config.snapshot.copies))
+    holders = ring.holders(workers.domains_of(workers.ids), max(1, copies))
     own = workers.group.rank
     return Neighbours(holders[own], [peer for peer, of_peer in enumerate(holders) if own in of_peer])
 

@@ -12,17 +12,18 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import FrameType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from elaswave.core.member import Member
 from elaswave.errors import ConfigError
 from elaswave.run.events import StepPart
+from elaswave.script.data.generators import OwnGenerators
+from elaswave.script.loop.status import LoopStatus
+from elaswave.script.loop.workers import ActiveWorkers
 from elaswave.script.once_store import OnceStore, Span
 from elaswave.script.replay.numbers import call_site_of
-from elaswave.script.replay.replay import ReplayKind
+from elaswave.script.replay.replay import Replay, ReplayKind
 from elaswave.state import states
-
-if TYPE_CHECKING:
-    from elaswave.script.loop.loop import Loop
 
 ONCE_SEEDS = -5  # in place of a step: the random numbers that follow a kept result
 BATCH = "batch"  # in place of a line: the result is the batch itself, which the loader has asked for
@@ -51,9 +52,22 @@ def _line_of(caller: FrameType | None) -> str:
 
 
 class Once:
-    def __init__(self, loop: "Loop") -> None:
-        self._loop = loop
-        self.store = OnceStore(loop.member.run_folder)
+    def __init__(
+        self,
+        member: Member,
+        workers: ActiveWorkers,
+        replay: Replay,
+        status: LoopStatus,
+        generators: OwnGenerators,
+        seed_generators: Callable[..., None],
+    ) -> None:
+        self._member = member
+        self._workers = workers
+        self._replay = replay
+        self._status = status
+        self._generators = generators
+        self._seed_generators = seed_generators
+        self.store = OnceStore(self._member.run_folder)
         self.is_used = False
         self._computation: Computation | None = None
         self._new_samples: Samples = {}  # that the journal lacks
@@ -97,18 +111,17 @@ class Once:
         self.is_used = True
         computation.is_in_work = True
         try:
-            return self.store.get(name, span, computation.position[0], work, self._loop.member.device, saved)
+            return self.store.get(name, span, computation.position[0], work, self._member.device, saved)
         finally:
             computation.is_in_work = False
 
     def reseed(self, *position: int) -> None:
         """What follows a result must draw the same numbers, whether the work for it has run here or not."""
-        self._loop.seed_generators(ONCE_SEEDS, *position)
-        self._loop.generators.seed(self._loop.cursor.seed, ONCE_SEEDS, *position)
+        self._seed_generators(ONCE_SEEDS, *position)
+        self._generators.seed(self._status.cursor.seed, ONCE_SEEDS, *position)
 
     def for_script(self, work: Callable[[], Any], caller: FrameType | None) -> Any:
         """See `Step.once`."""
-        loop = self._loop
         line = self._key(_line_of(caller))
         computation = self._computation
         if computation is None:
@@ -117,9 +130,9 @@ class Once:
             return work()
 
         def marked_work() -> tuple[Any, bool]:
-            loop.member.liveness.note_loading(loop.member.step)  # a server may be slow for all, as storage may
+            self._member.liveness.note_loading(self._member.step)  # a server may be slow for all, as storage may
             result = work()
-            loop.member.liveness.note_point(loop.member.step, StepPart.FORWARD)
+            self._member.liveness.note_point(self._member.step, StepPart.FORWARD)
             return result, result is computation.batch
 
         result, is_batch = self.get(marked_work)
@@ -130,10 +143,10 @@ class Once:
     # -- samples for replays -----------------------------------------------------------------------------------
 
     def _key(self, line: str) -> str:
-        return f"{self._loop.member.training_index} {self._loop.index} {line}"
+        return f"{self._member.training_index} {self._status.index} {line}"
 
     def _note_sample(self, samples: Samples, key: str, result: Any) -> None:
-        replay = self._loop.replay
+        replay = self._replay
         if replay.lacks_sample(key) and len(samples.setdefault(key, [])) < SAMPLES_MAX:
             encoded = replay.encode(result, SAMPLE_BYTES_MAX)
             if not isinstance(encoded, str) or len(encoded) <= 4 * SAMPLE_BYTES_MAX:  # lists have no shapes
@@ -146,30 +159,29 @@ class Once:
     def exchange(self, reports: Sequence[int | None]) -> Samples:
         """The new samples of the worker with the first batch, as that is the one which a replay computes."""
         offers = [(number, member) for member, number in enumerate(reports) if number is not None]
-        return states.broadcast(self._loop.workers.group, self._new_samples, min(offers)[1]) if offers else {}
+        return states.broadcast(self._workers.group, self._new_samples, min(offers)[1]) if offers else {}
 
     def learn(self, samples: Samples) -> None:
         """All workers have agreed on a pass, and the journal has its event."""
         if samples:
             self._new_samples = {key: new for key, new in self._new_samples.items() if key not in samples}
-            self._loop.replay.record(ReplayKind.ONCE, lambda: samples)
+            self._replay.record(ReplayKind.ONCE, lambda: samples)
 
     def stand_in(self, load: Callable[[], Any]) -> Any:
         """The batch of a replay; it isn't loaded if the script keeps its batches, as their loader asks a server."""
-        samples = self._loop.replay.once_samples.get(self._key(BATCH))
-        return self._loop.replay.decode(samples[0]) if samples else load()
+        samples = self._replay.once_samples.get(self._key(BATCH))
+        return self._replay.decode(samples[0]) if samples else load()
 
     def begin_stand_in(self) -> None:
         self._replayed_calls.clear()
 
     def _outside_of_batches(self, line: str, work: Callable[[], Any]) -> Any:
-        loop = self._loop
-        known_samples = loop.replay.once_samples
-        if loop.step_is_abandoned and not known_samples.get(line):
+        known_samples = self._replay.once_samples
+        if self._status.step_is_abandoned and not known_samples.get(line):
             return work()  # nothing of this step counts
-        if not (loop.replay.is_on or loop.step_is_abandoned):
+        if not (self._replay.is_on or self._status.step_is_abandoned):
             why = "belongs in the loop over the step's batches; elsewhere job.on_main(work) gets something for all"
-            raise ConfigError("step.once", f"step {loop.member.step + 1}", why)
+            raise ConfigError("step.once", f"step {self._member.step + 1}", why)
         if line not in known_samples:
             line = self._likely_line(line)
         if not (samples := known_samples.get(line)):
@@ -177,13 +189,13 @@ class Once:
                 "has no result for a replay, which asks nobody: the others have not called it, or its result has "
                 "megabytes that are no tensors. --elasticity.script_state=off leaves out the replay"
             )
-            raise ConfigError("step.once", f"step {loop.member.step + 1}", why)
+            raise ConfigError("step.once", f"step {self._member.step + 1}", why)
         self._replayed_calls[line] += 1
-        return loop.replay.decode(samples[min(self._replayed_calls[line], len(samples)) - 1])
+        return self._replay.decode(samples[min(self._replayed_calls[line], len(samples)) - 1])
 
     def _likely_line(self, line: str) -> str:
         """The script was edited before it resumed: the same line with other callers, or else the lines in order."""
-        known_lines = [key for key in self._loop.replay.once_samples if key != self._key(BATCH)]
+        known_lines = [key for key in self._replay.once_samples if key != self._key(BATCH)]
         for prefix in (line.rpartition(" ")[0], self._key("")):
             if lines := [key for key in known_lines if key.startswith(prefix)]:
                 return next((key for key in lines if key not in self._replayed_calls), lines[-1])

@@ -51,7 +51,7 @@ class OptimizerHooks:
         loop = self._loop
         loop.kept.check_optimizer(optimizer)
         self.has_stepped = True
-        if loop.is_computing and not self.steps_by_closure:
+        if loop.status.is_computing and not self.steps_by_closure:
             why = "must come after the loop over the step's batches: within it, a worker has only its own gradients"
             raise NotElastic("optimizer.step()", f"step {loop.member.step + 1}", why)
         if self._is_kept(optimizer):

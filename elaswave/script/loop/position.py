@@ -1,13 +1,10 @@
 """Where a loop is: its cursor, and its position for the checkpoints that scripts and frameworks write themselves."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from elaswave.launch.unedited import start_seed
 from elaswave.script.data import bookmark
-from elaswave.script.data.epochs import BatchPosition
-from elaswave.script.data.seeds import SCRIPT_SEED_LIMIT
 from elaswave.script.loop import corrections
 from elaswave.state.rng import key_of
 
@@ -15,18 +12,6 @@ if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
 
 Position = Mapping[str, Any]  # see `Job.position`
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Cursor:
-    """What decides, with the number of the last step, which samples and random numbers the next step has."""
-
-    seed: int  # of the job
-    script_seed: int = SCRIPT_SEED_LIMIT  # that the script has given to torch
-    steps_before: int = 0  # number of the last step before the present loop
-    next_batch: BatchPosition | None = None  # the first one of the next step; None until the loop has begun
-    first_corrected_epoch: int = 0  # later in a run that an earlier release has begun; see `corrections`
-    first_set_epoch: int = 0  # the same, for the calls of a data set's `set_epoch`
 
 
 def position_for_framework(loop: "Loop") -> dict[str, Any] | None:
@@ -59,7 +44,7 @@ def _position(loop: "Loop") -> dict[str, Any]:
     step = loop.present_step
     is_computed = step is not None and step.whole
     return {
-        "loop": loop.index,
+        "loop": loop.status.index,
         "before": loop.cursor.steps_before,
         "step": step.number if step and is_computed else loop.member.step,
         "place": step._next_batch if step and is_computed else loop.cursor.next_batch,

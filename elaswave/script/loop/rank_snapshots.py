@@ -156,7 +156,7 @@ class RankSnapshots:
         if members != self._members:
             self._members = members
             self._count = 0
-            self._ring = neighbours_in(loop)
+            self._ring = neighbours_in(loop.workers, loop.member.config.snapshot.copies)
             self._sender_ranks = [loop.ranks.rank_of(workers.ids[peer]) for peer in self._ring.senders]
         return self.point is not None and self.point.serial[:-1] == members
 

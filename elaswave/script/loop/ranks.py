@@ -7,12 +7,17 @@ Survivors that come to a place where they need a missing rank wait there for its
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
+import torch
+
 from elaswave.base.clock import Deadline
+from elaswave.base.device import CPU
 from elaswave.base.log import worker_log
 from elaswave.core.ending import exit_status, let_leave
 from elaswave.errors import ConfigError, LaunchError, PeerLost
+from elaswave.links.spans import Spans
 from elaswave.script.loop.framework_ranks import FrameworkRanks
 from elaswave.script.loop.main_tasks import main_tasks
 from elaswave.script.loop.rank_snapshots import RankSnapshots
@@ -91,6 +96,14 @@ class Ranks:
     def own(self) -> int:
         return self.rank_of(self._loop.workers.own_id)
 
+    @property
+    def turn_after_main(self) -> int:
+        """This member's place in the order of all: the main one is first, so it prints losses of the same batches."""
+        if self.are_real:
+            return self.own
+        workers = self._loop.workers
+        return (workers.ids.index(workers.own_id) - workers.ids.index(self._loop.status.main_id)) % len(workers.ids)
+
     def rank_of(self, worker_id: str) -> int:
         if self.sharded.size:
             return self._loop.workers.ids.index(worker_id)
@@ -129,6 +142,33 @@ class Ranks:
         wanted = {*range(self.size)} - {*map(self.rank_of, with_state)}
         return [worker_id for worker_id in worker_ids if worker_id in with_state or self.rank_of(worker_id) in wanted]
 
+    def gather_by_rank(self, activity: str, rank: int, value: Any) -> list[Any]:
+        """For a collective of the script: pairs of rank and value, in order of rank. Raises PeerLost.
+
+        Tensors on the model's device travel as its gradients do. An aborted collective of a device leaves arbitrary
+        bytes, so neither the value nor the result may come from one that is not confirmed.
+        Once a worker has begun to reduce gradients, they pass through the host: NCCL needs the same order on all.
+        """
+        workers = self._loop.workers
+        group = workers.group
+        device = self._loop.member.device
+        groups = self._loop.engine.carried_groups()
+
+        def on_device(own_bytes: torch.Tensor, all_bytes: torch.Tensor, spans: Spans) -> None:
+            workers.carrier.order(group, groups, device, lambda via: via(group).all_gather(own_bytes, all_bytes, spans))
+            workers.carrier.confirm(group)
+
+        workers.carrier.confirm(group)
+        tensors = list[torch.Tensor]()
+        engine = self._loop.engine
+        is_reducing = engine.computes_alone and self._loop.gradients.have_begun_overlap
+        skeletons, reducing = zip(
+            *workers.gather(activity, [states.pack([rank, value], tensors), is_reducing]), strict=True
+        )
+        is_carried = device != CPU and engine.is_on_device and not any(reducing)
+        pairs = states.gather_packed(group, skeletons, tensors, device, on_device if is_carried else None)
+        return sorted(pairs, key=itemgetter(0))
+
     # -- real or imitated --------------------------------------------------------------------------------------
 
     def begin_loop(self, size: int) -> None:
@@ -150,7 +190,9 @@ class Ranks:
         ranks = view.ranks_by_worker()
         present = sorted(ranks[worker_id] for worker_id in loop.workers.ids) if self.size > 1 else [0]
         is_complete = len(loop.workers.ids) == self.size and present == [*range(self.size)]
-        self._switch(ranks[loop.main_id] if is_complete and (self.size == 1 or loop.replay.is_recorded) else None)
+        self._switch(
+            ranks[loop.status.main_id] if is_complete and (self.size == 1 or loop.replay.is_recorded) else None
+        )
 
     def _switch(self, main_rank: int | None) -> None:
         if main_rank != self.mode.main_rank:
@@ -160,7 +202,7 @@ class Ranks:
         if version <= self.mode.version:
             return
         self.mode = Mode(version, main_rank)
-        self.is_pass_void = self._loop.is_computing
+        self.is_pass_void = self._loop.status.is_computing
         self._loop.gradients.is_proven = False
         self.snapshots.forget()
 
@@ -229,7 +271,7 @@ class Ranks:
         loop.collectives.recover([report["collectives"] for report in reports])
         if not self.are_several:
             return
-        if loop.is_computing and loop.open_batch is not None:
+        if loop.status.is_computing and loop.status.open_batch is not None:
             loop.gradients.open().discard_overlapped()
         self.snapshots.settle([report["safe_point"] for report in reports])
         newest = max(report["agreements"] for report in reports)
@@ -302,19 +344,19 @@ class Ranks:
     def _give_up(self, ranks: str, why: str, *, is_stopped: bool, is_in_collective: bool) -> None:
         loop = self._loop
         lacking = f"the job lacks {ranks}, as {why}"
-        own_obstacle = str(self.obstacle or "") if loop.is_computing else ""
+        own_obstacle = str(self.obstacle or "") if loop.status.is_computing else ""
         obstacles = loop.workers.gather(
             "gives up ranks", DIVIDED if is_in_collective and self.has_evaluated else own_obstacle
         )
         self.snapshots.collect(at_safe_point=True)
         if self._has_left_task:
             worker_log.warning(LEFT_OUT.format(step=loop.member.step + loop.is_in_step))
-        if is_stopped and loop.is_computing and (any(obstacles) or loop.collectives.size):
+        if is_stopped and loop.status.is_computing and (any(obstacles) or loop.collectives.size):
             self._stop()
         if any(obstacles):
             self._save_and_end(f"{lacking}, and {next(filter(None, obstacles))}")
         self._why_imitated = lacking
-        if loop.workers.is_first and not is_stopped and not (loop.is_ending or self.obstacle):
+        if loop.workers.is_first and not is_stopped and not (loop.status.is_ending or self.obstacle):
             worker_log.warning(IMITATED.format(ranks=ranks, why=why))
         self._switch(None)
 

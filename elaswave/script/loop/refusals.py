@@ -48,7 +48,7 @@ class LateRefusal:
         loop = self._loop
         member = loop.member
         folder = member.run_folder
-        has_state = loop.step_is_abandoned or not loop.is_catching_up
+        has_state = loop.status.step_is_abandoned or not loop.is_catching_up
         if folder is None or self._is_done or not (has_state and member.has_committed_step):
             return
         try:
@@ -129,7 +129,7 @@ class LateRefusal:
         step = loop.present_step
         if step is None:
             return ""
-        if not (step.whole and loop.optimizer_hooks.last_stepped == step.number):
+        if not (step.whole and loop.has_updated_in_step):
             if step.passes and not step.whole:
                 loop.buffers.end_batch(None)
             is_undone = bool(self._loop.ranks.snapshots.for_checkpoint) and not step.whole

@@ -92,7 +92,7 @@ class ShardedRanks:
     @property
     def _here(self) -> Place:
         loop = self._loop
-        return Place(loop.index, loop.member.step, loop.workers.ids)
+        return Place(loop.status.index, loop.member.step, loop.workers.ids)
 
     @property
     def _has_point_of_last_step(self) -> bool:
@@ -101,7 +101,7 @@ class ShardedRanks:
     # -- with the snapshot of a step, so that both count or neither ----------------------------------------------
 
     def capture_behind(self, step: "Step") -> None:
-        is_safe_point = self.are_complete and not self._loop.is_behind_loop
+        is_safe_point = self.are_complete and not self._loop.status.is_behind_loop
         self._behind_step = (step, self._loop.ranks.snapshots.capture()) if is_safe_point else None
 
     @property

@@ -24,7 +24,7 @@ def state_of(loop: "Loop") -> dict[str, Any]:
     return {
         "step": loop.member.step,
         "agreed": loop.workers.agreements,
-        "main": loop.main_id,
+        "main": loop.status.main_id,
         "loop": loop.workers.loop_index,
         "before": loop.cursor.steps_before,
         "place": loop.cursor.next_batch,
@@ -41,7 +41,7 @@ def state_of(loop: "Loop") -> dict[str, Any]:
         "beside": loop.kept.extra_state(),
         "kept": loop.kept.states(),
         "files": loop.files.state(),
-        **loop.carried_gradients.state(),
+        **loop.carried_gradients.state(is_used=loop.has_updated_in_step),
     }
 
 
@@ -81,8 +81,8 @@ def load_state(loop: "Loop", state: Mapping[str, Any]) -> None:
     loop.batches.resume(state)
     loop.trackers.resume(state.get("trackers", {}), logs=loop.is_main)
     loop.files.load(state.get("files"))
-    loop.weight_digests = Digests()
-    loop.num_shared = len(loop.kept.objects)
+    loop.status.weight_digests = Digests()
+    loop.engine.num_shared = len(loop.kept.objects)
 
 
 # -- the script's own values -----------------------------------------------------------------------------------
@@ -120,7 +120,7 @@ def restore_script_state(loop: "Loop") -> None:
     """The script of a resumed run has come to the place of its checkpoint."""
     inherited = loop.inherited_script_state
     loop.inherited_script_state = {}
-    if inherited.get("causes") and loop.is_main and (loop.first_index or not loop.replay.has_inherited):
+    if inherited.get("causes") and loop.is_main and (loop.status.first_index or not loop.replay.has_inherited):
         causes = format_paths(inherited["causes"])
         worker_log.warning(f"the resumed run may lack what the steps that it has not replayed have made of {causes}")
     loop.script.restore(inherited.get("values"), tells=loop.is_main)

@@ -136,7 +136,7 @@ class Step(SharedBatches):
         """A batch adds its gradients to those of its rank's earlier ones; returns the factor for its loss."""
         loop = self._loop
         size = loop.ranks.size
-        if not (size and loop.is_computing and loop.assignment.counts) or loop.replay.is_on:
+        if not (size and loop.status.is_computing and loop.assignment.counts) or loop.replay.is_on:
             return 1.0
         if loop.assignment.current % size + size >= len(self.batches):
             return 1.0
@@ -158,18 +158,18 @@ class Step(SharedBatches):
             yield from loop.replayed.batches(self, caller)
             return
         loop.replay.pause()
-        if loop.step_is_abandoned:
+        if loop.status.step_is_abandoned:
             yield from self._any_batch()
             return
         sums = self._begin_pass()
         forms_before = forms_in(caller)
-        loop.is_computing = True
+        loop.status.is_computing = True
         try:
             yield from loop.replayed.probed(self._compute_and_reduce(sums), caller)
         finally:
-            loop.is_computing = False
+            loop.status.is_computing = False
             loop.collectives.end_pass()
-        if loop.step_is_abandoned:
+        if loop.status.step_is_abandoned:
             if not self._has_handed_out:
                 yield from self._any_batch()
             loop.engine.after_batches(is_abandoned=True)
@@ -193,7 +193,7 @@ class Step(SharedBatches):
     def _begin_pass(self) -> Sums:
         loop = self._loop
         if not self.passes:
-            loop.unused_gradients.check()
+            loop.unused_gradients.check(loop.epochs.batches_per_step)
             loop.kept.discard_gradients()
         if self.number.bit_count() == 1:  # what is carried from batch to batch may show only later, or in a later pass
             loop.gradients.is_proven = False
@@ -368,7 +368,7 @@ class Step(SharedBatches):
             return self._load_filler(number)
         loop = self._loop
         member = loop.member
-        if loop.weight_digests.are_known:
+        if loop.status.weight_digests.are_known:
             member.recorder.flush_deferred()
         member.mesh.poll()
         if number in self._loaded:

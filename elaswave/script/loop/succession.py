@@ -21,7 +21,7 @@ from elaswave.errors import ConfigError, Differs, Fenced, PeerLost
 from elaswave.launch import seal
 from elaswave.launch.worker import successor
 from elaswave.launch.worker.node_client import NodeClient
-from elaswave.script.loop.handover import Answer, Handover, Point, Request
+from elaswave.script.loop.handover import Answer, Handover, Point, Request, SuccessorRole
 
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
@@ -162,18 +162,15 @@ def _state_of(loop: "Loop") -> dict[str, Any]:
     return state | {"trackers": loop.trackers.run_ids}
 
 
-class Successor:
+class Successor(SuccessorRole):
     """The side of the successor, until it has joined.
 
     Attributes:
-        is_main: the script runs with the survivors' state, and for real.
-        has_taken_over: it has done so before, and is not sealed any more.
         result: of the `job.on_main` in which it waits for the others.
     """
 
     def __init__(self) -> None:
-        self.is_main = False
-        self.has_taken_over = False
+        super().__init__()
         self._handover: Handover | None = None
         self._name = ""  # of the last request
         self._request = Request(None, "", "", None)

@@ -11,28 +11,24 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
-from enum import IntEnum
 from functools import cache, partial
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
 
-from elaswave.base import patient_reads
-from elaswave.base.files import write_file
 from elaswave.base.log import worker_log
 from elaswave.base.user_code import is_user_code
-from elaswave.config import ScriptState
+from elaswave.core.member import Member
 from elaswave.core.restart import Request
 from elaswave.errors import ConfigError, Differs, ElasWaveError, Faulty, Fenced, WorkersDiffer
 from elaswave.launch import seal
 from elaswave.launch.worker import arrival, exit_report
 from elaswave.run.event_fields import Error
-from elaswave.run.run_folder import REPLAY_ALL_FILE, REPLAY_NONE_FILE, has_begun
+from elaswave.run.run_folder import has_begun
+from elaswave.script.loop.workers import ActiveWorkers
+from elaswave.script.replay.modes import MODE_VARIABLE, Mode, mark
+from elaswave.script.replay.replay import Replay
 
-if TYPE_CHECKING:
-    from elaswave.script.loop.loop import Loop
-
-MODE_VARIABLE = "ELASWAVE_REPLAY_MODE"  # for the next start of a process without a launcher
 STARTS_AGAIN = "starts again, to replay in another mode"
 BETWEEN_LOOPS = (
     "elaswave: to reach training loop {number} of its checkpoint, a resumed run passes the script's code between the "
@@ -45,60 +41,16 @@ CANNOT_RESTART = (
 )
 
 
-class Mode(IntEnum):
-    """Which steps a replay runs; in the order in which they are tried."""
-
-    FEW = 0
-    ALL = 1
-    NONE = 2  # only for the steps before a checkpoint
-
-
-_MARKS = {Mode.ALL: REPLAY_ALL_FILE, Mode.NONE: REPLAY_NONE_FILE}
-
-
-def requested_mode() -> Mode:
-    """The one that failed replays of this job have asked for."""
-    marked = filter(_is_marked, _MARKS)
-    return max([Mode(int(os.environ.get(MODE_VARIABLE, "0"))), *marked])
-
-
-def mode_for(setting: ScriptState, *, is_resuming: bool) -> Mode:
-    """The mode of a replay that begins now."""
-    mode = requested_mode()
-    if mode is Mode.NONE and not is_resuming:  # the journal begins at the checkpoint
-        mode = Mode.ALL if _is_marked(Mode.ALL) else Mode.FEW
-    can_skip = setting is ScriptState.SHARE and arrival.EVERY_OPERATION not in os.environ
-    return mode if can_skip else max(mode, Mode.ALL)
-
-
-def are_skips_doubtful() -> bool:
-    """Whether a replay with the skips of this job has gone wrong."""
-    return _is_marked(Mode.ALL) or requested_mode() is Mode.ALL
-
-
-def _is_marked(mode: Mode) -> bool:
-    folder = arrival.first_folder()
-    return folder is not None and patient_reads.wait_out(lambda: patient_reads.exists(folder / _MARKS[mode]))
-
-
-def _mark(mode: Mode) -> bool:
-    folder = arrival.first_folder()
-    try:
-        if folder is not None:
-            write_file(folder / _MARKS[mode], "")
-            if mode is Mode.NONE:
-                (folder / _MARKS[Mode.ALL]).unlink(missing_ok=True)
-    except OSError:
-        return False
-    return folder is not None
-
-
 class Fallback:
     """One training's part."""
 
-    def __init__(self, loop: "Loop") -> None:
-        self._loop = loop
-        self._member = loop.member
+    def __init__(
+        self, member: Member, workers: ActiveWorkers, replay: Replay, has_open_step: Callable[[], bool]
+    ) -> None:
+        self._member = member
+        self._workers = workers
+        self._replay = replay
+        self._has_open_step = has_open_step
         self._handled: BaseException | None = None
         self._start_folder = _start_folder()
         self._start_environment = dict(os.environ)  # a replay may change both
@@ -116,18 +68,17 @@ class Fallback:
 
     def on_error(self, error: BaseException | None) -> None:
         """The script ends with an error. If another replay may help, this process ends here."""
-        loop = self._loop
-        replay = loop.replay
+        replay = self._replay
         if error is None or error is self._handled or not _may_come_from_replay(error):
             return
         self._handled = error
         step = self._member.step
-        where = f"after step {step}" if loop.present_step is None else f"in the replay of step {step + 1}"
+        where = f"in the replay of step {step + 1}" if self._has_open_step() else f"after step {step}"
         problem = f"{type(error).__name__}: {error}"
-        if replay.is_resuming and replay.has_replayed and (loop.workers.has_state or self._can_restart_job):
+        if replay.is_resuming and replay.has_replayed and (self._workers.has_state or self._can_restart_job):
             if replay.mode is Mode.NONE or not replay.has_inherited:
                 if not isinstance(error, ElasWaveError):
-                    error.add_note(BETWEEN_LOOPS.format(number=loop.workers.loop_index + 1))
+                    error.add_note(BETWEEN_LOOPS.format(number=self._workers.loop_index + 1))
             else:
                 self.restart_job(f"the script has failed {where} ({problem})")
                 error.add_note(CANNOT_RESTART)
@@ -138,7 +89,7 @@ class Fallback:
 
     def _give_way(self, problem: str) -> None:
         """The others go on."""
-        if exit_report.is_worker() and _mark(Mode.ALL):
+        if exit_report.is_worker() and mark(Mode.ALL):
             self._tell(f"{problem}; from now on, new workers replay all steps")
             exit_report.exit_with(Fenced(STARTS_AGAIN))
 
@@ -152,14 +103,14 @@ class Fallback:
 
     def restart_job(self, problem: str) -> None:
         """End this process, for one with the next mode; returns if none can be started."""
-        mode = Mode(self._loop.replay.mode + 1)
+        mode = Mode(self._replay.mode + 1)
         how = "replays all steps" if mode is Mode.ALL else "replays no step: it gets the stored values only"
         message = f"{problem}. The run starts again, and {how}"
         if exit_report.is_worker():
             restart = self._member.restart
             restart.follow_others()
             view = self._member.view
-            if self._can_restart_job and view is not None and _mark(mode):
+            if self._can_restart_job and view is not None and mark(mode):
                 ids = [*view.worker_ids()]
                 request = Request(checkpoint="", old_workers=ids, num_workers=len(ids))
                 if (earlier := restart.request) is not None:

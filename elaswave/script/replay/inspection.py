@@ -122,7 +122,9 @@ class Inspector:
     def _can_inspect(self) -> bool:
         """Whether the script is asking for a step that is neither the first nor beyond the last one of its loop."""
         loop = self._loop
-        is_between_steps = loop.present_step is None and not (loop.is_left or loop.is_ending or loop.replay.is_on)
+        is_between_steps = loop.present_step is None and not (
+            loop.status.is_left or loop.status.is_ending or loop.replay.is_on
+        )
         is_inside = loop.cursor.steps_before < loop.member.step < loop.epochs.last_step
         return self._budget is not None and is_between_steps and is_inside
 

@@ -66,7 +66,7 @@ class Newcomer:
             self._loop.boundaries.begin_training()
         else:
             self._loop.admission.ask_to_join(can_join=can_join)
-        if not self._workers.has_state or self._loop.is_founder:
+        if not self._workers.has_state or self._loop.status.is_founder:
             self._loop.move_to(step)
 
     def keep_up(self) -> None:

@@ -59,7 +59,7 @@ class RankCatchUp:
     def announcement(self) -> list[Any]:
         """A replacement comes to a pass or a step by itself; anywhere else it needs the newest events."""
         loop = self._loop
-        is_between_steps = loop.is_computing or loop.boundaries.is_between_steps
+        is_between_steps = loop.status.is_computing or loop.boundaries.is_between_steps
         return [
             loop.ranks.snapshots.point and [*loop.ranks.snapshots.point],
             "" if is_between_steps else loop.replay.unfinished_events(),
@@ -68,11 +68,11 @@ class RankCatchUp:
     def place_of_wait(self) -> dict[str, Any]:
         """What a replacement needs there beside the state."""
         loop = self._loop
-        is_in_tail = loop.present_step is not None and not loop.is_computing
+        is_in_tail = loop.present_step is not None and not loop.status.is_computing
         return {
-            "is_in_pass": loop.is_computing,
-            "log": loop.collectives.log() if loop.is_computing else [],
-            "buffers": loop.buffers.start_values() if loop.is_computing else None,
+            "is_in_pass": loop.status.is_computing,
+            "log": loop.collectives.log() if loop.status.is_computing else [],
+            "buffers": loop.buffers.start_values() if loop.status.is_computing else None,
             "gradients": [parameter.grad for parameter in loop.kept.parameters()] if is_in_tail else None,
             "trackers": loop.trackers.run_ids,
         }

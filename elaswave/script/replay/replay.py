@@ -5,24 +5,23 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
+
+import torch
 
 from elaswave.config import ScriptState
 from elaswave.errors import Differs
 from elaswave.launch import seal
 from elaswave.launch.worker import arrival, successor
 from elaswave.launch.worker.exit_report import this_worker
-from elaswave.script.loop.succession import as_successor
-from elaswave.script.replay import fallback, journal, numbers
-from elaswave.script.replay.fallback import Mode
+from elaswave.script.loop.handover import SuccessorRole
+from elaswave.script.loop.workers import ActiveWorkers
+from elaswave.script.replay import journal, modes, numbers
 from elaswave.script.replay.journal import Excerpt, Journal, MissingLines, Skip
-from elaswave.script.replay.newcomer import Newcomer
+from elaswave.script.replay.modes import Mode
 from elaswave.script.replay.numbers import Noted, Numbers
 from elaswave.script.replay.shortcuts import Shortcuts
 from elaswave.state import states
-
-if TYPE_CHECKING:
-    from elaswave.script.loop.workers import ActiveWorkers
 
 VALUE_MAX = 16 << 20  # bytes of what the job tells the script at once; of more, the journal has the shapes only
 SMALL_VALUE_MAX = 1 << 12  # the same, once the journal has grown beyond `JOURNAL_MAX`
@@ -69,6 +68,23 @@ class ReplayEvent(NamedTuple):
     values: Any
 
 
+class Follower(Protocol):
+    """What brings a replay its lines, and keeps its process in the job meanwhile; see `Newcomer`."""
+
+    @property
+    def steps(self) -> int: ...
+
+    @property
+    def device(self) -> torch.device: ...
+
+    @property
+    def is_for_real(self) -> bool: ...
+
+    def wait(self, *, can_join: bool) -> None: ...
+
+    def keep_up(self) -> None: ...
+
+
 class Replay:
     """One process's side of the journal; it outlasts the trainings of its script.
 
@@ -83,10 +99,11 @@ class Replay:
         once_samples: those of all lines that were written or read, also of lines that were passed over.
     """
 
-    _workers: "ActiveWorkers | None" = None
-    _newcomer: Newcomer
+    _workers: ActiveWorkers | None = None
+    _newcomer: Follower
 
-    def __init__(self, setting: ScriptState) -> None:
+    def __init__(self, setting: ScriptState, as_successor: SuccessorRole) -> None:
+        self._as_successor = as_successor
         self.journal = Journal()
         self.numbers = Numbers()
         self.shortcuts = Shortcuts()
@@ -115,7 +132,7 @@ class Replay:
         self._first_line = 0
         self._stored_until = 0
 
-    def begin_training(self, workers: "ActiveWorkers", newcomer: Newcomer, *, is_later: bool) -> None:
+    def begin_training(self, workers: ActiveWorkers, newcomer: Follower, *, is_later: bool) -> None:
         self._workers = workers
         self._newcomer = newcomer
         self._is_ending = False
@@ -155,7 +172,7 @@ class Replay:
     @property
     def is_for_real(self) -> bool:
         """Whether the script has the true values, and its effects count, although this process has not joined."""
-        return as_successor.is_main or (self._workers is not None and self._newcomer.is_for_real)
+        return self._as_successor.is_main or (self._workers is not None and self._newcomer.is_for_real)
 
     # -- between the job's code and the script's -----------------------------------------------------------------
 
@@ -179,7 +196,7 @@ class Replay:
         assert self._workers is not None
         self.has_replayed = True
         this_worker.is_replaying = not self._workers.has_state
-        if not as_successor.has_taken_over:  # from then on its loggers' threads write for real
+        if not self._as_successor.has_taken_over:  # from then on its loggers' threads write for real
             seal.tighten(arrival.job_paths(), may_create=successor.setup.is_running and successor.setup.is_of_main)
 
     def end(self) -> None:
@@ -339,7 +356,7 @@ class Replay:
     def _choose_mode(self) -> None:
         if not self._has_mode:
             self._has_mode = True
-            self.mode = fallback.mode_for(self._setting, is_resuming=self.is_resuming)
+            self.mode = modes.mode_for(self._setting, is_resuming=self.is_resuming)
 
     def receive(self, first_line: int, excerpt: Excerpt, *, is_resuming: bool = False) -> None:
         """Take the lines of another worker; `is_resuming`: they are those of the checkpoint that it resumes from."""
@@ -416,7 +433,7 @@ class Replay:
             return {"journal": None}
         last_skip = skip_to_here() if self._stored_until == self.journal.position else None
         excerpt = self.journal.excerpt(self._first_line, self._stored_until, last_skip)
-        if fallback.are_skips_doubtful() or self._setting is ScriptState.REPLAY:
+        if modes.are_skips_doubtful() or self._setting is ScriptState.REPLAY:
             excerpt = journal.without_skips(excerpt)
         if len(excerpt["lines"]) + len(excerpt["skipped"]) > STORED_MAX:
             return {"journal": None}

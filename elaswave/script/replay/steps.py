@@ -18,7 +18,7 @@ from elaswave.run.event_fields import Replayed
 from elaswave.script.data.seeds import AFTER_BATCHES, BEFORE_BATCHES
 from elaswave.script.loop.corrections import SET_EPOCH_KEY
 from elaswave.script.loop.rank_snapshots import Meeting
-from elaswave.script.replay import fallback, shortcuts
+from elaswave.script.replay import modes, shortcuts
 from elaswave.script.replay.inspection import SkippedSteps
 from elaswave.script.replay.replay import ReplayKind
 from elaswave.script.replay.stand_ins import CountingProbe
@@ -110,13 +110,17 @@ class ReplayedSteps:
             replay.skip_line()
         if event is None:
             return False
-        if event.kind == ReplayKind.LOOP and event.values["index"] > loop.index and not self._is_at(event.values):
+        if (
+            event.kind == ReplayKind.LOOP
+            and event.values["index"] > loop.status.index
+            and not self._is_at(event.values)
+        ):
             replay.is_skipping = True
             return False
         if (beginning := replay.take(ReplayKind.LOOP)) is None:
             return False
         self.has_entered = True
-        loop.index = beginning["index"]
+        loop.status.index = beginning["index"]
         seed, script_seed = beginning["seeds"]
         loop.move_to(beginning["step"], steps_before=beginning["before"], seed=seed, script_seed=script_seed)
         loop.move_to(beginning["step"], first_set_epoch=beginning.get(SET_EPOCH_KEY, ENDLESS))
@@ -130,7 +134,7 @@ class ReplayedSteps:
             return False
         if kind != ReplayKind.LOOP:
             return True
-        return values["index"] < loop.index or (values["epoch"] or 0) < loop.request.first_epoch
+        return values["index"] < loop.status.index or (values["epoch"] or 0) < loop.request.first_epoch
 
     def _is_at(self, beginning: Mapping[str, Any]) -> bool:
         """Whether the script's first loop is a later one of the others, by its epoch."""
@@ -203,7 +207,7 @@ class ReplayedSteps:
     @cached_property
     def _is_thorough(self) -> bool:
         """Whether to compute a batch in every step, as a replay that has left out more has failed."""
-        return arrival.EVERY_OPERATION in os.environ or fallback.are_skips_doubtful()
+        return arrival.EVERY_OPERATION in os.environ or modes.are_skips_doubtful()
 
     def _script_needs_batch(self, caller: FrameType) -> bool:
         event = self._loop.replay.peek()
@@ -229,17 +233,17 @@ class ReplayedSteps:
             loop.replay.shortcuts.end()
             self._batch = loop.once.stand_in(lambda: loop.batches.get_without_processes((step.epoch, 0)))
             loop.replay.shortcuts.begin()
-        loop.is_computing = True
+        loop.status.is_computing = True
         try:
             for number in range(0, len(step.batches), loop.script.visible_every or len(step.batches)):
                 loop.assignment.current = number
-                loop.open_batch = number
+                loop.status.open_batch = number
                 loop.once.begin_stand_in()
                 with rng.restoring(loop.generators.keys):
                     yield tree_map(_shallow_copy, self._batch)
         finally:
-            loop.is_computing = False
-            loop.open_batch = None
+            loop.status.is_computing = False
+            loop.status.open_batch = None
 
     def before_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
         """Let an optimizer step once, so that it has a state that scripts may look at; later it finds no gradients."""

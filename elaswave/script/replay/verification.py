@@ -8,16 +8,18 @@ import json
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from elaswave.base.log import worker_log
 from elaswave.core.identity import digest_of, versions
+from elaswave.core.member import Member
 from elaswave.errors import ConfigError
-from elaswave.script.replay.fallback import Mode
+from elaswave.script.loop.status import LoopStatus
+from elaswave.script.loop.workers import ActiveWorkers
+from elaswave.script.replay.fallback import Fallback
+from elaswave.script.replay.modes import Mode
+from elaswave.script.replay.replay import Replay
 from elaswave.state.checkpoint import folders
-
-if TYPE_CHECKING:
-    from elaswave.script.loop.loop import Loop
 
 NEXT_STEP_FILE = "next_step.json"
 FILE_BYTES_MAX = 1 << 20
@@ -40,9 +42,14 @@ class Verification:
     reference: what the next step must give; all workers of a resumed run have it.
     """
 
-    def __init__(self, loop: "Loop") -> None:
-        self._loop = loop
-        self._member = loop.member
+    def __init__(
+        self, member: Member, workers: ActiveWorkers, replay: Replay, status: LoopStatus, fallback: Fallback
+    ) -> None:
+        self._member = member
+        self._workers = workers
+        self._replay = replay
+        self._status = status
+        self._fallback = fallback
         self.reference: Reference | None = None
         self._checkpoint_step: int | None = None  # of the last checkpoint, until its reference is written
         self._digest = ""  # of the step after it
@@ -60,14 +67,14 @@ class Verification:
             self._checkpoint_step = self._member.step
             self._digest = ""
 
-    def record(self) -> None:
+    def record(self, *, is_noisy: bool) -> None:
         """After each step: write the reference of the last checkpoint, once that is complete."""
         step = self._checkpoint_step
         checkpoints = self._member.checkpoints
-        if step is None or not self._loop.workers.is_first or self._loop.gradients.is_noisy:
+        if step is None or not self._workers.is_first or is_noisy:
             return
         if self._member.step == step + 1:
-            self._digest = self._loop.weights_digest
+            self._digest = self._status.weights_digest
         if not self._digest or checkpoints.is_writing:
             return
         folder = checkpoints.path_of(step)
@@ -85,20 +92,19 @@ class Verification:
         """The script's code of a step has run, and the step is about to count. This process may end here."""
         reference = self.reference
         self.reference = None
-        loop = self._loop
         if reference is None or reference["step"] != step or not self._member.is_exact:
             return
-        if loop.weights_digest == reference["digest"]:
+        if self._status.weights_digest == reference["digest"]:
             return
         problem = f"step {step} has given other weights than in the run that wrote the checkpoint"
         setup = self._setup()
         changed = [name for name in setup | reference["setup"] if setup.get(name) != reference["setup"].get(name)]
-        has_skipped = loop.replay.mode is Mode.FEW and loop.replay.journal.has_skips
+        has_skipped = self._replay.mode is Mode.FEW and self._replay.journal.has_skips
         if has_skipped and not changed:
-            loop.fallback.restart_job(problem)
+            self._fallback.restart_job(problem)
             why = f"{problem}; --elasticity.script_state=replay replays all steps before it"
             raise ConfigError(folders.RESUME_SETTING, str(self._member.checkpoints.origin), why)
-        if not loop.is_main:
+        if not self._status.is_main:
             return
         if not changed:
             worker_log.warning(f"{problem}, with the same script and settings: data, files or the machine may differ")

@@ -11,15 +11,15 @@ from elaswave.errors import CorruptState
 from elaswave.script.loop.assignment import BatchAssignment
 from elaswave.script.loop.shared_batches import add_up
 
-NO_RANKS = SimpleNamespace(size=0, are_real=False)
+NO_RANKS: Any = SimpleNamespace(size=0, are_real=False, turn_after_main=0)
 
 
 def assignments(ids: str, num_batches: int, num_ranks: int = 0) -> dict[str, BatchAssignment]:
     by_worker = {}
-    ranks = SimpleNamespace(size=num_ranks, are_real=False)
     for turn, worker_id in enumerate(ids):
-        workers: Any = SimpleNamespace(ids=list(ids), own_id=worker_id, turn_after_main=turn, agreements=0, ranks=ranks)
-        by_worker[worker_id] = BatchAssignment(workers)
+        ranks: Any = SimpleNamespace(size=num_ranks, are_real=False, turn_after_main=turn)
+        workers: Any = SimpleNamespace(ids=list(ids), own_id=worker_id, agreements=0)
+        by_worker[worker_id] = BatchAssignment(workers, ranks)
         assert by_worker[worker_id].missing() == [], "no pass has begun"
         by_worker[worker_id].begin(num_batches)
     return by_worker
@@ -103,8 +103,8 @@ def test_a_worker_takes_whole_ranks_and_ends_those_that_it_has_begun():
 
 
 def test_a_distribution_holds_only_until_the_next_agreement():
-    workers: Any = SimpleNamespace(ids=["a", "b"], own_id="a", turn_after_main=0, agreements=0, ranks=NO_RANKS)
-    assignment = BatchAssignment(workers)
+    workers: Any = SimpleNamespace(ids=["a", "b"], own_id="a", agreements=0)
+    assignment = BatchAssignment(workers, NO_RANKS)
     assignment.begin(4)
     assignment.redistribute({"a": None, "b": [0, 1, 2]})
     assert assignment.missing() == [3]
@@ -114,8 +114,8 @@ def test_a_distribution_holds_only_until_the_next_agreement():
 
 
 def test_a_batch_of_another_worker_counts_as_nothing():
-    workers: Any = SimpleNamespace(ids=["a", "b"], own_id="a", turn_after_main=0, agreements=0, ranks=NO_RANKS)
-    assignment = BatchAssignment(workers)
+    workers: Any = SimpleNamespace(ids=["a", "b"], own_id="a", agreements=0)
+    assignment = BatchAssignment(workers, NO_RANKS)
     assert assignment.counts, "as does all that a script computes outside of a pass"
     assignment.begin(2)
     assignment.repeat(1)

@@ -27,7 +27,7 @@ def test_the_bits_that_are_named_are_those_that_are_kept(num_batches):
 def test_too_few_bits_are_told_once(numerics, num_batches, times, monkeypatch):
     lines = []
     monkeypatch.setattr(hints.worker_log, "warning", lines.append)
-    of_loop = hints.Hints(SimpleNamespace(is_main=True, gradients=SimpleNamespace(numerics=Numerics(numerics))))
+    of_loop = hints.Hints(kept=None, script=None, status=SimpleNamespace(is_main=True))
     for _ in range(2):
-        of_loop._tell_of_coarse_sums(num_batches)
+        of_loop.tell_of_coarse_sums(Numerics(numerics), num_batches)
     assert ["only 13 bits" in line for line in lines] == [True] * times

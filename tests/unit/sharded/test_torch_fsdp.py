@@ -39,7 +39,8 @@ ENGINES = []
 
 
 def join(rank: int, size: int, partners: int = 1) -> None:
-    loop = SimpleNamespace(replay=SimpleNamespace(is_on=False), is_computing=False, has_asked_for_main=False)
+    status = SimpleNamespace(is_computing=False, has_asked_for_main=False)
+    loop = SimpleNamespace(replay=SimpleNamespace(is_on=False), status=status)
     grid = Grid(shards=size // partners, partners=partners)
     parts = {"ahead": SimpleNamespace(must_wait=False), "whole_tensors": SimpleNamespace(writes=False)}
     ENGINES.append(

@@ -58,8 +58,8 @@ class Rounds:
         if loop is None:
             self._seed = int(torch.empty((), dtype=torch.int64).random_())  # as a loader draws it
         else:
-            loop.num_evaluations += 1
-            self._seed = rng.key_of(loop.cursor.seed, loop.member.step, EVALUATION, loop.num_evaluations)
+            loop.status.num_evaluations += 1
+            self._seed = rng.key_of(loop.cursor.seed, loop.member.step, EVALUATION, loop.status.num_evaluations)
             loop.seed_generators(self._seed, DATA)  # a stream or sampler must draw the same on all workers
 
     @contextmanager
@@ -80,7 +80,7 @@ class Rounds:
     @property
     def own_rank(self) -> int:
         """The side effects of its batches stay."""
-        return (self._outside.rank if self._loop is None else self._loop.workers.turn_after_main) % self.ranks
+        return (self._outside.rank if self._loop is None else self._loop.ranks.turn_after_main) % self.ranks
 
     @property
     def own_ranks(self) -> Sequence[int]:
@@ -133,7 +133,7 @@ class Rounds:
                     reports = self._pass_outside(work, knowledge)
             else:
                 reports = self._shared_pass(self._loop, work, knowledge)
-                if self._loop.step_is_abandoned:
+                if self._loop.status.step_is_abandoned:
                     return None
             if reports and (knowledge := after_pass(reports)).is_final:
                 return [report.result for report in reports]
@@ -212,7 +212,7 @@ def _exchange(loop: Loop, rank: int, name: str, value: Any) -> list[Any] | None:
     """None if a worker has failed, which the job notices after the batch."""
     if not states.is_storable(value):
         raise NotElastic("a collective", name, UNSENDABLE)
-    if not loop.step_is_abandoned:
+    if not loop.status.step_is_abandoned:
         with suppress(PeerLost):
-            return [part for _, part in loop.workers.gather_by_rank(f"calls {name} in an evaluation", rank, value)]
+            return [part for _, part in loop.ranks.gather_by_rank(f"calls {name} in an evaluation", rank, value)]
     return None

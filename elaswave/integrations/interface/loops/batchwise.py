@@ -188,7 +188,7 @@ class BatchwiseTraining:
     def enter_for_evaluation(self, loader: DataLoader) -> None:
         """A sharded model needs all workers for a forward pass, so before its training they meet in an empty loop."""
         loop = loop_for_kept_models(self.job) if self.modules else None
-        if loop is not None and loop.index < 0 and not loop.engine.computes_alone:
+        if loop is not None and loop.status.index < 0 and not loop.engine.computes_alone:
             role.pass_barrier()
             self._has_entered = True
             next(self.job.steps(loader, steps=0), None)
@@ -260,7 +260,7 @@ class BatchwiseTraining:
         """How many batches of the epoch each worker has before the current one, if all workers are there."""
         loop = loop_of(self.job)
         return (
-            step.batches.start + (loop.assignment.current if loop.is_computing else 0)
+            step.batches.start + (loop.assignment.current if loop.status.is_computing else 0)
         ) // launched.initial_workers()
 
     def _epoch_batches(self, loader: DataLoader, number: int, skipped: int) -> Epoch:
@@ -270,7 +270,7 @@ class BatchwiseTraining:
         saved = self._resumed_state
         self._resumed_state = None
         loop = loop_for_kept_models(job)
-        self._epochs_begun = self._epochs_begun or loop.first_index  # see `Job.resume_epoch`
+        self._epochs_begun = self._epochs_begun or loop.status.first_index  # see `Job.resume_epoch`
         resumes_within_epoch = saved is not None and skipped > 0
         epoch = self._epochs_begun - 1 if resumes_within_epoch else self._epochs_begun
         start = {"loop": epoch, "before": job.step, "step": job.step, "place": (epoch, skipped * workers)}
@@ -372,7 +372,12 @@ class BatchwiseTraining:
     @property
     def _are_gradients_used(self) -> bool:
         loop = loop_of(self.job)
-        return loop.optimizer_hooks.has_stepped or self._is_skipped or loop.step_is_abandoned or self.was_step_skipped()
+        return (
+            loop.optimizer_hooks.has_stepped
+            or self._is_skipped
+            or loop.status.step_is_abandoned
+            or self.was_step_skipped()
+        )
 
     @property
     def _can_carry_gradients(self) -> bool:
@@ -513,8 +518,8 @@ class BatchwiseTraining:
         self._advance()
         self._check_iterators()
         loop = loop_of(self.job)
-        if self._script_loop is not None and (loop.script.will_put_back or loop.step_is_abandoned):
-            is_healthy = loop.ranks.are_own and not loop.step_is_abandoned
+        if self._script_loop is not None and (loop.script.will_put_back or loop.status.step_is_abandoned):
+            is_healthy = loop.ranks.are_own and not loop.status.step_is_abandoned
             if is_healthy and (refusal := self._script_loop.refusal()) is not None:
                 raise refusal
             # The script counts the step as done and may leave its loop, but this worker has a further batch in the

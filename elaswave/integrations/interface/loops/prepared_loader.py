@@ -153,7 +153,7 @@ class Loader:
     def _will_be_divided(self, length: int) -> bool:
         """Whether an evaluation gives each rank so many batches, as long as all are there."""
         loop = loop_for_kept_models(self._training.job)
-        is_imitated_now = self._evaluates and loop.index < 0 and self._stage is None
+        is_imitated_now = self._evaluates and loop.status.index < 0 and self._stage is None
         if is_imitated_now or (self.is_stream and not launched.unedited_script):
             return False
         rank = loop.ranks.own if self._has_real_ranks else 0

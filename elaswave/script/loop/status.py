@@ -1,0 +1,85 @@
+"""Where a worker is in the loops of its script: the value that the parts of a loop share."""
+
+from dataclasses import dataclass
+
+from elaswave.core.member import Member
+from elaswave.script.data.epochs import BatchPosition
+from elaswave.script.data.seeds import SCRIPT_SEED_LIMIT
+from elaswave.script.loop.workers import ActiveWorkers
+from elaswave.script.replay.replay import Replay
+from elaswave.state.numerics.digests import Digests
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Cursor:
+    """What decides, with the number of the last step, which samples and random numbers the next step has."""
+
+    seed: int  # of the job
+    script_seed: int = SCRIPT_SEED_LIMIT  # that the script has given to torch
+    steps_before: int = 0  # number of the last step before the present loop
+    next_batch: BatchPosition | None = None  # the first one of the next step; None until the loop has begun
+    first_corrected_epoch: int = 0  # later in a run that an earlier release has begun; see `corrections`
+    first_set_epoch: int = 0  # the same, for the calls of a data set's `set_epoch`
+
+
+class LoopStatus:
+    """Attributes:
+    index: number of the loop that the script is in, from 0.
+    first_index: of the script's first loop; later than 0 if it has loaded a checkpoint, or `has_skipped_epochs`.
+    main_id: of the main worker, until it fails; then of the survivor that leads, until a successor has joined.
+    is_founder: no worker had a state when this one began, and its loop has not begun yet.
+    weight_digests: has the digest of all weights after the last step, if they were compared.
+    is_left: the script has left its loop within the present step.
+    is_behind_loop: it had gone on from there when the last step was committed.
+    is_ending: the script has come to the end of its training.
+    step_is_abandoned: a member was lost in this step, which will be offered again; nothing counts until then.
+    is_recomputing: the present or next step is offered again after a failure; all workers have run its code to its end.
+    is_silent: so no worker is told that it is the main one.
+    has_asked_for_main: the script has asked that in the present step.
+    is_computing: the script is in the loop over a step's batches.
+    open_batch: the number in its step of the batch that the script has got, if any.
+    cursor: only the loop changes it; others call `Loop.move_to`.
+    """
+
+    def __init__(self, member: Member, workers: ActiveWorkers, replay: Replay) -> None:
+        self._member = member
+        self._workers = workers
+        self._replay = replay
+        self.cursor = Cursor(seed=member.config.training.seed)
+        self.index = -1
+        self.first_index = 0
+        self.has_skipped_epochs = False
+        self.main_id = ""
+        self.is_founder = False
+        self.has_founded = False  # was that when it joined its first loop
+        self.weight_digests = Digests()
+        self.num_evaluations = 0  # since the present step began
+        self.is_left = False
+        self.is_behind_loop = False
+        self.is_ending = False
+        self.step_is_abandoned = False
+        self.is_recomputing = False
+        self.is_silent = False
+        self.has_asked_for_main = False
+        self.is_computing = False
+        self.open_batch: int | None = None
+
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether this worker runs code that the others or an earlier run have finished, or that will run again."""
+        is_behind = not self._workers.has_state or self._replay.is_on or self.index < self._workers.loop_index
+        return is_behind or self.step_is_abandoned
+
+    @property
+    def is_main(self) -> bool:
+        """Whether this worker does the job's own single tasks; `main_tasks` has the answer for the script."""
+        if self._replay.has_replayed or self.step_is_abandoned:
+            return False
+        if not self.main_id:  # the training has not begun
+            return self._member.starts_as_main
+        return self._workers.has_state and self.main_id == self._workers.own_id
+
+    @property
+    def weights_digest(self) -> str:
+        """Of all weights after the last step, if known; waits until a device has computed it."""
+        return f"{self.weight_digests.total:016x}" if self.weight_digests.results() else ""
