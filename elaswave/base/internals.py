@@ -115,6 +115,7 @@ FSDP_INTERNALS = Patch(
     reads=(
         "torch:{Tensor._make_subclass, UntypedStorage._cdata, _C._current_graph_task_id, _C._swap_tensor_impl}",
         "torch.nn:Module.{_state_dict_hooks, _load_state_dict_pre_hooks}",
+        "torch.distributed:ProcessGroup._get_backend",
         "torch.distributed.distributed_c10d:{_world, _register_process_group}",
         "torch.distributed._mesh_layout:{_FlatLayout, _MeshLayout}",
         "torch.distributed.device_mesh:DeviceMesh.{_layout, _rank_map, _root_mesh, _get_root_mesh, _flatten, "

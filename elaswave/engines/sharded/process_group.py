@@ -116,6 +116,10 @@ class JobGroup(ElasticProcessGroup):
     def getGroupName(self) -> str:
         return name_of(self)
 
+    def _get_backend(self, device: torch.device) -> Any:
+        """From torch 2.14 on, `batch_isend_irecv` asks for one, to find out whether it coalesces."""
+        return self
+
     def getRank(self) -> int:
         return self._alone.rank
 
