@@ -108,11 +108,15 @@ def test_a_loss_that_injects_its_gradient_is_refused_before_the_first_step(job: 
 
 
 @slow
-def test_on_devices_the_bits_depend_neither_on_the_transport_nor_on_the_groups(job: TrainJob, tmp_path: Path):
+@pytest.mark.parametrize("node_size", ["", "2"])
+def test_on_devices_the_bits_depend_neither_on_the_transport_nor_on_the_groups(
+    node_size: str, job: TrainJob, tmp_path: Path
+):
+    """On two nodes, the receiver rounds the gradients of experts, and the sender all others."""
     on_devices = Layout(ep=2, recomputes=True).environment | pretended.environment()
     with closing(TrainJob(tmp_path / "links")) as by_links:
         expected = bits(by_links, start(by_links, 2, "--elasticity.collectives=links", **on_devices))
-    agent = start(job, 4, restarts=0, KILLS="4:counted:1", GLOO_FOR_NCCL="apart", **on_devices)
+    agent = start(job, 4, restarts=0, KILLS="4:counted:1", GLOO_FOR_NCCL="apart", NODE_SIZE=node_size, **on_devices)
     assert bits(job, agent) == expected
     assert any(commit.collectives for commit in job.history().commits)
 

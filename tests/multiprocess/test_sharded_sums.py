@@ -50,7 +50,7 @@ def sum_up(me: Rank, grid, faulty):
     Group.reduce_scatter = watched
     parameter = torch.nn.Parameter(torch.zeros(WIDTH))
     part = SimpleNamespace(sharded_param=parameter, _unsharded_param=parameter)
-    sums = ShardedSums(Numerics.EXACT, [part], [0], carry, lambda: grid, lambda: 1.0, lambda: True, lambda: True)
+    sums = ShardedSums(Numerics.EXACT, [part], [0], carry, lambda: grid, lambda: 1.0, lambda: True, None)
     sums._columns_of = lambda *_: [Columns(0, 0, WIDTH)]
     for batch in range(BATCHES):
         sums.add(None, gradients_of(me.rank, batch, grid))

@@ -7,6 +7,7 @@ Usage: model_parallel_script.py FOLDER [settings]. The final weights go to FOLDE
     RECOMPUTES             activation checkpointing
     KILLS                  STEP:PLACE:RANK ..., where a worker is killed once: counted, backward, optimizer or end
     INJECTS                the auxiliary losses inject their gradients, as Megatron's do
+    NODE_SIZE              see `pretended_nodes`
     STALLS                 replacements never get ready
 """
 
@@ -31,7 +32,9 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader
 
 if os.environ.get("GLOO_FOR_NCCL"):
-    import support.gloo_for_nccl  # noqa: F401
+    import support.gloo_for_nccl
+if os.environ.get("NODE_SIZE"):
+    import support.pretended_nodes  # noqa: F401
 
 FOLDER = Path(sys.argv[1])
 TP, CP, EP, REPLICAS = (int(os.environ.get(name, "1")) for name in ("TP", "CP", "EP", "REPLICAS"))

@@ -15,7 +15,7 @@ from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.master_weights import master_of, showing_masters
 from elaswave.engines.sharded.module_states import ModuleStates
 from elaswave.engines.sharded.optimizers import RowwiseSteps
-from elaswave.engines.sharded.sums import MixedSums, ShardedSums
+from elaswave.engines.sharded.sums import MixedSums, ShardedSums, axes_with_direct_sends
 from elaswave.engines.sharded.torch_fsdp import Unit, leaf_for, leaf_of, local_of, own_rows, rows_in, sharding_of
 from elaswave.errors import PeerLost
 from elaswave.links.group import Group
@@ -263,26 +263,24 @@ class ShardedGradients(Gradients):
         self._compared = list[Digests]()  # of the sharded sums after each of two computations of a batch
         self.sharded_sums: ShardedSums | None = None
         self._num_elements = 0  # of the trained parameters
-        self._on_one_node = dict[tuple[str, ...], bool]()  # by the present members, as each reduction asks
+        self._with_direct_sends = dict[tuple[str, ...], list[str]]()  # by the present members, as each reduction asks
         engine.member.carrier.is_all_to_all = self._is_all_to_all
 
-    def _are_shards_on_one_node(self) -> bool:
-        """Those of this worker's replica."""
+    def _axes_with_direct_sends(self) -> list[str]:
         engine = self._engine
         members = engine.loop.workers.ids
-        if members not in self._on_one_node:
+        if members not in self._with_direct_sends:
             nodes = engine.rows.snapshots.nodes()
-            axes = "shards partners" if engine.grid.exchanges_tokens else "shards"
-            of_shards = {nodes[rank] for rank in engine.grid.ranks_along(axes, engine.kept.rank)}
-            self._on_one_node = {members: len(of_shards) == 1}
-        return self._on_one_node[members]
+            self._with_direct_sends = {members: axes_with_direct_sends(engine.grid, nodes, engine.kept.rank)}
+        return self._with_direct_sends[members]
 
     def _is_all_to_all(self, group: Group) -> bool:
         """Whether these workers compute a batch together, or are those among which the receiver rounds; see `sums`."""
         engine = self._engine
+        if not engine.kept.units:  # it has given way to another engine, as the script only imports `fully_shard`
+            return False
         grid = engine.grid
-        receiver_rounds = engine.member.is_exact and self._are_shards_on_one_node()
-        wanted = *grid.inner_axes, *(grid.all_rows_axes if receiver_rounds else ())
+        wanted = *grid.inner_axes, *(self._axes_with_direct_sends() if engine.member.is_exact else ())
         return any(grid.stride(axes)[0] > 1 and group.members == engine.group_along(axes).members for axes in wanted)
 
     def _make_sums(self, parameters: Sequence[nn.Parameter], exponents: Sequence[int]) -> Sums:
@@ -300,7 +298,7 @@ class ShardedGradients(Gradients):
             lambda: engine.grid,
             engine.batch_weight,
             lambda: engine.loop.rechecks.wants_audit,
-            self._are_shards_on_one_node,
+            self._axes_with_direct_sends,
         )
         return cast(Sums, MixedSums(super()._make_sums(parameters[:size], exponents[:size]), self.sharded_sums))
 

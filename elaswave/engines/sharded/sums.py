@@ -6,7 +6,9 @@ of each replica, and then among the replicas.
 
 Where the devices with the shards are on one node, gradients travel as they are, mostly in 2 bytes, and their receiver
 rounds and adds them. Otherwise the sender rounds, and a reduce-scatter adds 8 bytes: its rings use all network cards
-at once, which sends between pairs of workers may not. Both ways add the same integers, so they give the same bits.
+at once, which sends between pairs of workers may not. Where model parallelism leaves a node only one shard of a tensor,
+a ring has no more cards than a send, so the receiver rounds again. Both ways add the same integers, so they give the
+same bits.
 """
 
 import math
@@ -77,6 +79,17 @@ def _unpadded(sums: torch.Tensor, shape: torch.Size) -> torch.Tensor:
     return sums.as_strided(shape, torch_fsdp.contiguous_strides(shape))
 
 
+def axes_with_direct_sends(grid: Grid, nodes: Sequence[str], rank: int) -> list[str]:
+    """Those of a worker's shards along which the receiver rounds; all workers along them find the same."""
+
+    def suits(axes: str) -> bool:
+        size, distance = grid.stride(axes)
+        num_nodes = len({nodes[peer] for peer in grid.ranks_along(axes, rank)})
+        return num_nodes == 1 or (num_nodes == size and distance > 1)
+
+    return [*filter(suits, grid.all_rows_axes)]
+
+
 def _exchange_rows(
     workers: CollectiveGroup, rows: torch.Tensor, weight: float | None
 ) -> tuple[torch.Tensor, torch.Tensor]:
@@ -111,7 +124,7 @@ class ShardedSums(Scaled):
         grid: returns how the workers share the model now.
         weight: returns that of the present batch; None if another worker counts it.
         is_audited: returns whether the sums of the present pass are checked.
-        is_on_one_node: returns whether the workers with the shards of this replica are.
+        with_direct_sends: returns `axes_with_direct_sends` for the present members.
 
     Attributes:
         retains: the addends are kept until the step's gradients are set, for `sum_again`.
@@ -128,7 +141,7 @@ class ShardedSums(Scaled):
         grid: Callable[[], Grid],
         weight: Callable[[], float | None],
         is_audited: Callable[[], bool],
-        is_on_one_node: Callable[[], bool],
+        with_direct_sends: Callable[[], Sequence[str]],
     ) -> None:
         self._parts = list(parts)
         self.exponents = list(exponents)
@@ -136,7 +149,7 @@ class ShardedSums(Scaled):
         self._grid = grid
         self._weight = weight
         self._is_audited = is_audited
-        self._is_on_one_node = is_on_one_node
+        self._with_direct_sends = with_direct_sends
         self.parameters: list[nn.Parameter] = [part.sharded_param for part in parts]
         self._index = {id(parameter): index for index, parameter in enumerate(self.parameters)}
         self._numerics = numerics
@@ -267,9 +280,9 @@ class ShardedSums(Scaled):
 
     def _does_receiver_round(self, rows: torch.Tensor) -> bool:
         """The same on all shards. An audit compares what the senders have rounded with the sums."""
-        return (
-            self._is_exact and not rows.is_cpu and len(rows) > 1 and self._is_on_one_node() and not self._is_audited()
-        )
+        if not self._is_exact or rows.is_cpu or len(rows) == 1:
+            return False
+        return self._grid().rows_axes(len(rows)) in self._with_direct_sends() and not self._is_audited()
 
     def _weighted(self, rows: torch.Tensor, weight: float) -> torch.Tensor:
         """In float32; but a device rounds narrower gradients as they are, which saves a pass over them."""

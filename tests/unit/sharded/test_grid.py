@@ -3,6 +3,7 @@
 import pytest
 
 from elaswave.engines.sharded.grid import ALL, ALONG, Grid, fit_grid, have_partners
+from elaswave.engines.sharded.sums import axes_with_direct_sends
 
 
 def test_a_dimension_of_a_mesh_tells_what_it_stands_for():
@@ -38,3 +39,20 @@ def test_all_remaining_workers_compute_and_none_has_a_larger_part_if_possible():
 def test_workers_without_their_partners_are_told():
     assert have_partners([0, 1, 2, 5, 4], 2) == [True, True, False, True, True]
     assert have_partners([0, 3], 1) == [True, True]
+
+
+@pytest.mark.parametrize(
+    ("group", "workers", "expected"),
+    [
+        ((1, 1, 1), 8, ["shards"]),
+        ((1, 1, 1), 16, []),
+        ((2, 1, 1), 16, []),
+        ((8, 1, 1), 16, ["shards"]),
+        ((1, 1, 8), 64, ["expert shards"]),
+        ((1, 1, 4), 8, ["dense shards", "expert shards"]),
+    ],
+)
+def test_gradients_are_sent_directly_within_a_node_and_where_each_node_has_one_shard(group, workers, expected):
+    grid = fit_grid(Grid.of_one_group(*group), workers)
+    nodes = [str(rank // 8) for rank in range(workers)]
+    assert [axes_with_direct_sends(grid, nodes, rank) for rank in range(workers)] == [expected] * workers
