@@ -3,7 +3,7 @@
 from functools import cache
 
 import pytest
-from support.cuda.course import KILL_AT
+from support.cuda.course import ACTIVATION_BYTES, KILL_AT, STEPS
 from support.cuda.jobs import LATE_DRIVER, MARKS, TRANSFORMERS, in_window, run_job
 from support.cuda.machine import HERE
 
@@ -86,6 +86,22 @@ def test_the_stages_of_a_pipeline_move_between_gpus(folder):
     run.check_same_bits(healthy(folder, "pipeline 1"))
     assert run.gpus_used == [0, 1, 1]
     assert run.workers_at_end == 2
+
+
+@pytest.mark.parametrize("kind", ["groups", "stages"])
+def test_no_activation_passes_through_the_host_once_nccl_has_formed(kind, folder):
+    """A step's snapshots, digests and numbers go there, but all of them together are smaller than an activation."""
+
+    def bytes_to_host(collectives):
+        run = run_job(folder / f"{kind}-{collectives}", [HERE / "activations_script.py", kind, collectives])
+        assert run.commits[-1].get("collectives", "links") == collectives, run.output
+        steps = [f"to-host-{step}" for step in range(KILL_AT, STEPS + 1)]
+        entries = run.machine.log(*steps)
+        assert len(entries) == 2 * len(steps)
+        return [entry.number for entry in entries]
+
+    assert max(bytes_to_host("nccl")) < ACTIVATION_BYTES / 4
+    assert min(bytes_to_host("links")) >= ACTIVATION_BYTES
 
 
 @pytest.mark.parametrize(("options", "tolerance"), [("1", 1e-5), ("2 bf16", 1e-2)], ids=["zero1", "zero2-bf16"])

@@ -16,11 +16,12 @@ if "MISHAPS" in os.environ:
 WORKERS = 2
 STEPS = 8
 KILL_AT = 4
+ACTIVATION_BYTES = 1 << 20  # in `activations_script`, where a whole state is far smaller
 
 
-def log(event):
+def log(event, number=0):
     """Between the driver's own entries."""
-    ctypes.CDLL("libcuda.so.1").stand_in_log(event.encode(), 0)
+    ctypes.CDLL("libcuda.so.1").stand_in_log(event.encode(), number)
 
 
 def inject(fault):

@@ -5,6 +5,7 @@ import logging
 import os
 import sys
 import warnings
+from collections import Counter
 
 import torch
 from torch._decomp import decomposition_table
@@ -20,6 +21,7 @@ driver = ctypes.CDLL("libcuda.so.1")
 # torch releases Python's lock around its kernels; extensions such as flash-attn keep it.
 launch = (ctypes.PyDLL("libcuda.so.1") if os.environ.get("STAND_IN_KEEPS_LOCK") else driver).stand_in_launch
 library = torch.library.Library("aten", "IMPL")
+copied = Counter()  # bytes, by direction
 
 
 def host_alias(tensor):
@@ -95,6 +97,13 @@ def with_cuda_types(name, operation):
     return operation
 
 
+def count_copies(targets, sources):
+    pairs = zip(targets, sources, strict=True) if isinstance(targets, list | tuple) else [(targets, sources)]
+    for target, source in pairs:
+        if isinstance(source, torch.Tensor) and source.is_cuda != target.is_cuda:
+            copied["to host" if source.is_cuda else "to device"] += source.nbytes
+
+
 def kernel_for(name, operation):
     draws = torch.Tag.nondeterministic_seeded in operation.tags
     takes_numbers = torch._C._should_allow_numbers_as_tensors(name)
@@ -104,6 +113,8 @@ def kernel_for(name, operation):
     def kernel(*arguments, **options):
         operands = Operands()
         with torch._C.DisableTorchFunction():
+            if name in ("copy_", "_foreach_copy_"):
+                count_copies(*arguments[:2])
             arguments = [
                 torch.tensor(value) if is_tensor and isinstance(value, int | float) else operands.to_host(value)
                 for value, is_tensor in zip(arguments, needs_tensor, strict=False)
