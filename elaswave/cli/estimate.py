@@ -22,11 +22,13 @@ from elaswave.engines.estimate import (
     whole,
     workers_needed,
 )
+from elaswave.engines.sharded.grid import Grid
 from elaswave.errors import ConfigError
 
 UNITS = {"": 1.0, "K": 1e3, "M": 1e6, "B": 1e9, "G": 1e9, "T": 1e12}
 ASSUMPTION_OPTIONS = {f"--{field.name.replace('_', '-')}": field for field in fields(JobSize) if field.metadata}
 HEADER = ("model", "trained by", "fits", "device", "host", "traffic", "step", "", "failure")
+DEGREES = {"tp": "tensor", "cp": "context", "ep": "expert"}
 CARRIER_NAMES = {"links": "no NCCL", "nccl": "ElasWave"}
 TEXT_ABOVE_TABLE = "For each worker: GB in memory of device and host, and GB received in a step."
 TEXT_BELOW_TABLE = """\
@@ -55,13 +57,31 @@ def format_amount(value: float) -> str:
 def add_options(parser: Parser) -> None:
     about = "in place of CONFIG: estimate such a model (7B, 1e9) by the assumptions below"
     parser.add_argument("--model-parameters", type=parse_amount, metavar="P", help=about)
-    about = "of these, the parameters in routed experts: show what they cost without expert parallelism"
+    about = "of these, the parameters in routed experts"
     parser.add_argument("--expert-parameters", type=parse_amount, default=0.0, metavar="P", help=about)
+    add_degrees(parser)
     parser.add_argument("--json", action="store_true", help="print this as one JSON object")
     for option, field in ASSUMPTION_OPTIONS.items():
         default: Any = field.default
         about = f"{field.metadata['about']} (default {format_amount(default)})"
         parser.add_argument(option, type=parse_amount, default=default, metavar="X", help=about)
+
+
+def add_degrees(parser: argparse.ArgumentParser) -> None:
+    for name, kind in DEGREES.items():
+        about = f"the degree of {kind} parallelism (default 1)"
+        parser.add_argument(f"--{name}", type=int, default=1, metavar="N", help=about)
+
+
+def degrees_of(arguments: argparse.Namespace, workers: int) -> dict[str, int]:
+    """Raises ConfigError unless so many workers form whole model-parallel groups."""
+    degrees = {name: getattr(arguments, name) for name in DEGREES}
+    for name, degree in degrees.items():
+        if degree < 1:
+            raise ConfigError(f"--{name}", degree, "give at least 1")
+    if workers % (partners := Grid.of_one_group(*degrees.values()).partners):
+        raise ConfigError("--workers", workers, f"give a multiple of {partners}, the size of a model-parallel group")
+    return degrees
 
 
 def show(arguments: argparse.Namespace, config: Config, workers: int, per_node: int) -> int:
@@ -74,19 +94,24 @@ def show(arguments: argparse.Namespace, config: Config, workers: int, per_node: 
         copies=config.snapshot.copies,
         is_exact=config.training.numerics is Numerics.EXACT,
         is_compact=config.training.numerics is Numerics.COMPACT,
+        **degrees_of(arguments, workers),
         **assumed,
     )
     if job.expert_parameters > job.model_parameters:
         raise ConfigError("--expert-parameters", format_amount(job.expert_parameters), "must be part of the model's")
     if job.active_share > 1:
         raise ConfigError("--active-share", job.active_share, "give at most 1, such as 0.0625 for 8 of 128 experts")
-    ways = {
-        "whole": {"DDP": ddp(job), "nccl": whole(job, nccl=True), "links": whole(job, nccl=False)},
-        "sharded": {"FSDP2": fsdp(job), "nccl": sharded(job, nccl=True), "links": sharded(job, nccl=False)},
-    }
+    if job.ep > 1 and not job.expert_parameters:
+        raise ConfigError("--ep", job.ep, "needs --expert-parameters")
+    if job.ep > 1 and job.expert_count % job.ep:
+        raise ConfigError("--ep", job.ep, f"must divide --expert-count, which is {job.expert_count:g}")
+    ways = {"sharded": {"FSDP2": fsdp(job), "nccl": sharded(job, nccl=True), "links": sharded(job, nccl=False)}}
+    if job.partners == 1:
+        ways = {"whole": {"DDP": ddp(job), "nccl": whole(job, nccl=True), "links": whole(job, nccl=False)}, **ways}
+    has_sharded_experts = job.expert_parameters and job.partners == 1
     if arguments.json:
         costs = {model: {by: asdict(cost) for by, cost in costs_by_way.items()} for model, costs_by_way in ways.items()}
-        experts = {"experts": asdict(expert_traffic(job))} if job.expert_parameters else {}
+        experts = {"experts": asdict(expert_traffic(job))} if has_sharded_experts else {}
         print(json.dumps({"advice": advice(job), "job": asdict(job), **costs, **experts}))
         return 0
     rows = []
@@ -98,8 +123,8 @@ def show(arguments: argparse.Namespace, config: Config, workers: int, per_node: 
         for option, field in ASSUMPTION_OPTIONS.items()
         if job.expert_parameters or not field.metadata["of_experts"]
     )
-    summary = f"{advice(job)} {_about_experts(job)}" if job.expert_parameters else advice(job)
-    costs_in_words = _about_determinism(ways["sharded"]["nccl"]) + _about_waits(ways["sharded"]["nccl"])
+    summary = f"{advice(job)} {_about_experts(job)}" if has_sharded_experts else advice(job)
+    costs_in_words = _about_determinism(ways["sharded"]["nccl"]) + _about_waits(job, ways["sharded"]["nccl"])
     texts = summary, costs_in_words, assumptions
     first, waits, last = (textwrap.fill(text, WIDTH, break_on_hyphens=False) for text in texts)
     print(first, TEXT_ABOVE_TABLE, text_table(HEADER, rows, left=(0, 1)), waits, TEXT_BELOW_TABLE, last, sep="\n\n")
@@ -115,16 +140,18 @@ def _about_determinism(cost: Cost) -> str:
     )
 
 
-def _about_waits(cost: Cost) -> str:
+def _about_waits(job: JobSize, cost: Cost) -> str:
     text = "Sharded, snapshots travel behind the next step's batches."
     if cost.snapshot_s:
         text += f" These are too short for that, so each step waits {duration(cost.snapshot_s)}."
     if (failure := cost.failure) is None:
         return text
+    moving = "to fetch one shard" if job.partners > 1 else "to reshard twice"
+    starting = "in which all wait for the replacement" if job.partners > 1 else "while the replacement starts"
     return (
-        f"{text} A failure costs {duration(failure.repeated_s)} for the repeated step, {duration(failure.moving_s)} to "
-        f"reshard twice, {duration(failure.pinning_s)} to pin memory, {duration(failure.nccl_s)} for NCCL, and "
-        f"{duration(failure.short_handed_s)} while the replacement starts."
+        f"{text} A failure costs {duration(failure.repeated_s)} for the repeated step, {duration(failure.moving_s)} "
+        f"{moving}, {duration(failure.pinning_s)} to pin memory, {duration(failure.nccl_s)} for NCCL, and "
+        f"{duration(failure.short_handed_s)} {starting}."
     )
 
 
@@ -157,7 +184,13 @@ def advice(job: JobSize) -> str:
     compact = replace(job, is_exact=False, is_compact=True)
     needed_gb = _gb(unsharded.device_bytes)
     room = f"of {_gb(job.device_memory)} GB"
-    if fits(job, unsharded):
+    if job.partners > 1 and fits(job, shard):
+        can_shrink = job.shards > 1 and job.copies and survivors_fit(job)
+        return (
+            f"It fits in model-parallel groups of {job.partners}: a device needs {_gb(shard.device_bytes)} {room}, "
+            f"without activations. The job {'can' if can_shrink else 'cannot'} go on with one group less."
+        )
+    if job.partners == 1 and fits(job, unsharded):
         return f"It fits: the whole model takes {needed_gb} {room} on each device, without activations."
     if fits(job, shard):
         also = ", or use --training.numerics=compact" if fits(job, whole(compact, nccl=False)) else ""

@@ -141,6 +141,7 @@ Every setting of the config can be given on the command line:
 
 Before there is a config, ask whether a model fits, and what a step costs:
   elaswave plan --model-parameters 7B --devices 8 --device-memory 80GB
+  elaswave plan --model-parameters 70B --devices 64 --tp 8
 
 With a config, times are simulated, without the time for messages. They are
 relative, as only a job can measure how long a layer takes on a device."""
@@ -160,6 +161,8 @@ def run(argv: Sequence[str]) -> int:
     arguments, overrides = parser.parse_with_settings(argv)
     if (arguments.config is None) == (arguments.model_parameters is None) or (arguments.config and arguments.json):
         parser.error("give either a CONFIG or --model-parameters, which also takes --json")
+    if arguments.config and any(getattr(arguments, name) != 1 for name in estimate.DEGREES):
+        parser.error("--tp, --cp and --ep go with --model-parameters, not with a CONFIG")
     config = load(arguments.config, overrides)
     if arguments.model_parameters is not None:
         given = ("--workers", arguments.workers), ("--per-node", arguments.per_node)

@@ -5,11 +5,12 @@ bytes, of one worker. None of the times has been measured on GPUs.
 """
 
 from dataclasses import astuple, dataclass, field, replace
-from math import ceil
+from math import ceil, lcm
 from typing import Any
 
 from elaswave.config import Numerics
 from elaswave.engines.sharded import memory
+from elaswave.engines.sharded.grid import Grid
 
 LINKS_BLOCK = 1 << 18  # elements of each worker in one exchange over links
 LINKS_BLOCK_MAX = 1 << 22  # of all together
@@ -24,6 +25,8 @@ ABORT_S = 1.0  # until the survivors have aborted NCCL
 TAIL_S = 1e-3  # the last part of a reduction, behind the backward pass
 SHARDED_CALLS = 2_500  # of Python for each layer, for which the device waits in a step; counted by the playback
 WHOLE_CALLS = 1_000
+TENSOR_EXCHANGES = 4  # gathers of a layer's input in a batch, forward and backward; as many sums are scattered
+KEY_SHARE = 0.25  # of a layer's width that its keys have, and its values
 
 
 def _assumed(value: float, about: str, *, of_experts: bool = False) -> Any:
@@ -35,7 +38,7 @@ class JobSize:
     """A model, its workers with a device each, and what is assumed of them.
 
     `copies` is the setting `snapshot.copies`; `is_exact` and `is_compact` tell `training.numerics`. `compact` costs a
-    whole model as much as `fast`.
+    whole model as much as `fast`. `tp`, `cp` and `ep` are the degrees of tensor, context and expert parallelism.
     """
 
     model_parameters: float
@@ -43,10 +46,13 @@ class JobSize:
     workers: int = 8
     per_node: int = 8
     copies: int = 2
+    tp: int = 1
+    cp: int = 1
+    ep: int = 1
     is_exact: bool = True
     is_compact: bool = False
-    tokens: float = _assumed(16_384, "tokens that a worker computes in a step")
-    batches: float = _assumed(4, "batches in which it computes them")
+    tokens: float = _assumed(16_384, "tokens of a step, divided by the number of workers")
+    batches: float = _assumed(4, "batches in which a worker computes them")
     flops: float = _assumed(400e12, "operations per second that the model reaches on a device")
     sequence_length: float = _assumed(4096, "tokens of a sequence")
     attention_flops: float = _assumed(494e12, "operations per second in attention, here by cuDNN")
@@ -64,6 +70,7 @@ class JobSize:
     nccl_start: float = _assumed(3, "seconds in which NCCL forms among 8 workers; it grows with their square root")
     worker_start: float = _assumed(30, "seconds until a replacement is ready to join")
     active_share: float = _assumed(0.0625, "share of the experts that compute each token", of_experts=True)
+    expert_count: float = _assumed(128, "experts of a layer", of_experts=True)
     expert_width: float = _assumed(768, "hidden size within an expert", of_experts=True)
 
     @property
@@ -79,6 +86,20 @@ class JobSize:
         """Those with a `fully_shard` of their own: usual models have 16 with 1B parameters, 32 with 8B, 66 with 70B."""
         return max(1.0, 16 * (self.model_parameters / 1e9) ** (1 / 3))
 
+    @property
+    def width(self) -> float:
+        """A token meets 12 squares of it in a layer."""
+        return (self.active_parameters / (12 * self.layers)) ** 0.5
+
+    @property
+    def partners(self) -> int:
+        """The workers of a model-parallel group."""
+        return Grid.of_one_group(self.tp, self.cp, self.ep).partners
+
+    @property
+    def shards(self) -> int:
+        return self.workers // self.partners
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Failure:
@@ -88,7 +109,7 @@ class Failure:
         repeated_s: for batches that are computed again, at most.
         moving_s: for the state that goes to the survivors, and to the replacement.
         nccl_s: to abort it, and to form it twice, as far as moving the state doesn't hide that.
-        short_handed_s: in the slower steps until the replacement joins.
+        short_handed_s: in the slower steps until the replacement joins, or waiting for it.
     """
 
     repeated_s: float
@@ -175,19 +196,51 @@ def _forming_s(job: JobSize) -> float:
 
 def fsdp(job: JobSize) -> Cost:
     """FSDP2 communicates while it computes: two gathers in bfloat16 and a reduction in float32 for each batch."""
-    received = job.batches * _received(job, 8)
+    model = _model_size(job, job.shards)
+    parts = _parts(job)
+    exchange_s = job.batches * sum(_received(part, 8) / _between_devices(part) for part in parts)
     return Cost(
-        device_bytes=16 * job.model_parameters / job.workers + memory.BLOCK_WIDTH * job.model_parameters / job.layers,
-        received_bytes=received,
-        step_s=max(_compute_s(job), received / _between_devices(job)) + _scan_s(job, 28) / job.workers,
+        device_bytes=16 * model.trained_elements / job.shards + memory.BLOCK_WIDTH * model.block_elements,
+        received_bytes=job.batches * sum(_received(part, 8) for part in parts) + sum(_activation_bytes(job)),
+        step_s=max(_compute_s(job) + _activations_s(job), exchange_s) + _scan_s(job, 28) / job.workers,
     )
+
+
+def _parts(job: JobSize) -> list[JobSize]:
+    """What tensor or expert parallelism leaves a worker of the weights, each as a job of those that shard it."""
+    of_experts = job.expert_parameters if job.ep > 1 else 0.0
+    return [
+        replace(job, model_parameters=size / by, workers=job.workers // by, per_node=max(1, job.per_node // by))
+        for size, by in ((job.model_parameters - of_experts, job.tp), (of_experts, job.ep))
+        if size
+    ]
+
+
+def _activation_bytes(job: JobSize) -> tuple[float, float, float]:
+    """What a worker receives in a step by tensor, context and expert parallelism, if nothing is computed twice."""
+    of_own_tokens = 2 * job.tokens * job.width * job.layers
+    return (
+        2 * TENSOR_EXCHANGES * of_own_tokens * (job.tp - 1),
+        4 * KEY_SHARE * of_own_tokens * (job.cp - 1),  # keys and values, and their gradients
+        _experts_of(job).token_bytes(job.ep, job.tokens),
+    )
+
+
+def _activations_s(job: JobSize) -> float:
+    """The computation waits for these exchanges. Tokens go to their experts directly, and all else in rings."""
+    of_tensor, of_context, of_experts = _activation_bytes(job)
+    tensor_rate = _between_devices(replace(job, workers=job.tp))
+    context_rate = _between_devices(replace(job, workers=job.cp, per_node=max(1, job.per_node // job.tp)))
+    far_share = max(0, job.ep - job.per_node) / max(1, job.ep - 1)
+    experts_s = of_experts * max((1 - far_share) / job.nvlink, far_share / job.network)
+    return of_tensor / tensor_rate + of_context / context_rate + experts_s
 
 
 def sharded(job: JobSize, *, nccl: bool) -> Cost:
     """The same under ElasWave: snapshots go to the host and to other nodes; with NCCL, behind the next batches."""
     width = memory.sum_width(job.numerics)
-    model = _model_size(job)
-    shard_bytes = model.state_bytes / job.workers
+    model = _model_size(job, job.shards)
+    shard_bytes = model.state_bytes / job.shards
     copied_bytes = _remote_copies(job) * shard_bytes
     travel_s = shard_bytes / job.pcie + copied_bytes / (min(job.network, job.pcie) if nccl else _through_hosts(job))
     batches_s = _sharded_batches_s(job, width, nccl)
@@ -195,11 +248,13 @@ def sharded(job: JobSize, *, nccl: bool) -> Cost:
     scan_s = _scan_s(job, width + 4 + 28 + 16) / job.workers  # sums become gradients; AdamW; digests
     idle_s = SHARDED_VOTES_S + SHARDED_CALLS * job.layers / job.python_calls
     step_s = batches_s + scan_s + snapshot_s + idle_s
-    failure = _sharded_failure(job, step_s, nccl) if job.copies and job.workers > 1 else None
+    failure_of = _group_failure if job.partners > 1 else _sharded_failure
+    failure = failure_of(job, step_s, nccl) if job.copies and job.workers > 1 else None
+    of_weights = job.batches * sum(_received(part, _sent_width(job, part, nccl) + 4) for part in _parts(job))
     return Cost(
-        device_bytes=memory.device_bytes(model, job.workers, job.numerics),
-        host_bytes=memory.host_bytes(model, job.workers, _remote_copies(job)),
-        received_bytes=job.batches * _received(job, _sent_width(job, width, nccl) + 4) + copied_bytes,
+        device_bytes=memory.device_bytes(model, job.shards, job.numerics),
+        host_bytes=_host_bytes(job, job.shards),
+        received_bytes=of_weights + sum(_activation_bytes(job)) + copied_bytes,
         step_s=step_s,
         snapshot_s=snapshot_s,
         determinism_s=_determinism_s(job),
@@ -208,24 +263,52 @@ def sharded(job: JobSize, *, nccl: bool) -> Cost:
     )
 
 
-def _model_size(job: JobSize) -> memory.ModelSize:
+def _model_size(job: JobSize, shards: int) -> memory.ModelSize:
+    """Of one worker of a model-parallel group, if all shards were as large as the largest: no expert is split."""
     elements = job.model_parameters
-    return memory.ModelSize(state_bytes=12 * elements, trained_elements=elements, block_elements=elements / job.layers)
+    if job.ep > 1:
+        workers = shards * job.partners
+        elements += job.expert_parameters * (ceil(job.expert_count / workers) * workers / job.expert_count - 1)
+    elements /= job.partners
+    block_elements = sum(part.model_parameters for part in _parts(job)) / job.layers
+    return memory.ModelSize(state_bytes=12 * elements, trained_elements=elements, block_elements=block_elements)
+
+
+def _host_bytes(job: JobSize, shards: int) -> float:
+    return memory.host_bytes(_model_size(job, memory.shards_of_buffers(shards)), shards, _remote_copies(job))
 
 
 def _remote_copies(job: JobSize) -> int:
-    return min(job.copies, job.workers - 1) if job.workers > job.per_node else 0
+    """A model-parallel group keeps those copies itself for which there are no other groups."""
+    holders = job.workers - 1 if job.partners > job.per_node else job.shards - 1
+    return min(job.copies, holders) if job.workers > job.per_node else 0
+
+
+def _moving_s(job: JobSize, shards: int) -> float:
+    """A worker collects its shard on the host, checks its digest, and uploads it."""
+    byte_s = 1 / _through_hosts(job) + 1 / job.host_sums + 1 / job.pcie
+    return byte_s * _model_size(job, shards).state_bytes / shards
+
+
+def _group_failure(job: JobSize, step_s: float, nccl: bool) -> Failure:
+    """All keep their shards and wait. The replacement fetches its own, while NCCL forms."""
+    moving_s = _moving_s(job, job.shards)
+    return Failure(
+        repeated_s=step_s,
+        moving_s=moving_s,
+        pinning_s=_host_bytes(job, job.shards) / job.pinning,
+        nccl_s=nccl * (ABORT_S + max(0.0, _forming_s(job) - moving_s)),
+        short_handed_s=job.worker_start,
+    )
 
 
 def _sharded_failure(job: JobSize, step_s: float, nccl: bool) -> Failure:
-    """The job reshards twice: each worker collects its new shard on the host, checks its digest, and uploads it."""
-    model = _model_size(job)
+    """The job reshards twice."""
     survivors = job.workers - 1
-    byte_s = 1 / _through_hosts(job) + 1 / job.host_sums + 1 / job.pcie
-    reshardings_s = [byte_s * model.state_bytes / shards for shards in (survivors, job.workers)]
-    pinned_bytes = memory.host_bytes(model, job.workers, _remote_copies(job))  # by the replacement
+    reshardings_s = [_moving_s(job, shards) for shards in (survivors, job.workers)]
+    pinned_bytes = _host_bytes(job, job.workers)  # by the replacement
     if memory.shards_of_buffers(job.workers) > survivors:
-        pinned_bytes += memory.host_bytes(model, survivors, _remote_copies(job))
+        pinned_bytes += _host_bytes(job, survivors)
     has_room = survivors_fit(job)
     return Failure(
         repeated_s=step_s,
@@ -237,8 +320,9 @@ def _sharded_failure(job: JobSize, step_s: float, nccl: bool) -> Failure:
 
 
 def survivors_fit(job: JobSize) -> bool:
-    """Whether a sharded job goes on with one worker less, in place of waiting for the replacement."""
-    return memory.device_bytes(_model_size(job), after_loss(job).workers, job.numerics) < job.device_memory
+    """Whether a sharded job can go on with one worker less, or with one model-parallel group less."""
+    shards = after_loss(job).shards
+    return memory.device_bytes(_model_size(job, shards), shards, job.numerics) < job.device_memory
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -268,19 +352,26 @@ class Experts:
         """What a worker receives in a batch: two gathers in bfloat16, and a reduction."""
         return (4 * self.parameters + (8 if is_exact else 4) * self.trained_parameters) * (1 - 1 / workers)
 
+    def token_bytes(self, degree: int, tokens: float) -> float:
+        """A token and its gradient go there and back in bfloat16."""
+        return 4 * 2 * tokens * self.routed_elements * (1 - 1 / degree)
+
     def parallel_bytes(self, workers: int, degree: int, tokens: float) -> float:
-        """A token and its gradient go there and back in bfloat16. Workers with the same experts shard them."""
-        of_tokens = 4 * 2 * tokens * self.routed_elements * (1 - 1 / degree)
-        return of_tokens + self.sharded_bytes(workers / degree, is_exact=False) / degree
+        """Workers with the same experts shard them."""
+        return self.token_bytes(degree, tokens) + self.sharded_bytes(workers / degree, is_exact=False) / degree
 
 
-def expert_traffic(job: JobSize) -> ExpertTraffic:
+def _experts_of(job: JobSize) -> Experts:
     """An expert has three matrices."""
-    experts = Experts(
+    return Experts(
         parameters=job.expert_parameters,
         trained_parameters=job.expert_parameters,
         routed_elements=job.expert_parameters * job.active_share / (3 * job.expert_width),
     )
+
+
+def expert_traffic(job: JobSize) -> ExpertTraffic:
+    experts = _experts_of(job)
     return ExpertTraffic(
         sharded=job.batches * experts.sharded_bytes(job.workers, is_exact=job.is_exact),
         parallel=experts.parallel_bytes(job.workers, job.workers, job.tokens),
@@ -288,22 +379,36 @@ def expert_traffic(job: JobSize) -> ExpertTraffic:
     )
 
 
-def _sent_width(job: JobSize, width: int, nccl: bool) -> int:
-    """Bytes in which a gradient travels: within a node it stays in bfloat16, and its receiver rounds it."""
-    return 2 if nccl and job.workers <= job.per_node and job.numerics is not Numerics.FAST else width
+def _sent_width(job: JobSize, part: JobSize, nccl: bool) -> int:
+    """Bytes in which a gradient travels: it stays in bfloat16 where its receiver rounds it; see `sharded.sums`."""
+    is_direct = part.workers <= part.per_node or (part.per_node == 1 and part.workers < job.workers)
+    return 2 if nccl and is_direct and job.numerics is not Numerics.FAST else memory.sum_width(job.numerics)
 
 
 def _sharded_batches_s(job: JobSize, width: int, nccl: bool) -> float:
     """Computing, summing and exchanging the batches of a step, with sums of `width` bytes."""
     rounded_width = width if job.is_exact or job.is_compact else 0
-    sent_width = _sent_width(job, width, nccl)
-    scanned_width = min(rounded_width, sent_width) * job.batches + rounded_width * (job.batches - 1) / job.workers
-    compute_s = _compute_s(job) + _determinism_s(job) + _scan_s(job, scanned_width)
-    if not nccl:  # the host waits for each exchange
-        return compute_s + job.batches * (2 * _exchange_s(job, 2, nccl) + _exchange_s(job, width, nccl, sums=True))
-    rate = _between_devices(job)
-    beyond_fsdp_s = job.batches * _received(job, max(0, sent_width - 4)) / rate
-    return max(compute_s + CONTENTION * beyond_fsdp_s, job.batches * _received(job, sent_width + 4) / rate)
+    compute_s = _compute_s(job) + _determinism_s(job) + _carried_activations_s(job, nccl)
+    exchange_s = 0.0
+    for part in _parts(job):
+        sent_width = _sent_width(job, part, nccl)
+        scanned_width = min(rounded_width, sent_width) * job.batches + rounded_width * (job.batches - 1) / part.workers
+        compute_s += _scan_s(part, scanned_width)
+        if nccl:
+            width_s = job.batches * _received(part, 1) / _between_devices(part)
+            compute_s += CONTENTION * max(0, sent_width - 4) * width_s
+            exchange_s += (sent_width + 4) * width_s
+        else:  # the host waits for each exchange
+            compute_s += job.batches * (2 * _exchange_s(part, 2, nccl) + _exchange_s(part, width, nccl, sums=True))
+    return max(compute_s, exchange_s)
+
+
+def _carried_activations_s(job: JobSize, nccl: bool) -> float:
+    """NCCL only moves the addends of a sum, which are half of a ring's bytes; their receiver adds each in a pass."""
+    of_tensor, of_context, of_experts = _activation_bytes(job)
+    if not nccl:
+        return (of_tensor + of_context + of_experts) * (1 / _through_hosts(job) + 2 / job.pcie)
+    return _activations_s(job) + 3 * (of_tensor + of_context) / 2 / job.device_speed
 
 
 def fits(job: JobSize, cost: Cost) -> bool:
@@ -311,12 +416,13 @@ def fits(job: JobSize, cost: Cost) -> bool:
 
 
 def after_loss(job: JobSize) -> JobSize:
-    return replace(job, workers=max(1, job.workers - 1))
+    return replace(job, workers=max(job.partners, job.workers - job.partners))
 
 
 def workers_needed(job: JobSize) -> int | None:
     """The fewest workers, on whole hosts, that can train the sharded model, also after a loss; None if none can."""
-    for workers in range(job.per_node, 1 << 17, job.per_node):
+    stride = lcm(job.per_node, job.partners)
+    for workers in range(stride, 1 << 17, stride):
         shrunk = after_loss(replace(job, workers=workers))
         if fits(shrunk, sharded(shrunk, nccl=False)):
             return workers
@@ -328,11 +434,11 @@ def _compute_s(job: JobSize) -> float:
 
 
 def _determinism_s(job: JobSize) -> float:
-    """Causal attention has seven products of half a sequence for each token; a layer has 12 squares of its width."""
+    """Causal attention has seven products of half a sequence for each token."""
     if job.numerics is Numerics.FAST:
         return 0.0
-    width = (job.active_parameters / (12 * job.layers)) ** 0.5
-    operations = 7 * min(job.sequence_length, job.tokens / job.batches) * width * job.layers * job.tokens
+    length = min(job.sequence_length, job.tokens * job.tp * job.cp / job.batches)
+    operations = 7 * length * job.width * job.layers * job.tokens
     return operations * max(0.0, 1 / job.deterministic_flops - 1 / job.attention_flops)
 
 

@@ -39,6 +39,44 @@ def test_a_sharded_model_is_recorded_down_to_its_exchanges(per_node, remote_copi
     assert any("Modelled" in note for note in result["notes"])
 
 
+def test_model_parallel_groups_are_recorded_with_their_activations(capsys: pytest.CaptureFixture[str]):
+    """Two nodes with a group each: tensor parallelism for attention, and expert parallelism."""
+    job = "--model tiny-experts --workers 4 --per-node 2 --tp 2 --ep 2 --batch-size 1 --sequence-length 4096"
+    result = bench(capsys, f"{job} --pcie 1M --recompute none --numerics exact")
+    plain, exact = (figures(result, f"tiny-experts on 4, tp 2, ep 2: {name}") for name in ("FSDP2", "exact"))
+    blocks = 2 * (3 * 256 * 256 / 2 + 8 * 3 * 256 * 512 / 2 + 10 * 256)  # of one worker of a group
+    parameters = blocks + 768 * 256 + 256
+    gathered = 2 * parameters + 2 * blocks
+    activation = 2 * 4096 * 256
+    pairs = 2 * 2 + 2  # of a gather and a scattered sum: around each attention, embeddings and head
+    tokens = 2 * 4 * activation / 2  # twice those of a worker go there and back, half of them to the other one
+    assert plain["exchanged_gb"] * 1e9 == pytest.approx(
+        gathered + 4 * parameters + 2 * pairs * activation + tokens, rel=0.01
+    )
+    snapshot = 12 * parameters / 2
+    sent = (2 * parameters + pairs * activation) / 2  # the other worker's half of each sum, in bfloat16
+    assert exact["exchanged_gb"] * 1e9 == pytest.approx(
+        gathered + sent + pairs * activation + tokens + snapshot, rel=0.01
+    )
+    assert exact["to_host_ms"] == pytest.approx(2 * snapshot / 1e3, rel=0.01), "no activation goes there"
+
+
+@pytest.mark.parametrize(
+    ("words", "said"),
+    [
+        ("--tp 2", "needs --model"),
+        ("--model 8B --tp 3", "give a multiple of 3"),
+        ("--model tiny --tp 4", "must divide the 2 heads"),
+        ("--model 8B --ep 2", "needs a model with experts"),
+        ("--model 30B-A3B --tp 2", "be a multiple of --tp"),
+        ("--model 8B --cp 2 --whole", "leave out --trainer and --whole"),
+    ],
+)
+def test_a_layout_that_cannot_be_played_is_refused(words, said, capsys: pytest.CaptureFixture[str]):
+    assert main(["bench", "native", *words.split()]) != 0
+    assert said in capsys.readouterr().err
+
+
 @pytest.mark.slow
 def test_only_a_bitwise_job_pays_for_deterministic_attention_also_under_the_trainer(capsys: pytest.CaptureFixture[str]):
     result = bench(capsys, "--model tiny --workers 4 --trainer --deterministic-flops 1T --numerics exact fast")

@@ -10,7 +10,7 @@ from dataclasses import asdict, fields, replace
 from importlib.util import find_spec
 from typing import Any
 
-from elaswave.cli.estimate import parse_amount
+from elaswave.cli.estimate import DEGREES, add_degrees, degrees_of, parse_amount
 from elaswave.config import Numerics
 from elaswave.errors import BenchError, ConfigError
 from elaswave.lab.bench import agreement
@@ -28,6 +28,7 @@ NAMED_MAX = 4  # operations that a note names
 GOALS_FROM_S = 1.2  # of a plain step; much of what a step costs is the same in a shorter one
 GOALS_ON_ONE_NODE = {Numerics.FAST: 1.02, Numerics.EXACT: 1.04}  # beside FSDP2 or DDP, at equal attention
 GOALS_ON_NODES = {Numerics.FAST: 1.04, Numerics.EXACT: 1.08}
+GOAL_OF_GROUPS = 1.10  # with model parallelism, at equal attention
 GOALS_UP_TO_WORKERS = 64
 WHOLE_PRICE = "whole price"
 WITH_GOALS = EQUAL_ATTENTION, PCIE_4, SLOW_HOST = "equal attention", "and PCIe 4", "and a slow host"
@@ -38,6 +39,11 @@ STANDARD = (
     replace(SHORT_BATCHES, model="1B", batches=16, is_sharded=False),
     replace(SHORT_BATCHES, workers=16, batches=4),
     Setup(model="8B", workers=64),
+)
+MODEL_PARALLEL = (  # a GPU has as many tokens as in the last of these
+    Setup(model="8B", workers=64, tp=2, batch_size=4),
+    Setup(model="8B", workers=64, tp=8, batch_size=16),
+    Setup(model="30B-A3B", workers=64, ep=8, batch_size=4, sequence_length=4096, recompute=Recompute.FULL),
 )
 H100 = Speeds(  # with 2.4 TB/s and 500 W
     product_flops=520e12, attention_flops=380e12, attention_backward_flops=380e12, device_speed=2.1e12
@@ -61,7 +67,7 @@ METHOD = (
     "ElasWave from `job.steps` down to its calls of NCCL, as the first worker runs them.",
     "Modelled: the time of each kernel, copy and collective, from its bytes and arithmetic; each kernel of Triton as "
     "one pass over its tensors; Python's time, from the number of its calls, without loops in C; DDP's reducer; the "
-    "other workers, which answer at once what the first one says.",
+    "other workers, which answer at once what the first one says; a router that gives all experts equally many tokens.",
     "The whole price has the attention kernel that each side gets: in deterministic mode torch takes FlashAttention-2 "
     "in place of cuDNN's. The goals hold at equal attention, also with PCIe 4 or a slow host, for steps from "
     f"{GOALS_FROM_S} s.",
@@ -72,7 +78,7 @@ METHOD = (
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     default = Setup(model="", workers=8)
-    parser.add_argument("--model", choices=SHAPES, help="a Llama of this size (default: five usual jobs)")
+    parser.add_argument("--model", choices=SHAPES, help="a Llama, or Qwen3 with experts (default: five usual jobs)")
     for name, about in (
         ("workers", "each with a GPU"),
         ("per_node", "workers of a host"),
@@ -83,6 +89,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     ):
         value = getattr(default, name)
         parser.add_argument(_option(name), type=int, default=value, metavar="N", help=f"{about} (default {value})")
+    add_degrees(parser)
+    about = "without --model: three jobs with tensor or expert parallelism, in place of the usual ones"
+    parser.add_argument("--model-parallel", action="store_true", help=about)
     about = "what backward computes again (default selective)"
     parser.add_argument("--recompute", type=Recompute, choices=Recompute, default=default.recompute, help=about)
     parser.add_argument("--whole", action="store_true", help="every worker has the whole model, as with DDP")
@@ -124,7 +133,7 @@ def run(arguments: argparse.Namespace) -> Result:
         figures = {"measured": agreement.measure(), "in playback and simulator": in_use}
         return Result(bench="native", config={}, contenders=summary(figures), compact=True)
     speeds = Speeds(**{speed.name: getattr(arguments, speed.name) for speed in fields(Speeds)})
-    setups = [_setup_of(arguments)] if arguments.model else _standard_setups(arguments.copies)
+    setups = [_setup_of(arguments)] if arguments.model else _standard_setups(arguments)
     result = Result(bench="native", config={"speeds": asdict(speeds), "setups": [*map(asdict, setups)]}, compact=True)
     PROGRESS.so_far = lambda: result
     if arguments.published:
@@ -138,9 +147,13 @@ def run(arguments: argparse.Namespace) -> Result:
     return result
 
 
-def _standard_setups(copies: int) -> list[Setup]:
+def _standard_setups(arguments: argparse.Namespace) -> list[Setup]:
+    for name in DEGREES:
+        if getattr(arguments, name) != 1:
+            raise ConfigError(_option(name), getattr(arguments, name), "needs --model")
     has_transformers = find_spec("transformers") is not None
-    return [replace(setup, copies=copies) for setup in STANDARD if has_transformers or not setup.has_trainer]
+    setups = MODEL_PARALLEL if arguments.model_parallel else STANDARD
+    return [replace(setup, copies=arguments.copies) for setup in setups if has_transformers or not setup.has_trainer]
 
 
 def _setup_of(arguments: argparse.Namespace) -> Setup:
@@ -152,7 +165,7 @@ def _setup_of(arguments: argparse.Namespace) -> Setup:
             raise ConfigError(_option(name), value, "give at least 1")
     if arguments.workers < 2:
         raise ConfigError("--workers", arguments.workers, "give at least 2, as one worker exchanges nothing")
-    return Setup(
+    setup = Setup(
         model=arguments.model,
         workers=arguments.workers,
         recompute=arguments.recompute,
@@ -160,7 +173,30 @@ def _setup_of(arguments: argparse.Namespace) -> Setup:
         has_trainer=arguments.trainer,
         copies=arguments.copies,
         **counts,
+        **degrees_of(arguments, arguments.workers),
     )
+    _check_layout(setup)
+    return setup
+
+
+def _check_layout(setup: Setup) -> None:
+    shape = SHAPES[setup.model]
+    if setup.is_model_parallel and (setup.has_trainer or not setup.is_sharded):
+        raise BenchError(
+            "--tp, --cp and --ep are played in a loop of one's own, sharded: leave out --trainer and --whole"
+        )
+    if shape.key_heads % setup.tp:
+        raise ConfigError("--tp", setup.tp, f"must divide the {shape.key_heads} heads of keys")
+    if setup.sequence_length % (setup.tp * setup.cp):
+        raise ConfigError("--sequence-length", setup.sequence_length, f"give a multiple of {setup.tp * setup.cp}")
+    if not shape.experts:
+        if setup.ep > 1:
+            raise ConfigError("--ep", setup.ep, "needs a model with experts")
+        return
+    if shape.experts % setup.ep or setup.ep % setup.tp:
+        raise ConfigError("--ep", setup.ep, f"must divide the {shape.experts} experts, and be a multiple of --tp")
+    if setup.tokens // setup.batches * shape.active_experts % shape.experts:
+        raise ConfigError("--sequence-length", setup.sequence_length, "must give each expert equally many tokens")
 
 
 def conditions_of(speeds: Speeds) -> dict[str, Speeds]:
@@ -198,13 +234,16 @@ def record(setup: Setup, conditions: Mapping[str, Speeds], contenders: Sequence[
 
 
 def _title(setup: Setup) -> str:
-    return f"{setup.model} on {setup.workers}" + (", Trainer" if setup.has_trainer else "")
+    degrees = "".join(f", {name} {degree}" for name in DEGREES if (degree := getattr(setup, name)) > 1)
+    return f"{setup.model} on {setup.workers}{degrees}" + (", Trainer" if setup.has_trainer else "")
 
 
 def goal_of(setup: Setup, numerics: str, plain_step_s: float) -> float | None:
     """How many times as long as the plain step ours may take, at equal attention; None if nothing is promised."""
     if plain_step_s < GOALS_FROM_S or setup.workers > GOALS_UP_TO_WORKERS:
         return None
+    if setup.is_model_parallel:
+        return GOAL_OF_GROUPS
     goals = GOALS_ON_ONE_NODE if setup.workers <= setup.per_node else GOALS_ON_NODES
     return goals.get(Numerics(numerics))
 
@@ -227,7 +266,8 @@ def add_played(result: Result, setup: Setup, played: Mapping[str, Mapping[str, P
         name = f"{title}: {contender} / {baseline}"
         result.ratios[name] = spread(ratios[WHOLE_PRICE])
         if (goal := goal_of(setup, contender, plain[WHOLE_PRICE].step_s)) is not None:
-            result.targets += [at_most(f"{name}, {condition}", ratios[condition], goal) for condition in WITH_GOALS]
+            with_goal = [EQUAL_ATTENTION] if setup.is_model_parallel else WITH_GOALS
+            result.targets += [at_most(f"{name}, {condition}", ratios[condition], goal) for condition in with_goal]
         additions = _largest_additions(steps[WHOLE_PRICE], plain[WHOLE_PRICE])
         result.notes.append(f"{title}, {contender}, beyond {baseline}, hidden or not: {additions}")
 

@@ -13,6 +13,7 @@ from typing import Any
 from weakref import WeakSet
 
 import torch
+import torch.distributed as dist
 from torch.distributed.tensor import DTensor
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_map_only
@@ -25,7 +26,7 @@ LARGE_BYTES = 1 << 22  # operations on larger tensors of the host are only recor
 MAP_NORESERVE = 0x4000
 MADE_UP = 2.0**-10  # every float that is read from the device; integers are 0
 ALLOCATIONS = {"empty", "empty_like", "new_empty", "empty_strided", "new_empty_strided"}
-WITHOUT_KERNEL = {"_unsafe_view", "set_", "resize_", "record_stream", "wait_tensor", "_wrap_tensor_autograd"}
+WITHOUT_KERNEL = {"_unsafe_view", "set_", "resize_", "record_stream", "_wrap_tensor_autograd"}
 WRITE_ONLY = {"zero_", "fill_", "zeros_like", "ones_like", "full_like", "new_zeros", "new_ones", "new_full"}
 COPIES = {"copy_", "_foreach_copy_"}
 
@@ -54,8 +55,10 @@ def _moved_bytes(name: str, arguments: Sequence[Any], result: Any) -> int:
         return bytes_of(arguments[:2])
     if name in ("all_gather_copy_in", "split_with_sizes_copy"):
         return 2 * bytes_of(arguments[0])
-    if name == "embedding":
+    if name in ("embedding", "index"):
         return 2 * bytes_of(result)
+    if name == "index_copy_":
+        return 2 * bytes_of(arguments[3])
     if name == "nll_loss_forward":  # reads one value of each row
         return 2 * bytes_of(arguments[1])
     if name.startswith("_fused_adam"):  # writes all that it reads, but the gradients
@@ -126,7 +129,13 @@ class KernelRecorder(TorchDispatchMode):
         counter = sys.getprofile()  # as `uncounted`, whose own calls would be counted for every operation
         sys.setprofile(None)
         try:
-            return self._record(func, types, args, dict(kwargs or {}))
+            if types or func.namespace != "_c10d_functional" or func.overloadpacket.__name__ in WITHOUT_KERNEL:
+                return self._record(func, types, args, dict(kwargs or {}))
+            with self:  # on this device torch would only compute shapes, and ask no process group
+                sys.setprofile(counter)
+                result = func._op_dk(torch.DispatchKey.CompositeExplicitAutograd, *args, **kwargs or {})
+                sys.setprofile(None)
+                return result
         finally:
             sys.setprofile(counter)
 
@@ -157,9 +166,8 @@ class KernelRecorder(TorchDispatchMode):
         if name in ("_local_scalar_dense", "equal"):
             self._trace.wait(name)
             return name == "equal" or _made_up(args[0])
-        if "c10d" in func.namespace:
-            size = max(map(bytes_of, tensors_in(args)), default=0)
-            self._trace.launch(Kind.COLLECTIVE, name.strip("_"), 2 * size if "allreduce" in name else size)
+        if func.namespace == "c10d":
+            self._exchange(name.strip("_"), args)
             return func(*args, **options)
         result = self._result_of(func, name, args, options)
         if self._is_muted:
@@ -173,6 +181,16 @@ class KernelRecorder(TorchDispatchMode):
         else:
             self._trace.host_calls += 1
         return result
+
+    def _exchange(self, name: str, args: Sequence[Any]) -> None:
+        """One of a stock process group."""
+        size = max(map(bytes_of, tensors_in(args)), default=0)
+        group = next(dist.ProcessGroup.unbox(value) for value in args if isinstance(value, torch.ScriptObject))
+        ranks = dist.get_process_group_ranks(group)
+        if "alltoall" in name:
+            self._trace.launch(Kind.SHIFT, Kind.SHIFT, size * (1 - 1 / len(ranks)), ranks=ranks[1:])
+        else:
+            self._trace.launch(Kind.COLLECTIVE, name, 2 * size if "allreduce" in name else size, ranks=ranks)
 
     def _result_of(self, func: Any, name: str, args: Sequence[Any], options: dict[str, Any]) -> Any:
         schema = func._schema

@@ -1,7 +1,8 @@
 """A Llama with the kernels that it would launch on a GPU without torch.compile.
 
 They are those of torchtitan's model, whose published figures the player is compared with: norms are made of single
-operations in float32, and keys and values are repeated for all heads that share them.
+operations in float32, and keys and values are repeated for all heads that share them. Tensor parallelism cuts
+the sequences between its products; context parallelism gathers keys and values.
 """
 
 from typing import Any
@@ -11,24 +12,23 @@ from torch import nn
 from torch.nn.functional import cross_entropy, embedding, linear, silu
 from torch.utils.checkpoint import CheckpointPolicy, checkpoint, create_selective_checkpoint_contexts
 
+from elaswave.lab.playback.mixture import Mixture
+from elaswave.lab.playback.parallel import Layout, own_part
 from elaswave.lab.playback.setup import Recompute, Shape
 
 COMPUTED_IN = torch.bfloat16
 NORM_EPSILON = 1e-5
-
-
-def _weight(*size: int) -> nn.Parameter:
-    return nn.Parameter(torch.empty(size, device="meta"))
+SUMS_OF_LOSS = 3  # over a divided vocabulary: each token's largest logit, its sum of exponentials, its label's logit
 
 
 def _project(x: torch.Tensor, weight: torch.Tensor) -> torch.Tensor:
-    return linear(x, weight.to(COMPUTED_IN))  # as autocast does; FSDP2 gathers weights in that type
+    return linear(x, own_part(weight).to(COMPUTED_IN))  # as autocast does; FSDP2 gathers weights in that type
 
 
 def _normalize(x: torch.Tensor, weight: torch.Tensor) -> torch.Tensor:
     wide = x.float()
     scale = (wide.square().mean(-1, keepdim=True) + NORM_EPSILON).rsqrt()
-    return (wide * scale).to(COMPUTED_IN) * weight.to(COMPUTED_IN)
+    return (wide * scale).to(COMPUTED_IN) * own_part(weight).to(COMPUTED_IN)
 
 
 def _repeat(x: torch.Tensor, heads: int) -> torch.Tensor:
@@ -42,20 +42,26 @@ def _rotate(x: torch.Tensor, angles: torch.Tensor) -> torch.Tensor:
 
 
 class Block(nn.Module):
-    def __init__(self, shape: Shape, recompute: Recompute) -> None:
+    def __init__(self, shape: Shape, recompute: Recompute, layout: Layout) -> None:
         super().__init__()
-        self._head_width = shape.width // shape.heads
+        self._head_width = shape.head_width
         self._recompute = recompute
-        key_width = shape.key_heads * self._head_width
-        self.attention_norm = _weight(shape.width)
-        self.query = _weight(shape.width, shape.width)
-        self.key = _weight(key_width, shape.width)
-        self.value = _weight(key_width, shape.width)
-        self.output = _weight(shape.width, shape.width)
-        self.feed_forward_norm = _weight(shape.width)
-        self.gate = _weight(shape.inner_width, shape.width)
-        self.up = _weight(shape.inner_width, shape.width)
-        self.down = _weight(shape.width, shape.inner_width)
+        self._tensor = layout.tensor
+        self._context = layout.context
+        query_width = shape.heads * shape.head_width
+        key_width = shape.key_heads * shape.head_width
+        weight = layout.tensor.weight
+        self.attention_norm = weight(shape.width)
+        self.query = weight(query_width, shape.width, cut=0)
+        self.key = weight(key_width, shape.width, cut=0)
+        self.value = weight(key_width, shape.width, cut=0)
+        self.output = weight(shape.width, query_width, cut=1)
+        self.feed_forward_norm = weight(shape.width)
+        self.mixture = Mixture(shape, layout) if shape.experts else None
+        if self.mixture is None:
+            self.gate = weight(shape.inner_width, shape.width, cut=0)
+            self.up = weight(shape.inner_width, shape.width, cut=0)
+            self.down = weight(shape.width, shape.inner_width, cut=1)
 
     def forward(self, x: torch.Tensor, angles: torch.Tensor) -> Any:
         if self._recompute is Recompute.NONE:
@@ -64,15 +70,19 @@ class Block(nn.Module):
         return checkpoint(self._compute, x, angles, use_reentrant=False, preserve_rng_state=False, **options)
 
     def _compute(self, x: torch.Tensor, angles: torch.Tensor) -> torch.Tensor:
-        x = x + self._attend(_normalize(x, self.attention_norm), angles)
+        tensor = self._tensor
+        x = x + tensor.scatter(self._attend(tensor.gather(_normalize(x, self.attention_norm)), angles))
         normalized = _normalize(x, self.feed_forward_norm)
-        return x + _project(silu(_project(normalized, self.gate)) * _project(normalized, self.up), self.down)
+        if self.mixture is not None:
+            return x + self.mixture(normalized)
+        whole = tensor.gather(normalized)
+        return x + tensor.scatter(_project(silu(_project(whole, self.gate)) * _project(whole, self.up), self.down))
 
     def _attend(self, x: torch.Tensor, angles: torch.Tensor) -> torch.Tensor:
         query, key, value = (
             _project(x, weight).unflatten(-1, (-1, self._head_width)) for weight in (self.query, self.key, self.value)
         )
-        rotated = _rotate(query, angles), _rotate(key, angles), value
+        rotated = _rotate(query, angles), self._context.gather(_rotate(key, angles)), self._context.gather(value)
         by_head = [_repeat(tensor, query.shape[2]).transpose(1, 2) for tensor in rotated]
         attended, *_ = torch.ops.aten._scaled_dot_product_flash_attention(*by_head, is_causal=True)
         return _project(attended.transpose(1, 2).flatten(2), self.output)
@@ -92,20 +102,23 @@ def _selective_contexts() -> Any:
 
 
 class Llama(nn.Module):
-    """Returns the loss of a batch of token ids."""
+    """Returns the loss of a batch of token ids; with context parallelism, of this worker's positions."""
 
-    def __init__(self, shape: Shape, recompute: Recompute) -> None:
+    def __init__(self, shape: Shape, recompute: Recompute, layout: Layout) -> None:
         super().__init__()
-        self._head_width = shape.width // shape.heads
-        self.embeddings = _weight(shape.vocabulary, shape.width)
-        self.blocks = nn.ModuleList(Block(shape, recompute) for _ in range(shape.layers))
-        self.norm = _weight(shape.width)
-        self.head = _weight(shape.vocabulary, shape.width)
+        self._head_width = shape.head_width
+        self._tensor = layout.tensor
+        self.embeddings = layout.tensor.weight(shape.vocabulary, shape.width, cut=0)
+        self.blocks = nn.ModuleList(Block(shape, recompute, layout) for _ in range(shape.layers))
+        self.norm = layout.tensor.weight(shape.width)
+        self.head = layout.tensor.weight(shape.vocabulary, shape.width, cut=0)
 
     def forward(self, ids: torch.Tensor) -> torch.Tensor:
         angles = ids.new_empty((ids.shape[1], 1, self._head_width // 2), dtype=torch.complex64)
-        x = embedding(ids, self.embeddings).to(COMPUTED_IN)
+        x = self._tensor.scatter(embedding(ids, own_part(self.embeddings)).to(COMPUTED_IN))
         for block in self.blocks:
             x = block(x, angles)
-        logits = _project(_normalize(x, self.norm), self.head)
+        logits = _project(self._tensor.gather(_normalize(x, self.norm)), self.head)
+        for _ in range(SUMS_OF_LOSS if self._tensor.size > 1 else 0):
+            self._tensor.add_up(ids.new_empty(ids.shape, dtype=torch.float32))
         return cross_entropy(logits.flatten(0, 1).float(), ids.flatten())

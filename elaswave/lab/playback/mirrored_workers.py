@@ -184,9 +184,11 @@ def install(setup: Setup, recorder: KernelRecorder) -> None:
 def _form_process_groups_at_once() -> None:
     start_forming = torch_group.TorchGroup.__init__
 
-    def form(process_group: torch_group.TorchGroup, *arguments: Any) -> None:
+    def form(process_group: Any, *arguments: Any) -> None:
         start_forming(process_group, *arguments)
         process_group.thread.join()
+        _, *others = process_group._over_links.members
+        process_group._backend.ranks = (0, *(int(worker_id, 16) for worker_id in others))
 
     replace(torch_group, "_problem", lambda *_: "")
     replace(torch_group.TorchGroup, "__init__", form)

@@ -2,7 +2,7 @@
 
 The host issues operations in order, and runs ahead of the device until it waits. Each operation starts when it has been
 issued, its stream and its events have come to it, and its part of the device is free: streams take turns on the
-processors, on the links, and on each direction of the bus.
+processors, on the links within the host, on the network, and on each direction of the bus.
 """
 
 from collections import Counter, defaultdict, deque
@@ -15,6 +15,7 @@ from elaswave.lab.simulator.agreement import agreement_s
 
 PROCESSORS = "processors"
 LINKS = "links"
+NETWORK = "network"  # in place of the links, for an exchange that leaves the host
 RESOURCES = {
     Kind.KERNEL: PROCESSORS,
     Kind.PRODUCT: PROCESSORS,
@@ -25,6 +26,7 @@ RESOURCES = {
     Kind.TO_DEVICE: "bus to the device",
     Kind.STEP: "nothing",
 }
+FAIR_SHARE = 0.5  # of the links, which an exchange over the network takes at most from one within the host
 WAKE_S = 2e-5  # until a host that has waited goes on
 
 
@@ -63,6 +65,31 @@ def _issuing_s(operation: Operation, speeds: Speeds) -> float:
     return operation.python_calls * speeds.python_s + operation.host_calls * speeds.call_s + launch_s
 
 
+def _far_share(operation: Operation, setup: Setup) -> float:
+    """Of the workers of an exchange, those on other hosts."""
+    ranks = operation.ranks or range(setup.workers)
+    return sum(rank >= setup.per_node for rank in ranks) / len(ranks)
+
+
+def _transfers_s(operation: Operation, setup: Setup, speeds: Speeds) -> tuple[float, float]:
+    """What the bytes of an exchange take on the links, and on the network.
+
+    A collective runs in rings, which enter each host by the network cards of all the workers that it has there.
+    """
+    far_share = _far_share(operation, setup)
+    if operation.kind is Kind.SHIFT:
+        return operation.num_bytes * (1 - far_share) / speeds.nvlink, operation.num_bytes * far_share / speeds.network
+    size = len(operation.ranks) or setup.workers
+    cards = round(size * (1 - far_share))
+    received = operation.num_bytes * (1 - 1 / size)
+    return (cards > 1) * received / speeds.nvlink, (far_share > 0) * received / (speeds.network * cards)
+
+
+def _resource_of(operation: Operation, setup: Setup) -> str:
+    resource = RESOURCES.get(operation.kind, "host")
+    return NETWORK if resource == LINKS and _far_share(operation, setup) else resource
+
+
 def duration_s(operation: Operation, setup: Setup, speeds: Speeds) -> float:
     """What an operation takes when nothing runs beside it."""
     num_bytes = operation.num_bytes
@@ -70,12 +97,11 @@ def duration_s(operation: Operation, setup: Setup, speeds: Speeds) -> float:
         case Kind.KERNEL | Kind.PRODUCT | Kind.ATTENTION:
             arithmetic_s = operation.flops / _flops_per_s(operation, speeds)
             return max(speeds.kernel_s, arithmetic_s, num_bytes / speeds.device_speed)
-        case Kind.COLLECTIVE:  # in rings, which enter each host by all of its network cards
-            is_one_host = setup.workers <= setup.per_node
-            rate = speeds.nvlink if is_one_host else min(speeds.nvlink, speeds.network * setup.per_node)
-            return setup.workers * speeds.hop_s + num_bytes * (1 - 1 / setup.workers) / rate
+        case Kind.COLLECTIVE:
+            hops = len(operation.ranks) or setup.workers
+            return hops * speeds.hop_s + max(_transfers_s(operation, setup, speeds))
         case Kind.SHIFT:
-            return speeds.hop_s + max(num_bytes / speeds.nvlink, operation.far_bytes / speeds.network)
+            return speeds.hop_s + max(_transfers_s(operation, setup, speeds))
         case Kind.TO_HOST | Kind.TO_DEVICE:
             return speeds.kernel_s + num_bytes / speeds.pcie
         case Kind.HOST_COPY:
@@ -93,7 +119,10 @@ class _Device:
 
     def __init__(self, operations: Sequence[Operation], setup: Setup, speeds: Speeds) -> None:
         self._operations = operations
-        self._contention = speeds.contention
+        self._setup = setup
+        self._speeds = speeds
+        self._resources = [_resource_of(operation, setup) for operation in operations]
+        self._taken_of_links = 0.0  # by the newest exchange over the network
         self._queues = defaultdict[int, deque[tuple[int, float]]](deque)  # by stream: index, and when it was issued
         self._stream_free_s = defaultdict[int, float](float)
         self._resource_free_s = defaultdict[str, float](float)
@@ -116,19 +145,27 @@ class _Device:
         index, issued_s = self._queues[stream][0]
         operation = self._operations[index]
         events_s = [self.ends.get(earlier, float("inf")) for earlier in operation.after]
-        return max(issued_s, self._stream_free_s[stream], self._resource_free_s[RESOURCES[operation.kind]], *events_s)
+        return max(issued_s, self._stream_free_s[stream], self._resource_free_s[self._resources[index]], *events_s)
 
     def _execute(self, stream: int, start_s: float) -> None:
         index, _ = self._queues[stream].popleft()
-        resource = RESOURCES[self._operations[index].kind]
+        resource = self._resources[index]
+        free_s = self._resource_free_s
         if resource == PROCESSORS:
-            slowed = 1 + self._contention
-            beside_s = min(slowed * self.durations[index], max(0.0, self._resource_free_s[LINKS] - start_s))
-            self.durations[index] += beside_s * self._contention / slowed
+            self._slow_down(index, 1 + self._speeds.contention, max(free_s[LINKS], free_s[NETWORK]) - start_s)
+        elif resource == LINKS:
+            self._slow_down(index, 1 / (1 - self._taken_of_links), free_s[NETWORK] - start_s)
+        elif resource == NETWORK:
+            on_links_s, _ = _transfers_s(self._operations[index], self._setup, self._speeds)
+            self._taken_of_links = min(FAIR_SHARE, on_links_s and on_links_s / self.durations[index])
         end_s = start_s + self.durations[index]
         self.ends[index] = end_s
         self._stream_free_s[stream] = end_s
-        self._resource_free_s[resource] = end_s
+        free_s[resource] = end_s
+
+    def _slow_down(self, index: int, factor: float, for_s: float) -> None:
+        slowed_s = min(factor * self.durations[index], max(0.0, for_s))
+        self.durations[index] += slowed_s * (factor - 1) / factor
 
 
 def play(operations: Sequence[Operation], setup: Setup, speeds: Speeds) -> Played:

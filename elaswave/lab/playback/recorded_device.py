@@ -95,9 +95,13 @@ def polling() -> Iterator[None]:
 
 
 class Nccl:
-    """In place of `ProcessGroupNCCL`: an operation runs in a stream of its own, behind the present one."""
+    """In place of `ProcessGroupNCCL`: an operation runs in a stream of its own, behind the present one.
 
-    per_node = 8
+    Attributes:
+        ranks: of its members, in the job; empty for all.
+    """
+
+    ranks: Sequence[int] = ()
 
     class Options:
         def __init__(self) -> None:
@@ -107,11 +111,11 @@ class Nccl:
         self._stream = Stream()
         self._receives = list[tuple[int, int]]()  # rank and bytes
 
-    def launch(self, kind: Kind, name: str, num_bytes: int, far_bytes: int = 0) -> Event:
+    def launch(self, kind: Kind, name: str, num_bytes: int, senders: Sequence[int] = ()) -> Event:
         """Returns the work, whose `wait` orders the present stream behind it."""
         self._stream.wait_stream(current_stream())
         with self._stream:
-            TRACE.launch(kind, name, num_bytes, far_bytes=far_bytes)
+            TRACE.launch(kind, name, num_bytes, ranks=senders or self.ranks)
         return self._stream.record_event()
 
     def _allgather_base(self, whole: torch.Tensor, part: torch.Tensor) -> Event:
@@ -124,14 +128,16 @@ class Nccl:
         self._receives.clear()
 
     def recv(self, tensors: Sequence[torch.Tensor], rank: int, tag: int) -> None:
-        self._receives.append((rank, tensors[0].nbytes))
+        TRACE.host_calls += 1
+        self._receives.append((self.ranks[rank], tensors[0].nbytes))
 
     def send(self, tensors: Sequence[torch.Tensor], rank: int, tag: int) -> None:
         """As much leaves as arrives, at the same time."""
+        TRACE.host_calls += 1
 
     def _end_coalescing(self) -> Event:
-        far_bytes = sum(num_bytes for rank, num_bytes in self._receives if rank >= self.per_node)
-        return self.launch(Kind.SHIFT, "shift", sum(num_bytes for _, num_bytes in self._receives), far_bytes)
+        senders = [rank for rank, _ in self._receives]
+        return self.launch(Kind.SHIFT, "shift", sum(num_bytes for _, num_bytes in self._receives), senders)
 
     def abort(self) -> None:
         """Nothing is running."""
@@ -177,7 +183,6 @@ def install(per_node: int) -> None:
         memory_reserved=_returning(0),
         empty_cache=_returning(None),
     )
-    Nccl.per_node = per_node
     vars(dist).update(ProcessGroupNCCL=Nccl)  # torch for CPUs has none
     replace(torch.cuda, "set_device", _returning(None))
     replace(torch.Tensor, "record_stream", _returning(None))

@@ -6,22 +6,26 @@ python -m elaswave.lab.playback.recording ORDER, which is JSON; see `bench.nativ
 import json
 import multiprocessing
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict
 from functools import partial
 from importlib import import_module
+from itertools import pairwise
+from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed import fsdp
+from torch.distributed.tensor import DTensor
 from torch.utils.data import DataLoader, TensorDataset
 
 import elaswave
 from elaswave.lab.playback import recorded_device
 from elaswave.lab.playback.kernels import DEVICE, KernelRecorder
 from elaswave.lab.playback.llama import COMPUTED_IN, Llama
+from elaswave.lab.playback.parallel import Layout
 from elaswave.lab.playback.player import Played, play
 from elaswave.lab.playback.python_calls import count_calls
 from elaswave.lab.playback.recorded_device import TRACE
@@ -32,29 +36,54 @@ STEPS = 3  # the last one is played: in those that are a power of two, a job com
 MIRROR = "elaswave.lab.playback.mirrored_workers"  # imports the product, which must find the recorded device
 TRAINERS = "elaswave.lab.playback.trainers"  # needs transformers, too
 DDP_BUCKET_BYTES = 25 << 20
+NORM_MAX = 1.0
 
 
 def _model_and_optimizer(setup: Setup) -> tuple[Llama, torch.optim.Optimizer]:
     model_class = import_module(TRAINERS).LanguageModel if setup.has_trainer else Llama
-    model = model_class(SHAPES[setup.model], setup.recompute)
+    layout = Layout.of(setup)
+    model = model_class(SHAPES[setup.model], setup.recompute, layout)
     if setup.is_sharded:
-        policy = fsdp.MixedPrecisionPolicy(param_dtype=COMPUTED_IN, reduce_dtype=torch.float32)
-        mesh = dist.init_device_mesh(DEVICE.type, (setup.workers,))
-        for module in (*model.blocks, model):
-            fsdp.fully_shard(module, mesh=mesh, mp_policy=policy)
+        _shard(model, layout)
     return model, torch.optim.AdamW(model.parameters(), fused=True)
+
+
+def _shard(model: Any, layout: Layout) -> None:
+    policy = fsdp.MixedPrecisionPolicy(param_dtype=COMPUTED_IN, reduce_dtype=torch.float32)
+    with_experts = [(block, block.mixture.experts) for block in model.blocks if layout.experts.size > 1]
+    for _, experts in with_experts:
+        fsdp.fully_shard(experts, mesh=layout.expert_shards, mp_policy=policy)
+    for module in (*model.blocks, model):
+        fsdp.fully_shard(module, mesh=layout.dense_shards, mp_policy=policy)
+    for earlier, later in pairwise(with_experts):  # the host waits for counts of tokens, and so can't run ahead
+        earlier[0].set_modules_to_forward_prefetch([*later])
+        later[0].set_modules_to_backward_prefetch([*earlier])
+
+
+def _clip(parameters: Sequence[nn.Parameter]) -> None:
+    """Experts lie on a mesh of their own."""
+    by_mesh = dict[object, list[Any]]()
+    for parameter in parameters:
+        by_mesh.setdefault(parameter.device_mesh if isinstance(parameter, DTensor) else None, []).append(parameter)
+    if len(by_mesh) == 1:
+        nn.utils.clip_grad_norm_(parameters, NORM_MAX)
+        return
+    norms: list[Any] = [nn.utils.get_total_norm([weight.grad for weight in group]) for group in by_mesh.values()]
+    total_norm = torch.stack([norm.full_tensor() for norm in norms]).norm()
+    for group in by_mesh.values():
+        nn.utils.clip_grads_with_norm_(group, NORM_MAX, total_norm)
 
 
 def _train_step(model: Llama, optimizer: torch.optim.Optimizer, batches: Iterable[torch.Tensor]) -> None:
     for ids in batches:
         model(ids.to(DEVICE, non_blocking=True)).backward()
-    nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+    _clip([*model.parameters()])
     optimizer.step()
     optimizer.zero_grad()
 
 
 def _batch(setup: Setup) -> torch.Tensor:
-    return torch.zeros(setup.batch_size, setup.sequence_length, dtype=torch.int64)
+    return torch.zeros(setup.batch_size, setup.sequence_length // setup.cp, dtype=torch.int64)
 
 
 class ModelledDdp:
@@ -120,7 +149,7 @@ def _record_job(setup: Setup, numerics: str, recorder: KernelRecorder) -> None:
         train(model, optimizer, _batch(setup), setup, job=job, steps=STEPS, mark_step=_mark_step)
         return
     job.keep(model, optimizer)
-    batches_per_step = setup.workers * setup.batches
+    batches_per_step = setup.batches_at_once * setup.batches
     loader = DataLoader(TensorDataset(torch.arange((STEPS + 2) * batches_per_step)), collate_fn=lambda _: _batch(setup))
     for step in job.steps(loader, batches_per_step=batches_per_step):
         _mark_step()

@@ -13,7 +13,7 @@ PYTHON_S = SLOW_PYTHON_S / 3  # on a host whose views take a third of that
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Shape:
-    """Of a Llama."""
+    """Of a Llama; with `experts`, each of them has the `inner_width`, and a token goes to the active ones."""
 
     width: int
     layers: int
@@ -21,6 +21,13 @@ class Shape:
     key_heads: int
     inner_width: int
     vocabulary: int
+    experts: int = 0
+    active_experts: int = 0
+    wider_heads: int = 1  # how many times the width all heads have together
+
+    @property
+    def head_width(self) -> int:
+        return self.wider_heads * self.width // self.heads
 
 
 SHAPES = {
@@ -30,6 +37,18 @@ SHAPES = {
     "8B": Shape(width=4096, layers=32, heads=32, key_heads=8, inner_width=14_336, vocabulary=128_256),
     "70B": Shape(width=8192, layers=80, heads=64, key_heads=8, inner_width=28_672, vocabulary=128_256),
 }
+SHAPES["tiny-experts"] = replace(SHAPES["tiny"], layers=2, experts=8, active_experts=2)
+SHAPES["30B-A3B"] = Shape(  # of Qwen3
+    width=2048,
+    layers=48,
+    heads=32,
+    key_heads=4,
+    inner_width=768,
+    vocabulary=151_936,
+    experts=128,
+    active_experts=8,
+    wider_heads=2,
+)
 
 
 class Recompute(StrEnum):
@@ -46,6 +65,7 @@ class Setup:
 
     Attributes:
         batches: of each worker in a step, each with `batch_size` sequences of `sequence_length` tokens.
+        tp, cp, ep: the degrees of tensor, context and expert parallelism; `tp * cp` workers share each batch.
         is_sharded: by FSDP2; else every worker has the whole model.
         has_trainer: the loop is that of transformers' Trainer; else the script's own.
     """
@@ -60,11 +80,23 @@ class Setup:
     is_sharded: bool = True
     has_trainer: bool = False
     copies: int = 2
+    tp: int = 1
+    cp: int = 1
+    ep: int = 1
+
+    @property
+    def is_model_parallel(self) -> bool:
+        return max(self.tp, self.cp, self.ep) > 1
+
+    @property
+    def batches_at_once(self) -> int:
+        """Different ones, on all workers."""
+        return self.workers // (self.tp * self.cp)
 
     @property
     def tokens(self) -> int:
-        """Of one worker in a step."""
-        return self.batches * self.batch_size * self.sequence_length
+        """One worker's share of a step."""
+        return self.batches * self.batch_size * self.sequence_length // (self.tp * self.cp)
 
 
 def _assumed(value: float, about: str) -> Any:

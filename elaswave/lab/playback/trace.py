@@ -1,5 +1,6 @@
 """All that a host asks of its device and of other hosts, in order: sizes, streams and dependencies, but no times."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any
@@ -39,7 +40,7 @@ class Operation:
         host_calls: calls of torch since the last entry that launch nothing, such as views.
         python_calls: of all functions since the last entry.
         num_bytes: read and written, copied, or exchanged.
-        far_bytes: of a shift, what goes to other hosts.
+        ranks: those that take part in a collective, or of a shift those that send equal parts; empty for all.
         is_deterministic: of attention, whether torch had to choose a kernel that repeats its bits.
     """
 
@@ -51,7 +52,7 @@ class Operation:
     python_calls: int
     num_bytes: float = 0.0
     flops: float = 0.0
-    far_bytes: float = 0.0
+    ranks: Sequence[int] = ()
     is_deterministic: bool = False
 
 
@@ -84,14 +85,14 @@ class Trace:
         name: str,
         num_bytes: float = 0.0,
         flops: float = 0.0,
-        far_bytes: float = 0.0,
+        ranks: Sequence[int] = (),
         *,
         is_deterministic: bool = False,
     ) -> None:
         """Queue an operation in the present stream."""
         after = [index for stream, index in self._frontiers[self.stream].items() if stream != self.stream]
         self._frontiers[self.stream] = {self.stream: len(self.operations)}
-        self._append(kind, name, after, num_bytes, flops, far_bytes, is_deterministic)
+        self._append(kind, name, after, num_bytes, flops, ranks, is_deterministic)
 
     def wait(self, name: str, *frontiers: Frontier) -> None:
         """The host waits for some events; by default, for the present stream."""

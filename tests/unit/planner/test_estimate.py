@@ -3,8 +3,12 @@
 from dataclasses import replace
 
 import pytest
+import torch
 
 from elaswave.engines.estimate import Cost, JobSize, after_loss, ddp, fits, fsdp, sharded, whole, workers_needed
+from elaswave.engines.sharded.grid import Grid, fit_grid
+from elaswave.engines.sharded.shards import buffer_bytes, copy_routes
+from elaswave.state.states import ShardedLeaf
 
 SMALL = JobSize(model_parameters=1e9, deterministic_flops=494e12, python_calls=1e12)
 
@@ -93,3 +97,36 @@ def test_a_single_worker_receives_nothing():
     alone = replace(SMALL, workers=1)
     costs: list[Cost] = [ddp(alone), whole(alone, nccl=False), fsdp(alone), sharded(alone, nccl=True)]
     assert [(cost.received_bytes, cost.loss_s) for cost in costs] == [(0, None)] * 4
+
+
+@pytest.mark.parametrize(
+    ("workers", "tp", "ep"),
+    [(8, 8, 1), (16, 8, 1), (16, 16, 1), (16, 2, 1), (64, 8, 1), (64, 1, 8), (24, 2, 8), (64, 1, 64)],
+)
+def test_a_model_parallel_job_has_the_snapshots_that_the_engine_would_make(workers, tp, ep):
+    """Experts aren't split, so buffers for seven groups in place of eight hold three in place of two."""
+    dense = ShardedLeaf((16 * 7 * 9 * 64, 1000), torch.float32, tp, 0 if tp > 1 else None)
+    experts = ShardedLeaf((128, 1000, 1000), torch.float32, ep, 0)
+    sizes = {"model_parameters": 16 * 7 * 9 * 64e3 + 128e6 * (ep > 1), "expert_parameters": 128e6 * (ep > 1)}
+    job = JobSize(workers=workers, tp=tp, ep=ep, **sizes)
+    grid = fit_grid(Grid.of_one_group(tp, 1, ep), workers)
+    routes = copy_routes(tuple(str(rank // 8) for rank in range(workers)), job.copies, grid)
+    num_copies = sum(holder == 0 and owner >= 8 for owner, holder in routes)
+    of_weights = buffer_bytes((dense, experts) if ep > 1 else (dense,), grid.shards, grid.partners)
+    assert sharded(job, nccl=True).host_bytes == pytest.approx(2 * (1 + num_copies) * 3 * of_weights, rel=1e-3)
+
+
+def test_tensor_parallelism_divides_the_gathered_layer_and_adds_traffic():
+    job = JobSize(model_parameters=8e9, tp=8)
+    assert sharded(job, nccl=True).device_bytes == pytest.approx(20e9 + 18 * 1e9 / 32)
+    assert fsdp(job).received_bytes == pytest.approx(32 * 8 * 7 * 2 * job.tokens * job.width)
+    assert sharded(job, nccl=True).received_bytes == fsdp(job).received_bytes
+
+
+def test_a_model_parallel_job_waits_for_the_replacement_which_fetches_one_shard():
+    job = JobSize(model_parameters=8e9, workers=64, tp=8)
+    grouped, plain = (sharded(one, nccl=True).failure for one in (job, replace(job, tp=1)))
+    assert grouped.short_handed_s == job.worker_start > plain.short_handed_s
+    assert grouped.moving_s == pytest.approx(plain.moving_s / 2, rel=0.01)
+    assert sharded(replace(job, workers=8), nccl=True).failure is not None, "one group suffices"
+    assert workers_needed(replace(job, model_parameters=70e9, tp=16)) == 48, "two groups are left"

@@ -1,7 +1,7 @@
 """Traces that are written by hand play in times that are known."""
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import pytest
 import torch
@@ -17,20 +17,21 @@ UNIT_SPEEDS = {"device_speed": 1.0, "nvlink": 0.5, "network": 0.1, "pcie": 1.0, 
 """Each byte of a kernel or a copy takes a second, and so does each of a collective of two workers."""
 
 
-def played(write_step: Callable[[Trace], object], per_node: int = 8, **speeds: float) -> Played:
+def played(write_step: Callable[[Trace], object], per_node: int = 8, workers: int = 2, **speeds: float) -> Played:
     trace = Trace()
     for _ in range(2):
         trace.launch(Kind.STEP, "")
         write_step(trace)
     trace.launch(Kind.STEP, "")
-    return play(trace.operations, Setup(model="", workers=2, per_node=per_node), Speeds(**FREE | UNIT_SPEEDS | speeds))
+    setup = Setup(model="", workers=workers, per_node=per_node)
+    return play(trace.operations, setup, Speeds(**FREE | UNIT_SPEEDS | speeds))
 
 
-def beside(trace: Trace, kind: Kind, num_bytes: int) -> dict[int, int]:
+def beside(trace: Trace, kind: Kind, num_bytes: int, ranks: Sequence[int] = ()) -> dict[int, int]:
     """Launch an operation in a stream of its own, behind what is computed so far; returns its event."""
     trace.stream = trace.new_stream()
     trace.order_after(trace.stream, trace.frontier(COMPUTE))
-    trace.launch(kind, kind, num_bytes)
+    trace.launch(kind, kind, num_bytes, ranks=ranks)
     event = trace.frontier(trace.stream)
     trace.stream = COMPUTE
     return event
@@ -46,6 +47,31 @@ def test_an_exchange_hides_behind_kernels_as_far_as_they_last_and_slows_them_dow
     assert played(overlapping).step_s == 5
     assert played(overlapping, contention=0.5).step_s == 6  # two bytes in the first three seconds
     assert played(overlapping, per_node=1).step_s == 15  # over the network
+
+
+@pytest.mark.parametrize(
+    ("kind", "ranks", "expected_s"),
+    [
+        (Kind.COLLECTIVE, (0, 1), 6 / 0.5),
+        (Kind.COLLECTIVE, (0, 2), 6 / 0.1),
+        (Kind.COLLECTIVE, (0, 1, 2, 3), 9 / 0.2),
+        (Kind.SHIFT, (1,), 12 / 0.5),
+        (Kind.SHIFT, (1, 2, 3), 8 / 0.1),
+    ],
+)
+def test_an_exchange_has_the_network_cards_of_its_own_workers(kind, ranks, expected_s):
+    step = played(lambda trace: trace.launch(kind, kind, 12, ranks=ranks), per_node=2, workers=4)
+    assert step.step_s == pytest.approx(expected_s)
+
+
+@pytest.mark.parametrize(("far_ranks", "expected_s"), [((0, 2), 60), ((0, 1, 2, 3), 60 + 15 * 0.4)])
+def test_an_exchange_within_a_host_loses_only_what_one_over_the_network_takes_of_its_links(far_ranks, expected_s):
+    def exchanging(trace: Trace) -> None:
+        far = beside(trace, Kind.COLLECTIVE, 4, far_ranks)
+        trace.launch(Kind.COLLECTIVE, "near", 60, ranks=(0, 1))
+        trace.order_after(COMPUTE, far)
+
+    assert played(exchanging, per_node=2, workers=4).step_s == pytest.approx(expected_s)
 
 
 def test_a_host_that_waits_launches_nothing_meanwhile():

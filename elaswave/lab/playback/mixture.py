@@ -1,0 +1,53 @@
+"""A mixture of experts with the larger kernels of torchtitan's, whose router is perfectly balanced."""
+
+import torch
+from torch import nn
+from torch.nn.functional import linear, silu
+
+from elaswave.lab.playback.parallel import Axis, Layout, own_part
+from elaswave.lab.playback.setup import Shape
+
+
+class Experts(nn.Module):
+    """Those of one worker. With equally many tokens for each, a grouped product is a batched one."""
+
+    def __init__(self, shape: Shape, axis: Axis) -> None:
+        super().__init__()
+        self.gate = axis.weight(shape.experts, shape.inner_width, shape.width, cut=0)
+        self.up = axis.weight(shape.experts, shape.inner_width, shape.width, cut=0)
+        self.down = axis.weight(shape.experts, shape.width, shape.inner_width, cut=0)
+
+    def forward(self, tokens: torch.Tensor) -> torch.Tensor:
+        gate, up, down = (own_part(weight).to(tokens.dtype).mT for weight in (self.gate, self.up, self.down))
+        by_expert = tokens.unflatten(0, (len(gate), -1))
+        return (silu(by_expert.bmm(gate)) * by_expert.bmm(up)).bmm(down)
+
+
+class Mixture(nn.Module):
+    def __init__(self, shape: Shape, layout: Layout) -> None:
+        super().__init__()
+        self._axis = layout.experts
+        self._num_chosen = shape.active_experts
+        self.router = layout.tensor.weight(shape.experts, shape.width)
+        self.experts = Experts(shape, layout.experts)
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        tokens = x.flatten(0, 1)
+        scores = linear(tokens.float(), own_part(self.router).float()).softmax(-1)
+        shares, chosen = scores.topk(self._num_chosen)
+        counts = torch.zeros_like(scores, dtype=torch.bool).scatter_(1, chosen, value=True).sum(0)
+        order = chosen.flatten().argsort(stable=True)
+        sources = order // self._num_chosen
+        answers = self._ask(tokens[sources], counts)
+        weighted = (answers.float() * shares.flatten()[order, None]).to(x.dtype)
+        return torch.zeros_like(tokens).index_add_(0, sources, weighted).view_as(x)
+
+    def _ask(self, tokens: torch.Tensor, counts: torch.Tensor) -> torch.Tensor:
+        axis = self._axis
+        if axis.size == 1:
+            return self.experts(tokens).flatten(0, 1)
+        axis.swap(counts).view(axis.size, -1).sum(1).cpu()  # the host needs the sizes of the messages
+        arrived = axis.swap(tokens)
+        by_expert = torch.arange(len(arrived), device=arrived.device)
+        answers = self.experts(arrived[by_expert]).flatten(0, 1)
+        return axis.swap(torch.empty_like(answers).index_copy_(0, by_expert, answers))

@@ -1,0 +1,129 @@
+"""The exchanges of tensor, context and expert parallelism, as torchtitan makes them: synchronous, on plain tensors."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Self
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.tensor import DTensor, Partial, Replicate, Shard
+
+from elaswave.lab.playback.kernels import DEVICE
+from elaswave.lab.playback.setup import Setup
+
+POSITIONS = 1  # the dimension of an activation that sequence and context parallelism cut
+
+Transfer = Callable[[torch.Tensor], torch.Tensor]
+
+
+def _gathered(group: dist.ProcessGroup, x: torch.Tensor) -> torch.Tensor:
+    whole = x.new_empty(group.size() * len(x), *x.shape[1:])
+    dist.all_gather_single(whole, x.contiguous(), group)
+    return torch.cat(whole.chunk(group.size()), POSITIONS)
+
+
+def _scattered(group: dist.ProcessGroup, x: torch.Tensor) -> torch.Tensor:
+    by_position = x.movedim(POSITIONS, 0).contiguous()
+    own = x.new_empty(len(by_position) // group.size(), *by_position.shape[1:])
+    dist.reduce_scatter_single(own, by_position, group=group)
+    return own.movedim(0, POSITIONS)
+
+
+def _swapped(group: dist.ProcessGroup, x: torch.Tensor) -> torch.Tensor:
+    received = x.new_empty(x.shape)
+    dist.all_to_all_single(received, x.contiguous(), group=group)
+    return received
+
+
+class _Exchange(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, x: torch.Tensor, there: Transfer, back: Transfer) -> torch.Tensor:
+        ctx.back = back
+        return there(x)
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: Any) -> Any:
+        return ctx.back(gradients[0]), None, None
+
+
+class Axis:
+    """A dimension of a mesh; without one, all stays as it is."""
+
+    def __init__(self, mesh: DeviceMesh | None = None) -> None:
+        self.size = 1 if mesh is None else mesh.size()
+        self._mesh = mesh if self.size > 1 else None
+        self._group = self._mesh and self._mesh.get_group()
+
+    def weight(self, *size: int, cut: int | None = None) -> nn.Parameter:
+        """Divided along the dimension `cut`, or else the same on all workers."""
+        own_size = [length // self.size if dim == cut else length for dim, length in enumerate(size)]
+        own = torch.empty(own_size, device=DEVICE)
+        if self._mesh is None:
+            return nn.Parameter(own)
+        return nn.Parameter(DTensor.from_local(own, self._mesh, [Replicate() if cut is None else Shard(cut)]))
+
+    def gather(self, x: torch.Tensor) -> torch.Tensor:
+        """All positions, of which each worker has some."""
+        return self._exchange(x, _gathered, _scattered)
+
+    def scatter(self, x: torch.Tensor) -> torch.Tensor:
+        """Some positions of the sum over all workers."""
+        return self._exchange(x, _scattered, _gathered)
+
+    def swap(self, x: torch.Tensor) -> torch.Tensor:
+        """An all-to-all of equal parts."""
+        return self._exchange(x, _swapped, _swapped)
+
+    def add_up(self, x: torch.Tensor) -> None:
+        if self._group is not None:
+            dist.all_reduce(x, group=self._group)
+
+    def _exchange(self, x: torch.Tensor, there: Callable[..., Any], back: Callable[..., Any]) -> torch.Tensor:
+        if self._group is None:
+            return x
+        return _Exchange.apply(x, partial(there, self._group), partial(back, self._group))
+
+
+UNDIVIDED = Axis()
+
+
+def own_part(weight: torch.Tensor) -> torch.Tensor:
+    """A weight that all have sees other positions on each, so FSDP2 sums its gradients."""
+    if not isinstance(weight, DTensor):
+        return weight
+    return weight.to_local(grad_placements=[Partial()] if weight.placements[0].is_replicate() else None)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Layout:
+    """Who divides a model, and over which meshes FSDP2 shards the rest; by default a worker has all of it."""
+
+    tensor: Axis = UNDIVIDED
+    context: Axis = UNDIVIDED
+    experts: Axis = UNDIVIDED
+    dense_shards: DeviceMesh | None = None
+    expert_shards: DeviceMesh | None = None
+
+    @classmethod
+    def of(cls, setup: Setup) -> Self:
+        def mesh_of(**sizes: int) -> DeviceMesh:
+            return dist.init_device_mesh(DEVICE.type, (*sizes.values(),), mesh_dim_names=(*sizes,))
+
+        if not setup.is_sharded:
+            return cls()
+        if not setup.is_model_parallel:
+            everyone = dist.init_device_mesh(DEVICE.type, (setup.workers,))
+            return cls(dense_shards=everyone, expert_shards=everyone)
+        dense = mesh_of(dp=setup.batches_at_once, cp=setup.cp, tp=setup.tp)
+        dense_shards = dense["dp", "cp"]._flatten("fsdp")
+        sparse = mesh_of(efsdp=setup.workers // setup.ep, ep=setup.ep) if setup.ep > 1 else None
+        return cls(
+            tensor=Axis(dense["tp"]),
+            context=Axis(dense["cp"]),
+            experts=Axis(sparse and sparse["ep"]),
+            dense_shards=dense_shards,
+            expert_shards=dense_shards if sparse is None else sparse["efsdp"],
+        )
