@@ -37,22 +37,22 @@ class Review(NamedTuple):
 
 
 class ReplacementWait:
-    """`survivors` gives the group of those that wait, which changes with each view."""
+    """Args:
+    survivors: gives the group of those that wait, which changes with each view.
+    patience_s: of a wait that only saves time; it begins now, and the user isn't told, as it is part of a recovery.
+    """
 
-    def __init__(self, member: "Member", survivors: Callable[[], Group]) -> None:
+    def __init__(self, member: "Member", survivors: Callable[[], Group], patience_s: float | None = None) -> None:
         self._member = member
         self._survivors = survivors
-        self._patience_s: float | None = None  # if the survivors can go on without the replacements
-        self._since_s: float | None = None
+        self._patience_s = patience_s
+        self._since_s = None if patience_s is None else member.recorder.clock.monotonic()
         self._informs_user = False  # it has waited longest; the first worker may be a replacement that came meanwhile
 
     @classmethod
     def to_save_time(cls, member: "Member", patience_s: float) -> Self:
-        """A wait of all members that begins now. It counts as a part of their recovery, so the user isn't told."""
-        wait = cls(member, member.world)
-        wait._patience_s = patience_s
-        wait._since_s = member.recorder.clock.monotonic()
-        return wait
+        """For all members, which could also go on without the replacements."""
+        return cls(member, member.world, patience_s)
 
     @property
     def limit_s(self) -> float:
