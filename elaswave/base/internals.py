@@ -358,6 +358,8 @@ AUTOMODEL_INTERNALS = Patch(
         "nemo_automodel.recipes._dist_utils:parse_distributed_section",
         "nemo_automodel.components.loggers.metric_logger:MetricLogger._fp",
         "nemo_automodel.components.moe.layers:Gate._cumulative_expert_load",
+        "nemo_automodel.components.moe.megatron.moe_utils:MoEAuxLossAutoScaler.main_loss_backward_scale",
+        "nemo_automodel.components.models.deepseek_v41.model:DeepseekV41ForCausalLM._nemo_prepare_model_owned_dtensors",
     ),
     rewrites={
         "nemo_automodel.recipes.llm.train_ft:TrainFinetuneRecipeForNextTokenPrediction.run_train_validation_loop": (

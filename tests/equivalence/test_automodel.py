@@ -13,10 +13,14 @@ from safetensors.torch import load_file
 from support.automodel_data import COMPONENTS, write_data, write_recipe
 from support.torchrun_job import ROOT, TrainJob, run_to_end
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(not find_spec("nemo_automodel"), reason="see `make automodel`")]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.skipif(not find_spec("nemo_automodel"), reason="see `make automodel`")]
 
 SCRIPT = str(ROOT / "tests/support/automodel_script.py")
 LORA = f"--peft._target_={COMPONENTS}._peft.lora.PeftConfig", "--peft.target_modules=*_proj", "--peft.dropout=0.1"
+FLOAT32 = "--model.torch_dtype=float32", "--distributed.mp_policy.param_dtype=float32"
+PARALLEL = "--distributed.ep_size=2", "--step_scheduler.max_steps=4", "--step_scheduler.ckpt_every_steps=2"
+QUICK = {"TORCH_COMPILE_DISABLE": "1", "ELASWAVE_FORK_SERVER": "0"}  # compiling, and importing twice, take most time
+BIAS = "model.layers.1.mlp.gate.e_score_correction_bias"
 
 
 @pytest.fixture(scope="module")
@@ -29,11 +33,12 @@ def data(tmp_path_factory: pytest.TempPathFactory) -> Path:
 class Automodel:
     """Runs a recipe; each name has a folder of checkpoints of its own."""
 
-    def __init__(self, folder: Path, data: Path, *options: str, model: str = "llama") -> None:
+    def __init__(self, folder: Path, data: Path, *options: str, model: str = "llama", **environment: str) -> None:
         self.folder = folder
         self._words = [SCRIPT, str(write_recipe(folder, data, model)), *options]
         self._environment = {"HF_HOME": str(data / "cache"), "HF_HUB_OFFLINE": "1", "ELASWAVE_SPARES": "0"}
         self._environment["PYTHONPATH"] = ":".join([str(ROOT), os.environ.get("PYTHONPATH", "")])
+        self._environment |= environment
         self._runs = 0
 
     def train(self, name, workers, *options, faults=(), status=0, meanwhile=None, **environment) -> str:
@@ -55,6 +60,12 @@ class Automodel:
         folder = self.folder / name / "LATEST/model"
         (path,) = *folder.glob("consolidated/*.safetensors"), *folder.glob("adapter_model.safetensors")
         return load_file(path)
+
+    def check_close(self, name: str, other: str) -> None:
+        """In float32; `name` may have begun later."""
+        logged = self.logged(name)
+        assert logged == pytest.approx({key: self.logged(other)[key] for key in logged}, rel=1e-4) != {}
+        torch.testing.assert_close(self.weights(name), self.weights(other), rtol=0.01, atol=1e-3)
 
     def check_same(self, name: str, other: str) -> None:
         assert self.logged(name) == self.logged(other) != {}
@@ -124,14 +135,54 @@ def test_other_layouts_survive_and_resume_on_other_workers(option, least, tmp_pa
 def test_experts_survive_on_workers_that_do_not_divide_them_and_routers_learn_as_in_one_process(tmp_path, data):
     run = Automodel(tmp_path, data, "--step_scheduler.max_steps=4", model="deepseek_v3")
     run.train("plain", 1, ELASWAVE_OWN_PROCESSES="1")
-    run.train("alone", 1, "--distributed.ep_size=4")
-    shown = run.train("hit", 4, "--distributed.ep_size=4", faults=[([1], "forward", 2)])
-    assert "times as much. To keep expert parallelism" in shown
+    assert "sharded like all other weights, as 4 doesn't divide 1" in run.train("alone", 1, "--distributed.ep_size=4")
+    run.train("hit", 4, faults=[([1], "forward", 2)])
     run.check_same("hit", "alone")
     assert run.logged("alone") == pytest.approx(run.logged("plain"), rel=0.02)
-    bias, expected = (run.weights(name)["model.layers.1.mlp.gate.e_score_correction_bias"] for name in ("hit", "plain"))
+    bias, expected = (run.weights(name)[BIAS] for name in ("hit", "plain"))
     assert bias.any()
     torch.testing.assert_close(bias, expected)
+
+
+def test_expert_parallelism_trains_as_plain_automodel_with_an_auxiliary_loss_on_any_groups(tmp_path: Path, data: Path):
+    """A worker's three experts are cut into two and one."""
+    recomputes = "--distributed.activation_checkpointing=true"
+    run = Automodel(tmp_path, data, *PARALLEL, *FLOAT32, recomputes, model="qwen3_moe", **QUICK)
+    run.train("one", 2)
+    run.train("plain", 2, ELASWAVE_OWN_PROCESSES="1")
+    run.check_close("one", "plain")
+    run.train("hit", 4, faults=[([1], "forward", 3)])
+    run.check_same("hit", "one")
+    assert "the checkpoint is of" not in run.train("resumed", 2, f"--checkpoint.restore_from={tmp_path}/hit/epoch_0_step_1")
+    assert min(run.logged("resumed"))[0] == 2
+    torch.testing.assert_close(run.weights("resumed"), run.weights("one"), rtol=0, atol=0)
+
+
+def test_with_expert_parallelism_routers_learn_their_biases_as_in_plain_automodel(tmp_path: Path, data: Path):
+    run = Automodel(tmp_path, data, *PARALLEL, *FLOAT32, model="deepseek_v3", **QUICK)
+    run.train("plain", 2, ELASWAVE_OWN_PROCESSES="1")
+    run.train("hit", 2, faults=[([0], "forward", 2)])
+    run.check_close("hit", "plain")
+    assert run.weights("hit")[BIAS].any()
+    torch.testing.assert_close(run.weights("hit")[BIAS], run.weights("plain")[BIAS])
+    run.train("replicas", 4, "--distributed.dp_replicate_size=2")
+    run.check_same("replicas", "hit")
+
+
+@pytest.mark.parametrize("options", [(), (*LORA[:1], "--peft.target_modules=*")], ids=["whole", "adapter"])
+def test_an_older_checkpoint_with_sharded_experts_resumes_with_expert_parallelism(options, tmp_path: Path, data: Path):
+    """Of three batches, a group computes the last beside a repeated one, whose auxiliary loss must not count."""
+    sizes = "--step_scheduler.global_batch_size=6", "--model.backend.dispatcher=deepep"
+    run = Automodel(tmp_path, data, *PARALLEL, *FLOAT32, *sizes, *options, model="qwen3_moe", **QUICK)
+    run.train("sharded", 1)
+    path = tmp_path / "sharded/epoch_0_step_1/elaswave.json"
+    position = json.loads(path.read_text())
+    assert position.pop("expert_parallel_degree") == 1
+    path.write_text(json.dumps(position))
+    shown = run.train("divided", 4, f"--checkpoint.restore_from={path.parent}")
+    assert "the dispatcher is torch in place of deepep" in shown
+    assert shown.count("the checkpoint is of") == shown.count("auxiliary loss counts alike") == 1
+    run.check_close("divided", "sharded")
 
 
 def test_adapters_of_experts_begin_alike_on_any_number_of_workers(tmp_path: Path, data: Path):
@@ -148,3 +199,20 @@ def test_what_is_refused_is_named_and_keeps_its_processes(tmp_path: Path, data: 
     shown = run.train("plain", 2)
     assert "not elastic: step_scheduler.start_step, step_scheduler.preemption_signal = SIGUSR1" in shown
     assert "keeps its 2 processes" in shown
+
+
+def test_deepep_falls_back_and_is_named(tmp_path: Path, data: Path):
+    """DeepEP itself needs GPUs, so the recipe is only made."""
+    script = f"""
+from nemo_automodel.components.config.loader import load_yaml_config
+from nemo_automodel.recipes.llm.train_ft import TrainFinetuneRecipeForNextTokenPrediction as Plain
+config = load_yaml_config("{write_recipe(tmp_path, data, "qwen3_moe")}")
+config.set_by_dotted("distributed.ep_size", 2)
+config.set_by_dotted("checkpoint.checkpoint_dir", "{tmp_path / "none"}")
+for dispatcher in ("torch", "deepep"):
+    config.set_by_dotted("model.backend.dispatcher", dispatcher)
+    assert (type(Plain(config)) is Plain) == (dispatcher == "deepep")
+"""
+    (tmp_path / "make.py").write_text(script)
+    shown = run_to_end(tmp_path / "job", 2, [str(tmp_path / "make.py")], {"ELASWAVE_SPARES": "0", **QUICK})
+    assert "not elastic: distributed.ep_size with another model.backend.dispatcher than torch (deepep)" in shown

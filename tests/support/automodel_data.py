@@ -12,10 +12,16 @@ SIZES = {"vocab_size": 64, "hidden_size": 32, "intermediate_size": 64, "num_hidd
 LATENT = {"q_lora_rank": 8, "kv_lora_rank": 8, "qk_rope_head_dim": 4, "qk_nope_head_dim": 4, "v_head_dim": 8}
 EXPERTS = {"n_routed_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 16, "first_k_dense_replace": 1}
 EXPERTS |= {"n_group": 1, "topk_group": 1, "num_key_value_heads": 4}
+BALANCED = {"num_experts": 6, "num_experts_per_tok": 2, "moe_intermediate_size": 16, "router_aux_loss_coef": 1.0}
+MODELS = {
+    "llama": {"num_key_value_heads": 2},
+    "deepseek_v3": EXPERTS | LATENT,  # its routers have biases
+    "qwen3_moe": BALANCED | {"num_key_value_heads": 2, "head_dim": 8},  # its routers have an auxiliary loss
+}
 
 
 def write_data(folder: Path) -> None:
-    """Two models, and questions for four steps of an epoch, of which the last is shorter."""
+    """The models, and questions for four steps of an epoch, of which the last is shorter."""
     from tokenizers import Tokenizer, models, pre_tokenizers
     from transformers import AutoConfig, AutoModelForCausalLM, PreTrainedTokenizerFast
 
@@ -24,7 +30,7 @@ def write_data(folder: Path) -> None:
     splitter.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
     tokenizer = PreTrainedTokenizerFast(tokenizer_object=splitter, bos_token="<s>", eos_token="</s>", pad_token="w1")
     torch.manual_seed(0)
-    for kind, options in {"llama": {"num_key_value_heads": 2}, "deepseek_v3": EXPERTS | LATENT}.items():
+    for kind, options in MODELS.items():
         config = AutoConfig.for_model(kind, **SIZES, num_attention_heads=4, **options)
         AutoModelForCausalLM.from_config(config).bfloat16().save_pretrained(folder / kind)
         tokenizer.save_pretrained(folder / kind)

@@ -4,7 +4,8 @@ They can't be weighed apart afterwards. So each backward pass begins with its lo
 and the sums get that mean. With equal weights, the pass is the script's own.
 
 That needs gradients in proportion to the loss. So the proof of a batch begins its first pass with twice the share, and
-halves the weight: the bits are the same, unless some function injects a gradient of its own.
+halves the weight: the bits are the same, unless some function injects a gradient of its own. An adapter that knows such
+a function passes the factor on to it.
 """
 
 import statistics
@@ -45,13 +46,18 @@ class Weights(NamedTuple):
 
 
 class MixedGradients:
-    """The engine calls the methods that have the names of its own."""
+    """The engine calls the methods that have the names of its own.
+
+    Attributes:
+        tell_factor: gets that of a batch's losses, before each backward pass.
+    """
 
     def __init__(self, engine: "ShardedEngine") -> None:
         self._engine = engine
         self._loop = engine.loop
         self._torch_backward: Callable[..., None] | None = None
         self._weights: Weights | None = None
+        self.tell_factor: Callable[[float], None] = lambda _: None
 
     def before_loop(self) -> None:
         engine = self._engine
@@ -93,7 +99,9 @@ class MixedGradients:
         if self._loop.status.open_batch is None or self._loop.replay.is_on or torch_fsdp.in_backward():
             backward(tensors, grad_tensors, *arguments, **options)
             return
-        if engine.grid.mixes_gradients and (factor := self._factor(may_double=grad_tensors is None)) != 1.0:
+        factor = self._factor(may_double=grad_tensors is None) if engine.grid.mixes_gradients else 1.0
+        self.tell_factor(factor)
+        if factor != 1.0:
             if grad_tensors is not None and factor:
                 why = "may have the batch's weight in it already, or not: give backward() a loss, or weigh all alike"
                 raise NotElastic("context or expert parallelism", "the gradient that backward() is given", why)

@@ -1,17 +1,27 @@
 """NeMo Automodel's own checkpoints, with the position of the job in place of each rank's loader and generators."""
 
 import json
+from collections.abc import Callable
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import torch.distributed as dist
-from nemo_automodel.components.checkpoint.utils import is_checkpoint_incomplete
+from nemo_automodel.components.checkpoint.config import CheckpointingConfig
+from nemo_automodel.components.checkpoint.utils import find_latest_checkpoint, is_checkpoint_incomplete, resolve_restore_from_to_checkpoint_dir
 
+from elaswave.engines.sharded.grid import NOW_DIVIDED
+from elaswave.integrations.automodel.expert_parallelism import ExpertParallelism
 from elaswave.integrations.interface.runtime import ShardedRuntime
 from elaswave.job import Job
 
 POSITION_FILE = "elaswave.json"  # `Job.position`, and the run that has written it
+EXPERTS = "expert_parallel_degree"  # a key there, which the checkpoints of earlier releases lack
+AUXILIARY_LOSS_CHANGES = (
+    "the checkpoint is of an earlier release; from here on, as under torchrun, the routers' auxiliary loss counts alike "
+    "in each batch, however many labels that has"
+)
 
 
 def stored_position(folder: str | Path) -> dict[str, Any]:
@@ -23,20 +33,64 @@ def stored_position(folder: str | Path) -> dict[str, Any]:
     return position | {"place": tuple(position["place"])}
 
 
+def resumes_elastic_run(config: Any) -> bool:
+    """Whether the recipe will load a checkpoint of which plain Automodel could load only the weights."""
+    if not config.get("checkpoint.enabled", True):
+        return False
+    folder = config.get("checkpoint.checkpoint_dir") or CheckpointingConfig.checkpoint_dir
+    wanted = config.get("checkpoint.restore_from")
+    found = resolve_restore_from_to_checkpoint_dir(folder, wanted) if wanted else find_latest_checkpoint(folder)
+    return bool(found and stored_position(found))
+
+
 class Checkpoints:
     """Lets a `recipe` write its checkpoints, of which a failure leaves none wrong or missing; all workers call this.
 
     Attributes:
         training_loss: of the last step.
+        position: that of the loaded checkpoint; empty without one, and for one of plain Automodel.
     """
 
-    def __init__(self, recipe: Any, job: Job) -> None:
+    def __init__(self, recipe: Any, job: Job, parallelism: ExpertParallelism | None) -> None:
         self._recipe = recipe
+        self._parallelism = parallelism
+        self._degree = parallelism.group_mesh.size() if parallelism else 1
+        self._stored_degree: int | None = None
         self._job = job
         self._runtime = ShardedRuntime(job)
         self._run = self._runtime.run_name
         self._workers: dist.ProcessGroup | None = None
         self.training_loss: float | None = None
+        self.position = dict[str, Any]()
+
+    def load(self, load: Callable[[], None]) -> None:
+        """`load` calls `read_position` if it finds a checkpoint, before it reads the weights."""
+        with self._whole_experts(is_saved=False):
+            load()
+
+    def read_position(self, folder: str) -> None:
+        self.position = stored_position(folder)
+        self._stored_degree = self.position.pop(EXPERTS, None)
+        if self.position:
+            self._recipe.checkpointer.moe_mesh = self._moe_mesh
+
+    def notice(self, *, has_auxiliary_loss: bool) -> str:
+        """Empty if the run that has written the loaded checkpoint would have continued with the same bits."""
+        if not self.position:
+            return ""
+        if has_auxiliary_loss and self._stored_degree is None:
+            return AUXILIARY_LOSS_CHANGES
+        return NOW_DIVIDED if (self._stored_degree or 1) != self._degree else ""
+
+    @property
+    def _moe_mesh(self) -> Any:
+        """An adapter is stored whole. With a mesh, its optimizer would get other keys than without one."""
+        return None if self._recipe.peft_config else self._recipe.moe_mesh
+
+    def _whole_experts(self, *, is_saved: bool) -> Any:
+        if self._parallelism is None or self._moe_mesh is None:
+            return nullcontext()
+        return self._parallelism.as_one_group(is_saved=is_saved)
 
     def save(self, validation_losses: dict[str, float]) -> None:
         """A step that is repeated may have done so already."""
@@ -71,16 +125,17 @@ class Checkpoints:
         self._runtime.confirm_owner()
         if self._workers is not dist.group.WORLD:  # a checkpointer keeps the group and the plans of its workers
             self._workers = dist.group.WORLD
-            recipe.checkpointer = recipe.cfg.checkpoint.build(dp_rank=0, tp_rank=0, pp_rank=0)
+            recipe.checkpointer = recipe.cfg.checkpoint.build(dp_rank=0, tp_rank=0, pp_rank=0, moe_mesh=self._moe_mesh)
             lifecycle = recipe.checkpointer.lifecycle
             lifecycle.publish = partial(self._publish_if_whole, lifecycle.publish)
         losses = self.training_loss, validation_losses
-        recipe.save_checkpoint(schedule.epoch, schedule.step, *losses, best_metric_key=recipe.best_metric_key)
+        with self._whole_experts(is_saved=True):
+            recipe.save_checkpoint(schedule.epoch, schedule.step, *losses, best_metric_key=recipe.best_metric_key)
 
     def _publish_if_whole(self, publish: Any, path: str, **options: Any) -> None:
         self._runtime.confirm_workers()
         if dist.get_rank() == 0:
             self._runtime.confirm_owner()
-            text = json.dumps(self._job.position | {"run": self._run})
+            text = json.dumps(self._job.position | {"run": self._run, EXPERTS: self._degree})
             Path(path, POSITION_FILE).write_text(text, encoding="utf-8")
         publish(path, **options)

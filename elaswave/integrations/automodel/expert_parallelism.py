@@ -1,37 +1,127 @@
-"""Tells a recipe that asks for expert parallelism what it costs that its experts are sharded like all other weights."""
+"""NeMo Automodel's expert parallelism, on as many model-parallel groups as there are.
 
-from collections.abc import Iterable
-from typing import NamedTuple
+Automodel builds and loads its model as for a single group. Only then are the experts sharded across the groups, by rows:
+Automodel would cut each expert, along a dimension that only some numbers of groups divide. Its checkpoints, too, see a
+single group, so the converters of all its models work as they are.
+"""
 
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from nemo_automodel.components.distributed.parallelizer_utils import get_internal_fsdp_mp_policy
+from nemo_automodel.components.moe.layers import MoE
 from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import FSDPModule, fully_shard
+from torch.distributed.tensor import DTensor, Shard
 
-from elaswave.base.formatting import size
-from elaswave.config import Numerics
-from elaswave.engines.estimate import Experts
-from elaswave.launch.launch_settings import OWN_PROCESSES
+from elaswave.engines.sharded.grid import Grid
+from elaswave.errors import ConfigError
+from elaswave.launch.worker.arrival import initial_workers
 
-
-class RoutedLayer(NamedTuple):
-    experts: nn.Module
-    hidden_size: int
-    top_k: int
+REPLICAS, SHARDS, EXPERTS = "dp_replicate", "ep_shard", "ep"
 
 
-def traffic_notice(layers: Iterable[RoutedLayer], numerics: Numerics, *, workers: int, degree: int, tokens: int) -> str:
-    """`degree`: of the expert parallelism that was asked for; `tokens`: of a batch."""
-    layers = [*layers]
-    weights = [weight for layer in layers for weight in layer.experts.parameters()]
-    experts = Experts(
-        parameters=sum(weight.numel() for weight in weights),
-        trained_parameters=sum(weight.numel() for weight in weights if weight.requires_grad),
-        routed_elements=sum(layer.hidden_size * layer.top_k for layer in layers),
-    )
-    sharded_bytes = experts.sharded_bytes(workers, is_exact=numerics is Numerics.EXACT)
-    parallel_bytes = experts.parallel_bytes(workers, min(degree, workers), tokens)
-    notice = "experts are sharded like all other weights, without expert parallelism"
-    if parallel_bytes:
-        notice += (
-            f": in a batch of {tokens:,} tokens a worker receives about {size(round(sharded_bytes))} for them in place "
-            f"of {size(round(parallel_bytes))}, {sharded_bytes / parallel_bytes:,.1f} times as much"
-        )
-    return f"{notice}. To keep expert parallelism, set {OWN_PROCESSES}=1; then all processes restart after a failure"
+class ExpertParallelism:
+    """Automodel's own code divides the experts among the workers of a group, and sends the tokens.
+
+    Attributes:
+        group_mesh: of this worker's group.
+    """
+
+    def __init__(self, grid: Grid, device: torch.device) -> None:
+        shape = grid.replicas, grid.shards, grid.experts
+        mesh = init_device_mesh(device.type, shape, mesh_dim_names=(REPLICAS, SHARDS, EXPERTS))
+        self.group_mesh = mesh[EXPERTS]
+        self._mesh_of_shards = mesh[REPLICAS, SHARDS] if grid.replicas > 1 else mesh[SHARDS]
+        self._experts = list[nn.Module]()
+
+    def shard(self, model: Any, setup: Any) -> None:
+        """Call it before the optimizer is built. `setup`: Automodel's `DistributedSetup`."""
+        if hasattr(model, "_nemo_prepare_model_owned_dtensors"):
+            why = "shards some weights by itself, which is not elastic; set ELASWAVE_OWN_PROCESSES=1"
+            raise ConfigError("model", type(model).__name__, why)
+        strategy = setup.strategy_config
+        reshards = strategy.reshard_after_forward
+        if reshards is None:
+            reshards = setup.moe_parallel_config.reshard_after_forward
+        if initial_workers() == self.group_mesh.size():  # Automodel would keep no second copy, and none has to travel
+            reshards = True
+        for name, layer in model.named_modules():
+            if isinstance(layer, MoE):
+                fully_shard(
+                    layer.experts,
+                    mesh=self._mesh_of_shards,
+                    reshard_after_forward=reshards and not name.startswith("mtp."),  # a pass may use those twice
+                    mp_policy=get_internal_fsdp_mp_policy(strategy.mp_policy),
+                    offload_policy=strategy.offload_policy,
+                )
+                self._experts.append(layer.experts)
+                _keep_bias_plain(layer.gate)
+        if isinstance(head := getattr(model, "lm_head", None), FSDPModule):
+            head.set_reshard_after_forward(False)  # a fused loss would gather it, and its gradient miss the sums
+
+    @contextmanager
+    def as_one_group(self, *, is_saved: bool) -> Iterator[None]:
+        """In this context the model's `state_dict` has all experts that a worker computes, and so has a loaded one."""
+        with ExitStack() as hooks:
+            for module in self._experts:
+                whole = WholeExperts(self.group_mesh, gathers=is_saved)
+                hooks.enter_context(module.register_state_dict_post_hook(lambda *given, at=whole: at.show(*given)))
+                hooks.enter_context(module.register_load_state_dict_pre_hook(whole.take))
+            yield
+
+
+class WholeExperts:
+    """The hooks for one layer's experts. A worker that loads needs no others: it reads all, and keeps its rows."""
+
+    def __init__(self, group_mesh: Any, *, gathers: bool) -> None:
+        self._group_mesh = group_mesh
+        self._gathers = gathers
+        self._shown = dict[str, DTensor]()  # Automodel may load right into these
+
+    @torch.no_grad()
+    def show(self, module: Any, state: dict[str, Any], prefix: str, *_: Any) -> None:
+        for name, weights in module.named_parameters():
+            if name not in self._shown:
+                self._shown[name] = DTensor.from_local(self._whole(weights), self._group_mesh, [Shard(0)])
+            state[prefix + name] = self._shown[name]
+
+    @torch.no_grad()
+    def take(self, module: Any, state: dict[str, Any], prefix: str, *_: Any) -> None:
+        for name, weights in module.named_parameters():
+            whole = state.get(prefix + name, self._shown.pop(name, None))
+            if whole is not None:
+                rows = weights.to_local()
+                first = self._first_row(weights)
+                rows.copy_(whole.to_local()[first : first + len(rows)])
+                state[prefix + name] = weights
+
+    def _whole(self, weights: DTensor) -> torch.Tensor:
+        rows = weights.to_local().detach()
+        group = weights.device_mesh.get_group(SHARDS)
+        if group.size() == 1:
+            return rows
+        width = self._width(weights)
+        padded = rows.new_zeros(width * group.size(), *rows.shape[1:])
+        own = padded.narrow(0, self._first_row(weights), width)
+        own[: len(rows)] = rows
+        if self._gathers:
+            dist.all_gather_into_tensor(padded, own.clone(), group)
+        return padded[: len(weights) // self._group_mesh.size()]
+
+    def _width(self, weights: DTensor) -> int:
+        """The rows of the largest shard."""
+        return -(-len(weights) // (self._group_mesh.size() * weights.device_mesh.get_group(SHARDS).size()))
+
+    def _first_row(self, weights: DTensor) -> int:
+        return self._width(weights) * weights.device_mesh.get_local_rank(SHARDS)
+
+
+def _keep_bias_plain(gate: Any) -> None:
+    """As a DTensor, its update would sum the tokens of all workers, which the job has done by then."""
+    if isinstance(bias := getattr(gate, "e_score_correction_bias", None), DTensor):
+        gate.e_score_correction_bias = bias.to_local()

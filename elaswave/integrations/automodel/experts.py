@@ -1,21 +1,17 @@
-"""NeMo Automodel's mixtures of experts, sharded like all other weights."""
+"""NeMo Automodel's mixtures of experts, with or without expert parallelism: their dispatcher, and their routers."""
 
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from nemo_automodel.components.moe import layers, state_dict_utils
+from nemo_automodel.components.moe.megatron.moe_utils import MoEAuxLossAutoScaler
 from torch import nn
 from torch.distributed.tensor import DTensor
 
-from elaswave.base.log import log
 from elaswave.base.patches import Patch
-from elaswave.config import Numerics
 from elaswave.engines.sharded.torch_fsdp import part_of
-from elaswave.integrations.automodel.expert_parallelism import RoutedLayer, traffic_notice
 from elaswave.script.loop.step import Step
 
-EXAMPLE_LENGTH = 1024  # of a sequence, unless the config packs them
 AUTOMODEL_EXPERTS = Patch(
     name="automodel-experts",
     replaces=(
@@ -23,7 +19,7 @@ AUTOMODEL_EXPERTS = Patch(
         "nemo_automodel.components.moe.state_dict_utils:get_expert_slice_for_rank",
     ),
     reason=(
-        "Each worker computes all experts, without DeepEP. Where the workers don't divide the experts, checkpoints "
+        "Experts are computed without DeepEP, whose kernels can't be aborted. Without expert parallelism, checkpoints "
         "must follow FSDP2's shards."
     ),
     tested="nemo-automodel",
@@ -31,7 +27,7 @@ AUTOMODEL_EXPERTS = Patch(
 )
 
 
-def compute_locally(config: Any) -> None:
+def dispatch_by_torch(config: Any) -> None:
     """Call it before the model is built."""
     AUTOMODEL_EXPERTS.check()
     if config.get("model.backend.dispatcher"):
@@ -40,17 +36,9 @@ def compute_locally(config: Any) -> None:
     state_dict_utils.get_expert_slice_for_rank = _own_experts
 
 
-def tell_traffic(config: Any, model: nn.Module, numerics: Numerics) -> None:
-    if (degree := config.get("distributed.ep_size") or 1) == 1:
-        return
-    routed = (
-        RoutedLayer(module.experts, module.dim, module.n_activated_experts)
-        for module in model.modules()
-        if isinstance(module, layers.MoE)
-    )
-    length = config.get("packed_sequence.packed_sequence_size") or EXAMPLE_LENGTH
-    tokens = length * (config.get("step_scheduler.local_batch_size") or 1)
-    log.warning(traffic_notice(routed, numerics, workers=dist.get_world_size(), degree=degree, tokens=tokens))
+def scale_auxiliary_losses(factor: float) -> None:
+    """They inject their own gradients, whatever the backward pass has begun with."""
+    MoEAuxLossAutoScaler.main_loss_backward_scale = torch.tensor(factor)
 
 
 def _own_experts(weights: torch.Tensor, count: int) -> tuple[torch.Tensor, int, int]:
@@ -63,11 +51,16 @@ def _own_experts(weights: torch.Tensor, count: int) -> tuple[torch.Tensor, int, 
 
 
 class Routers:
-    """Updates the biases of a model's routers from the tokens of a whole step."""
+    """Updates the biases of a model's routers from the tokens of a whole step.
+
+    Attributes:
+        have_losses: some add an auxiliary loss.
+    """
 
     def __init__(self, model: nn.Module) -> None:
         self._model: Any = model
-        gates = (module for module in model.modules() if isinstance(module, layers.Gate))
+        gates = [module for module in model.modules() if isinstance(module, layers.Gate)]
+        self.have_losses = any(gate.aux_loss_coeff > 0 for gate in gates)
         self._gates = [gate for gate in gates if gate.bias_update_factor > 0]
 
     def end_batch(self, step: Step) -> None:

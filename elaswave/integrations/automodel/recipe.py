@@ -9,6 +9,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 from itertools import groupby
+from statistics import fmean
 from typing import Any
 from unittest.mock import patch
 
@@ -33,7 +34,8 @@ from elaswave.base.patches import Patch
 from elaswave.config import Training
 from elaswave.errors import NotElastic
 from elaswave.integrations.automodel import experts, settings
-from elaswave.integrations.automodel.checkpoints import Checkpoints, stored_position
+from elaswave.integrations.automodel.checkpoints import Checkpoints
+from elaswave.integrations.automodel.expert_parallelism import ExpertParallelism
 from elaswave.integrations.interface.runtime import ShardedRuntime
 from elaswave.launch.worker.arrival import starts_as_main
 from elaswave.script.loop.step import Step
@@ -42,6 +44,7 @@ AUTOMODEL_RECIPE = Patch(
     name="automodel-recipe",
     replaces=(
         "nemo_automodel.recipes.llm.train_ft:TrainFinetuneRecipeForNextTokenPrediction.__new__",
+        "nemo_automodel.recipes.llm.train_ft:build_model",
         "nemo_automodel.components.loggers.log_utils:RankFilter.filter",
         "nemo_automodel.components.checkpoint.checkpointing:_new_gloo_process_group",
         "nemo_automodel.components.checkpoint.checkpointing:_init_peft_adapters",
@@ -53,7 +56,8 @@ AUTOMODEL_RECIPE = Patch(
     ),
     reason=(
         "NeMo Automodel's recipe for language models becomes its elastic subclass. Each worker builds the same model "
-        "by itself, on any number of workers, and whichever is the main one logs."
+        "by itself, on any number of workers, and whichever is the main one logs. With expert parallelism, the experts "
+        "are sharded once they are loaded."
     ),
     tested="nemo-automodel",
     switch="`ELASWAVE_OWN_PROCESSES=1`: Automodel keeps its processes, and all start again after a failure.",
@@ -86,30 +90,40 @@ class Recipe(PlainRecipe):
     def setup(self) -> None:
         self._runtime = ShardedRuntime.join("Automodel", training=Training(seed=self.cfg.get("seed", 42)))
         self._job = self._runtime.job
-        self._checkpoints = Checkpoints(self, self._job)
-        self._position = dict[str, Any]()
+        self._grid = settings.present_grid(self.cfg)
+        self._parallelism = ExpertParallelism(self._grid, self._job.device) if self._grid.experts > 1 else None
+        self._checkpoints = Checkpoints(self, self._job, self._parallelism)
         self._has_trackers = starts_as_main()
         if starts_as_main():
             log.info("; ".join(["NeMo Automodel trains elastically", *settings.changes(self.cfg)]))
         checkpointing._new_gloo_process_group = lambda *_, **__: None  # the job's group takes its place
         RankFilter.filter = _is_shown
         logging.disable(logging.NOTSET)  # Automodel's command has turned logging off by the first rank
-        experts.compute_locally(self.cfg)
+        experts.dispatch_by_torch(self.cfg)
         self.cfg.checkpoint.is_async = False
         self.cfg.step_scheduler.preemption_signal = None  # the job stops all workers after the same step
         with ExitStack() as patches:
             for target, replacement in SAME_MODEL_EVERYWHERE.items():
                 patches.enter_context(patch(f"nemo_automodel.{target}", replacement))
+            patches.enter_context(patch.object(train_ft, "build_model", partial(self._build, train_ft.build_model)))
             super().setup()
         self.mesh_context.process_group = None  # the default one, which is another after each failure
         self._routers = experts.Routers(self.model_parts[0])
-        if starts_as_main():
-            experts.tell_traffic(self.cfg, self.model_parts[0], self._runtime.config.training.numerics)
+        self._runtime.scale_injected_gradients(experts.scale_auxiliary_losses)
+        if starts_as_main() and (notice := self._checkpoints.notice(has_auxiliary_loss=self._routers.have_losses)):
+            log.info(notice)
+
+    def _build(self, build_model: Callable[..., nn.Module], *arguments: Any, **options: Any) -> nn.Module:
+        model = build_model(*arguments, **options)
+        if self._parallelism:
+            self._parallelism.shard(model, self.distributed_setup)
+        return model
 
     def _create_distributed_setup(self) -> Any:
         self.dist_env.device = self._job.device
         self.dist_env.is_main = starts_as_main()
-        return settings.distributed_setup(self.cfg, self._job.device)
+        moe_mesh = self._parallelism.group_mesh if self._parallelism else None
+        return settings.distributed_setup(self.cfg, self._grid, self._job.device, moe_mesh)
 
     def _get_dp_group(self, include_cp: bool = False) -> None:
         return None
@@ -122,10 +136,10 @@ class Recipe(PlainRecipe):
 
     def load_checkpoint(self, restore_from: str | None = None) -> None:
         self.untrack_state("dataloader", "rng")  # the job's position decides on both
-        super().load_checkpoint(restore_from)
+        self._checkpoints.load(partial(super().load_checkpoint, restore_from))
 
     def _load_checkpoint_tracked_state(self, ckpt_dir: str) -> Any:
-        self._position = stored_position(ckpt_dir)
+        self._checkpoints.read_position(ckpt_dir)
         return super()._load_checkpoint_tracked_state(ckpt_dir)
 
     # -- the loop --------------------------------------------------------------------------------------------------
@@ -143,7 +157,7 @@ class Recipe(PlainRecipe):
                 self._runtime.own_folder(self.cfg.checkpoint.checkpoint_dir)
                 self._runtime.on_stop(self._checkpoints.save_at_stop)
             steps = min(schedule.max_steps, schedule.num_epochs * schedule.epoch_len)
-            after = self._position or schedule.step
+            after = self._checkpoints.position or schedule.step
             for step in job.steps(loader, batches_per_step=schedule.grad_acc_steps, steps=steps, after=after):
                 schedule.step = step.number - 1
                 schedule.set_epoch(step.epoch)
@@ -154,8 +168,9 @@ class Recipe(PlainRecipe):
             logger.close()
 
     def _take_step(self, step: Step) -> None:
+        counts = self._runtime.count_first(step, self._count_labels) if self._routers.have_losses else {}
         for batch in step:
-            self._compute(batch, step, is_train=True)
+            self._compute(batch, step, is_train=True, mean_labels=fmean(counts.values()) if counts else None)
             self._routers.end_batch(step)
         self._norm = self._clip_gradients()
         for optimizer in self.optimizer:
@@ -180,16 +195,23 @@ class Recipe(PlainRecipe):
             clip_grads_with_norm_([*of_one_mesh], self.max_grad_norm, norm)
         return norm
 
-    def _compute(self, batch: dict[str, Any], shared: Any, *, is_train: bool) -> None:
-        """The mean loss of a batch, weighed by its labels: that is Automodel's sum over all, divided by all labels."""
+    def _count_labels(self, batch: dict[str, Any]) -> int:
+        return train_ft._count_label_tokens(batch["labels"], train_ft._get_loss_ignore_index(self.loss_fn))
+
+    def _compute(self, batch: dict[str, Any], shared: Any, *, is_train: bool, mean_labels: float | None = None) -> None:
+        """The mean loss of a batch, weighed by its labels: that is Automodel's sum over all, divided by all labels.
+
+        An auxiliary loss counts alike in all batches. So then they weigh the same, and divide by their `mean_labels`.
+        """
         labels = batch["labels"]
-        count = train_ft._count_label_tokens(labels, train_ft._get_loss_ignore_index(self.loss_fn))
+        count = self._count_labels(batch)
+        weight, divisor = (count, count) if mean_labels is None else (1, mean_labels)
         flops = self.mfu_calculator and self.mfu_calculator.get_flops(batch["input_ids"])
-        shared.weigh(count)
+        shared.weigh(weight)
         shared.log(labels=count, tokens=labels.numel() - train_ft.count_tail_padding(labels), flops=flops or 0)
         losses = list[torch.Tensor]()
         self._forward_backward_step(
-            0, batch, loss_buffer=losses, num_label_tokens=max(1, count), num_batches=1, is_train=is_train
+            0, batch, loss_buffer=losses, num_label_tokens=divisor or 1, num_batches=1, is_train=is_train
         )
         shared.log(loss=losses[0])
 

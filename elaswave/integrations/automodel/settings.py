@@ -1,18 +1,22 @@
 """What becomes of a config of NeMo Automodel: what is refused, and the device mesh for the present workers."""
 
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from nemo_automodel.components.distributed.config import DistributedSetup
 from nemo_automodel.components.distributed.mesh import MeshContext
+from nemo_automodel.components.models.common import BackendConfig
 from nemo_automodel.recipes._dist_utils import parse_distributed_section
-from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.utils.data import IterableDataset
 
 from elaswave.engines.sharded.grid import Grid, fit_grid
 from elaswave.errors import ConfigError
+from elaswave.integrations.automodel.checkpoints import resumes_elastic_run
+from elaswave.launch.worker.arrival import initial_workers
 
 DEGREES = ("distributed.pp_size", "distributed.cp_size")
 FEATURES = (
@@ -42,6 +46,8 @@ def refusals(config: Any) -> Iterator[str]:
     )
     if all((config.get(f"distributed.{key}") or 1) > 1 for key in ("ep_size", "tp_size")):
         yield "distributed.ep_size with tp_size"
+    if (dispatcher := _dispatcher_with_kernels(config)) and not resumes_elastic_run(config):
+        yield f"distributed.ep_size with another model.backend.dispatcher than torch ({dispatcher})"
     if getattr(config.get("model._target_"), "__name__", "") != "from_pretrained" and not config.get(
         "model.load_base_model"
     ):
@@ -55,30 +61,51 @@ def refusals(config: Any) -> Iterator[str]:
             yield f"an iterable {key}"
 
 
+def _dispatcher_with_kernels(config: Any) -> str:
+    """Such as DeepEP, which can't be aborted; empty if no tokens travel by one."""
+    dispatcher = config.get("model.backend.dispatcher") or BackendConfig.dispatcher
+    return dispatcher if dispatcher != "torch" and expert_parallel_degree(config) > 1 else ""
+
+
+def expert_parallel_degree(config: Any) -> int:
+    degree = config.get("distributed.ep_size") or 1
+    return 1 if initial_workers() % degree else degree
+
+
 def changes(config: Any) -> Iterator[str]:
     """What users must know to differ from plain Automodel."""
     if config.get("checkpoint.is_async"):
         yield "checkpoints are written synchronously"
+    if (degree := config.get("distributed.ep_size") or 1) != expert_parallel_degree(config):
+        yield f"experts are sharded like all other weights, as {degree} doesn't divide {initial_workers()} workers"
+    if dispatcher := _dispatcher_with_kernels(config):
+        yield f"the dispatcher is torch in place of {dispatcher}, as plain Automodel can't resume this checkpoint"
 
 
-def distributed_setup(config: Any, device: torch.device) -> DistributedSetup:
-    """As Automodel's own, but with as many shards as there are workers for."""
+def present_grid(config: Any) -> Grid:
+    """With as many shards as there are workers for."""
     given = parse_distributed_section(config.distributed.to_dict())
     workers = dist.get_world_size()
-    partners = given["tp_size"]
+    group = Grid.of_one_group(given["tp_size"], 1, expert_parallel_degree(config))
+    if workers % group.partners:
+        key = "distributed.ep_size" if group.experts > 1 else "distributed.tp_size"
+        raise ConfigError(key, group.partners, f"can't divide {workers} workers; give one of their divisors")
     replicas = given["dp_replicate_size"] or 1
-    if workers % partners:
-        raise ConfigError(
-            "distributed.tp_size", partners, f"can't divide {workers} workers; give one of their divisors"
-        )
-    shards = max(1, (given["dp_size"] or workers // partners) // replicas)
-    grid = fit_grid(Grid(replicas, shards, partners), workers)
-    mesh = init_device_mesh(device.type, (1, grid.replicas, grid.shards, 1, partners), mesh_dim_names=AXES)
+    shards = (given["dp_size"] or workers // group.tensor) // (replicas * group.batches)
+    return fit_grid(replace(group, replicas=replicas, shards=max(1, shards)), workers)
+
+
+def distributed_setup(config: Any, grid: Grid, device: torch.device, moe_mesh: DeviceMesh | None) -> DistributedSetup:
+    """As Automodel's own, but for the present workers."""
+    given = parse_distributed_section(config.distributed.to_dict())
+    shape = 1, grid.replicas, grid.shards * grid.batches, 1, grid.tensor
+    mesh = init_device_mesh(device.type, shape, mesh_dim_names=AXES)
     for name, axes in JOINT_AXES.items():
         mesh[axes]._flatten(name)
     return DistributedSetup(
         # With a group, Automodel neither makes one of gloo to wait in, nor broadcasts what each worker can read.
-        mesh_context=MeshContext(device_mesh=mesh, process_group=dist.group.WORLD),
+        mesh_context=MeshContext(device_mesh=mesh, moe_mesh=moe_mesh, process_group=dist.group.WORLD),
         strategy_config=given["strategy_config"],
+        moe_parallel_config=None if moe_mesh is None else given["moe_parallel_config"],
         activation_checkpointing=given["activation_checkpointing"],
     )

@@ -306,6 +306,10 @@ class ShardedRuntime(Runtime):
         """For a module that has several backward passes in a batch, as the head of a chunked loss."""
         self._engine.syncs_within_batch.add(module)
 
+    def scale_injected_gradients(self, set_factor: Callable[[float], None]) -> None:
+        """For a loss that injects its own gradient: before a backward pass, it gets the factor of the other losses."""
+        self._engine.mixed_gradients.tell_factor = set_factor
+
     def on_stop(self, save: Callable[[], str]) -> None:
         """As `Job.on_stop`, but all workers call `save`, and the job writes no checkpoint of its own."""
         self._engine.save_together = save

@@ -10,7 +10,6 @@ from elaswave.integrations.interface import runtime
 FOLDER = Path(runtime.__file__).parents[1]
 INTERFACE = ("interface/",)
 OF_ENGINES = ("sharding/", "deepspeed/", "accelerate/sharded.py", "lightning/sharding_options.py")
-OF_ENGINES += ("automodel/expert_parallelism.py",)
 OF_ENGINES += ("trainer/sharded_", "trainer/request.py", "trainer/generation.py")
 """These translate options, models and files of sharding for an engine, so they know that engine."""
 MAY_IMPORT = (
