@@ -13,7 +13,11 @@ from safetensors.torch import load_file
 from support.automodel_data import COMPONENTS, write_data, write_recipe
 from support.torchrun_job import ROOT, TrainJob, run_to_end
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.skipif(not find_spec("nemo_automodel"), reason="see `make automodel`")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.timeout(900),
+    pytest.mark.skipif(not find_spec("nemo_automodel"), reason="see `make automodel`"),
+]
 
 SCRIPT = str(ROOT / "tests/support/automodel_script.py")
 LORA = f"--peft._target_={COMPONENTS}._peft.lora.PeftConfig", "--peft.target_modules=*_proj", "--peft.dropout=0.1"
@@ -151,9 +155,11 @@ def test_expert_parallelism_trains_as_plain_automodel_with_an_auxiliary_loss_on_
     run.train("one", 2)
     run.train("plain", 2, ELASWAVE_OWN_PROCESSES="1")
     run.check_close("one", "plain")
-    run.train("hit", 4, faults=[([1], "forward", 3)])
+    run.train("hit", 4, "--distributed.reshard_after_forward=true", faults=[([1], "forward", 3)])
     run.check_same("hit", "one")
-    assert "the checkpoint is of" not in run.train("resumed", 2, f"--checkpoint.restore_from={tmp_path}/hit/epoch_0_step_1")
+    assert "the checkpoint is of" not in run.train(
+        "resumed", 2, f"--checkpoint.restore_from={tmp_path}/hit/epoch_0_step_1"
+    )
     assert min(run.logged("resumed"))[0] == 2
     torch.testing.assert_close(run.weights("resumed"), run.weights("one"), rtol=0, atol=0)
 

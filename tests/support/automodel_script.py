@@ -8,7 +8,7 @@ import signal
 import sys
 from pathlib import Path
 
-import nemo_automodel.components.models.deepseek_v3.model  # noqa: F401
+import nemo_automodel.components.models.deepseek_v3.model
 import nemo_automodel.components.models.qwen3_moe.model  # noqa: F401
 import torch
 from nemo_automodel.cli.app import main

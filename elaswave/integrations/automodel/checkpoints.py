@@ -9,7 +9,11 @@ from typing import Any
 
 import torch.distributed as dist
 from nemo_automodel.components.checkpoint.config import CheckpointingConfig
-from nemo_automodel.components.checkpoint.utils import find_latest_checkpoint, is_checkpoint_incomplete, resolve_restore_from_to_checkpoint_dir
+from nemo_automodel.components.checkpoint.utils import (
+    find_latest_checkpoint,
+    is_checkpoint_incomplete,
+    resolve_restore_from_to_checkpoint_dir,
+)
 
 from elaswave.engines.sharded.grid import NOW_DIVIDED
 from elaswave.integrations.automodel.expert_parallelism import ExpertParallelism
@@ -19,8 +23,8 @@ from elaswave.job import Job
 POSITION_FILE = "elaswave.json"  # `Job.position`, and the run that has written it
 EXPERTS = "expert_parallel_degree"  # a key there, which the checkpoints of earlier releases lack
 AUXILIARY_LOSS_CHANGES = (
-    "the checkpoint is of an earlier release; from here on, as under torchrun, the routers' auxiliary loss counts alike "
-    "in each batch, however many labels that has"
+    "the checkpoint is of an earlier release; from here on, as under torchrun, the routers' auxiliary loss counts "
+    "alike in each batch, however many labels that has"
 )
 
 

@@ -1,8 +1,8 @@
 """NeMo Automodel's expert parallelism, on as many model-parallel groups as there are.
 
-Automodel builds and loads its model as for a single group. Only then are the experts sharded across the groups, by rows:
-Automodel would cut each expert, along a dimension that only some numbers of groups divide. Its checkpoints, too, see a
-single group, so the converters of all its models work as they are.
+Automodel builds and loads its model as for a single group. Only then are the experts sharded across the groups, by
+rows: Automodel would cut each expert, along a dimension that only some numbers of groups divide. Its checkpoints, too,
+see a single group, so the converters of all its models work as they are.
 """
 
 from collections.abc import Iterator
@@ -19,7 +19,7 @@ from torch.distributed.fsdp import FSDPModule, fully_shard
 from torch.distributed.tensor import DTensor, Shard
 
 from elaswave.engines.sharded.grid import Grid
-from elaswave.errors import ConfigError
+from elaswave.errors import NotElastic
 from elaswave.launch.worker.arrival import initial_workers
 
 REPLICAS, SHARDS, EXPERTS = "dp_replicate", "ep_shard", "ep"
@@ -43,7 +43,7 @@ class ExpertParallelism:
         """Call it before the optimizer is built. `setup`: Automodel's `DistributedSetup`."""
         if hasattr(model, "_nemo_prepare_model_owned_dtensors"):
             why = "shards some weights by itself, which is not elastic; set ELASWAVE_OWN_PROCESSES=1"
-            raise ConfigError("model", type(model).__name__, why)
+            raise NotElastic("model", type(model).__name__, why)
         strategy = setup.strategy_config
         reshards = strategy.reshard_after_forward
         if reshards is None:
