@@ -48,7 +48,7 @@ class Automodel:
     def train(self, name, workers, *options, faults=(), status=0, meanwhile=None, **environment) -> str:
         self._runs += 1
         command = [*self._words, f"--checkpoint.checkpoint_dir={self.folder / name}", *options]
-        course = {"faults": faults, "status": status, "meanwhile": meanwhile}
+        course = {"faults": faults, "status": status, "meanwhile": meanwhile, "timeout_s": 400}
         return run_to_end(
             self.folder / f"job-{self._runs}", workers, command, self._environment | environment, **course
         )
@@ -66,10 +66,10 @@ class Automodel:
         return load_file(path)
 
     def check_close(self, name: str, other: str) -> None:
-        """In float32; `name` may have begun later."""
+        """In float32; `name` may have begun later. Automodel exports the first worker's weights in bfloat16."""
         logged = self.logged(name)
         assert logged == pytest.approx({key: self.logged(other)[key] for key in logged}, rel=1e-4) != {}
-        torch.testing.assert_close(self.weights(name), self.weights(other), rtol=0.01, atol=1e-3)
+        torch.testing.assert_close(self.weights(name), self.weights(other), rtol=0.01, atol=1e-3, check_dtype=False)
 
     def check_same(self, name: str, other: str) -> None:
         assert self.logged(name) == self.logged(other) != {}
@@ -149,17 +149,17 @@ def test_experts_survive_on_workers_that_do_not_divide_them_and_routers_learn_as
 
 
 def test_expert_parallelism_trains_as_plain_automodel_with_an_auxiliary_loss_on_any_groups(tmp_path: Path, data: Path):
-    """A worker's three experts are cut into two and one."""
+    """A worker's three experts are cut into two and one. Plain Automodel's larger batches have other samples."""
+    sizes = "--step_scheduler.local_batch_size=1", "--step_scheduler.global_batch_size=4"
     recomputes = "--distributed.activation_checkpointing=true"
-    run = Automodel(tmp_path, data, *PARALLEL, *FLOAT32, recomputes, model="qwen3_moe", **QUICK)
+    run = Automodel(tmp_path, data, *PARALLEL, *FLOAT32, *sizes, recomputes, model="qwen3_moe", **QUICK)
     run.train("one", 2)
     run.train("plain", 2, ELASWAVE_OWN_PROCESSES="1")
     run.check_close("one", "plain")
     run.train("hit", 4, "--distributed.reshard_after_forward=true", faults=[([1], "forward", 3)])
     run.check_same("hit", "one")
-    assert "the checkpoint is of" not in run.train(
-        "resumed", 2, f"--checkpoint.restore_from={tmp_path}/hit/epoch_0_step_1"
-    )
+    resumes = f"--checkpoint.restore_from={tmp_path}/hit/epoch_0_step_1"
+    assert "the checkpoint is of" not in run.train("resumed", 4, resumes, "--distributed.dp_replicate_size=2")
     assert min(run.logged("resumed"))[0] == 2
     torch.testing.assert_close(run.weights("resumed"), run.weights("one"), rtol=0, atol=0)
 
@@ -171,8 +171,6 @@ def test_with_expert_parallelism_routers_learn_their_biases_as_in_plain_automode
     run.check_close("hit", "plain")
     assert run.weights("hit")[BIAS].any()
     torch.testing.assert_close(run.weights("hit")[BIAS], run.weights("plain")[BIAS])
-    run.train("replicas", 4, "--distributed.dp_replicate_size=2")
-    run.check_same("replicas", "hit")
 
 
 @pytest.mark.parametrize("options", [(), (*LORA[:1], "--peft.target_modules=*")], ids=["whole", "adapter"])

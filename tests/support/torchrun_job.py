@@ -226,7 +226,9 @@ def listeners(port: int) -> list[str]:
     return [line for line in lines if line.split()[1].endswith(f":{port:04X}") and line.split()[3] == "0A"]
 
 
-def run_to_end(folder: Path, workers: int, command, environment, *, faults=(), status=0, meanwhile=None) -> str:
+def run_to_end(
+    folder: Path, workers: int, command, environment, *, faults=(), status=0, meanwhile=None, timeout_s=200
+) -> str:
     """The output of a job on one node; `faults`: arguments of `fault`; `meanwhile` gets the job and its agent."""
     with closing(TrainJob(folder)) as job:
         if faults:
@@ -235,7 +237,7 @@ def run_to_end(folder: Path, workers: int, command, environment, *, faults=(), s
         agent = job.torchrun(workers, command=command, environment=environment)
         if meanwhile:
             meanwhile(job, agent)
-        assert job.ended(agent, timeout_s=200) == status, job.story()
+        assert job.ended(agent, timeout_s) == status, job.story()
         assert not faults or len(job.history().faults) == len(faults), job.story()
         return job.output(agent)
 

@@ -110,7 +110,7 @@ class WholeExperts:
         own = padded.narrow(0, self._first_row(weights), width)
         own[: len(rows)] = rows
         if self._gathers:
-            dist.all_gather_into_tensor(padded, own.clone(), group)
+            dist.all_gather([*padded.split(width)], own.clone(), group)
         return padded[: len(weights) // self._group_mesh.size()]
 
     def _width(self, weights: DTensor) -> int:
