@@ -6,9 +6,11 @@ from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import torch.distributed as dist
 from nemo_automodel.components.checkpoint.config import CheckpointingConfig
+from nemo_automodel.components.checkpoint.stateful_wrappers import ModelState
 from nemo_automodel.components.checkpoint.utils import (
     find_latest_checkpoint,
     is_checkpoint_incomplete,
@@ -69,7 +71,8 @@ class Checkpoints:
 
     def load(self, load: Callable[[], None]) -> None:
         """`load` calls `read_position` if it finds a checkpoint, before it reads the weights."""
-        with self._whole_experts(is_saved=False):
+        template = self._runtime.for_shapes(ModelState.state_dict)  # that of an adapter gathers
+        with self._whole_experts(is_saved=False), patch.object(ModelState, "state_dict", template):
             load()
 
     def read_position(self, folder: str) -> None:
