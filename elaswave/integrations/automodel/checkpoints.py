@@ -2,13 +2,15 @@
 
 import json
 from collections.abc import Callable
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
+import torch
 import torch.distributed as dist
+from nemo_automodel.components.checkpoint import stateful_wrappers
 from nemo_automodel.components.checkpoint.config import CheckpointingConfig
 from nemo_automodel.components.checkpoint.stateful_wrappers import ModelState
 from nemo_automodel.components.checkpoint.utils import (
@@ -16,6 +18,7 @@ from nemo_automodel.components.checkpoint.utils import (
     is_checkpoint_incomplete,
     resolve_restore_from_to_checkpoint_dir,
 )
+from nemo_automodel.shared.parameter_names import canonical_parameter_fqn
 
 from elaswave.engines.sharded.grid import NOW_DIVIDED
 from elaswave.integrations.automodel.expert_parallelism import ExpertParallelism
@@ -49,6 +52,14 @@ def resumes_elastic_run(config: Any) -> bool:
     return bool(found and stored_position(found))
 
 
+@torch.no_grad()
+def _take_adapter(model: torch.nn.Module, whole_weights: dict[str, torch.Tensor], **_: Any) -> None:
+    """Each worker copies its rows: torch can't distribute experts among groups that don't divide them."""
+    for name, parameter in model.named_parameters():
+        if (whole := whole_weights.get(canonical_parameter_fqn(name))) is not None:
+            parameter.copy_(whole)
+
+
 class Checkpoints:
     """Lets a `recipe` write its checkpoints, of which a failure leaves none wrong or missing; all workers call this.
 
@@ -72,7 +83,12 @@ class Checkpoints:
     def load(self, load: Callable[[], None]) -> None:
         """`load` calls `read_position` if it finds a checkpoint, before it reads the weights."""
         template = self._runtime.for_shapes(ModelState.state_dict)  # that of an adapter gathers
-        with self._whole_experts(is_saved=False), patch.object(ModelState, "state_dict", template):
+        with ExitStack() as patches:
+            patches.enter_context(self._whole_experts(is_saved=False))
+            patches.enter_context(patch.object(ModelState, "state_dict", template))
+            if self._parallelism and self._recipe.peft_config:
+                for name in ("set_model_state_dict", "_set_peft_state_dict"):
+                    patches.enter_context(patch.object(stateful_wrappers, name, _take_adapter))
             load()
 
     def read_position(self, folder: str) -> None:

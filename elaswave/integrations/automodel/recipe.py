@@ -49,6 +49,7 @@ AUTOMODEL_RECIPE = Patch(
         "nemo_automodel.components.checkpoint.checkpointing:_new_gloo_process_group",
         "nemo_automodel.components.checkpoint.checkpointing:_init_peft_adapters",
         "nemo_automodel.components.checkpoint.stateful_wrappers:ModelState.state_dict",
+        "nemo_automodel.components.checkpoint.stateful_wrappers:{set_model_state_dict, _set_peft_state_dict}",
         "nemo_automodel.components.training.rng:init_all_rng",
         "nemo_automodel.components.distributed.fsdp2:fsdp2_sharding_enabled",
         "nemo_automodel._transformers.auto_model:get_world_size_safe",
