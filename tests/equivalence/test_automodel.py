@@ -218,5 +218,6 @@ for dispatcher in ("torch", "deepep"):
     assert (type(Plain(config)) is Plain) == (dispatcher == "deepep")
 """
     (tmp_path / "make.py").write_text(script)
-    shown = run_to_end(tmp_path / "job", 2, [str(tmp_path / "make.py")], {"ELASWAVE_SPARES": "0", **QUICK})
+    environment = {"ELASWAVE_SPARES": "0", "PYTHONPATH": os.environ.get("PYTHONPATH", ""), **QUICK}
+    shown = run_to_end(tmp_path / "job", 2, [str(tmp_path / "make.py")], environment)
     assert "not elastic: distributed.ep_size with another model.backend.dispatcher than torch (deepep)" in shown
