@@ -174,7 +174,7 @@ ACCELERATOR_INTERNALS = Patch(
     name="accelerator-internals",
     reads=(
         "accelerate.state:GradientState.{_add_dataloader, _remove_dataloader}",
-        "accelerate.accelerator:Accelerator.{_models, _optimizers, _schedulers}",
+        "accelerate.accelerator:Accelerator.{_models, _optimizers, _schedulers, _prepare_tp}",
         "accelerate.data_loader:DataLoaderDispatcher._drop_last",
         "torch.utils.data.dataloader:DataLoader._iterator",
     ),

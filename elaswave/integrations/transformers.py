@@ -36,6 +36,7 @@ from elaswave.integrations.trainer.checkpoint_shards import finished_checkpoint,
 from elaswave.integrations.trainer.data import EpochData, position_without_skip, prepare_whole
 from elaswave.integrations.trainer.evaluation import evaluate
 from elaswave.integrations.trainer.input_hooks import drop_repeated_hooks
+from elaswave.integrations.trainer.model_parallel import check_early_evaluation, create_accelerator
 from elaswave.integrations.trainer.progress import Progress, other_modules
 from elaswave.integrations.trainer.request import check_agreement, take_sharding
 from elaswave.integrations.trainer.scales import Scales, saved_scales
@@ -102,7 +103,7 @@ class Elastic(_AnyTrainer):
         self.add_callback(Scales())
 
     def create_accelerator_and_postprocess(self) -> None:
-        super().create_accelerator_and_postprocess()
+        self.__sharding = create_accelerator(self, self.__sharding, super().create_accelerator_and_postprocess)
         self.accelerator.dataloader_config.dispatch_batches = False  # the default is True for iterable data
         self.accelerator.prepare_data_loader = partial(prepare_whole, self.accelerator.prepare_data_loader)
 
@@ -232,7 +233,7 @@ class Elastic(_AnyTrainer):
     def set_initial_training_values(self, args: Any, dataloader: Any) -> Any:
         """See transformers. Here a step has the batches of all workers."""
         self.__loader = self.__computation.loader(dataloader)
-        self.__data = EpochData(self.__loader, self.__workers)
+        self.__data = EpochData(self.__loader, self.__workers, self.__sharding.group_size if self.__sharding else 1)
         job_args = copy.copy(args)
         job_args.gradient_accumulation_steps = self.__computation.batches_per_step
         with world.alone():
@@ -240,8 +241,9 @@ class Elastic(_AnyTrainer):
 
     def get_total_train_batch_size(self, args: Any) -> int:
         """See transformers; `set_initial_training_values` passes arguments that count the batches of the job."""
-        micro_steps = 1 if args is self.args or self.__computation is None else self.__computation.micro_steps
-        return super().get_total_train_batch_size(args) * micro_steps
+        if args is self.args or self.__computation is None:
+            return super().get_total_train_batch_size(args)
+        return self._train_batch_size * args.gradient_accumulation_steps * self.__computation.micro_steps
 
     def _init_training_state(self, max_steps: int, per_epoch: int, epochs: int, resume: Any, trial: Any) -> Any:
         """Enter the job together with the others. A new worker then has their state, and continues where they are."""
@@ -454,6 +456,7 @@ class Elastic(_AnyTrainer):
         if self.__sharded_files is not None:
             leave_if_abandoned(self.__job)
         elif self.__sharding is not None:  # before the training, each worker has the whole model
+            check_early_evaluation(self.__sharding)
             for model in (self.model, *other_modules(self).values()):
                 super()._move_model_to_device(model, self.args.device)
         return evaluate(

@@ -304,6 +304,7 @@ class ShardedEngine(LoopEngine):
         self.meshes.learn(meshes, kept.units, grid)
         if not self.has_begun:
             self.script_grid = grid
+            self.rounds.adopt(grid)
         block_names = torch_fsdp.block_names(kept.modules)
         new_units = [pair for pair in kept.units if id(pair[1]) not in known_units and not isinstance(pair[1], Bucket)]
         for module, unit in new_units:

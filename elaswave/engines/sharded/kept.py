@@ -314,7 +314,7 @@ class ShardedGradients(Gradients):
         loop = self._engine.loop
         if not loop.ranks.sharded.are_complete:
             return False
-        num_rounds = loop.request.batches_per_step // loop.ranks.sharded.size
+        num_rounds = loop.request.batches_per_step * loop.assignment.partners // loop.ranks.sharded.size
         return self._numerics is Numerics.FAST or self._num_elements * num_rounds <= RETAINED_MAX
 
     def sum_again(self) -> bool:

@@ -5,11 +5,12 @@ workers compute them later. `backward` finds out whether the step is complete; o
 step. With a plugin for FSDP or DeepSpeed, `prepare` shards the models: see `sharded`.
 """
 
+import copy
 import os
 import shutil
 from collections import OrderedDict
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, nullcontext
 from functools import partial, wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -20,6 +21,7 @@ from accelerate.scheduler import AcceleratedScheduler
 from accelerate.state import GradientState
 from accelerate.utils import send_to_device
 from torch.optim.lr_scheduler import LRScheduler
+from torch.utils.data import IterableDataset
 from torch.utils.hooks import RemovableHandle
 
 from elaswave.base.internals import ACCELERATOR_INTERNALS
@@ -38,6 +40,7 @@ from elaswave.integrations.interface.loops.batchwise import (
 from elaswave.integrations.interface.loops.prepared_loader import Loader
 from elaswave.integrations.interface.releases import check_releases
 from elaswave.integrations.interface.runtime import Runtime
+from elaswave.integrations.sharding.request import DISPATCHED
 from elaswave.integrations.sharding.variables import asks_for_sharding, take_variables
 from elaswave.job import Job
 from elaswave.state.checkpoint import remote, updates
@@ -52,7 +55,7 @@ if not launched.is_hiding_deferred:
 
 REFUSED_ARGUMENTS = {  # arguments that are not elastic, and what to do instead
     "megatron_lm_plugin": "leave it out, or see docs/pipeline.md for models that don't fit",
-    "torch_tp_plugin": "every worker computes whole batches; leave it out",
+    "torch_tp_plugin": "give a parallelism_config with tp_size instead",
 }
 NOT_ACCUMULATED = (
     "counts here for every `backward`, but Accelerate itself accumulates only within `accelerator.accumulate(model)`; "
@@ -101,7 +104,7 @@ class Accelerator(accelerate.Accelerator):
             self.__sharded.configure(self)
         self.__job = launched.hold_job(job, seed)
         if self.__sharded is not None:
-            self.__sharded.join(self.__job, self.device)
+            self.__sharded.join(self.__job, self)
         self.job = self.__job  # for scripts
         if (project := self.project_configuration).automatic_checkpoint_naming and project.project_dir:
             self.__runtime.own_folder(checkpoints.numbered_parent(project))
@@ -113,6 +116,7 @@ class Accelerator(accelerate.Accelerator):
             epoch_limit=data_parallel.limit_by_batches,
             divides_loss=True,
             fallback_seed=fallback_seed,
+            group_size=1 if self.__sharded is None else self.__sharded.sharding.group_size,
         )
         self.__training.was_step_skipped = lambda: self.optimizer_step_was_skipped
         self.__training.around_loop = _as_active_loader
@@ -163,6 +167,8 @@ class Accelerator(accelerate.Accelerator):
 
     def prepare(self, *args: Any, **more: Any) -> Any:
         """See accelerate. The job also keeps these objects, so that new workers get their state."""
+        if self.__sharded is None:
+            _refuse_tensor_parallelism(args)
         objects = args if self.__sharded is None else self.__sharded.shard(args)
         prepared = super().prepare(*objects, **more)
         kinds = torch.nn.Module | torch.optim.Optimizer | LRScheduler
@@ -170,6 +176,10 @@ class Accelerator(accelerate.Accelerator):
         if self.scaler is not None:
             self.__job.keep(self.scaler)
         return prepared
+
+    def _prepare_tp(self, *args: Any) -> Any:
+        """Accelerate would match the parameters of optimizers anew by their addresses, which empty shards share."""
+        return args
 
     def register_for_checkpointing(self, *objects: Any) -> None:
         """See accelerate. The job also keeps these objects, so that new workers get their state."""
@@ -180,7 +190,18 @@ class Accelerator(accelerate.Accelerator):
         if isinstance(data_loader, Loader):
             return data_loader
         data_parallel.refuse_split_by_node(data_loader)
-        return Loader(self.__training, data_loader, lambda batch: send_to_device(batch, self.device))
+        to_device = partial(send_to_device, device=self.device)
+        if (config := self.parallelism_config) is None:
+            return Loader(self.__training, data_loader, to_device)
+        if isinstance(data_loader.dataset, IterableDataset) and self.dataloader_config.dispatch_batches is None:
+            raise NotElastic("DataLoader.dataset", type(data_loader.dataset).__name__, DISPATCHED)
+        own_copy = copy.deepcopy if config.cp_enabled else lambda batch: batch  # it is cut in place, and may come again
+        return Loader(self.__training, data_loader, lambda batch: to_device(own_copy(batch)))
+
+    def maybe_context_parallel(self, *args: Any, **more: Any) -> Any:
+        """See accelerate. A worker that has all batches of an evaluation also has their whole sequences."""
+        is_alone = self.parallelism_config is not None and launched.world.size == 1
+        return nullcontext() if is_alone else super().maybe_context_parallel(*args, **more)
 
     def prepare_optimizer(self, optimizer: Any, *args: Any, **more: Any) -> Any:
         prepared = super().prepare_optimizer(optimizer, *args, **more)
@@ -351,6 +372,12 @@ def _only_if(is_due: Callable[[], bool], function: Callable[..., Any] | None) ->
         return wraps(work)(lambda *args, **more: work(*args, **more) if is_due() else None)
 
     return decorate if function is None else decorate(function)
+
+
+def _refuse_tensor_parallelism(objects: Iterable[Any]) -> None:
+    for model in (given for given in objects if isinstance(given, torch.nn.Module)):
+        if (size := getattr(model, "tp_size", None) or 1) > 1:
+            raise NotElastic("DistributedConfig.tp_size", size, "needs a parallelism_config with the same tp_size")
 
 
 def _link_entries(source: Path, target: Path) -> None:

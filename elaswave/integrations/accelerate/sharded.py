@@ -21,9 +21,9 @@ from torch.optim.lr_scheduler import LRScheduler
 from elaswave.engines.sharded.master_weights import optimized, showing_masters
 from elaswave.errors import ConfigError, NotElastic
 from elaswave.integrations.interface import launched
-from elaswave.integrations.sharding import fsdp1
+from elaswave.integrations.sharding import fsdp1, parallelism, tensor_parallel
 from elaswave.integrations.sharding.exports import prepare_exports
-from elaswave.integrations.sharding.fsdp import read_fsdp
+from elaswave.integrations.sharding.fsdp import checked_groups, read_fsdp, refuse_groups
 from elaswave.integrations.sharding.model import mesh_of, shard_model, use_masters
 from elaswave.integrations.sharding.optimizers import make_optimizer, make_scheduler
 from elaswave.integrations.sharding.overflows import skip_overflows
@@ -37,9 +37,11 @@ from elaswave.integrations.sharding.states import (
     write_on_main,
 )
 from elaswave.integrations.sharding.variables import (
-    PARALLELISM_OPTIONS,
     USE_DEEPSPEED,
+    USE_FSDP,
+    fsdp_options,
     is_on,
+    parallelism_options,
     read_variables,
     show_plugins,
     take_variables,
@@ -68,7 +70,8 @@ def take_plugins(arguments: dict[str, Any]) -> "ShardedModels | None":
 def _read_plugins(arguments: dict[str, Any]) -> "ShardedModels | None":
     variables = take_variables()
     fsdp = arguments.pop("fsdp_plugin", None)
-    parallelism = arguments.pop("parallelism_config", None)
+    config = arguments.pop("parallelism_config", None)
+    degrees = parallelism_options(config, variables)
     deepspeed = arguments.pop("deepspeed_plugin", None) or arguments.pop("deepspeed_plugins", None)
     if isinstance(deepspeed, dict):
         raise NotElastic(
@@ -77,12 +80,15 @@ def _read_plugins(arguments: dict[str, Any]) -> "ShardedModels | None":
     if deepspeed is None and is_on(variables, USE_DEEPSPEED):
         deepspeed = DeepSpeedPlugin()
     if deepspeed is not None:
+        refuse_groups(degrees)
         return ShardedModels(read_plugin(deepspeed), deepspeed=deepspeed)
-    if fsdp is None and parallelism is None:
+    if fsdp is None and config is None:
         sharding = read_variables(variables)
         return None if sharding is None else ShardedModels(sharding)
-    options = {name: getattr(parallelism, name, None) for name in PARALLELISM_OPTIONS}
-    sharding = read_fsdp(options | (_options_of(fsdp) if fsdp else {}), source="fsdp_plugin.")
+    is_launched = is_on(variables, USE_FSDP)
+    options = _options_of(fsdp) if fsdp else fsdp_options(variables) if is_launched else {}
+    sharding = read_fsdp(options | degrees, source="fsdp_plugin.")
+    sharding = checked_groups(sharding, asks_for_fsdp=fsdp is not None or is_launched)
     has_own_policy = fsdp is not None and fsdp.auto_wrap_policy not in WRAPPINGS
     return ShardedModels(sharding, fsdp1.wrap_policy_of(fsdp.auto_wrap_policy) if has_own_policy else None)
 
@@ -134,6 +140,8 @@ class ShardedModels:
         self.sharding = replace(
             sharding, bf16=accelerator.mixed_precision == "bf16" if sharding.bf16 is None else sharding.bf16
         )
+        if sharding.groups is not None:
+            parallelism.show_config(accelerator, sharding.groups)
         accelerator.device_placement = False  # a model goes to the device block by block
         if self.deepspeed is not None and sharding.zero is not None:
             steps = sharding.zero.accumulation_steps or accelerator.gradient_accumulation_steps
@@ -145,9 +153,11 @@ class ShardedModels:
             show_plugins(accelerator, deepspeed_plugin=self.deepspeed)
             show_distributed_type(accelerator)
 
-    def join(self, job: Job, device: torch.device) -> None:
+    def join(self, job: Job, accelerator: Any) -> None:
         self._job = job
-        self._mesh = mesh_of(job, self.sharding, device)
+        self._mesh = mesh_of(job, self.sharding, accelerator.device)
+        if self.sharding.groups is not None:
+            parallelism.show_mesh(accelerator, self._mesh)
 
     def shard(self, objects: Sequence[Any]) -> list[Any]:
         """The arguments of `prepare`, with sharded models, and real objects in place of DeepSpeed's dummies."""
@@ -164,7 +174,8 @@ class ShardedModels:
             )
         optimizers += real.values()
         for model in (given for given in objects if isinstance(given, nn.Module)):
-            shard_model(model, self.sharding, self._mesh, optimizers=optimizers, wrap_policy=self._wrap_policy)
+            sharding = tensor_parallel.sharding_for(model, self.sharding) or self.sharding
+            shard_model(model, sharding, self._mesh, optimizers=optimizers, wrap_policy=self._wrap_policy)
             if self.sharding.zero is not None:
                 self._engines.append(ZeroEngine(model, self._job, self.sharding.zero, bf16=bool(self.sharding.bf16)))
             if not self.sharding.stays_whole:

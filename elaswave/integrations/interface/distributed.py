@@ -92,6 +92,7 @@ class Distributed:
                 return plain(*arguments, **options)
             has_group = distributed_c10d.is_initialized()  # a sharded model's, whose size changes with the workers
             is_of_ranks = self._world.has_shares or (self._world.has_sharded_ranks and has_values)
+            is_of_ranks |= plain.__name__ == "barrier" and self._world.can_meet_outside  # that group wouldn't wait yet
             has_ranks = self._world.place is Place.BATCH or (is_of_ranks and not only_in_batches)
             if (has_group and not is_script_calling()) or ((has_group or only_in_batches) and not has_ranks):
                 return plain(*arguments, **options)

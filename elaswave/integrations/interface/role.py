@@ -28,7 +28,7 @@ class Role:
         self._on_takeover: Callable[[], Callable[[], None] | None] = lambda: None
         self._acts_as_main = False  # for the time of one task
 
-    def follow_job(self, job: Job, on_takeover: Callable[[], None]) -> None:
+    def follow_job(self, job: Job, on_takeover: Callable[[], None] | None = None) -> None:
         """Take the role from a job, also after its training. Keeps neither argument in memory.
 
         `on_takeover` is a method, which is called once, when this worker becomes the main one.
@@ -37,7 +37,7 @@ class Role:
         if job.member.stay is not None and not job.member.has_finished:
             self._is_main = job.member.starts_as_main
         self._job = weakref.ref(job)
-        self._on_takeover = weakref.WeakMethod(on_takeover)
+        self._on_takeover = (lambda: None) if on_takeover is None else weakref.WeakMethod(on_takeover)
 
     @property
     def job(self) -> Job | None:

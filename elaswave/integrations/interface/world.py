@@ -27,7 +27,7 @@ from elaswave.base.log import log
 from elaswave.base.topology import View
 from elaswave.core.stay import Stay, current_stay
 from elaswave.errors import NotElastic
-from elaswave.integrations.interface import exchange
+from elaswave.integrations.interface import exchange, model_parallel
 from elaswave.integrations.interface.role import Role
 from elaswave.job import Job, loop_of
 from elaswave.launch.worker import arrival, successor
@@ -269,7 +269,9 @@ class World:
         loop = self._loop
         if place is Place.BATCH and loop is not None and loop.ranks.are_several:
             return loop.ranks.own
-        return 0 if place is Place.ALONE or loop is None else (loop.status.open_batch or 0) % self.size
+        if place is Place.ALONE or loop is None:
+            return 0
+        return model_parallel.rank_for(loop, (loop.status.open_batch or 0) % (self.size // loop.assignment.partners))
 
     @property
     def imitated_rank(self) -> int:
@@ -291,6 +293,8 @@ class World:
             return 0
         if (loop := self._loop) is not None and loop.ranks.are_several and (loop.ranks.own or loop.replay.is_for_real):
             return loop.ranks.own
+        if loop is not None and loop.assignment.partners > 1:
+            return model_parallel.index_of(loop) or 1
         if (membership := self._membership()) is None:
             return exchange.launched_rank() or 1
         view, own_id, main_id = membership
@@ -434,9 +438,11 @@ class World:
 
     def _from_all_ranks(self, loop: Loop, call: str, value: Any) -> list[Any] | None:
         if isinstance(value, torch.Tensor) and value.requires_grad and torch.is_grad_enabled():
+            if loop.assignment.partners > 1:
+                raise NotElastic("a collective", call, "has gradients, which excludes tensor and context parallelism")
             return gather_with_gradients(loop, call, value, self.rank, self.size)
         exchange.check_storable(call, value)
-        return loop.collectives.gather(call, tree_map(_detached, value), self.size)
+        return model_parallel.gather_in_batch(loop, call, tree_map(_detached, value), self.size)
 
     def _exchange(self, call: str, rank: int, value: Any, source: int | None) -> exchange.Values | None:
         if main_tasks.is_alone or threading.current_thread() is not threading.main_thread():

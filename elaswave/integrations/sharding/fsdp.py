@@ -5,7 +5,8 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from elaswave.base.config_keys import TRUTH, Keys
-from elaswave.integrations.sharding.request import FP16_REFUSAL, Sharding, Wrapping
+from elaswave.errors import NotElastic
+from elaswave.integrations.sharding.request import FP16_REFUSAL, Groups, Sharding, Wrapping
 
 STRATEGIES: Mapping[str, Mapping[str, Any]] = {  # in the order of their numbers, from 1
     "full_shard": {},
@@ -18,7 +19,7 @@ WITHOUT_EFFECT = {
     *("backward_prefetch", "backward_prefetch_policy", "forward_prefetch", "limit_all_gathers", "use_orig_params"),
     "sync_module_states",  # a job checks that its workers begin with the same model
     "final_state_dict_type",
-    *("cp_backend", "cp_comm_strategy", "sp_backend", "sp_seq_length_is_variable", "sp_attn_implementation"),
+    *("cp_backend", "sp_backend", "sp_seq_length_is_variable", "sp_attn_implementation"),
 }
 
 
@@ -73,10 +74,37 @@ def _read_replicas(keys: Keys) -> dict[str, Any]:
     """The number of replicas follows from that of the workers."""
     replicas = keys.number("dp_replicate_size") or 1
     shard_size = keys.number("dp_shard_size") or 1
-    for name in ("tp_size", "cp_size", "sp_size"):
-        if (size := keys.number(name) or 1) > 1:
-            raise keys.refusal(name, size, "is not elastic here; shard with dp_shard_size and dp_replicate_size")
+    if (size := keys.number("sp_size") or 1) > 1:
+        raise keys.refusal("sp_size", size, "is not elastic; divide the sequences by cp_size instead")
+    groups = Groups(
+        tensor=keys.number("tp_size") or 1,
+        context=keys.number("cp_size") or 1,
+        replicas=replicas,
+        shards=shard_size,
+        rotation=keys.take("cp_comm_strategy", default="allgather"),
+    )
+    if groups.size > 1:
+        return {"groups": groups}
     return {"shard_size": shard_size} if replicas > 1 else {}
+
+
+def checked_groups(sharding: Sharding, *, asks_for_fsdp: bool) -> Sharding:
+    """Refuses what Accelerate itself can't run, so that an unedited script falls back and gets its message."""
+    groups = sharding.groups
+    if groups is not None and groups.tensor > 1 and (asks_for_fsdp or groups.context > 1):
+        why = "excludes FSDP's plugin and cp_size; shard the model by DistributedConfig(fsdp_size=...)"
+        raise NotElastic("parallelism_config.tp_size", groups.tensor, why)
+    if groups is not None and groups.context > 1 and not (asks_for_fsdp and sharding.origin == "FSDP2"):
+        raise NotElastic("parallelism_config.cp_size", groups.context, "needs FSDP with version 2")
+    return sharding
+
+
+def refuse_groups(options: Mapping[str, Any]) -> None:
+    """Those of a `ParallelismConfig`, beside a config of DeepSpeed."""
+    keys = Keys(options, "parallelism_config.")
+    for name in ("sp_size", "tp_size", "cp_size"):
+        if (size := keys.number(name) or 1) > 1:
+            raise keys.refusal(name, size, "is not elastic with DeepSpeed; cp_size is with FSDP2")
 
 
 def _read_wrapping(keys: Keys) -> dict[str, Any]:

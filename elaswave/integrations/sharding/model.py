@@ -23,9 +23,10 @@ from elaswave.engines.sharded.optimizers import use_shards
 from elaswave.engines.sharded.torch_fsdp import part_of, with_rows
 from elaswave.errors import ConfigError, NotElastic
 from elaswave.integrations.interface import launched
+from elaswave.integrations.sharding import parallelism, tensor_parallel
 from elaswave.integrations.sharding.fsdp1 import WrapPolicy
 from elaswave.integrations.sharding.pretrained import check_model_releases, end_loading, warn_if_held_whole
-from elaswave.integrations.sharding.request import Sharding, Wrapping
+from elaswave.integrations.sharding.request import Groups, Sharding, Wrapping
 from elaswave.job import Job
 from elaswave.launch.worker import successor
 from elaswave.launch.worker.arrival import hidden_variables, starts_as_main
@@ -33,7 +34,7 @@ from elaswave.launch.worker.arrival import hidden_variables, starts_as_main
 CONTAINERS = (nn.ModuleList, nn.ModuleDict, nn.ParameterList, nn.ParameterDict)  # are never called
 
 
-_meshes = WeakKeyDictionary[Job, DeviceMesh]()
+_meshes = WeakKeyDictionary[Job, tuple[DeviceMesh, Groups | None]]()
 input_casts = WeakKeyDictionary[nn.Module, RemovableHandle]()  # of whole models that compute in bfloat16
 
 
@@ -46,8 +47,11 @@ def job_for_sharded_models(seed: int | None) -> Job:
 def mesh_of(job: Job, sharding: Sharding, device: torch.device) -> DeviceMesh:
     """For all models of a job. The first call, before anything is kept, makes it a job of the sharded engine."""
     if job not in _meshes:
-        _meshes[job] = _open_mesh(job, sharding, device)
-    return _meshes[job]
+        _meshes[job] = _open_mesh(job, sharding, device), sharding.groups
+    mesh, groups = _meshes[job]
+    if groups != sharding.groups:
+        raise NotElastic("parallelism_config", "changed", "must be the same for all sharded models of a script")
+    return mesh
 
 
 def _open_mesh(job: Job, sharding: Sharding, device: torch.device) -> DeviceMesh:
@@ -56,10 +60,12 @@ def _open_mesh(job: Job, sharding: Sharding, device: torch.device) -> DeviceMesh
     if starts_as_main() and not successor.is_successor():
         if sharding.stays_whole:
             log.info(f"the sharded engine runs in place of {sharding.origin}, with whole weights on each worker")
-        elif sharding.origin != "FSDP2":
+        elif sharding.origin != "FSDP2" and sharding.groups is None:
             log.info(f"torch's FSDP2 runs in place of {sharding.origin}")
         if sharding.without_effect:
             log.info(f"these options of {sharding.origin} have no effect here: {', '.join(sharding.without_effect)}")
+    if sharding.groups is not None:
+        return parallelism.open_mesh(sharding.groups, workers, device.type)
     per_node = int(hidden_variables.get("LOCAL_WORLD_SIZE", workers))
     shard_size = (per_node if sharding.shards_within_node else sharding.shard_size) or workers
     grid = fit_grid(Grid(replicas=2, shards=shard_size), workers)
@@ -87,6 +93,8 @@ def shard_model(
     """
     end_loading()
     check_model_releases(model)
+    if sharding.is_tensor_parallel:
+        mesh = tensor_parallel.adopt(model)
     if isinstance(model, fsdp.FSDPModule):
         return
     if any(isinstance(module, fsdp.FSDPModule) for module in model.modules()):

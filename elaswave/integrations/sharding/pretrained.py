@@ -30,6 +30,7 @@ from elaswave.integrations.interface.single_gpu import SPREADING_MAPS, on_own_gp
 from elaswave.integrations.sharding.request import Sharding
 from elaswave.integrations.sharding.variables import read_variables
 from elaswave.launch import seal
+from elaswave.launch.worker.arrival import hidden_variables
 from elaswave.launch.worker.import_hooks import AfterImport
 from elaswave.run.run_folder import current_run_folder
 from elaswave.state.mapped_tensors import bytes_of, mapped_like, moved_to_file, regions_of, spill, write_bytes
@@ -61,6 +62,9 @@ _is_saving = False
 def keep_weights_in_files(sharding: Sharding) -> None:
     """For the models that are loaded from now on; call it as soon as a script asks for sharding."""
     global _awaited
+    if sharding.is_tensor_parallel:  # each worker reads only its part
+        watch_loading()
+        return
     if MODELS in sys.modules:  # before every process loads a whole model
         CONVERTED_WEIGHTS.check()
     _awaited = sharding
@@ -112,7 +116,9 @@ def _replace_loading(name: str) -> None:
         with suppress(ConfigError):  # the framework's integration reports it
             if (sharding := read_variables(os.environ)) is not None:
                 keep_weights_in_files(sharding)
-        if _awaited is not None:
+        if any(options.get(name) is not None for name in ("distributed_config", "tp_plan", "tp_size")):
+            _serve_tensor_parallelism()
+        elif _awaited is not None:
             cast(Any, nn.Parameter).data = property(TENSOR_DATA.__get__, _set_data)
             is_on_cpu = {*map(str, tree_leaves(options.get("device_map")))} == {"cpu"}  # else bitsandbytes takes a GPU
             if (_awaited.efficient_loading and not is_on_cpu) or options.get("device_map") in SPREADING_MAPS:
@@ -122,6 +128,14 @@ def _replace_loading(name: str) -> None:
         return load(*arguments, **options)
 
     kind.from_pretrained = classmethod(from_pretrained)
+
+
+def _serve_tensor_parallelism() -> None:
+    """Only a script that has used an elastic framework has imported what that needs."""
+    if hidden_variables:
+        from elaswave.integrations.sharding.tensor_parallel import serve_meshes
+
+        serve_meshes()
 
 
 def _set_data(parameter: nn.Parameter, value: torch.Tensor) -> None:

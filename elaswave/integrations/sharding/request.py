@@ -8,6 +8,10 @@ from typing import Any
 from elaswave.engines.deepspeed.config import ZeroConfig
 
 FP16_REFUSAL = "is not elastic with a sharded model; use bf16"
+DISPATCHED = (
+    "is an iterable data set, which Accelerate's first process would deal out without regard to tensor or context "
+    "parallelism; set dispatch_batches=False"
+)
 
 
 class Wrapping(Enum):
@@ -19,6 +23,29 @@ class Wrapping(Enum):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Groups:
+    """The degrees of a script with tensor or context parallelism. The ranks of a group get the same batch.
+
+    Attributes:
+        rotation: how context parallelism exchanges keys and values, by torch's name.
+    """
+
+    tensor: int = 1
+    context: int = 1
+    replicas: int = 1
+    shards: int = 1
+    rotation: str = "allgather"
+
+    @property
+    def size(self) -> int:
+        return self.tensor * self.context
+
+    @property
+    def world_size(self) -> int:
+        return self.replicas * self.shards * self.size
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Sharding:
     """What a script has asked for. None leaves a value to the framework's own arguments.
 
@@ -27,6 +54,7 @@ class Sharding:
         reshard_after_forward: free a block's weights between its forward and backward pass.
         shard_size: workers in each replica of hybrid sharding; None for a single replica.
         shards_within_node: hybrid sharding with one replica on each node.
+        groups: only with tensor or context parallelism.
         offload: shards, gradients and the optimizer's state are in host memory.
         bf16: compute in bfloat16, with trained weights in float32.
         block_classes: names; by default those that the model declares.
@@ -47,6 +75,7 @@ class Sharding:
     reshard_after_forward: bool = True
     shard_size: int | None = None
     shards_within_node: bool = False
+    groups: Groups | None = None
     offload: bool = False
     bf16: bool | None = None
     wrapping: Wrapping = Wrapping.BLOCKS
@@ -64,3 +93,12 @@ class Sharding:
     optimizer: Mapping[str, Any] | None = None
     scheduler: Mapping[str, Any] | None = None
     without_effect: tuple[str, ...] = ()
+
+    @property
+    def group_size(self) -> int:
+        return 1 if self.groups is None else self.groups.size
+
+    @property
+    def is_tensor_parallel(self) -> bool:
+        """transformers shards such a model while it loads it."""
+        return self.groups is not None and self.groups.tensor > 1

@@ -1,14 +1,14 @@
 """The sharding that `accelerate launch` asks for, by variables of the environment; and what scripts see of it."""
 
 import os
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Any
 
 from elaswave.base.config_keys import AUTO, TRUTH
 from elaswave.base.patches import Patch
 from elaswave.engines.deepspeed import settings
-from elaswave.integrations.sharding.fsdp import read_fsdp
+from elaswave.integrations.sharding.fsdp import checked_groups, read_fsdp, refuse_groups
 from elaswave.integrations.sharding.request import Sharding
 from elaswave.integrations.sharding.zero import read_zero
 
@@ -62,19 +62,32 @@ def asks_for_sharding(variables: Mapping[str, str]) -> bool:
 def read_variables(variables: Mapping[str, str]) -> Sharding | None:
     """None if they ask for no sharding. Raises ConfigError for what can't be carried out."""
     if is_on(variables, USE_DEEPSPEED):
+        refuse_groups(fsdp_options(variables))
         sharding = read_zero(deepspeed_config(variables))
         is_lazy = is_on(variables, "ACCELERATE_DEEPSPEED_ZERO3_INIT", default="true")
         return replace(sharding, efficient_loading=sharding.efficient_loading and is_lazy)
     if is_on(variables, USE_FSDP) or is_on(variables, USE_PARALLELISM):
-        return read_fsdp({"version": 1} | fsdp_options(variables))
+        sharding = read_fsdp({"version": 1} | fsdp_options(variables))
+        return checked_groups(sharding, asks_for_fsdp=is_on(variables, USE_FSDP))
     return None
 
 
 def fsdp_options(variables: Mapping[str, str]) -> dict[str, Any]:
     """For `read_fsdp`; a framework's own options take precedence."""
-    names = {option: f"FSDP_{option.upper()}" for option in FSDP_OPTIONS}
-    if is_on(variables, USE_PARALLELISM):
-        names |= {option: f"PARALLELISM_CONFIG_{option.upper()}" for option in PARALLELISM_OPTIONS}
+    return _options_in(variables, "FSDP_", FSDP_OPTIONS) | parallelism_options(None, variables)
+
+
+def parallelism_options(config: Any, variables: Mapping[str, str]) -> dict[str, Any]:
+    """For `read_fsdp`: those of a `ParallelismConfig`; without one, those of the launcher."""
+    if config is None:
+        options = (*PARALLELISM_OPTIONS, "cp_comm_strategy") if is_on(variables, USE_PARALLELISM) else ()
+        return _options_in(variables, "PARALLELISM_CONFIG_", options)
+    rotation = {"cp_comm_strategy": config.cp_handler.cp_comm_strategy} if config.cp_enabled else {}
+    return {name: getattr(config, name, None) for name in PARALLELISM_OPTIONS} | rotation
+
+
+def _options_in(variables: Mapping[str, str], prefix: str, options: Iterable[str]) -> dict[str, Any]:
+    names = {option: f"{prefix}{option.upper()}" for option in options}
     return {option: variables[name] for option, name in names.items() if variables.get(name, "None") != "None"}
 
 

@@ -22,14 +22,15 @@ class EpochData:
     limit: the batches of an epoch, if some are left out.
     """
 
-    def __init__(self, prepared: Any, workers: int) -> None:
+    def __init__(self, prepared: Any, workers: int, group_size: int) -> None:
         self._prepared = prepared
         self._workers = workers
+        self._data_ranks = workers // group_size
         self.loader = getattr(prepared, "base_dataloader", prepared)
         is_known = isinstance(self.loader, DataLoader)  # `job.steps` refuses others
         if is_known:
             data_parallel.refuse_split_by_node(self.loader)
-        self.limit = data_parallel.limit_by_batches(self.loader, workers) if is_known else None
+        self.limit = data_parallel.limit_by_batches(self.loader, self._data_ranks) if is_known else None
 
     def as_counted(self) -> Any:
         """The loader by whose length the Trainer counts its steps."""
@@ -49,7 +50,7 @@ class EpochData:
         if kept_size:
             world_changes.append(KEPT_SIZE.format(*kept_size))
         sets_epoch = isinstance(self.loader, DataLoader) and data_parallel.accelerate_sets_epoch(
-            self.loader, self._workers
+            self.loader, self._data_ranks
         )
         return Corrections(
             loader=self.loader,

@@ -10,9 +10,17 @@ from typing import Any
 from elaswave.base.config_keys import AUTO
 from elaswave.engines.deepspeed import settings
 from elaswave.errors import ConfigError, NotElastic
-from elaswave.integrations.sharding.fsdp import read_fsdp
+from elaswave.integrations.sharding.fsdp import checked_groups, read_fsdp, refuse_groups
 from elaswave.integrations.sharding.request import FP16_REFUSAL, Sharding
-from elaswave.integrations.sharding.variables import PARALLELISM_OPTIONS, fsdp_options, read_variables, take_variables
+from elaswave.integrations.sharding.variables import (
+    USE_DEEPSPEED,
+    USE_FSDP,
+    fsdp_options,
+    is_on,
+    parallelism_options,
+    read_variables,
+    take_variables,
+)
 from elaswave.integrations.sharding.zero import read_zero
 
 TAKEN = "elaswave"
@@ -92,11 +100,12 @@ def _plain_arguments(args: Any) -> dict[str, Any]:
     """As JSON values, with the content of files."""
     if args.deepspeed and args.fsdp:
         raise ConfigError("TrainingArguments.fsdp", str(args.fsdp), "excludes deepspeed; give one of them")
+    parallelism = parallelism_options(getattr(args, "parallelism_config", None), {})
     if args.deepspeed:
+        refuse_groups(parallelism)
         return {"deepspeed": _content(args.deepspeed, "deepspeed")}
     options = _content(args.fsdp_config or {}, "fsdp_config") if args.fsdp else {}
-    if parallelism := getattr(args, "parallelism_config", None):
-        options |= {name: getattr(parallelism, name, None) for name in PARALLELISM_OPTIONS}
+    options |= parallelism
     words = args.fsdp if isinstance(args.fsdp, list | tuple) else str(args.fsdp or "").split()
     return {"fsdp": [getattr(word, "value", word) for word in words], "fsdp_config": options}
 
@@ -115,8 +124,12 @@ def _read(taken: Mapping[str, Any] | None) -> Sharding | None:
     if taken is None:
         return read_variables(variables)
     if "deepspeed" in taken:
+        refuse_groups(fsdp_options(variables))
         return read_zero(taken["deepspeed"])
-    return read_fsdp(fsdp_options(variables) | taken["fsdp_config"], taken["fsdp"])
+    if is_on(variables, USE_DEEPSPEED):
+        refuse_groups(taken["fsdp_config"])
+    sharding = read_fsdp(fsdp_options(variables) | taken["fsdp_config"], taken["fsdp"])
+    return checked_groups(sharding, asks_for_fsdp=bool(taken["fsdp"]) or is_on(variables, USE_FSDP))
 
 
 def _with_precision(sharding: Sharding, args: Any) -> Sharding:
@@ -124,6 +137,8 @@ def _with_precision(sharding: Sharding, args: Any) -> Sharding:
     precision = "fp16" if args.fp16 or args.fp16_full_eval else "bf16" if args.bf16 or sharding.bf16 else of_launcher
     if precision not in ("no", "bf16"):
         raise NotElastic("mixed precision", precision, FP16_REFUSAL)
+    if sharding.is_tensor_parallel:  # only autocast narrows its weights
+        return sharding
     if precision == "bf16" and sharding.bf16 is False:
         raise ConfigError("TrainingArguments.bf16", True, f'the config of {sharding.origin} turns it off; write "auto"')
     if precision == "no" and args.bf16_full_eval:

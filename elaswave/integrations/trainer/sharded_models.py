@@ -12,8 +12,10 @@ from elaswave.engines.sharded.master_weights import optimized, remove_masters
 from elaswave.integrations.interface import launched
 from elaswave.integrations.sharding.model import input_casts, mesh_of, shard_model, use_masters
 from elaswave.integrations.sharding.optimizers import make_optimizer, make_scheduler
+from elaswave.integrations.sharding.parallelism import show_mesh
 from elaswave.integrations.sharding.request import Sharding
 from elaswave.integrations.trainer.generation import prepare_generation
+from elaswave.integrations.trainer.model_parallel import check_training
 from elaswave.integrations.trainer.progress import other_modules
 from elaswave.integrations.trainer.request import auto_values
 from elaswave.job import Job, loop_of
@@ -23,6 +25,9 @@ def shard_models(trainer: Any, job: Job, sharding: Sharding, max_steps: int) -> 
     """Shard the trained model, and give it its optimizer. Returns the other models that were sharded, to be kept."""
     args = trainer.args
     mesh = mesh_of(job, sharding, args.device)
+    if sharding.groups is not None:
+        check_training(trainer)
+        show_mesh(trainer.accelerator, mesh)
     recomputes = getattr(args, "activation_checkpointing", None) or args.gradient_checkpointing
     sharding = replace(sharding, activation_checkpointing=sharding.activation_checkpointing and not recomputes)
     others = other_modules(trainer).values()

@@ -1,5 +1,6 @@
 """How a Trainer computes the batches of a step."""
 
+import copy
 import math
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -47,9 +48,12 @@ class TrainerSteps:
         self._trainer = trainer
         self._job = job
         self._counts: Mapping[int, Any] = {}  # the items of each batch of the step
-        self._workers = workers
+        config = trainer.accelerator.parallelism_config
+        self._tensor_size, self._context_size = (config.tp_size, config.cp_size) if config else (1, 1)
+        self._group_size = self._tensor_size * self._context_size
+        self._workers = workers // self._group_size  # that get different batches
         self.micro_steps = 1
-        self.batches_per_step = trainer.args.gradient_accumulation_steps * workers
+        self.batches_per_step = trainer.args.gradient_accumulation_steps * self._workers
 
     @property
     def _runtime(self) -> Runtime:
@@ -79,8 +83,8 @@ class TrainerSteps:
         self._compute_batches(model, step)
         if not step.whole:
             raise StepAbandoned
-        trainer.state.num_input_tokens_seen = tokens_seen + int(step.total("_tokens"))
-        trainer.current_flos += step.total("_flos")
+        trainer.state.num_input_tokens_seen = tokens_seen + int(step.total("_tokens")) * self._tensor_size  # of all ranks
+        trainer.current_flos += step.total("_flos") * self._tensor_size
         return self._end_step(step)
 
     def _compute_batches(self, model: Any, step: Step) -> None:
@@ -91,12 +95,15 @@ class TrainerSteps:
         trainer.current_gradient_accumulation_steps = int(rounds) if rounds.is_integer() else rounds
         for inputs in step:
             world.begin_batch()
+            if self._context_size > 1:  # it is cut in place, and may be computed again
+                inputs = copy.deepcopy(inputs)
             inputs, own_items = self._as_sampled(inputs)
             number = self._runtime.batch_in_step
-            step.log(_items=float(own_items or 0))
+            is_first_piece = world.rank % self._group_size == 0
+            step.log(_items=float(own_items or 0) * is_first_piece)
             with self._without_futile_backward():
                 self._train_on(model, step, inputs, self._items_for(number, own_items), loss_factor=rounds)
-            self._metrics.end_batch(is_of_rank_0=number % self._workers == 0)
+            self._metrics.end_batch(is_of_rank_0=number % self._workers == 0 and is_first_piece)
 
     @contextmanager
     def _without_futile_backward(self) -> Iterator[None]:
@@ -127,7 +134,11 @@ class TrainerSteps:
     def _count_items(self, inputs: Any) -> float | None:
         with world.alone():
             items = self._trainer._get_num_items_in_batch([inputs], torch.device("cpu"))
-        return None if items is None else float(items)
+        return None if items is None else float(self._undivided(items))
+
+    def _undivided(self, items: Any) -> Any:
+        """The Trainer divides by the ranks that get the same batch, as it expects to have gathered from all."""
+        return items if items is None or self._group_size == 1 else (torch.as_tensor(items) * self._group_size).round()
 
     def _items_for(self, number: int, own_items: Any) -> torch.Tensor | None:
         """What the Trainer divides a batch's loss by: the items of all batches of the step, or of its process."""
@@ -137,12 +148,13 @@ class TrainerSteps:
         counts = self._counts or {number: float(own_items)}  # a replay has none
         if not args.average_tokens_across_devices:
             counts = {other: count for other, count in counts.items() if (other - number) % self._workers == 0}
-            if len(counts) == 1:
+            if len(counts) == 1 and self._group_size == 1:
                 return torch.as_tensor(own_items).clamp(min=1)
             if counts.get(number, float(own_items)) != float(own_items):  # a filler has none
                 why = "can't be combined with accumulation and a get_batch_samples that changes labels; set it to True"
                 raise NotElastic("TrainingArguments.average_tokens_across_devices", False, why)
-        return torch.full((), _total_of(counts), device=args.device)
+        divisor = 1 if args.average_tokens_across_devices else self._group_size
+        return torch.full((), _total_of(counts) / divisor, device=args.device)
 
     def _train_on(self, model: Any, step: Step, inputs: Any, items: Any, *, loss_factor: float = 1.0) -> None:
         trainer = self._trainer
@@ -160,7 +172,7 @@ class TrainerSteps:
         if len(batches) != 1:
             why = "must return as many batches as it has taken, as any worker may compute each"
             raise NotElastic("Trainer.get_batch_samples", f"{len(batches)} batches for 1", why)
-        return batches[0], items
+        return batches[0], self._undivided(items)
 
     def _end_step(self, step: Step) -> float:
         """The job has taken the mean over all batches, where DDP adds those of each process."""

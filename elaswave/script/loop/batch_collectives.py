@@ -2,6 +2,7 @@
 
 A round has one batch for each rank. While each rank has a worker, these exchange the values as they come. Otherwise a
 worker computes the batches of several ranks one after another, and the step takes further `passes`.
+A model-parallel group counts as one rank here, and each of its workers gives the same value.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -105,7 +106,7 @@ class BatchCollectives:
         """
         loop = self._loop
         is_first = not self._is_repeated and self._failed_at != loop.workers.agreements
-        lacks_workers = len(loop.workers.ids) != self.size
+        lacks_workers = len(loop.workers.ids) != self.size * loop.assignment.partners
         return (
             self._has_guessed_wrong and self._batch is not None and is_first and lacks_workers and not loop.must_prove
         )
@@ -186,7 +187,7 @@ class BatchCollectives:
             return False
         if loop.ranks.are_several:
             return batch.has_begun or not loop.script.will_put_back
-        has_all = len(loop.workers.ids) == size and assignment.partners == 1 and not loop.ranks.is_pass_void
+        has_all = len(loop.workers.ids) == size * assignment.partners and not loop.ranks.is_pass_void
         if not has_all or self._failed_at == loop.workers.agreements:
             return False
         num_batches = len(assignment.all_batches)
@@ -212,7 +213,8 @@ class BatchCollectives:
             else:
                 self._failed_at = loop.workers.agreements  # the job notices the failure after the batch
         else:
-            self._knowledge[place] = self._known(place).with_result(Result(name, [part for _, part in pairs]))
+            values = [part for _, part in pairs[:: loop.assignment.partners]]
+            self._knowledge[place] = self._known(place).with_result(Result(name, values))
 
     # -- when all batches are computed -------------------------------------------------------------------------
 

@@ -94,9 +94,8 @@ class FrameworkRanks:
     @property
     def is_on(self) -> bool:
         loop = self._loop
-        has_ranks = loop.corrections.workers > 1 and loop.assignment.partners == 1
         is_of_framework = loop.inspector.follows_framework and not (loop.ranks.size or loop.ranks.sharded.size)
-        return is_of_framework and has_ranks and loop.replay.is_recorded
+        return is_of_framework and loop.corrections.workers > 1 and loop.replay.is_recorded
 
     @property
     def must_settle(self) -> bool:

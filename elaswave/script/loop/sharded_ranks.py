@@ -82,8 +82,8 @@ class ShardedRanks:
     def size(self) -> int:
         """The script's world size, until its next loop; 0 for any other kind of loop."""
         loop = self._loop
-        is_sharded = not loop.engine.computes_alone and loop.assignment.partners == 1
-        return self._size if is_sharded and self._size > 1 and loop.replay.is_recorded else 0
+        size = self._size * loop.assignment.partners
+        return size if not loop.engine.computes_alone and size > 1 and loop.replay.is_recorded else 0
 
     @property
     def are_complete(self) -> bool:

@@ -325,7 +325,7 @@ class Step(SharedBatches):
 
     def _fill_last_round(self) -> None:
         loop = self._loop
-        size = loop.ranks.size or loop.ranks.sharded.size
+        size = loop.ranks.size or loop.ranks.sharded.size // loop.assignment.partners
         loop.assignment.fill_last_round(size if loop.ranks.are_own and size > 1 else loop.collectives.size)
 
     def _load_filler(self, number: int) -> Any:

@@ -13,6 +13,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from elaswave.errors import NotElastic, PeerLost
+from elaswave.integrations.interface import model_parallel
 from elaswave.integrations.interface.evaluation.rounds_outside import OutsideRanks
 from elaswave.integrations.interface.launched import world
 from elaswave.integrations.interface.world import ImitatedRank
@@ -46,12 +47,17 @@ class Rounds:
     Args:
         job: whose workers share them; with None, this worker computes all, unless they are `shared_outside`.
         as_sent: what all ranks get in place of a value that one has given to a collective.
+
+    Attributes:
+        ranks: that get different batches; a model-parallel group counts as one, but in collectives and results.
     """
 
     def __init__(self, job: Job | None, as_sent: Callable[[Any], Any] = lambda value: value) -> None:
         self._as_sent = as_sent
-        self.ranks = world.job_size
         self._loop = loop = None if job is None else loop_of(job)
+        self._partners = 1 if loop is None else loop.assignment.partners
+        self._world_size = world.job_size
+        self.ranks = self._world_size // self._partners
         self._outside = OutsideRanks()
         self._number = -1
         self._present: Attempt | None = None
@@ -80,14 +86,14 @@ class Rounds:
     @property
     def own_rank(self) -> int:
         """The side effects of its batches stay."""
-        return (self._outside.rank if self._loop is None else self._loop.ranks.turn_after_main) % self.ranks
+        return (self._outside.rank if self._loop is None else self._loop.assignment.turn) % self.ranks
 
     @property
     def own_ranks(self) -> Sequence[int]:
         """Those that this worker computes, unless another one fails."""
         if self._loop is None:
             return [self.own_rank] if self._outside.are_real else range(self.ranks)
-        return range(self.own_rank, self.ranks, len(self._loop.workers.ids))
+        return range(self.own_rank, self.ranks, len(self._loop.workers.ids) // self._partners)
 
     @contextmanager
     def loading(self, loader: DataLoader, ranks: Callable[[], Sequence[int]]) -> Iterator[Callable[[int], Any]]:
@@ -140,8 +146,11 @@ class Rounds:
             undo()
             self._outside.find_main()
 
+    def _in_world(self, rank: int) -> int:
+        return rank if self._loop is None else model_parallel.rank_for(self._loop, rank)
+
     def _attempt(self, work: Round, rank: int, knowledge: Knowledge) -> Report:
-        attempt = self._present = Attempt(rank, self.ranks, knowledge)
+        attempt = self._present = Attempt(self._in_world(rank), self._world_size, knowledge)
         undo = work.mark() if rank != self.own_rank else lambda: None
         with self._as_rank(rank, attempt.gather):
             report = attempt.run(partial(work.compute, rank, attempt.without_guesses))
@@ -151,8 +160,8 @@ class Rounds:
     @contextmanager
     def _as_rank(self, rank: int, gather: Callable[[str, Any], list[Any]]) -> Iterator[None]:
         position = self._seed, EVALUATION, self._number, rank
-        imitated = ImitatedRank(rank, lambda name, value: gather(name, self._as_sent(value)))
-        place = world.as_rank(imitated) if self.ranks > 1 else world.alone()
+        imitated = ImitatedRank(self._in_world(rank), lambda name, value: gather(name, self._as_sent(value)))
+        place = world.as_rank(imitated) if self._world_size > 1 else world.alone()
         if self._loop is None:
             with rng.restoring(rng.GLOBAL_GENERATORS), place:
                 seed_all(*position)
@@ -177,11 +186,13 @@ class Rounds:
         for rank in shared:
             is_exchanged = complete_view is not None and loop.member.view is complete_view
             if is_exchanged:
-                report = self._with_others(work, rank, partial(_exchange, loop, rank))
+                report = self._with_others(work, rank, partial(_exchange, loop, self._in_world(rank)))
             else:
                 report = self._attempt(work, rank, knowledge)
             shared.collect([is_exchanged, [[*call] for call in report.calls], report.finished, report.result])
-        reports = [Report([*map(Call._make, calls)], *rest) for _, calls, *rest in shared.collected]
+        tensor_ranks = range(self._partners // loop.assignment.pieces)  # they have the same, and the first reports it
+        rows = [row for row in shared.collected for _ in tensor_ranks]
+        reports = [Report([*map(Call._make, calls)], *rest) for _, calls, *rest in rows]
         exchanged = [is_exchanged and finished for is_exchanged, _, finished, _ in shared.collected]
         return reports if all(exchanged) or not any(row[0] for row in shared.collected) else []
 
@@ -189,19 +200,19 @@ class Rounds:
         """That in which all begin the pass: after a recovery, some may have left their batches already."""
         with suppress(PeerLost):  # the step is abandoned
             view, workers = loop.workers.run_together(lambda: (loop.member.view, len(loop.workers.ids)))
-            return view if workers == self.ranks and loop.assignment.partners == 1 else None
+            return view if workers == self._world_size else None
         return None
 
     def _with_others(self, work: Round, rank: int, exchange: Callable[[str, Any], list[Any] | None]) -> Report:
         """After a failure the batch runs to its end with guesses: it may have swapped weights, or gathered shards."""
-        attempt = self._present = Attempt(rank, self.ranks, Knowledge())
+        attempt = self._present = Attempt(self._in_world(rank), self._world_size, Knowledge())
 
         def gather(name: str, value: Any) -> list[Any]:
             with torch.inference_mode(False), torch.no_grad():  # links keep their buffers
                 values = None if attempt.calls else exchange(name, value)
             if values is None:
                 return attempt.gather(name, value)
-            return [value if other == rank else values[other] for other in range(self.ranks)]
+            return [value if other == self._in_world(rank) else values[other] for other in range(self._world_size)]
 
         with self._as_rank(rank, gather):
             report = attempt.run(partial(work.compute, rank, nullcontext))

@@ -205,5 +205,5 @@ class SharedOutputs:
                 continue
             leaves, spec = tree_flatten(compute(*args, **more))
             shared.collect(leaves if spec == form.spec else None)
-        for number, leaves in enumerate(shared.collected, start=first):
+        for number, leaves in enumerate(shared.collected[:: loop.assignment.pieces], start=first):
             self._received.setdefault((number, call_key), deque()).append(leaves)

@@ -99,6 +99,7 @@ class BatchwiseTraining:
         epoch_limit: the framework's rule for the batches of an epoch; see `data_parallel`.
         divides_loss: the framework divides each loss by `accumulate`, also in a shorter step.
         fallback_seed: seed of the order of the data, for older checkpoints that don't store it.
+        group_size: ranks that get the same batch, as with tensor or context parallelism.
 
     Attributes:
         is_training: the script is in a training loop.
@@ -119,8 +120,10 @@ class BatchwiseTraining:
         epoch_limit: Callable[[DataLoader, int], int | None],
         divides_loss: bool,
         fallback_seed: int = 0,
+        group_size: int = 1,
     ) -> None:
         self.job = job
+        self.group_size = group_size
         self._size = step_size.StepSize(accumulate)
         self.is_resumed = False
         self.loaders: weakref.WeakSet[Loader] = weakref.WeakSet()
@@ -162,6 +165,11 @@ class BatchwiseTraining:
     def accumulate(self) -> int:
         return self._size.accumulation
 
+    @property
+    def data_ranks(self) -> int:
+        """Those of the job's start that get different batches."""
+        return launched.initial_workers() // self.group_size
+
     def with_batch_size_of_run(self, loader: DataLoader) -> DataLoader:
         return self._size.loader_for(loader, partial(Runtime(self.job).planned_steps_of_run, self.modules))
 
@@ -175,7 +183,7 @@ class BatchwiseTraining:
 
     def rounds_of(self, loader: DataLoader) -> int:
         """Batches of an epoch per worker, for the workers that the job started with."""
-        workers = launched.initial_workers()
+        workers = self.data_ranks
         return data_parallel.rounds_in(self._epoch_limit(loader, workers) or len(loader), workers)
 
     @property
@@ -183,7 +191,7 @@ class BatchwiseTraining:
         """For the present batch. A script that weighs its batches has asked for their mean."""
         if self._step is None or self._is_weighed or not self._divides_loss:
             return 1.0
-        return data_parallel.share_of_full_step(len(self._step.batches), launched.initial_workers(), self.accumulate)
+        return data_parallel.share_of_full_step(len(self._step.batches), self.data_ranks, self.accumulate)
 
     def enter_for_evaluation(self, loader: DataLoader) -> None:
         """A sharded model needs all workers for a forward pass, so before its training they meet in an empty loop."""
@@ -254,19 +262,19 @@ class BatchwiseTraining:
         step = self._step
         if step is None or not step.ends_epoch:
             return False
-        return self.is_step_complete or self._present_round == step.batches[-1] // launched.initial_workers()
+        return self.is_step_complete or self._present_round == step.batches[-1] // self.data_ranks
 
     def _batches_before(self, step: Step) -> int:
         """How many batches of the epoch each worker has before the current one, if all workers are there."""
         loop = loop_of(self.job)
         return (
             step.batches.start + (loop.assignment.current if loop.status.is_computing else 0)
-        ) // launched.initial_workers()
+        ) // self.data_ranks
 
     def _epoch_batches(self, loader: DataLoader, number: int, skipped: int) -> Epoch:
         """This worker's batches of the next epoch, or of the rest of the epoch in which a checkpoint was saved."""
         job = self.job
-        workers = launched.initial_workers()
+        workers = self.data_ranks
         saved = self._resumed_state
         self._resumed_state = None
         loop = loop_for_kept_models(job)
@@ -296,7 +304,7 @@ class BatchwiseTraining:
             dataset_epoch=(lambda _: loader_epoch) if self.sets_epoch(loader, workers) else None,
             changes=self._changes_for(loader, limit),
             world_changes=[*data_parallel.world_changes(workers), *self._size.changes],
-            workers=workers,
+            workers=launched.initial_workers(),
             evaluates=loop.engine.computes_alone and bool(others),
             divides_more=bool(launched.unedited_script)
             and any(other.is_stream or not loop.engine.computes_alone for other in others),
@@ -343,7 +351,7 @@ class BatchwiseTraining:
 
         With the same size the saved place is right in any case: a worker has more batches after a loss.
         """
-        workers = launched.initial_workers()
+        workers = self.data_ranks
         saved_batches = math.ceil(batch / workers)
         if skipped != saved_batches:
             why = (
@@ -564,7 +572,7 @@ class BatchwiseTraining:
         position = job_state.pop("position") or {"step": 0}
         return {
             "epochs": self._epochs_begun,
-            "counted": [launched.initial_workers(), self.accumulate],
+            "counted": [self.data_ranks, self.accumulate],
             step_size.KEY: self._size.kept,
             **self.loader_epochs.state(),
             **job_state,
@@ -577,7 +585,7 @@ class BatchwiseTraining:
         self._epochs_begun = state["epochs"]
         self.loader_epochs.resume(state)
         self.is_resumed = True
-        workers_now = launched.initial_workers()
+        workers_now = self.data_ranks
         workers, accumulation = state.get("counted", (workers_now, self.accumulate))
         kept = state.get(step_size.KEY)
         self._size.resume(state, kept, workers=workers, accumulation=accumulation, workers_now=workers_now)

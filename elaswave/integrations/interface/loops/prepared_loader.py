@@ -94,7 +94,7 @@ class Loader:
 
     @property
     def _imitated_length(self) -> int:
-        return max(0, len(self.loader) - self._skipped * launched.initial_workers())
+        return max(0, len(self.loader) - self._skipped * self._training.data_ranks)
 
     @property
     def _replays_share(self) -> bool:
@@ -117,7 +117,7 @@ class Loader:
 
     def _share_of(self, rank: int) -> Share:
         if self._share is None or self._share[0] != rank:
-            share = self._training.share_of(self.loader, rank, launched.initial_workers())
+            share = self._training.share_of(self.loader, rank // self._training.group_size, self._training.data_ranks)
             assert share is not None
             self._share = rank, share
         return self._share[1]
@@ -181,7 +181,7 @@ class Loader:
     @property
     def total_batch_size(self) -> int:
         """Samples that all workers compute at a time."""
-        return (self.loader.batch_size or 1) * launched.initial_workers()
+        return (self.loader.batch_size or 1) * self._training.data_ranks
 
     def set_epoch(self, epoch: int) -> None:
         """For the data set, when the next loop begins. Samplers get the job's epoch in any case."""
@@ -223,7 +223,8 @@ class Loader:
             exchange.wait_for_rank(training.job)
         rank = (world.rank if has_begun else exchange.launched_rank()) % launched.initial_workers()
         if self.is_stream:  # the ranks take turns
-            return islice(self.loader, rank, rank + 1)
+            turn = rank // training.group_size
+            return islice(self.loader, turn, turn + 1)
         batches = self._share_of(rank).batches(training.loader_epochs.epoch_of(self._number))
         return islice(batches, self._skipped, self._skipped + 1)
 
@@ -244,13 +245,13 @@ class Loader:
             exchange.check_none_has_failed()
 
     def _unskipped(self) -> Iterator[Any]:
-        yield from islice(self.loader, self._skipped * launched.initial_workers(), None)
+        yield from islice(self.loader, self._skipped * self._training.data_ranks, None)
 
     def _all_batches(self) -> Iterator[Any]:
         training = self._training
         loop = loop_of(training.job)
         dataset: Any = self.loader.dataset
-        if hasattr(dataset, "set_epoch") and training.sets_epoch(self.loader, launched.initial_workers()):
+        if hasattr(dataset, "set_epoch") and training.sets_epoch(self.loader, training.data_ranks):
             dataset.set_epoch(training.loader_epochs.epoch_of(self._number))
         outputs = SharedOutputs(training.job, training.modules, self._to_device, all_take_part=False)
         self._outputs = outputs

@@ -49,7 +49,7 @@ def _stage_in(loop: Loop) -> Stage | None:
     stage = Stage.REAL_RANKS if loop.engine.computes_alone else Stage.SHARDED
     if stage is Stage.REAL_RANKS and not loop.ranks.are_several:
         return None
-    if stage is Stage.SHARDED and (world.place is Place.BATCH or loop.assignment.partners > 1):
+    if stage is Stage.SHARDED and world.place is Place.BATCH:
         return None
     if replay.is_following and not replay.is_for_real:
         return stage if exchange.were_others_divided(replay) else None

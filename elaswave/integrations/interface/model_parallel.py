@@ -1,0 +1,31 @@
+"""The ranks of a model-parallel group, which compute one batch together."""
+
+from typing import Any
+
+from elaswave.integrations.interface import exchange
+from elaswave.script.loop.loop import Loop
+from elaswave.state import states
+
+
+def index_of(loop: Loop) -> int:
+    """This worker's rank as torch's meshes have it: the main worker's group is the first."""
+    workers = loop.workers
+    return workers.ids.index(workers.own_id) if workers.has_state else exchange.launched_rank()
+
+
+def rank_for(loop: Loop, turn: int) -> int:
+    """That of this worker, while its group computes the batch with this place in a round."""
+    partners = loop.assignment.partners
+    return turn if partners == 1 else turn * partners + index_of(loop) % partners
+
+
+def gather_in_batch(loop: Loop, call: str, value: Any, size: int) -> list[Any] | None:
+    """See `BatchCollectives.gather`. A group is always whole, so it gives the values of its ranks as one."""
+    partners = loop.assignment.partners
+    if partners == 1:
+        return loop.collectives.gather(call, value, size)
+    engine: Any = loop.engine
+    engine.launch_posted()
+    own = engine.communicate(lambda: states.all_gather(engine.group_along("partners"), value, loop.member.device))
+    by_group = loop.collectives.gather(call, own or [value] * partners, size // partners)
+    return by_group and [part for of_group in by_group for part in of_group]

@@ -1,0 +1,81 @@
+"""Accelerate's `ParallelismConfig` with tensor or context parallelism: its mesh, and what scripts see of both."""
+
+from typing import Any
+
+from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
+
+from elaswave.base.patches import Patch
+from elaswave.engines.sharded.grid import Grid, fit_grid
+from elaswave.errors import NotElastic
+from elaswave.integrations.interface import launched
+from elaswave.integrations.sharding.request import Groups
+from elaswave.integrations.sharding.variables import show_plugins
+
+PARALLELISM_CONFIG = Patch(
+    name="parallelism-config",
+    reads=(
+        "torch.distributed.device_mesh:DeviceMesh.{_flatten, _get_root_mesh}",
+        "accelerate.accelerator:Accelerator._prepare_device_mesh",
+    ),
+    reason=(
+        "Accelerate would build its mesh on a process group of fixed size, and divide the data by it. It gets the "
+        "`parallelism_config` and a mesh of the job only after its construction."
+    ),
+    tested="accelerate",
+    switch="Only with `tp_size` or `cp_size` above 1; `ELASWAVE_OWN_PROCESSES=1` leaves the script as it is.",
+)
+
+
+def grid_for(groups: Groups, workers: int) -> Grid:
+    """For the workers that are there, which may be fewer or more than the script's world size."""
+    degrees = f"tp_size={groups.tensor}, cp_size={groups.context}"
+    if groups.world_size != launched.initial_workers():
+        why = f"needs {groups.world_size} processes with its data parallelism, and has {launched.initial_workers()}"
+        raise NotElastic("parallelism_config", degrees, why)
+    if workers % groups.size:
+        raise NotElastic("parallelism_config", degrees, f"needs groups of {groups.size}, but has {workers} workers")
+    return fit_grid(Grid(groups.replicas, groups.shards, groups.size, groups.context), workers)
+
+
+def open_mesh(groups: Groups, workers: int, device_type: str) -> DeviceMesh:
+    """That of FSDP. Its root has Accelerate's dimensions, and always `dp_shard`, along which the job may grow."""
+    PARALLELISM_CONFIG.check()
+    grid = grid_for(groups, workers)
+    sizes = {"dp_replicate": grid.replicas, "dp_shard": grid.shards, "cp": groups.context, "tp": groups.tensor}
+    names = [name for name, size in sizes.items() if size > 1 or name == "dp_shard"]
+    if groups.replicas > 1 and grid.replicas == 1:
+        names.insert(0, "dp_replicate")
+    root = init_device_mesh(device_type, tuple(map(sizes.__getitem__, names)), mesh_dim_names=tuple(names))
+    joint_dimensions = {
+        "dp": ("dp_replicate", "dp_shard"),
+        "dp_shard_cp": ("dp_shard", "cp"),
+        "dp_cp": ("dp_replicate", "dp_shard", "cp"),
+    }
+    joint = {
+        name: root[tuple(filter(names.__contains__, parts))]._flatten(name) for name, parts in joint_dimensions.items()
+    }
+    return root["dp_replicate", "dp_shard_cp"] if groups.replicas > 1 else joint["dp_shard_cp"]
+
+
+def show_config(accelerator: Any, groups: Groups) -> None:
+    """From now on Accelerate prepares models for it by its own code; the job still shares out the batches."""
+    from accelerate import ParallelismConfig
+    from accelerate.utils import TorchContextParallelConfig
+
+    PARALLELISM_CONFIG.check()
+    config = ParallelismConfig(
+        dp_replicate_size=groups.replicas,
+        dp_shard_size=groups.shards,
+        tp_size=groups.tensor,
+        cp_size=groups.context,
+        sp_size=1,
+        cp_handler=TorchContextParallelConfig(groups.rotation) if groups.context > 1 else None,
+    )
+    show_plugins(accelerator, parallelism_config=property(lambda _: config))
+    accelerator._prepare_device_mesh = lambda: None
+
+
+def show_mesh(accelerator: Any, of_fsdp: DeviceMesh) -> None:
+    root = of_fsdp._get_root_mesh()
+    accelerator.parallelism_config.device_mesh = root
+    show_plugins(accelerator, device_mesh=property(lambda _: root))

@@ -1,0 +1,125 @@
+"""Models that `from_pretrained` divides by their `tp_plan`. transformers' own code does that, on a mesh of the job."""
+
+import sys
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import nn
+from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
+
+from elaswave.base.patches import Patch
+from elaswave.base.releases import installed, release_of
+from elaswave.errors import NotElastic
+from elaswave.integrations.interface import launched
+from elaswave.integrations.sharding.parallelism import grid_for
+from elaswave.integrations.sharding.request import Groups, Sharding
+from elaswave.script.loop.shared_batches import has_process_group
+
+TENSOR_PARALLEL_MODELS = Patch(
+    name="tensor-parallel-models",
+    since={
+        "transformers.distributed.mixin:initialize_distributed_mesh": (5, 27),
+        "transformers.distributed.utils:TransformersDeviceMesh": (5, 27),
+        "transformers.distributed.mixin:DistributedMixin.{gather_sharded_state_dict_for_save, "
+        "barrier_after_gathered_checkpoint_save, _mesh_manager, _tp_size}": (5, 27),
+    },
+    reason=(
+        "`from_pretrained` would create a process group of fixed size for tensor parallelism, so the function that "
+        "makes its mesh is replaced. Such a model's `save_pretrained` gets whole weights, and waits for nobody."
+    ),
+    tested="transformers",
+    switch="Only for a model with `tp_size` above 1; `ELASWAVE_OWN_PROCESSES=1` leaves the script as it is.",
+)
+
+FIRST_RELEASE = (5, 27)
+MIXIN = "transformers.distributed.mixin"
+ORIGIN = "tensor parallelism of transformers"
+REFUSED_STYLES = ("unit_colwise", "unit_rowwise", "packed_colwise", "packed_rowwise", "moe_tp_experts")
+"""They have meshes of their own, or interleave the parts of their partners."""
+
+_plain_meshes: Callable[[Any], Any] | None = None
+
+
+def serve_meshes() -> None:
+    """Before a model is loaded. One that needs a process group and gets none here lets an unedited script fall back."""
+    global _plain_meshes
+    mixin: Any = sys.modules.get(MIXIN)
+    is_known = release_of(installed("transformers") or "0.0") >= FIRST_RELEASE
+    if _plain_meshes is None and is_known and mixin is not None and not TENSOR_PARALLEL_MODELS.problem():
+        _plain_meshes = mixin.initialize_distributed_mesh
+        mixin.initialize_distributed_mesh = _meshes_of_job
+
+
+def _meshes_of_job(config: Any) -> Any:
+    """Joins the job, as the model is sharded while it is loaded."""
+    from transformers.distributed.utils import TransformersDeviceMesh
+
+    assert _plain_meshes is not None
+    has_own_group = has_process_group() and launched.held_job() is None
+    if config.tp_size == 1 or has_own_group or not launched.is_launcher_hidden():
+        return _plain_meshes(config)
+    TENSOR_PARALLEL_MODELS.check()
+    for name in ("pp_size", "ep_size"):
+        if getattr(config, name) > 1:
+            raise NotElastic(f"DistributedConfig.{name}", getattr(config, name), "is not elastic; leave it out")
+    job = launched.held_job() or launched.hold_job(None, None)
+    if job._has_begun:
+        why = "comes after a training; only a model that is loaded before the first one is elastic"
+        raise NotElastic("from_pretrained", f"tp_size={config.tp_size}", why)
+    if launched.role.job is None:
+        launched.role.follow_job(job)
+    with launched.launcher_variables_restored():  # they tell which shard this worker begins with
+        of_all = job.mesh()
+    grid = grid_for(_groups_of(config), of_all.size())
+    kind = of_all.device_type
+    shape = 1, grid.replicas, grid.shards, grid.partners
+    mesh = init_device_mesh(kind, shape, mesh_dim_names=("pp", "dp_replicate", "fsdp", "tp"))
+    return torch.empty(0, device=kind).device, TransformersDeviceMesh(mesh, mesh)
+
+
+def _groups_of(config: Any) -> Groups:
+    return Groups(tensor=config.tp_size, replicas=config.dp_replicate_size, shards=config.fsdp_size)
+
+
+def divided_part(model: Any) -> Any:
+    """The module within a model that was loaded with tensor parallelism, or None."""
+    modules = model.modules() if isinstance(model, nn.Module) else ()
+    return next((module for module in modules if (vars(module).get("_tp_size") or 1) > 1), None)
+
+
+def sharding_for(model: Any, asked: Sharding | None) -> Sharding | None:
+    """What a model needs, given what its script has asked the framework for. Raises NotElastic if they disagree."""
+    part = divided_part(model)
+    asked_size = asked.groups.tensor if asked is not None and asked.groups is not None else 1
+    if part is None:
+        if asked_size > 1:
+            why = "needs a model that from_pretrained has loaded with a DistributedConfig of that tp_size"
+            raise NotElastic("parallelism_config.tp_size", asked_size, why)
+        return asked
+    groups = _groups_of(part.config.distributed_config)
+    if asked is not None and asked_size != groups.tensor:
+        why = "excludes FSDP's and DeepSpeed's plugins and other degrees; shard it by DistributedConfig(fsdp_size=...)"
+        raise NotElastic("DistributedConfig.tp_size", groups.tensor, why)
+    _check_model(model, part)
+    return Sharding(origin=ORIGIN, groups=groups)
+
+
+def _check_model(model: Any, part: Any) -> None:
+    why = ""
+    if part is not model or getattr(model, "_hf_peft_config_loaded", False):
+        why = "has adapters, or lies within another module"
+    elif getattr(model, "hf_quantizer", None) is not None:
+        why = "is quantized"
+    elif styles := sorted({*model.tp_plan.values()}.intersection(REFUSED_STYLES)):
+        why = f"has the style {styles[0]} in its tp_plan"
+    if why:
+        raise NotElastic("model", type(part).__name__, f"{why}, which is not elastic with tensor parallelism")
+
+
+def adopt(model: Any) -> DeviceMesh:
+    """Before such a model is trained. Returns the mesh for FSDP2, which transformers leaves out for one group."""
+    model.load_state_dict({}, strict=False)  # only by this does FSDP2 find the parameters that loading has replaced
+    model.gather_sharded_state_dict_for_save = lambda _, state, *__, **___: state
+    model.barrier_after_gathered_checkpoint_save = lambda *_: None
+    return model._mesh_manager.get_mesh("fsdp")
