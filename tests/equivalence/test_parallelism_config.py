@@ -61,7 +61,7 @@ class Case:
         self.variables = self.variables if options.get("launched") else {}
         self.output = ""
 
-    def start(self, job: TrainJob, workers: int = 0, restarts: int = 100, options: dict | None = None, **variables):
+    def start(self, job: TrainJob, workers: int = 0, restarts: int = 4, options: dict | None = None, **variables):
         variables = {"ELASWAVE_FORK_SERVER": "1", "ELASWAVE_SPARES": "0", **self.variables, **variables}
         command = [SCRIPT, json.dumps(self.options | (options or {}))]
         launcher = warm.TORCHRUN_FRAMEWORKS
@@ -120,6 +120,6 @@ ONE_BATCH = {"gradient_accumulation_steps": 1}  # with more, transformers adds t
 )
 def test_a_script_ends_as_under_torchrun_and_kills_change_no_bit(loop, options, kills, models, starter, tmp_path):
     case = Case(models, loop, **options)
-    healthy = case.elastic(tmp_path / "healthy")
-    assert_close(healthy, case.stock(tmp_path / "stock", starter), **WITHIN_ROUNDING)
-    assert_close(case.elastic(tmp_path / "killed", DIE=kills), healthy, **EXACTLY)
+    killed = case.elastic(tmp_path / "killed", DIE=kills)
+    assert_close(killed, case.stock(tmp_path / "stock", starter), **WITHIN_ROUNDING)
+    assert_close(killed, case.elastic(tmp_path / "healthy"), **EXACTLY)

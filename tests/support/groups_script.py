@@ -96,7 +96,6 @@ def with_trainer():
         "dataloader_pin_memory": False,
         "disable_tqdm": True,
         "bf16": False,
-        "gradient_checkpointing": False,
     }
     if CP > 1 and not OPTIONS.get("launched"):
         arguments |= {"parallelism_config": parallelism(), "fsdp": True, "fsdp_config": {"version": 2}}

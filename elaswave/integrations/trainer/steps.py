@@ -83,7 +83,8 @@ class TrainerSteps:
         self._compute_batches(model, step)
         if not step.whole:
             raise StepAbandoned
-        trainer.state.num_input_tokens_seen = tokens_seen + int(step.total("_tokens")) * self._tensor_size  # of all ranks
+        # The Trainer adds up those of all ranks, although tensor-parallel ones have the same.
+        trainer.state.num_input_tokens_seen = tokens_seen + int(step.total("_tokens")) * self._tensor_size
         trainer.current_flos += step.total("_flos") * self._tensor_size
         return self._end_step(step)
 

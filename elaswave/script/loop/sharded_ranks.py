@@ -69,7 +69,7 @@ class ShardedRanks:
         self._awaited_after = -1  # a step
 
     def begin_loop(self) -> None:
-        self._size = self._loop.script.visible_every
+        self._size = self._loop.corrections.workers if self._loop.script.visible_every else 0
         if self.size:
             self._loop.gradients.is_proven = False
 
@@ -82,8 +82,7 @@ class ShardedRanks:
     def size(self) -> int:
         """The script's world size, until its next loop; 0 for any other kind of loop."""
         loop = self._loop
-        size = self._size * loop.assignment.partners
-        return size if not loop.engine.computes_alone and size > 1 and loop.replay.is_recorded else 0
+        return self._size if not loop.engine.computes_alone and self._size > 1 and loop.replay.is_recorded else 0
 
     @property
     def are_complete(self) -> bool:
