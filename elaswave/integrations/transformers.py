@@ -267,6 +267,8 @@ class Elastic(_AnyTrainer):
         if self.args.save_strategy != "no":
             has_shards = self.__sharded_files is not None and not self.args.save_only_model
             runtime.own_folder(self.args.output_dir, has_shards=has_shards)
+        can_resume = self.__sharding is None or not self.__sharding.is_tensor_parallel  # else the job saves at a stop
+        if self.args.save_strategy != "no" and can_resume:
             if self.__sharded_files is None:
                 job.on_stop(self.__save_at_stop)
             else:

@@ -12,6 +12,7 @@ from support import warm
 from support.lazy import needs
 from support.torchrun_job import ROOT, TrainJob
 from support.training import Starter
+from test_real_ranks import resuming
 from torch.testing import assert_close
 
 pytestmark = needs("dev", "trl")
@@ -120,6 +121,48 @@ ONE_BATCH = {"gradient_accumulation_steps": 1}  # with more, transformers adds t
 )
 def test_a_script_ends_as_under_torchrun_and_kills_change_no_bit(loop, options, kills, models, starter, tmp_path):
     case = Case(models, loop, **options)
-    killed = case.elastic(tmp_path / "killed", DIE=kills)
+    killed = case.elastic(tmp_path / "killed", DIE=kills, ELASWAVE_SPARES=str(int(loop == "sft")))
     assert_close(killed, case.stock(tmp_path / "stock", starter), **WITHIN_ROUNDING)
     assert_close(killed, case.elastic(tmp_path / "healthy"), **EXACTLY)
+
+
+@slow
+@pytest.mark.parametrize(
+    ("loop", "options", "checkpoint"),
+    [("trainer", {"cp": 2}, "out/checkpoint-2"), ("accelerate", {"tp": 2, "saves": True}, "out/state")],
+)
+def test_half_of_the_groups_resume_a_frameworks_checkpoint_with_the_same_bits(
+    loop, options, checkpoint, models, tmp_path
+):
+    case = Case(models, loop, shards=2, **options)
+    whole = case.elastic(tmp_path / "whole")
+    resume = {"resume": str(tmp_path / "whole" / checkpoint)}
+    resumed = case.elastic(tmp_path / "resumed", workers=2, options=resume, ELASWAVE_WORKERS="4")
+    assert_close(resumed["weights"], whole["weights"], **EXACTLY)
+    if loop == "trainer":
+        assert_close(resumed["logs"][-1], whole["logs"][-1], **EXACTLY)
+        return
+    from transformers import AutoModelForCausalLM
+
+    for run in ("whole", "resumed"):
+        of_parts = AutoModelForCausalLM.from_pretrained(tmp_path / run / "out/parts").state_dict()
+        assert_close(dict(of_parts), whole["weights"], **EXACTLY)
+
+
+@slow
+def test_without_a_replacement_a_tensor_parallel_trainer_saves_its_optimizer_and_resumes(models, tmp_path):
+    case = Case(models, "trainer", tp=2, arguments={"optim": "adamw_torch"})
+    with closing(TrainJob(tmp_path / "ended")) as job:
+        agent = case.start(job, restarts=0, DIE="batch:1:4")
+        assert job.ended(agent, 240)
+        settings = resuming(tmp_path / "ended", job.output(agent))
+    resumed = case.elastic(tmp_path / "resumed", ELASWAVE_SETTINGS=settings)
+    assert_close(resumed, case.elastic(tmp_path / "healthy"), **EXACTLY)
+
+
+@slow
+def test_an_evaluation_before_the_training_falls_back_and_is_named(models, tmp_path):
+    with closing(TrainJob(tmp_path)) as job:
+        agent = Case(models, "trainer", tp=2, evaluates_first=True).start(job)
+        job.wait_output(agent, "as under torchrun")
+        assert "set eval_on_start instead" in job.output(agent)

@@ -198,6 +198,8 @@ def with_accelerate():
     results["rate"] = scheduler.get_last_lr()
     state = {"state_dict": accelerator.get_state_dict(model)} if CP > 1 else {}
     accelerator.unwrap_model(model).save_pretrained("out/model", is_main_process=accelerator.is_main_process, **state)
+    if OPTIONS.get("saves"):
+        model.save_pretrained("out/parts", distributed_checkpoint=True)
     if accelerator.is_main_process:
         write(results)
     accelerator.end_training()

@@ -97,6 +97,11 @@ def saved_parameters(model: Any) -> list[nn.Parameter]:
 def _save_pretrained(job: Job, task: JointTask, model: Any, /, *args: Any, **options: Any) -> None:
     save = type(model).save_pretrained
     state = signature(save).bind(model, *args, **options).arguments.get("state_dict", options.get("state_dict"))
+    if options.get("distributed_checkpoint"):  # each worker writes its shards
+        _check_all_call(job, "save_pretrained with distributed_checkpoint")
+        _reshard(job)
+        save(model, *args, **options)
+        return
     if not any(isinstance(value, DTensor) for value in (model.state_dict() if state is None else state).values()):
         save(model, *args, **options)
         return

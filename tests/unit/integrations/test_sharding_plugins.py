@@ -2,6 +2,7 @@
 
 from functools import partial
 from importlib import import_module
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -9,6 +10,7 @@ from support.lazy import Lazy, needs
 from torch import nn
 
 from elaswave.errors import ConfigError
+from elaswave.integrations.sharding.request import Groups, Sharding
 
 pytestmark = needs("dev", "accelerate", "lightning")
 
@@ -19,6 +21,15 @@ fsdp = Lazy("torch.distributed.fsdp")
 fsdp1 = Lazy("elaswave.integrations.sharding.fsdp1")
 plugins = Lazy("elaswave.integrations.accelerate.sharded")
 strategies = Lazy("elaswave.integrations.lightning.sharding_options")
+tensor_parallel = Lazy("elaswave.integrations.sharding.tensor_parallel")
+
+
+def divided(style):
+    """As `from_pretrained` marks a model with tensor parallelism."""
+    model = nn.Linear(2, 2)
+    config = SimpleNamespace(distributed_config=SimpleNamespace(tp_size=2, dp_replicate_size=1, fsdp_size=1))
+    vars(model).update(_tp_size=2, tp_plan={"weight": style}, config=config)
+    return model
 
 
 def random_model(depth):
@@ -75,7 +86,17 @@ def test_the_options_of_strategies_are_carried_out():
         (lambda: strategies.read_strategy(of_trainer.FSDPStrategy(param_init_fn=print), None), "param_init_fn"),
         (lambda: strategies.read_strategy(type("Own", (of_fabric.FSDPStrategy,), {})(), None), "Own"),
         (lambda: strategies.read_strategy(of_trainer.ModelParallelStrategy(2, 2), None), "tensor_parallel_size"),
-        (lambda: plugins.take_plugins({"parallelism_config": accelerate.ParallelismConfig(tp_size=2)}), "tp_size"),
+        (lambda: plugins.take_plugins({"parallelism_config": accelerate.ParallelismConfig(cp_size=2)}), "cp_size"),
+        (
+            lambda: plugins.take_plugins(
+                {"deepspeed_plugin": "any", "parallelism_config": accelerate.ParallelismConfig(sp_size=2)}
+            ),
+            "sp_size",
+        ),
+        (lambda: tensor_parallel.sharding_for(nn.Linear(2, 2), Sharding(groups=Groups(tensor=2))), "tp_size"),
+        (lambda: tensor_parallel.sharding_for(divided("colwise"), Sharding()), "excludes FSDP"),
+        (lambda: tensor_parallel.sharding_for(divided("packed_colwise"), None), "packed_colwise"),
+        (lambda: tensor_parallel.sharding_for(nn.Sequential(divided("colwise")), None), "adapters"),
         (lambda: plugins.take_plugins({"deepspeed_plugins": {"student": 1, "teacher": 2}}), "student, teacher"),
     ],
 )

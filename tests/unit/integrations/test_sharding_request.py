@@ -15,7 +15,7 @@ from elaswave.errors import ConfigError
 from elaswave.integrations.sharding.fsdp import read_fsdp
 from elaswave.integrations.sharding.model import blocks_of
 from elaswave.integrations.sharding.optimizers import make_optimizer, make_scheduler
-from elaswave.integrations.sharding.request import Sharding, Wrapping
+from elaswave.integrations.sharding.request import Groups, Sharding, Wrapping
 from elaswave.integrations.sharding.variables import read_variables
 from elaswave.integrations.sharding.zero import read_zero
 
@@ -23,6 +23,7 @@ transformers = Lazy("transformers")
 arguments = Lazy("elaswave.integrations.training_arguments")
 request = Lazy("elaswave.integrations.trainer.request")
 
+PARALLEL = {"ACCELERATE_USE_PARALLELISM_CONFIG": "true"}
 ZERO3 = {
     "bf16": {"enabled": "auto"},
     "fp16": {"enabled": "auto", "loss_scale": 0, "hysteresis": 2},
@@ -49,6 +50,11 @@ ZERO3 = {
         ),
         ({"sharding_strategy": 3}, [], {"reshard_after_forward": False, "shard_size": 1}),
         ({"dp_replicate_size": "2", "dp_shard_size": "4", "tp_size": "1"}, [], {"shard_size": 4}),
+        (
+            {"dp_shard_size": "4", "cp_size": "2", "cp_comm_strategy": "alltoall"},
+            [],
+            {"groups": Groups(context=2, shards=4, rotation="alltoall")},
+        ),
         ({"fsdp_transformer_layer_cls_to_wrap": "A, B"}, [], {"block_classes": ("A", "B")}),
         (
             {"auto_wrap_policy": "SIZE_BASED_WRAP", "min_num_params": "1e3"},
@@ -79,7 +85,10 @@ def test_auto_values_are_left_to_the_framework_and_a_missing_clip_norm_is_that_o
     [
         (read_fsdp, {"xla": True}, "xla"),
         (read_fsdp, {"new_option": "on", "newer_option": 7}, "new_option.*newer_option"),
-        (read_fsdp, {"cp_size": 2}, "cp_size"),
+        (read_fsdp, {"sp_size": 2}, "sp_size"),
+        (read_variables, PARALLEL | {"PARALLELISM_CONFIG_CP_SIZE": "2"}, "cp_size.*needs FSDP"),
+        (read_variables, PARALLEL | {"PARALLELISM_CONFIG_TP_SIZE": "2", "ACCELERATE_USE_FSDP": "1"}, "tp_size"),
+        (read_variables, PARALLEL | {"PARALLELISM_CONFIG_SP_SIZE": "2", "ACCELERATE_USE_DEEPSPEED": "1"}, "sp_size"),
         (read_fsdp, {"cpu_offload": "perhaps"}, "cpu_offload"),
         (read_fsdp, {"reshard_after_forward": 8}, "reshard_after_forward"),
         (read_zero, {"fp16": {"enabled": True}}, "fp16.enabled"),
