@@ -201,6 +201,7 @@ TRAINER_INTERNALS = Patch(
         "_save_optimizer_and_scheduler, _load_from_checkpoint, _load_optimizer_and_scheduler, _load_best_model, "
         "_tr_loss, _total_loss_scalar, _globalstep_last_logged, _initial_num_input_tokens_seen, _train_batch_size}",
         "transformers.training_args:TrainingArguments._n_gpu",
+        "transformers.modeling_utils:PreTrainedModel._tp_size",
         "accelerate.state:GradientState.{_add_dataloader, _remove_dataloader}",
         "transformers.integrations.integration_utils:{WandbCallback._initialized, MLflowCallback._initialized}",
     ),

@@ -375,8 +375,8 @@ def _only_if(is_due: Callable[[], bool], function: Callable[..., Any] | None) ->
 
 
 def _refuse_tensor_parallelism(objects: Iterable[Any]) -> None:
-    for model in (given for given in objects if isinstance(given, torch.nn.Module)):
-        if (size := getattr(model, "tp_size", None) or 1) > 1:
+    for size in (getattr(given, "tp_size", None) for given in objects if isinstance(given, torch.nn.Module)):
+        if isinstance(size, int) and size > 1:
             raise NotElastic("DistributedConfig.tp_size", size, "needs a parallelism_config with the same tp_size")
 
 

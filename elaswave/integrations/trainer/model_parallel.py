@@ -10,14 +10,13 @@ from elaswave.errors import NotElastic
 from elaswave.integrations.sharding.request import DISPATCHED, FP16_REFUSAL, Sharding
 from elaswave.integrations.trainer.attributes import replaced
 from elaswave.integrations.trainer.progress import other_modules
-from elaswave.integrations.trl import rollouts
 
 NOT_ELASTIC = "is not elastic with tensor or context parallelism"
 
 
 def create_accelerator(trainer: Any, asked: Sharding | None, create: Callable[[], None]) -> Sharding | None:
     """Returns the sharding, of which the model may tell, too. Accelerate would build a mesh for such a model."""
-    is_divided = (getattr(trainer.model, "tp_size", None) or 1) > 1
+    is_divided = (getattr(trainer.model, "_tp_size", None) or 1) > 1
     if not (is_divided or (asked and asked.groups)):
         create()
         return asked
@@ -40,8 +39,6 @@ def check_training(trainer: Any) -> None:
     for name in ("predict_with_generate", "bf16_full_eval"):
         if getattr(args, name, False):
             raise NotElastic(f"TrainingArguments.{name}", True, NOT_ELASTIC)
-    if rollouts.generates(trainer):
-        raise NotElastic("trainer", type(trainer).__name__, f"generates, which {NOT_ELASTIC}")
     for name, module in other_modules(trainer).items():
         if [*module.parameters()]:
             raise NotElastic("trainer", name, f"is a second model, which {NOT_ELASTIC}")

@@ -23,6 +23,7 @@ from elaswave.integrations.interface.releases import check_releases
 from elaswave.integrations.trainer.attributes import replaced
 from elaswave.integrations.trainer.generation import whole_weights
 from elaswave.integrations.trainer.metrics import is_trl_trainer, metric_lists
+from elaswave.integrations.trainer.model_parallel import NOT_ELASTIC
 from elaswave.integrations.trainer.steps import StepAbandoned, TrainerSteps
 from elaswave.integrations.trl.metrics import (
     BatchMetrics,
@@ -98,6 +99,8 @@ def steps_of(trainer: Any, job: Job, workers: int, checkpoint: str | None) -> Tr
     accumulation = args.gradient_accumulation_steps
     if not is_trl_trainer(trainer):
         return TrainerSteps(trainer, job, workers)
+    if generates(trainer) and trainer.accelerator.parallelism_config is not None:
+        raise NotElastic("trainer", type(trainer).__name__, f"generates, which {NOT_ELASTIC}")
     iterations = getattr(args, "num_iterations", None) or 1
     parts = getattr(args, "steps_per_generation", None) or accumulation
     if hasattr(trainer, "_generate_and_score_completions"):
