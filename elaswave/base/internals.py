@@ -174,12 +174,13 @@ ACCELERATOR_INTERNALS = Patch(
     name="accelerator-internals",
     reads=(
         "accelerate.state:GradientState.{_add_dataloader, _remove_dataloader}",
-        "accelerate.accelerator:Accelerator.{_models, _optimizers, _schedulers, _prepare_tp}",
+        "accelerate.accelerator:Accelerator.{_models, _optimizers, _schedulers}",
         "accelerate.data_loader:DataLoaderDispatcher._drop_last",
         "torch.utils.data.dataloader:DataLoader._iterator",
     ),
     rewrites={
         "accelerate.accelerator:Accelerator._do_sync": ("9bc80037",),
+        "accelerate.accelerator:Accelerator._prepare_tp": ("88383fb6",),
         "accelerate.accelerator:Accelerator.backward": ("bc66b025",),
         "accelerate.accelerator:Accelerator.prepare_data_loader": ("097d2911",),
         "accelerate.accelerator:Accelerator.prepare_scheduler": ("a2af571e",),

@@ -267,9 +267,7 @@ class BatchwiseTraining:
     def _batches_before(self, step: Step) -> int:
         """How many batches of the epoch each worker has before the current one, if all workers are there."""
         loop = loop_of(self.job)
-        return (
-            step.batches.start + (loop.assignment.current if loop.status.is_computing else 0)
-        ) // self.data_ranks
+        return (step.batches.start + (loop.assignment.current if loop.status.is_computing else 0)) // self.data_ranks
 
     def _epoch_batches(self, loader: DataLoader, number: int, skipped: int) -> Epoch:
         """This worker's batches of the next epoch, or of the rest of the epoch in which a checkpoint was saved."""
