@@ -131,7 +131,8 @@ FSDP_INTERNALS = Patch(
         "torch.distributed.fsdp._fully_shard._fsdp_api:{AllGather, ReduceScatter}",
         "torch.distributed.fsdp._fully_shard._fsdp_common:{FSDPMeshInfo, HSDPMeshInfo}",
         "torch.distributed.fsdp._fully_shard._fsdp_state:FSDPState.{_fsdp_param_groups, _is_root, _reset_iter_state, "
-        "_lazy_init}",
+        "_lazy_init, _state_ctx}",
+        "torch.distributed.fsdp._fully_shard._fsdp_state:FSDPStateContext.all_states",
         "torch.distributed.fsdp._fully_shard._fsdp_param_group:FSDPParamGroup.{_init_mp_dtypes, _to_sharded, "
         "_all_gather_comm, _reduce_scatter_comm, _all_reduce_hook}",
         "torch.distributed.fsdp._fully_shard._fsdp_param:FSDPParam.{_orig_size, _sharding_spec, _sharded_param_data, "

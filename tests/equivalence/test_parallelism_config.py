@@ -18,6 +18,7 @@ from torch.testing import assert_close
 pytestmark = needs("dev", "trl")
 
 SCRIPT = str(ROOT / "tests/support/groups_script.py")
+FALLS_BACK = "as under torchrun"
 EXACTLY = {"rtol": 0, "atol": 0}
 WITHIN_ROUNDING = {"rtol": 1e-4, "atol": 1e-5}
 LAUNCHED = {
@@ -73,10 +74,11 @@ class Case:
     def elastic(self, folder: Path, **more) -> dict:
         with closing(TrainJob(folder)) as job:
             agent = self.start(job, **more)
-            status = job.ended(agent, 240)
+            job._until(lambda: agent.poll() is not None or FALLS_BACK in job.output(agent), 240, "the job's end")
+            status = agent.poll()
             self.output = job.output(agent)
         assert status == 0, self.output
-        assert not any(word in self.output for word in ("as under torchrun", "Traceback")), self.output
+        assert not any(word in self.output for word in (FALLS_BACK, "Traceback")), self.output
         assert len([*folder.glob("died*")]) == len([*filter(None, more.get("DIE", "").split(","))]), self.output
         return results_in(folder)
 
@@ -164,5 +166,5 @@ def test_without_a_replacement_a_tensor_parallel_trainer_saves_its_optimizer_and
 def test_an_evaluation_before_the_training_falls_back_and_is_named(models, tmp_path):
     with closing(TrainJob(tmp_path)) as job:
         agent = Case(models, "trainer", tp=2, evaluates_first=True).start(job)
-        job.wait_output(agent, "as under torchrun")
+        job.wait_output(agent, FALLS_BACK)
         assert "set eval_on_start instead" in job.output(agent)

@@ -467,11 +467,12 @@ def _stand_for(old: dist.ProcessGroup, new: dist.ProcessGroup) -> None:
 
 def end_passes(units: Sequence[tuple[Any, Unit]]) -> None:
     """Forget a forward or backward pass that the script may have left unfinished."""
-    for module, unit in units:
-        if not isinstance(unit, FSDPParamGroup):
-            continue
-        if (state := module._get_fsdp_state())._is_root:
+    of_fsdp = [(module, unit) for module, unit in units if isinstance(unit, FSDPParamGroup)]
+    contexts = dict.fromkeys(module._get_fsdp_state()._state_ctx for module, _ in of_fsdp)
+    for state in (state for context in contexts for state in context.all_states):
+        if state._is_root:  # it has no unit if its blocks have all parameters
             state._reset_iter_state()
+    for _, unit in of_fsdp:
         unit._to_sharded()
         for part in unit.fsdp_params:  # what an error in backward has left would become part of the next gradients
             part.unsharded_accumulated_grad = None

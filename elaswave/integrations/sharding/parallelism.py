@@ -15,7 +15,7 @@ PARALLELISM_CONFIG = Patch(
     name="parallelism-config",
     reads=(
         "torch.distributed.device_mesh:DeviceMesh.{_flatten, _get_root_mesh}",
-        "accelerate.accelerator:Accelerator._prepare_device_mesh",
+        "accelerate.accelerator:Accelerator.{_prepare_device_mesh, _prepare_cp}",
     ),
     reason=(
         "Accelerate would build its mesh on a process group of fixed size, and divide the data by it. It gets the "
@@ -73,9 +73,11 @@ def show_config(accelerator: Any, groups: Groups) -> None:
     )
     show_plugins(accelerator, parallelism_config=property(lambda _: config))
     accelerator._prepare_device_mesh = lambda: None
+    accelerator._prepare_cp = lambda *objects: objects  # a Trainer prepares its loaders before there is a mesh
 
 
 def show_mesh(accelerator: Any, of_fsdp: DeviceMesh) -> None:
     root = of_fsdp._get_root_mesh()
+    vars(accelerator).pop("_prepare_cp", None)
     accelerator.parallelism_config.device_mesh = root
     show_plugins(accelerator, device_mesh=property(lambda _: root))
