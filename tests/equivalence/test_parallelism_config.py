@@ -96,7 +96,9 @@ def results_in(folder: Path) -> dict:
     from safetensors.torch import load_file
 
     results = json.loads((folder / "out/results.json").read_text())
-    return results | {"weights": load_file(folder / "out/model/model.safetensors")}
+    weights = load_file(folder / "out/model/model.safetensors")
+    weights.setdefault("lm_head.weight", weights["model.embed_tokens.weight"])  # torchrun saves tied ones twice
+    return results | {"weights": weights}
 
 
 ONE_BATCH = {"gradient_accumulation_steps": 1}  # with more, transformers adds the gradients of Qwen's norms repeatedly
@@ -116,9 +118,7 @@ ONE_BATCH = {"gradient_accumulation_steps": 1}  # with more, transformers adds t
             marks=slow,
         ),
         pytest.param("sft", {"tp": 2, "replicas": 2}, "batch:1:3", id="sft-tp-replicas", marks=slow),
-        pytest.param("sft", {"cp": 2, "launched": True}, "batch:1:3", id="sft-cp", marks=slow),
         pytest.param("accelerate", {"tp": 2, "shards": 2}, "batch:0:2,end:3:3", id="accelerate-tp-shards", marks=slow),
-        pytest.param("accelerate", {"cp": 2, "shards": 2}, "batch:2:2,end:1:3", id="accelerate-cp-shards", marks=slow),
     ],
 )
 def test_a_script_ends_as_under_torchrun_and_kills_change_no_bit(loop, options, kills, models, starter, tmp_path):

@@ -44,6 +44,8 @@ class CarriedGroup:
         self.size = group.size
 
     def all_gather(self, x: torch.Tensor, out: torch.Tensor) -> None:
+        if x.is_cpu:  # it may be a gathered weight, which FSDP2 couldn't free once the links have viewed its memory
+            x = x.clone()
         if x.numel():
             self._carry(x.device, x.is_floating_point(), lambda group: group.all_gather(x, out))
 

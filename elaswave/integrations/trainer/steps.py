@@ -160,9 +160,9 @@ class TrainerSteps:
     def _train_on(self, model: Any, step: Step, inputs: Any, items: Any, *, loss_factor: float = 1.0) -> None:
         trainer = self._trainer
         trainer.state.num_input_tokens_seen = 0
-        with world.alone():
-            trainer._track_num_input_tokens(inputs)
         loss = sum(trainer.training_step(model, inputs, items) for _ in range(self.micro_steps))
+        with world.alone():  # only now, as context parallelism has cut the batch in place
+            trainer._track_num_input_tokens(inputs)
         step.log(_flos=float(trainer.floating_point_ops(inputs)), loss=loss * loss_factor)
         step.log(_tokens=trainer.state.num_input_tokens_seen)
 
