@@ -129,6 +129,7 @@ def test_a_script_ends_as_under_torchrun_and_kills_change_no_bit(loop, options, 
 
 
 @slow
+@pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
 @pytest.mark.parametrize(
     ("loop", "options", "checkpoint"),
     [("trainer", {"cp": 2}, "out/checkpoint-2"), ("accelerate", {"tp": 2, "saves": True}, "out/state")],
@@ -155,7 +156,7 @@ def test_half_of_the_groups_resume_a_frameworks_checkpoint_with_the_same_bits(
 def test_without_a_replacement_a_tensor_parallel_trainer_saves_its_optimizer_and_resumes(models, tmp_path):
     case = Case(models, "trainer", tp=2, arguments={"optim": "adamw_torch"})
     with closing(TrainJob(tmp_path / "ended")) as job:
-        agent = case.start(job, restarts=0, DIE="batch:1:4")
+        agent = case.start(job, restarts=0, DIE="end:1:3")
         assert job.ended(agent, 240)
         settings = resuming(tmp_path / "ended", job.output(agent))
     resumed = case.elastic(tmp_path / "resumed", ELASWAVE_SETTINGS=settings)
