@@ -5,6 +5,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 import torch
+from torch.distributed import distributed_c10d
 from torch.distributed.tensor import DTensor, Replicate, Shard
 
 from elaswave.engines.sharded.gathered import is_gathered
@@ -29,15 +30,16 @@ def gather_to_main(engine: "ShardedEngine", tensor: DTensor, dtype: torch.dtype)
         engine.communicate(partial(_send_rows, engine.loop.workers.group, shards, dtype, whole))
         return whole
 
-    is_by_rows = engine.script_grid.tensor == 1 and _has_plain_rows(shards)
-    return engine.whole_tensors.gather(attempt) if is_by_rows else shards.full_tensor()
+    return engine.whole_tensors.gather(attempt) if _has_plain_rows(shards) else shards.full_tensor()
 
 
 def _has_plain_rows(tensor: DTensor) -> bool:
     """As FSDP2 shards, also with replicas; not with tensor parallelism."""
     ranks = tensor.device_mesh.mesh.flatten().tolist()
     is_by_rows = tuple(tensor.placements) in ((Shard(0),), (Replicate(), Shard(0)))
-    return is_by_rows and ranks == [*range(len(ranks))] and type(tensor.to_local()) is torch.Tensor
+    return (
+        is_by_rows and ranks == [*range(distributed_c10d.get_world_size())] and type(tensor.to_local()) is torch.Tensor
+    )
 
 
 def _send_rows(group: Group, tensor: DTensor, dtype: torch.dtype, whole: torch.Tensor | None) -> None:
