@@ -178,13 +178,14 @@ def test_an_older_checkpoint_with_sharded_experts_resumes_with_expert_parallelis
     """Of three batches, a group computes the last beside a repeated one, whose auxiliary loss must not count."""
     sizes = "--step_scheduler.global_batch_size=6", "--model.backend.dispatcher=deepep"
     run = Automodel(tmp_path, data, *PARALLEL, *FLOAT32, *sizes, *options, model="qwen3_moe", **QUICK)
-    run.train("sharded", 1)
+    assert "balances the experts over other samples" not in run.train("sharded", 1)
     path = tmp_path / "sharded/epoch_0_step_1/elaswave.json"
     position = json.loads(path.read_text())
     assert position.pop("expert_parallel_degree") == 1
     path.write_text(json.dumps(position))
     shown = run.train("divided", 4, f"--checkpoint.restore_from={path.parent}")
     assert "the dispatcher is torch in place of deepep" in shown
+    assert shown.count("balances the experts over other samples") == 1
     assert shown.count("the checkpoint is of") == shown.count("auxiliary loss counts alike") == 1
     run.check_close("divided", "sharded")
 

@@ -65,6 +65,11 @@ AUTOMODEL_RECIPE = Patch(
     switch="`ELASWAVE_OWN_PROCESSES=1`: Automodel keeps its processes, and all start again after a failure.",
 )
 
+OTHER_BALANCE = (
+    "a batch has consecutive samples, where plain Automodel deals them out to its ranks, so the auxiliary loss "
+    "balances the experts over other samples of the same step; ELASWAVE_OWN_PROCESSES=1 gives plain Automodel's"
+)
+
 AUTOMODEL_INTERNALS.check()
 AUTOMODEL_RECIPE.check()
 
@@ -114,6 +119,8 @@ class Recipe(PlainRecipe):
         self._runtime.scale_injected_gradients(experts.scale_auxiliary_losses)
         if starts_as_main() and (notice := self._checkpoints.notice(has_auxiliary_loss=self._routers.have_losses)):
             log.info(notice)
+        if starts_as_main() and self._routers.have_losses and settings.deals_out_samples(self.cfg):
+            log.warning(OTHER_BALANCE)
 
     def _build(self, build_model: Callable[..., nn.Module], *arguments: Any, **options: Any) -> nn.Module:
         model = build_model(*arguments, **options)

@@ -82,6 +82,12 @@ def changes(config: Any) -> Iterator[str]:
         yield f"the dispatcher is torch in place of {dispatcher}, as plain Automodel can't resume this checkpoint"
 
 
+def deals_out_samples(config: Any) -> bool:
+    """Whether plain Automodel would give a batch samples that don't follow each other."""
+    ranks = initial_workers() // (config.get("distributed.tp_size") or 1)
+    return ranks > 1 and (config.get("step_scheduler.local_batch_size") or 1) > 1
+
+
 def present_grid(config: Any) -> Grid:
     """With as many shards as there are workers for."""
     given = parse_distributed_section(config.distributed.to_dict())
