@@ -9,7 +9,6 @@ In a script with several trainings, the earlier ones resume from the checkpoints
 import json
 import os
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -20,8 +19,8 @@ from elaswave.base.clock import Deadline
 from elaswave.base.files import write_file
 from elaswave.base.topology import View
 from elaswave.core.checkpoints import Checkpoints
-from elaswave.core.waiting import POLL_S
-from elaswave.errors import DeadlineExceeded, LaunchError, Unrecoverable
+from elaswave.core.waiting import poll_views
+from elaswave.errors import LaunchError, Unrecoverable
 from elaswave.launch import seal
 from elaswave.launch.bootstrap import EXIT_GOES_BACK
 from elaswave.launch.command import tell_user
@@ -229,8 +228,7 @@ class Restart:
             are_coming = len(client.newest_view.members) + len(client.coming_ranks) >= request.num_workers
             if deadline.passed() or client.is_leaving or not are_coming:
                 break
-            with suppress(DeadlineExceeded):
-                client.wait_view(member.newest_epoch(), Deadline(POLL_S, member.recorder.clock))
+            poll_views(member)
         return view
 
     def note_commit(self) -> None:

@@ -83,8 +83,7 @@ class ReplacementWait:
                 return None
             if is_needed:
                 show_progress(member)
-            with suppress(DeadlineExceeded):
-                member.client.wait_view(member.newest_epoch(), Deadline(POLL_S, member.recorder.clock))
+            poll_views(member)
 
     def await_view(self, reason: str) -> None:
         """Raises PeerLost, which makes the recovery enter the `next_view`; returns if none comes."""
@@ -129,6 +128,12 @@ class ReplacementWait:
         member.recorder.emit(Waiting, step=member.step, message=message, waited_s=waited_s)
         if self._informs_user:
             tell_user(message)
+
+
+def poll_views(member: "Member") -> None:
+    """Wait a moment, or until a newer view has arrived."""
+    with suppress(DeadlineExceeded):
+        member.client.wait_view(member.newest_epoch(), Deadline(POLL_S, member.recorder.clock))
 
 
 def show_progress(member: "Member") -> None:
