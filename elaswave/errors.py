@@ -19,22 +19,31 @@ class ConfigError(ElasWaveError, ValueError):
         self.key = key
         self.value = value
         self.remedy = remedy
+        self.explanation = remedy  # all of the message behind the value
 
     def or_for_frameworks(self, message: str) -> Self:
         """Give the message for a script that doesn't use ElasWave's API."""
         self.for_frameworks = message
         return self
 
-    def __reduce__(self) -> tuple[type[Self], tuple[str, object, str], dict[str, object]]:
+    def __reduce__(self) -> tuple[type[Self], tuple[object, ...], dict[str, object]]:
         """Make the error picklable, so that another process can raise it."""
         return type(self), (self.key, self.value, self.remedy), vars(self)
 
 
 class NotElastic(ConfigError):
-    """The script is valid, but does something that is not elastic; the message gives the reason and a remedy.
+    """The script is valid, but does something that is not elastic; `reason` says why, and `remedy` what to do.
 
     An unedited script that gets it in its first steps falls back: it begins again, and restarts after a failure.
     """
+
+    def __init__(self, key: str, value: object, reason: str, remedy: str) -> None:
+        super().__init__(key, value, with_remedy(reason, remedy))
+        self.reason = reason
+        self.remedy = remedy
+
+    def __reduce__(self) -> tuple[type[Self], tuple[object, ...], dict[str, object]]:
+        return type(self), (self.key, self.value, self.reason, self.remedy), vars(self)
 
 
 class WorkersDiffer(ConfigError):
@@ -117,6 +126,11 @@ class Unrecoverable(ElasWaveError):
 
 class BenchError(ElasWaveError):
     """A contender of a benchmark failed or timed out, so nothing was measured."""
+
+
+def with_remedy(reason: str, remedy: str) -> str:
+    """A remedy of whole sentences begins with a capital."""
+    return f"{reason}{'.' if remedy[:1].isupper() else ';'} {remedy}"
 
 
 def is_failure(error: BaseException | None) -> TypeGuard[BaseException]:

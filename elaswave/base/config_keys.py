@@ -6,7 +6,7 @@ from typing import Any
 from elaswave.errors import ConfigError, NotElastic
 
 AUTO = "auto"  # in a DeepSpeed config: the framework fills in its own value
-NOT_SUPPORTED = "has no counterpart in elastic training; remove it"
+NOT_SUPPORTED = "has no counterpart in elastic training"
 TRUTH = dict.fromkeys(("1", "true", "yes", "y", "on"), True) | dict.fromkeys(("0", "false", "no", "n", "off"), False)
 
 
@@ -57,8 +57,8 @@ class Keys:
     def error(self, name: str, value: Any, why: str) -> ConfigError:
         return ConfigError(f"{self._source}{name}", value, why)
 
-    def refusal(self, name: str, value: Any, why: str) -> NotElastic:
-        return NotElastic(f"{self._source}{name}", value, why)
+    def refusal(self, name: str, value: Any, reason: str, remedy: str) -> NotElastic:
+        return NotElastic(f"{self._source}{name}", value, reason, remedy)
 
     def finish(self, without_effect: Container[str]) -> tuple[str, ...]:
         """Returns the keys left that change no result; raises NotElastic with all others that turn something on."""
@@ -69,5 +69,5 @@ class Keys:
         ]
         if refused:
             others = f"; likewise {', '.join(refused[1:])}" if refused[1:] else ""
-            raise self.refusal(refused[0], self._left[refused[0]], NOT_SUPPORTED + others)
+            raise self.refusal(refused[0], self._left[refused[0]], NOT_SUPPORTED, f"remove it{others}")
         return tuple(f"{self._source}{key}" for key in self._left)

@@ -194,8 +194,7 @@ def enter(device: torch.device, *, exactly: bool = True, replaces: bool = False)
         torch.backends.cudnn.benchmark = False  # kernels must not be chosen by their speed
         if device.type == "cuda" and (workspace := os.environ.get(WORKSPACE, "")) not in REPRODUCIBLE_WORKSPACES:
             remedy = f"leave it out, use {REPRODUCIBLE_WORKSPACES[0]!r}, or {FAST_NUMERICS_REMEDY}"
-            problem = f"matrix products are not deterministic; {remedy}"
-            raise NotElastic(WORKSPACE, workspace, problem)
+            raise NotElastic(WORKSPACE, workspace, "matrix products are not deterministic", remedy)
     if replaces:
         wait_until_freed(lambda: memory(device).free_bytes)
 
@@ -288,10 +287,8 @@ def usage(device: torch.device, *, exactly: bool = True) -> Usage:
     if device == CPU:
         return {}
     if exactly and torch.backends.cudnn.benchmark:
-        problem = (
-            f"kernels chosen by their speed give other results on each worker; remove it, or use {FAST_NUMERICS_REMEDY}"
-        )
-        raise NotElastic("torch.backends.cudnn.benchmark", True, problem)
+        reason = "kernels chosen by their speed give other results on each worker"
+        raise NotElastic("torch.backends.cudnn.benchmark", True, reason, f"remove it, or use {FAST_NUMERICS_REMEDY}")
     fields: Usage = {
         "device": str(device),
         "device_bytes": peak_memory(device),

@@ -10,8 +10,7 @@ STANDALONE = "pytorch-lightning"
 STANDALONE_NAMES = {"lightning.pytorch": "pytorch_lightning", "lightning.fabric": "lightning_fabric"}
 PACKAGES = (UNIFIED, *STANDALONE_NAMES.values())
 IMPORTED_TOGETHER = (
-    "is used beside {other}, which the script or one of its libraries has imported; only one can be elastic. Import "
-    "everything from {other}"
+    "is used beside {other}, which the script or one of its libraries has imported; only one can be elastic"
 )
 
 _chosen: str | None = None
@@ -20,7 +19,8 @@ _chosen: str | None = None
 def choose(distribution: str) -> None:
     global _chosen
     if _chosen not in (None, distribution):
-        raise NotElastic("the package", distribution, IMPORTED_TOGETHER.format(other=_chosen))
+        reason = IMPORTED_TOGETHER.format(other=_chosen)
+        raise NotElastic("the package", distribution, reason, f"Import everything from {_chosen}")
     _chosen = distribution
 
 

@@ -87,7 +87,7 @@ class Patch:
         return all(release >= first for group, first in self.since.items() if target in _expanded(group))
 
     def error(self, problem: str) -> NotElastic:
-        return NotElastic(distribution_of(self.package), installed(self.package), f"{problem}: {self.remedy}")
+        return NotElastic(distribution_of(self.package), installed(self.package), problem, self.remedy)
 
     def check(self) -> None:
         """Raise ConfigError if the installed release doesn't fit; from now on the patch counts as in use."""

@@ -77,11 +77,8 @@ def check_torch_for_fsdp(version: str) -> None:
     """Raise ConfigError unless models of `fully_shard` can be trained with this version of torch."""
     if not TORCH_FOR_FSDP.include(release_of(version)):
         remedy = f"pip install '{TORCH_FOR_FSDP.requirement('torch')}'"
-        raise NotElastic(
-            "torch",
-            str(version),
-            f"a script that imports fully_shard, or calls job.mesh, needs {TORCH_FOR_FSDP}: {remedy}",
-        )
+        reason = f"a script that imports fully_shard, or calls job.mesh, needs {TORCH_FOR_FSDP}"
+        raise NotElastic("torch", str(version), reason, remedy)
 
 
 def installed(package: str) -> str | None:

@@ -31,7 +31,7 @@ def run(argv: Sequence[str]) -> int:
         if error.key not in (folders.RESUME_SETTING, "run"):
             raise
         place = "" if str(error.value) == arguments.checkpoint else f"{error.value}: "
-        raise ConfigError("CHECKPOINT", arguments.checkpoint, f"{place}{error.remedy}") from error
+        raise ConfigError("CHECKPOINT", arguments.checkpoint, f"{place}{error.explanation}") from error
     except OSError as error:
         raise ConfigError("FILE", arguments.file, f"cannot be written: {error.strerror or error}") from error
 

@@ -23,7 +23,7 @@ def read_once(group: Group | None, read: Callable[[], Value], ranks: Sequence[in
         try:
             outcome["value"] = read()
         except ConfigError as error:
-            outcome["error"] = error.key, str(error.value), error.remedy
+            outcome["error"] = error.key, str(error.value), error.explanation
     if others:
         outcome = states.send_to(group, outcome, reader, others)
     if "error" in outcome:

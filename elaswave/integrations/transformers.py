@@ -209,8 +209,9 @@ class Elastic(_AnyTrainer):
 
     def hyperparameter_search(self, *_: Any, **__: Any) -> Any:
         """Not elastic: trials have different lengths."""
-        why = "is not elastic; search with transformers' own Trainer, then train with this one"
-        raise NotElastic("trainer", "hyperparameter_search", why)
+        reason = "is not elastic"
+        remedy = "search with transformers' own Trainer, then train with this one"
+        raise NotElastic("trainer", "hyperparameter_search", reason, remedy)
 
     def _inner_training_loop(self, *args: Any, resume_from_checkpoint: str | None = None, **more: Any) -> Any:
         saved = saved_scales(resume_from_checkpoint)
@@ -355,8 +356,9 @@ class Elastic(_AnyTrainer):
                     end_epoch()
                     self.__load_best_in_step()
                 elif self.control.should_epoch_stop:
-                    why = "an epoch can't be left before its end; set should_training_stop, or a smaller max_steps"
-                    raise NotElastic("control.should_epoch_stop", True, why)
+                    reason = "an epoch can't be left before its end"
+                    remedy = "set should_training_stop, or a smaller max_steps"
+                    raise NotElastic("control.should_epoch_stop", True, reason, remedy)
             if self.__is_offered_again(step):
                 assert self.__next_step is not None
                 self.__begin_again(self.__next_step, trial, ignore_keys_for_eval)

@@ -166,8 +166,8 @@ class Kept:
         parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
         trained_name = next((names[id(parameter)] for parameter in parameters if id(parameter) in names), "")
         if trained_name and not any(candidate is optimizer for candidate in candidates):
-            why = f"trains {trained_name} of a kept model, and is not kept: call job.keep(model, optimizer) with it"
-            error = NotElastic("optimizer", type(optimizer).__name__, why)
+            reason = f"trains {trained_name} of a kept model, and is not kept"
+            error = NotElastic("optimizer", type(optimizer).__name__, reason, "call job.keep(model, optimizer) with it")
             raise error.or_for_frameworks(UNKNOWN_OPTIMIZER.format(type(optimizer).__name__, trained_name))
         self._checked_optimizers.add(id(optimizer))
 
@@ -437,15 +437,13 @@ def _check_module(module: nn.Module, *, takes_sharded: bool) -> None:
     """Refuse modules that can't be trained batch by batch, by name."""
     for name, layer in module.named_modules():
         if isinstance(layer, nn.SyncBatchNorm):
-            why = "is a SyncBatchNorm, which needs all workers at once; use BatchNorm"
-            raise NotElastic("model", name, why)
+            raise NotElastic("model", name, "is a SyncBatchNorm, which needs all workers at once", "use BatchNorm")
         if isinstance(layer, nn.parallel.DistributedDataParallel) or type(layer).__name__ == "FullyShardedDataParallel":
-            raise NotElastic("model", type(layer).__name__, "keep the plain module; elaswave takes the wrapper's place")
+            reason = "is a wrapper, whose place elaswave takes"
+            raise NotElastic("model", type(layer).__name__, reason, "keep the plain module")
     for name, parameter in module.named_parameters():
         if isinstance(parameter, nn.parameter.UninitializedParameter):
-            raise NotElastic("model", name, "has no shape yet; run the model once on a batch, right after it is made")
+            raise NotElastic("model", name, "has no shape yet", "run the model once on a batch, right after it is made")
         if is_sharded(parameter) and not takes_sharded:
-            why = (
-                "is sharded over a process group of its own: leave out init_process_group, as ew.join() takes its place"
-            )
-            raise NotElastic("model", name, why)
+            reason = "is sharded over a process group of its own"
+            raise NotElastic("model", name, reason, "leave out init_process_group, as ew.join() takes its place")

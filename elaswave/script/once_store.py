@@ -47,7 +47,7 @@ def encode(result: Any) -> bytes:
     try:
         skeleton = states.pack(result, tensors)
     except ConfigError as error:
-        raise ConfigError("step.once", "its result", error.remedy) from None
+        raise ConfigError("step.once", "its result", error.explanation) from None
     text = json.dumps([skeleton, [not tensor.is_cpu for tensor in tensors]])
     entries = {SKELETON: torch.frombuffer(bytearray(text.encode()), dtype=torch.uint8)}
     for number, tensor in enumerate(tensors):

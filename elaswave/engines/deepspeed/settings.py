@@ -26,15 +26,14 @@ DEEPSPEED_CONFIG = Patch(
     switch="Only with ElasWave's DeepSpeed engine; run the script unedited instead.",
 )
 
-STAGE_ADVICE = "use 1 or 2: a stock engine is elastic with ZeRO stage 1 and 2"
 REFUSED_KEYS = {  # by dotted key: why it is refused, and what to do
-    "fp16.enabled": "its loss scale has a history of its own; use bf16",
-    "pipeline.stages": "list the layers of a PipelineModule on ElasWave's trainer instead",
-    "sequence_parallel_size": "only data parallelism is elastic here",
-    "tensor_parallel": "only data parallelism is elastic here",
-    "zero_optimization.offload_optimizer.device": "state on other devices is not copied; remove it",
-    "zero_optimization.round_robin_gradients": "parameters would change places with the number of ranks; use false",
-    "zero_optimization.zenflow": "its updates have a history of their own; remove it",
+    "fp16.enabled": ("its loss scale has a history of its own", "use bf16"),
+    "pipeline.stages": ("is not elastic here", "list the layers of a PipelineModule on ElasWave's trainer instead"),
+    "sequence_parallel_size": ("only data parallelism is elastic here", "remove it"),
+    "tensor_parallel": ("only data parallelism is elastic here", "remove it"),
+    "zero_optimization.offload_optimizer.device": ("state on other devices is not copied", "remove it"),
+    "zero_optimization.round_robin_gradients": ("parameters would change places with the number of ranks", "use false"),
+    "zero_optimization.zenflow": ("its updates have a history of their own", "remove it"),
 }
 
 
@@ -79,10 +78,12 @@ def check_engine(settings: Mapping[str, Any]) -> None:
     """Refuse what a stock engine can't do elastically."""
     stage = look_up(settings, "zero_optimization.stage")
     if stage not in (1, 2):
-        raise NotElastic("zero_optimization.stage", stage, STAGE_ADVICE)
-    for key, why in REFUSED_KEYS.items():
+        raise NotElastic(
+            "zero_optimization.stage", stage, "a stock engine is elastic with ZeRO stage 1 and 2", "use 1 or 2"
+        )
+    for key, (reason, remedy) in REFUSED_KEYS.items():
         if not is_off(value := look_up(settings, key)):
-            raise NotElastic(key, value, why)
+            raise NotElastic(key, value, reason, remedy)
 
 
 # DeepSpeed no longer reads an `elasticity` block. Here it still means what it did: the batch that is divisible by the

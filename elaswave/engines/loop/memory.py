@@ -48,7 +48,7 @@ def check_fit(
     remedy = "shard the model, see docs/sharded.md, or train fewer parameters"
     if (with_compact := needed(Numerics.COMPACT)) <= available:
         remedy = f"use --training.numerics=compact, which is reproducible, too, and needs {size(with_compact)}"
-    raise NotElastic("training.numerics", str(numerics), f"{problem}; {remedy}")
+    raise NotElastic("training.numerics", str(numerics), problem, remedy)
 
 
 def _state_to_come(optimizer: torch.optim.Optimizer, group: Mapping[str, Any]) -> int:

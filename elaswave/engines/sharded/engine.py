@@ -298,8 +298,9 @@ class ShardedEngine(LoopEngine):
             gc.collect()
         unkept_name, meshes = torch_fsdp.others_of(kept.units)
         if unkept_name:
-            why = "is sharded, but not kept: call job.keep with it, too; or delete it, if its training is over"
-            raise NotElastic("job.keep", unkept_name, why)
+            reason = "is sharded, but not kept"
+            remedy = "call job.keep with it, too; or delete it, if its training is over"
+            raise NotElastic("job.keep", unkept_name, reason, remedy)
         grid = torch_fsdp.grid_of(kept.units, torch_fsdp.context_of(meshes, kept.units))
         self.meshes.learn(meshes, kept.units, grid)
         if not self.has_begun:

@@ -70,7 +70,7 @@ def gathered(engine: "ShardedEngine", parameters: Sequence[Any], *, main_modifie
     """
     GATHERED_PARAMETERS.check()
     if main_modifies and engine.loop.status.is_computing:
-        raise NotElastic(NAME, "modifier_rank", "changes weights within a batch; do that between two steps")
+        raise NotElastic(NAME, "modifier_rank", "changes weights within a batch", "do that between two steps")
     wanted = {*map(id, parameters)} - _open.keys()
     all_parts = [part for _, unit in engine.kept.units for part in unit.fsdp_params]
     parts = [part for part in all_parts if id(part.sharded_param) in wanted]
@@ -133,5 +133,5 @@ def _adopt_from_main(engine: "ShardedEngine", parts: Sequence[Any], wholes: Sequ
 
 
 def _refuse_gradient(_: torch.Tensor) -> NoReturn:
-    why = "would lose the gradient of a gathered parameter; use it under no_grad(), or in its own module's forward"
-    raise NotElastic(NAME, "backward()", why)
+    reason = "would lose the gradient of a gathered parameter"
+    raise NotElastic(NAME, "backward()", reason, "use it under no_grad(), or in its own module's forward")

@@ -11,7 +11,7 @@ from torch.utils._pytree import tree_leaves
 from elaswave.base.log import log
 from elaswave.core.member import Member
 from elaswave.engines.sharded import torch_fsdp
-from elaswave.errors import LaunchError, NotElastic
+from elaswave.errors import LaunchError, NotElastic, with_remedy
 from elaswave.links.group import Group
 from elaswave.script.kept import is_sharded
 
@@ -21,8 +21,8 @@ if TYPE_CHECKING:
 Aliases = list[tuple[torch.Tensor, int | None]]
 ACTIVITY_MAX = 300  # characters of a peer's text in an error
 NOT_KEPT = (
-    "is sharded and used in more than one step, but not kept, so its shard is lost when a worker fails: put it in a "
-    "dict, and give that to job.keep, as in job.keep(model, optimizer, averages)"
+    "is sharded and used in more than one step, but not kept, so its shard is lost when a worker fails",
+    "put it in a dict, and give that to job.keep, as in job.keep(model, optimizer, averages)",
 )
 
 
@@ -43,11 +43,9 @@ class BatchGradients:
     def watch(self, parameter: nn.Parameter) -> None:
         """Called whenever a parameter has got a gradient."""
         if parameter not in self._expected:
-            why = (
-                "gets a gradient outside of its module's forward, as from a penalty on model.parameters(): compute "
-                "that in forward, where the parameter is whole, or use the optimizer's weight_decay"
-            )
-            raise NotElastic("a sharded parameter", f"of shape {tuple(parameter.shape)}", why)
+            reason = "gets a gradient outside of its module's forward, as from a penalty on model.parameters()"
+            remedy = "compute that in forward, where the parameter is whole, or use the optimizer's weight_decay"
+            raise NotElastic("a sharded parameter", f"of shape {tuple(parameter.shape)}", reason, remedy)
         if self._expected.pop(parameter):
             rows = torch_fsdp.own_rows(cast(torch.Tensor, parameter.grad))  # nobody may read them: they need no memory
             parameter.grad = torch_fsdp.with_rows(rows.new_empty(()).expand_as(rows), parameter)
@@ -71,11 +69,9 @@ class BatchGradients:
 
 
 def _refuse_gradient(parameter: nn.Parameter) -> NoReturn:
-    why = (
-        "is read or changed after a backward(), but no worker has the gradient of one batch of a sharded model: call "
-        "backward() only in the loop over the step's batches, and clip, log or zero gradients after that loop"
-    )
-    raise NotElastic(".grad of a sharded parameter", f"of shape {tuple(parameter.shape)}", why)
+    reason = "is read or changed after a backward(), but no worker has the gradient of one batch of a sharded model"
+    remedy = "call backward() only in the loop over the step's batches, and clip, log or zero gradients after that loop"
+    raise NotElastic(".grad of a sharded parameter", f"of shape {tuple(parameter.shape)}", reason, remedy)
 
 
 def refuse_global_batch(dims: Any, module: nn.Module, _: Any, output: Any) -> None:
@@ -83,8 +79,9 @@ def refuse_global_batch(dims: Any, module: nn.Module, _: Any, output: Any) -> No
     data_parallel = {*dims.shard_names, *dims.replicate_names}
     for tensor in tree_leaves(output):
         if is_sharded(tensor) and not data_parallel.isdisjoint(tensor.device_mesh.mesh_dim_names or ()):
-            why = "returns a DTensor of the batches of all workers: return its to_local(), and compute the loss of that"
-            raise NotElastic("dp_mesh_dims", torch_fsdp.name_of_module(module), why)
+            reason = "returns a DTensor of the batches of all workers"
+            remedy = "return its to_local(), and compute the loss of that"
+            raise NotElastic("dp_mesh_dims", torch_fsdp.name_of_module(module), reason, remedy)
 
 
 class UnkeptTensors:
@@ -118,7 +115,7 @@ class UnkeptTensors:
             _refuse_unkept(shape)
         if self._is_in_step() and not self._has_warned and self._kept.rank == 0:
             self._has_warned = True
-            log.warning(f"a tensor of shape {shape} {NOT_KEPT}")
+            log.warning(f"a tensor of shape {shape} {with_remedy(*NOT_KEPT)}")
 
     def aliases(self, state: Sequence[torch.Tensor]) -> Aliases:
         """Before the rows are cut anew: all sharded tensors, and which parameter or tensor of the `state` each is."""
@@ -148,7 +145,7 @@ def _apart_from(tensors: Iterable[torch.Tensor], known: Iterable[Any]) -> list[t
 
 
 def _refuse_unkept(shape: tuple[int, ...]) -> NoReturn:
-    raise NotElastic("job.keep", f"a tensor of shape {shape}", NOT_KEPT)
+    raise NotElastic("job.keep", f"a tensor of shape {shape}", *NOT_KEPT)
 
 
 def check_same_block(member: Member, group: Group, activity: str) -> None:

@@ -87,13 +87,13 @@ def _carry_out(engine: "ShardedEngine", judge: Callable[[ModelSize], Verdict]) -
     is_ample = judge_with(STATE_BYTES_MAX * weights.trained_elements).outcome is Outcome.FITS
     if all(gather_json(workers.group, is_ample)):  # after a failure in this check, some may have narrowed their sums
         return
-    outcome, text = judge_with(min(gather_json(workers.group, _optimizer_bytes(engine))))
-    if outcome is Outcome.REFUSED:
-        raise NotElastic("the sharded model", type(engine.kept.modules[0]).__name__, text)
-    if outcome is Outcome.NARROWED:
+    verdict = judge_with(min(gather_json(workers.group, _optimizer_bytes(engine))))
+    if verdict.outcome is Outcome.REFUSED:
+        raise NotElastic("the sharded model", type(engine.kept.modules[0]).__name__, verdict.problem, verdict.remedy)
+    if verdict.outcome is Outcome.NARROWED:
         engine.gradients.narrow()
-    if text and workers.is_first:
-        worker_log.warning(f"the sharded model {text}")
+    if verdict.text and workers.is_first:
+        worker_log.warning(f"the sharded model {verdict.text}")
 
 
 def _elements(engine: "ShardedEngine", parameter: torch.Tensor) -> int:

@@ -27,7 +27,12 @@ class Outcome(Enum):
 
 class Verdict(NamedTuple):
     outcome: Outcome
-    text: str = ""
+    problem: str = ""
+    remedy: str = ""
+
+    @property
+    def text(self) -> str:
+        return self.problem and f"{self.problem}; {self.remedy}"
 
 
 def judge_devices(
@@ -44,10 +49,10 @@ def judge_devices(
         with_compact = device_bytes(model, shards, Numerics.COMPACT)
         compact = f"--training.numerics=compact, which is reproducible, too, and needs about {_size(with_compact)}"
         if may_narrow and least_device_bytes(model, shards, Numerics.COMPACT) <= capacity:
-            return Verdict(Outcome.NARROWED, f"{problem}; so this run takes {compact}")
+            return Verdict(Outcome.NARROWED, problem, f"so this run takes {compact}")
         if with_compact <= capacity:
             remedy = f"use {compact}"
-    return Verdict(Outcome.REFUSED if is_hopeless else Outcome.DOUBTFUL, f"{problem}; {remedy}")
+    return Verdict(Outcome.REFUSED if is_hopeless else Outcome.DOUBTFUL, problem, remedy)
 
 
 def _more_shards(model: ModelSize, numerics: Numerics, capacity: int) -> str:
@@ -84,7 +89,7 @@ def judge_hosts(
         if not _shortage(model, shards, hosts, routes_of(fewer)):
             remedy = f"use --snapshot.copies={fewer}, or give the job more memory"
             break
-    return Verdict(Outcome.REFUSED, f"{problem}; {remedy}")
+    return Verdict(Outcome.REFUSED, problem, remedy)
 
 
 def _shortage(model: ModelSize, shards: int, hosts: Sequence[Host], routes: Routes) -> str:

@@ -65,8 +65,11 @@ class MixedGradients:
             return
         for parameter in engine.kept.parameters():
             if parameter.requires_grad and not is_sharded(parameter):
-                why = "is trained, but not sharded, which context and expert parallelism need: wrap the root last"
-                raise NotElastic("fully_shard", engine.kept.names_by_id().get(id(parameter), "a parameter"), why)
+                reason = "is trained, but not sharded, which context and expert parallelism need"
+                remedy = "wrap the root last"
+                raise NotElastic(
+                    "fully_shard", engine.kept.names_by_id().get(id(parameter), "a parameter"), reason, remedy
+                )
         if self._torch_backward is None:
             WEIGHTED_BACKWARD.check()
             self._torch_backward = torch.autograd.backward
@@ -82,8 +85,8 @@ class MixedGradients:
 
     def batch_weight(self) -> float:
         if self._weights is None and self._engine.is_live:
-            why = "has begun by another function, which can't weigh it: call loss.backward()"
-            raise NotElastic("context or expert parallelism", "a backward pass", why)
+            reason = "has begun by another function, which can't weigh it"
+            raise NotElastic("context or expert parallelism", "a backward pass", reason, "call loss.backward()")
         return self._weights.mean if self._weights else 1.0
 
     def after_batch(self) -> None:
@@ -103,8 +106,11 @@ class MixedGradients:
         self.tell_factor(factor)
         if factor != 1.0:
             if grad_tensors is not None and factor:
-                why = "may have the batch's weight in it already, or not: give backward() a loss, or weigh all alike"
-                raise NotElastic("context or expert parallelism", "the gradient that backward() is given", why)
+                reason = "may have the batch's weight in it already, or not"
+                remedy = "give backward() a loss, or weigh all alike"
+                raise NotElastic(
+                    "context or expert parallelism", "the gradient that backward() is given", reason, remedy
+                )
             with torch.enable_grad():
                 tensors = tensors * factor if torch.is_tensor(tensors) else [loss * factor for loss in tensors]
         try:

@@ -100,6 +100,6 @@ class Neighbours:
         ranks = outvoted([[StepDigests(*row) for row in report] for report in reports])
         if len(ranks) == len(reports) > 2:  # no processor is faulty in all workers at once
             names = " or ".join(type(optimizer).__name__ for optimizer in self._engine.kept.optimizers)
-            why = "gives each worker other weights for the same shard, as if it summed over all parameters; use another"
-            raise NotElastic("optimizer", names, why)
+            reason = "gives each worker other weights for the same shard, as if it summed over all parameters"
+            raise NotElastic("optimizer", names, reason, "use another")
         return tuple(self._engine.loop.workers.ids[rank] for rank in sorted(ranks))

@@ -87,7 +87,8 @@ class JobGroup(ElasticProcessGroup):
     @property
     def _engine(self) -> "ShardedEngine":
         if (engine := self._weak_engine()) is None:
-            raise NotElastic("a sharded tensor", "torch.distributed", "needs the workers of a job that has ended")
+            reason = "needs the workers of a job that has ended"
+            raise NotElastic("a sharded tensor", "torch.distributed", reason, "take its full_tensor() before that end")
         return engine
 
     @property
@@ -182,33 +183,34 @@ class JobGroup(ElasticProcessGroup):
 
     def check(self, operation: str) -> None:
         if self._thread != threading.get_ident() and not in_backward():
-            why = "is used by another thread than the one that has joined the job; call it from that one"
-            raise NotElastic("torch.distributed", operation, why)
+            reason = "is used by another thread than the one that has joined the job"
+            raise NotElastic("torch.distributed", operation, reason, "call it from that one")
         if not self._engine.has_begun and self._engine.wants_only_shapes:
             return
         if not self._engine.has_begun and operation != "barrier":
-            why = (
-                "communicates before job.steps, where a worker that joins later has no others; do the same on every "
-                "worker instead, such as loading the checkpoint"
-            )
-            raise NotElastic("torch.distributed", operation, why)
+            reason = "communicates before job.steps, where a worker that joins later has no others"
+            remedy = "do the same on every worker instead, such as loading the checkpoint"
+            raise NotElastic("torch.distributed", operation, reason, remedy)
         if operation != "barrier":
             self._engine.check_not_ended(f"torch.distributed.{operation}")
         if self._engine.loop.replay.is_on:
             return  # nobody hears it, and the others have passed these checks with their own meshes
         if self._engine.loop.status.is_computing and self._axes not in ("", *self._engine.grid.inner_axes):
-            why = (
+            reason = (
                 "communicates in the loop over the step's batches, where the result would depend on the number of "
-                "workers. Move it after that loop; use step.weigh(tokens) to divide by the tokens of all batches, and "
-                "step.log for sums and means of numbers"
+                "workers"
             )
-            raise NotElastic("torch.distributed", operation, why)
+            remedy = (
+                "Move it after that loop; use step.weigh(tokens) to divide by the tokens of all batches, and step.log "
+                "for sums and means of numbers"
+            )
+            raise NotElastic("torch.distributed", operation, reason, remedy)
         if self._engine.loop.status.has_asked_for_main and not self._engine.loop.status.is_computing:
             self._engine.ahead.must_wait = True  # it may pass on what only the main worker has
         self._engine.ahead.must_wait |= self._engine.whole_tensors.writes
         if self._axes is None:
-            why = "is used with a group that isn't one of a device mesh: take one of init_device_mesh"
-            raise NotElastic("torch.distributed", operation, why)
+            reason = "is used with a group that isn't one of a device mesh"
+            raise NotElastic("torch.distributed", operation, reason, "take one of init_device_mesh")
 
 
 def _for_each(operation: Callable[..., dist.Work], group: JobGroup, outputs: Any, inputs: Any, opts: Any) -> dist.Work:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import torch
 
 from elaswave.engines.sharded.torch_fsdp import own_rows, place_in_memory
-from elaswave.errors import NotElastic
+from elaswave.errors import NotElastic, with_remedy
 from elaswave.launch.worker.exit_report import this_worker
 from elaswave.script.variables.changes import format_paths
 from elaswave.script.variables.objects import is_of_script
@@ -20,8 +20,8 @@ if TYPE_CHECKING:
 
 NAMES_MAX = 3
 OF_SHARD = (
-    "outlives a step with the shape of this worker's shard, which is another one after a failure: compute it from "
-    "whole weights, or from the sharded parameter itself and give it to job.keep"
+    "outlives a step with the shape of this worker's shard, which is another one after a failure",
+    "compute it from whole weights, or from the sharded parameter itself and give it to job.keep",
 )
 TOO_LARGE = (
     "the steps change {names}, too much to be put back if a failure repeats a step: give such tensors to job.keep, or "
@@ -70,9 +70,11 @@ class ScriptTensors:
         of_shards = [path for path in lasting if tensors[path].shape in self._shard_shapes]
         averages = [path for path in of_shards if path in written or path in replaced]
         if averages and self._engine.grid.shards > 1 and loop.inspector.follows_framework and this_worker.may_fall_back:
-            raise NotElastic("a tensor", format_paths(averages[:1]), OF_SHARD)
+            raise NotElastic("a tensor", format_paths(averages[:1]), *OF_SHARD)
         if of_shards:
-            loop.hints.tell_any_script("shards", f"{format_paths((averages or of_shards)[:1])} {OF_SHARD}")
+            loop.hints.tell_any_script(
+                "shards", f"{format_paths((averages or of_shards)[:1])} {with_remedy(*OF_SHARD)}"
+            )
         if sum(tensors[path].nbytes for path in written) > COPIED_MAX:
             loop.hints.tell_any_script("too large", TOO_LARGE.format(names=format_paths(written[:NAMES_MAX])))
         changed = [path for path in (*written, *sorted(replaced)) if tensors[path].ndim]

@@ -153,8 +153,8 @@ def leaf_for(sharding: Sharding, degrees: Degrees) -> ShardedLeaf:
     partners = degrees.experts if _is_of_experts(dimension_names) else degrees.tensor
     rows, *more = [*dropwhile(lambda placement: placement == Replicate(), placements)] or [None]
     if not isinstance(rows, Shard | _StridedShard) or rows.dim or len(more) > 1:
-        why = "is a DTensor that isn't sharded on dimension 0; keep its full_tensor()"
-        raise NotElastic("job.keep", str(placements), why)
+        reason = "is a DTensor that isn't sharded on dimension 0"
+        raise NotElastic("job.keep", str(placements), reason, "keep its full_tensor()")
     along = None if not more else more[0].dim if isinstance(more[0], Shard) else WHOLE
     return ShardedLeaf(tuple(shape), dtype, partners, along)
 
@@ -241,44 +241,51 @@ def others_of(known: Sequence[tuple[Any, Unit]]) -> tuple[str, list[DeviceMesh]]
 
 
 def _check(module: FSDPModule, unit: Unit) -> None:
-    why = ""
     partners = dist.get_world_size() // unit.mesh_info.mesh.size()
     spanned = dist.get_world_size() if unit.mesh_info.is_spmd_mesh else partners  # by a gathered parameter
     if dist.get_backend(unit.mesh_info.mesh.get_group(0)) != BACKEND:
-        why = "is on a process group of its own: leave out init_process_group, as ew.join() takes its place"
+        reason = "is on a process group of its own"
+        remedy = "leave out init_process_group, as ew.join() takes its place"
     elif not isinstance(unit.mesh_info, FSDPMeshInfo):
-        why = "has a mesh without shards, which is not supported: shard it over some workers"
+        reason = "has a mesh without shards, which is not supported"
+        remedy = "shard it over some workers"
     elif (dims := unit.mesh_info.dp_mesh_dims) and max(len(dims.shard_names), len(dims.replicate_names)) > 1:
-        why = "has several dimensions of one kind in dp_mesh_dims: give one of each, or a flattened mesh in their place"
+        reason = "has several dimensions of one kind in dp_mesh_dims"
+        remedy = "give one of each, or a flattened mesh in their place"
     elif unit.post_forward_mesh_info not in (None, unit.mesh_info):
-        why = "has a number as reshard_after_forward: give True or False"
+        reason = "has a number as reshard_after_forward"
+        remedy = "give True or False"
     elif any(part.fsdp_placement.dim for part in unit.fsdp_params):
-        why = "is cut along another dimension than the first: leave out shard_placement_fn"
+        reason = "is cut along another dimension than the first"
+        remedy = "leave out shard_placement_fn"
     elif any(hasattr(part._sharded_local_tensor, "fsdp_pre_all_gather") for part in unit.fsdp_params):
-        why = "has parameters of a special type, as for float8, which is not supported yet"
+        reason = "has parameters of a special type, as for float8, which is not supported yet"
+        remedy = "use plain ones"
     elif any(part.sharded_param.grad_dtype != part.sharded_param.dtype for part in unit.fsdp_params):
         # from 2.15 on, such parameters change their places in the buffer of gradients
-        why = "has parameters with a grad_dtype of their own: leave that out, as gradients are summed exactly"
+        reason = "has parameters with a grad_dtype of their own"
+        remedy = "leave that out, as gradients are summed exactly"
     elif any(part.is_dtensor and part._unsharded_dtensor_spec.mesh.size() != spanned for part in unit.fsdp_params):
-        why = "has another mesh than its layers: give fully_shard all workers but the tensor-parallel partners"
+        reason = "has another mesh than its layers"
+        remedy = "give fully_shard all workers but the tensor-parallel partners"
     else:
-        divided = (part for part in unit.fsdp_params if part.is_dtensor)
-        why = next(filter(None, (_why_uneven(module, part, partners) for part in divided)), "")
-    if why:
-        raise NotElastic("fully_shard", name_of_module(module), why)
+        for part in unit.fsdp_params:
+            if part.is_dtensor:
+                _check_even(module, part, partners)
+        return
+    raise NotElastic("fully_shard", name_of_module(module), reason, remedy)
 
 
-def _why_uneven(module: Any, part: Any, partners: int) -> str:
-    """Empty if the tensor-parallel partners have equal parts of one of torch's `FSDPParam`s."""
+def _check_even(module: Any, part: Any, partners: int) -> None:
+    """The tensor-parallel partners must have equal parts of each of torch's `FSDPParam`s."""
     spec = part._unsharded_dtensor_spec
     sizes = [spec.shape[placement.dim] for placement in spec.placements if isinstance(placement, Shard)]
     if not sizes or sizes[0] % partners == 0:
-        return ""
+        return
     name = next((name for name, parameter in module.named_parameters() if parameter is part.sharded_param), "a weight")
-    return (
-        f"has {name} of shape {tuple(spec.shape)}, which {partners} tensor-parallel partners can't divide evenly: pad "
-        f"{sizes[0]} to {-(-sizes[0] // partners) * partners}, or leave this layer out of parallelize_module"
-    )
+    reason = f"has {name} of shape {tuple(spec.shape)}, which {partners} tensor-parallel partners can't divide evenly"
+    remedy = f"pad {sizes[0]} to {-(-sizes[0] // partners) * partners}, or leave this layer out of parallelize_module"
+    raise NotElastic("fully_shard", name_of_module(module), reason, remedy)
 
 
 class _AlwaysReduces(FSDPParamGroup):
@@ -358,7 +365,7 @@ def grid_of(units: Sequence[tuple[Any, Unit]], context: int = 1) -> Grid:
             degrees = experts if _is_of_experts(part.sharded_param.device_mesh.mesh_dim_names) else tensor
             degrees.add(workers // info.mesh.size())
     if max(len(replicas), len(tensor), len(experts)) > 1:
-        raise NotElastic("fully_shard", "the models", "have different meshes: use one for all, and one for experts")
+        raise NotElastic("fully_shard", "the models", "have different meshes", "use one for all, and one for experts")
     group = Grid.of_one_group(max(tensor, default=1), context, max(experts, default=1))
     return replace(group, replicas=max(replicas), shards=workers // (max(replicas) * group.partners))
 
@@ -374,7 +381,8 @@ def context_of(meshes: Sequence[DeviceMesh], units: Sequence[tuple[Any, Unit]]) 
     ]
     context = max(sizes, default=1)
     if grid.num_parts % (context * grid.tensor):
-        raise NotElastic("fully_shard", f"cp={context}", "must shard over the context-parallel workers, too")
+        reason = "must shard over the context-parallel workers, too"
+        raise NotElastic("fully_shard", f"cp={context}", reason, "give it a mesh that has them among its shards")
     return context
 
 
@@ -453,8 +461,11 @@ def _axes_of(grid: Grid, of_units: Mapping[str | None, str], name: str | None, s
         return of_units.get(name, "")
     if axes := grid.axes_of(size, distance, name):
         return axes
-    why = "is none of replicas, shards, `cp` and tensor parallelism, in this order; nor `ep`, as the last of its mesh"
-    raise NotElastic("init_device_mesh", f"dimension {name or f'of size {size}'}", why)
+    reason = (
+        "is none of replicas, shards, `cp` and tensor parallelism, in this order; nor `ep`, as the last of its mesh"
+    )
+    remedy = "name and order the dimensions in that way, see docs/sharded.md"
+    raise NotElastic("init_device_mesh", f"dimension {name or f'of size {size}'}", reason, remedy)
 
 
 def _stand_for(old: dist.ProcessGroup, new: dist.ProcessGroup) -> None:

@@ -89,8 +89,8 @@ class WholeSteps:
         elif steps_by_row(optimizer, exactly=exactly):
             return
         elif obstacle := why_not_whole(optimizer):
-            why = f"can't step each parameter of a sharded model by itself: {obstacle}. See docs/sharded.md#optimizers"
-            raise NotElastic("optimizer", type(optimizer).__name__, why)
+            reason = f"can't step each parameter of a sharded model by itself: {obstacle}"
+            raise NotElastic("optimizer", type(optimizer).__name__, reason, "See docs/sharded.md#optimizers")
         before = optimizer.register_step_pre_hook(self._begin)
         self._hooks[optimizer] = before, optimizer.register_step_post_hook(lambda *_: self._endings.pop()())
 
@@ -106,8 +106,8 @@ class WholeSteps:
             self._endings.append(lambda: None)
             return
         if not engine.has_begun and any(group.get("lr") for group in optimizer.param_groups):
-            why = "needs whole parameters, and so the other workers: call it within job.steps"
-            raise NotElastic("optimizer.step()", type(optimizer).__name__, why)
+            reason = "needs whole parameters, and so the other workers"
+            raise NotElastic("optimizer.step()", type(optimizer).__name__, reason, "call it within job.steps")
         engine.check_all_do(f"steps {type(optimizer).__name__}")
         step = WholeStep(engine, optimizer, self._quantizers.get(optimizer))
         step.begin()
@@ -207,8 +207,8 @@ class WholeStep:
         outline = list[tuple[str, torch.dtype | None, Any]]()
         for name, value in state.items():
             if isinstance(value, torch.Tensor) and type(value) not in (torch.Tensor, nn.Parameter):
-                why = f"keeps {name} as a {type(value).__name__}, which can't be sharded: use a state of plain tensors"
-                raise NotElastic("job.keep", type(self._optimizer).__name__, why)
+                reason = f"keeps {name} as a {type(value).__name__}, which can't be sharded"
+                raise NotElastic("job.keep", type(self._optimizer).__name__, reason, "use a state of plain tensors")
             is_alike = isinstance(value, torch.Tensor) and value.shape == parameter.shape
             outline.append((name, value.dtype, None) if is_alike else (name, None, value))
         return outline
@@ -320,5 +320,5 @@ def _among_zeros(sharded: Any) -> torch.Tensor:
 
 
 def _refuse_use(optimizer: Optimizer) -> NoReturn:
-    why = "steps whole parameters on other workers, and uses the model meanwhile: do that in a hook, or after the step"
-    raise NotElastic("optimizer.step()", type(optimizer).__name__, why)
+    reason = "steps whole parameters on other workers, and uses the model meanwhile"
+    raise NotElastic("optimizer.step()", type(optimizer).__name__, reason, "do that in a hook, or after the step")

@@ -119,8 +119,8 @@ class WholeTensors:
             return reports.summaries["numbers"]
 
         if engine.loop.status.is_computing and any(unit.mesh_info.is_spmd_mesh for _, unit in self._kept.units):
-            why = "of the batches of all workers, which depends on their number: compute it of to_local()"
-            raise NotElastic("dp_mesh_dims", "the model", f"{what} {why}")
+            reason = f"{what} of the batches of all workers, which depends on their number"
+            raise NotElastic("dp_mesh_dims", "the model", reason, "compute it of to_local()")
         engine.check_not_ended("the norm or sum of a sharded tensor")
         return own_numbers() if engine.member.has_finished else self._surviving(work)
 

@@ -58,8 +58,8 @@ REFUSED_ARGUMENTS = {  # arguments that are not elastic, and what to do instead
     "torch_tp_plugin": "give a parallelism_config with tp_size instead",
 }
 NOT_ACCUMULATED = (
-    "counts here for every `backward`, but Accelerate itself accumulates only within `accelerator.accumulate(model)`; "
-    "compute each batch in that context"
+    "counts here for every `backward`, but Accelerate itself accumulates only within `accelerator.accumulate(model)`",
+    "compute each batch in that context",
 )
 STAGING_FOLDER = ".elaswave-shards"  # beside the checkpoints
 PLUGINS = ("fsdp_plugin", "deepspeed_plugin", "deepspeed_plugins", "parallelism_config")
@@ -90,15 +90,15 @@ class Accelerator(accelerate.Accelerator):
         self.__sharded = _take_sharded_models(more)
         self.__zero_save_hooks = OrderedDict[int, Callable[..., None]]()
         check_script_state(job, is_sharded=self.__sharded is not None)
-        for name, why in REFUSED_ARGUMENTS.items():
+        for name, remedy in REFUSED_ARGUMENTS.items():
             if more.get(name) is not None:
-                raise NotElastic(f"Accelerator.{name}", type(more[name]).__name__, why)
+                raise NotElastic(f"Accelerator.{name}", type(more[name]).__name__, "is not elastic", remedy)
         super().__init__(*args, **more)
         config = self.dataloader_config
         for name in ("split_batches", "dispatch_batches"):
             if getattr(config, name):
-                text = "a step has whole batches of the loader; leave it out"
-                raise NotElastic(f"DataLoaderConfiguration.{name}", True, text)
+                reason = "a step has whole batches of the loader"
+                raise NotElastic(f"DataLoaderConfiguration.{name}", True, reason, "leave it out")
         places_batches = self.device_placement
         if self.__sharded is not None:
             self.__sharded.configure(self)
@@ -194,7 +194,8 @@ class Accelerator(accelerate.Accelerator):
         if (config := self.parallelism_config) is None:
             return Loader(self.__training, data_loader, to_device)
         if isinstance(data_loader.dataset, IterableDataset) and self.dataloader_config.dispatch_batches is None:
-            raise NotElastic("DataLoader.dataset", type(data_loader.dataset).__name__, DISPATCHED)
+            remedy = "set dispatch_batches=False"
+            raise NotElastic("DataLoader.dataset", type(data_loader.dataset).__name__, DISPATCHED, remedy)
         own_copy = copy.deepcopy if config.cp_enabled else lambda batch: batch  # it is cut in place, and may come again
         return Loader(self.__training, data_loader, lambda batch: to_device(own_copy(batch)))
 
@@ -226,7 +227,7 @@ class Accelerator(accelerate.Accelerator):
     def backward(self, loss: torch.Tensor, **more: Any) -> None:
         """See accelerate. Pass the loss of the batch alone; a full step's gradient is the mean over its batches."""
         if self.gradient_accumulation_steps > 1 and not self.__asks_to_accumulate:
-            difference = NotElastic("gradient_accumulation_steps", self.gradient_accumulation_steps, NOT_ACCUMULATED)
+            difference = NotElastic("gradient_accumulation_steps", self.gradient_accumulation_steps, *NOT_ACCUMULATED)
             launched.fall_back_or_warn(difference, is_resumed=self.__training.is_resumed)
         factor = self.__training.loss_factor
         if not more.pop("scale_wrt_gas", True):  # of DeepSpeed
@@ -262,8 +263,9 @@ class Accelerator(accelerate.Accelerator):
 
     def set_trigger(self) -> None:
         """Not elastic: the trigger would be known to one worker only."""
-        why = "is known to one worker only; decide by a value that is the same on every worker, such as an evaluation"
-        raise NotElastic("accelerator.set_trigger", "called", why)
+        reason = "is known to one worker only"
+        remedy = "decide by a value that is the same on every worker, such as an evaluation"
+        raise NotElastic("accelerator.set_trigger", "called", reason, remedy)
 
     def save_state(self, output_dir: str | None = None, *args: Any, **more: Any) -> Any:
         """See accelerate. The main process writes. The checkpoint appears complete or not at all."""
@@ -322,8 +324,9 @@ class Accelerator(accelerate.Accelerator):
     def load_state(self, input_dir: str | None = None, *args: Any, **more: Any) -> None:
         """See accelerate. Before the first training loop the run resumes; after a loop it keeps its position."""
         if self.__training.is_training:
-            why = "can't be loaded within a loop over the training data; load it before or after that loop"
-            raise NotElastic("a checkpoint", str(input_dir or "the newest"), why)
+            reason = "can't be loaded within a loop over the training data"
+            remedy = "load it before or after that loop"
+            raise NotElastic("a checkpoint", str(input_dir or "the newest"), reason, remedy)
         self.__training.check_can_resume()
         is_resuming = not self.__runtime.has_entered
         if not is_resuming and self.__runtime.is_catching_up:
@@ -377,7 +380,8 @@ def _only_if(is_due: Callable[[], bool], function: Callable[..., Any] | None) ->
 def _refuse_tensor_parallelism(objects: Iterable[Any]) -> None:
     for size in (getattr(given, "tp_size", None) for given in objects if isinstance(given, torch.nn.Module)):
         if isinstance(size, int) and size > 1:
-            raise NotElastic("DistributedConfig.tp_size", size, "needs a parallelism_config with the same tp_size")
+            reason = "needs a parallelism_config with the same tp_size"
+            raise NotElastic("DistributedConfig.tp_size", size, reason, "give one to the Accelerator")
 
 
 def _link_entries(source: Path, target: Path) -> None:

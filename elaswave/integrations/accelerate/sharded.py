@@ -74,9 +74,8 @@ def _read_plugins(arguments: dict[str, Any]) -> "ShardedModels | None":
     degrees = parallelism_options(config, variables)
     deepspeed = arguments.pop("deepspeed_plugin", None) or arguments.pop("deepspeed_plugins", None)
     if isinstance(deepspeed, dict):
-        raise NotElastic(
-            "Accelerator.deepspeed_plugins", ", ".join(deepspeed), "all models are sharded alike; give one"
-        )
+        reason = "all models are sharded alike"
+        raise NotElastic("Accelerator.deepspeed_plugins", ", ".join(deepspeed), reason, "give one")
     if deepspeed is None and is_on(variables, USE_DEEPSPEED):
         deepspeed = DeepSpeedPlugin()
     if deepspeed is not None:
@@ -96,7 +95,8 @@ def _read_plugins(arguments: dict[str, Any]) -> "ShardedModels | None":
 def _options_of(plugin: Any) -> dict[str, Any]:
     """For `read_fsdp`. The other fields tune FSDP1's speed, or the way in which it gathers a state."""
     if not isinstance(plugin.ignored_modules, str | None):
-        raise NotElastic("fsdp_plugin.ignored_modules", "modules", "give a regular expression for their names")
+        reason = "are not elastic as objects"
+        raise NotElastic("fsdp_plugin.ignored_modules", "modules", reason, "give a regular expression for their names")
     strategies = {name: getattr(plugin, name) for name in ("sharding_strategy", "reshard_after_forward")}
     as_they_are = (
         *("ignored_modules", "min_num_params", "cpu_ram_efficient_loading"),
@@ -135,7 +135,7 @@ class ShardedModels:
     def configure(self, accelerator: Any) -> None:
         """Before a job is joined, so that an unedited script can keep its processes if this raises ConfigError."""
         if accelerator.mixed_precision not in ("no", "bf16"):
-            raise NotElastic("Accelerator.mixed_precision", accelerator.mixed_precision, FP16_REFUSAL)
+            raise NotElastic("Accelerator.mixed_precision", accelerator.mixed_precision, *FP16_REFUSAL)
         sharding = self.sharding
         self.sharding = replace(
             sharding, bf16=accelerator.mixed_precision == "bf16" if sharding.bf16 is None else sharding.bf16
@@ -253,10 +253,11 @@ class ShardedModels:
                     load_by_shard(folder / name, model, owners)
                 continue
             if not (path := folder / _name_of_whole(name)).is_file():
-                why = (
+                reason = (
                     f"has neither {name}/ nor {path.name}: DeepSpeed's own checkpoints, and unsharded ones, aren't read"
                 )
-                raise NotElastic("a checkpoint", str(folder), why)
+                remedy = "resume it with ELASWAVE_OWN_PROCESSES=1, or load only its weights"
+                raise NotElastic("a checkpoint", str(folder), reason, remedy)
             (owner,) = owners.values()
             owner.load_state_dict(torch.load(path, map_location="cpu", mmap=True, weights_only=True))
 

@@ -42,8 +42,8 @@ class ExpertParallelism:
     def shard(self, model: Any, setup: Any) -> None:
         """Call it before the optimizer is built. `setup`: Automodel's `DistributedSetup`."""
         if hasattr(model, "_nemo_prepare_model_owned_dtensors"):
-            why = "shards some weights by itself, which is not elastic; set ELASWAVE_OWN_PROCESSES=1"
-            raise NotElastic("model", type(model).__name__, why)
+            reason = "shards some weights by itself, which is not elastic"
+            raise NotElastic("model", type(model).__name__, reason, "set ELASWAVE_OWN_PROCESSES=1")
         strategy = setup.strategy_config
         reshards = strategy.reshard_after_forward
         if reshards is None:

@@ -306,8 +306,8 @@ def _loss_of(shared: Any) -> float:
 def _for_job(loader: Any) -> DataLoader[Any]:
     """The same batches; a job refuses a `DistributedSampler` that it sees, though this one is for a single rank."""
     if isinstance(loader.dataset, IterableDataset):
-        why = "is iterable, which is not elastic with NeMo Automodel; set ELASWAVE_OWN_PROCESSES=1"
-        raise NotElastic("dataset", type(loader.dataset).__name__, why)
+        reason = "is iterable, which is not elastic with NeMo Automodel"
+        raise NotElastic("dataset", type(loader.dataset).__name__, reason, "set ELASWAVE_OWN_PROCESSES=1")
     names = ("batch_sampler", "num_workers", "pin_memory", "persistent_workers", "prefetch_factor")
     options = {name: getattr(loader, name) for name in names}
     return DataLoader(loader.dataset, collate_fn=partial(_collate_copies, loader.collate_fn), **options)

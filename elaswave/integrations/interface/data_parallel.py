@@ -34,8 +34,9 @@ def world_changes(workers: int) -> list[str]:
 
 def refuse_split_by_node(loader: Any) -> None:
     if getattr(getattr(loader.dataset, "_distributed", None), "world_size", 1) > 1:
-        why = "gives each process other samples; leave it out, as elaswave shares out the batches"
-        raise NotElastic("DataLoader.dataset", "split_dataset_by_node", why)
+        reason = "gives each process other samples"
+        remedy = "leave it out, as elaswave shares out the batches"
+        raise NotElastic("DataLoader.dataset", "split_dataset_by_node", reason, remedy)
 
 
 def _drops_last(loader: Any) -> bool:

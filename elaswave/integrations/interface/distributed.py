@@ -49,8 +49,8 @@ DEFAULT_GROUP = Patch(
 )
 FUNCTIONS = [target.partition(":")[2] for target in DEFAULT_GROUP.replaces[1:] if ".nn." not in target]
 AFTER_EVALUATION = (
-    "would count every sample several times, as each worker has all batches of an evaluation; use the framework's "
-    "gather, or ask torch.distributed.is_initialized() first"
+    "would count every sample several times, as each worker has all batches of an evaluation",
+    "use the framework's gather, or ask torch.distributed.is_initialized() first",
 )
 
 
@@ -175,7 +175,7 @@ class Distributed:
     def _gather(self, name: str, value: Any, count: int) -> list[Any]:
         values = self._world.gather(name, value)
         if count and len(values) != count:
-            raise NotElastic("a collective", name, AFTER_EVALUATION)
+            raise NotElastic("a collective", name, *AFTER_EVALUATION)
         return values
 
 

@@ -70,14 +70,16 @@ def shares_folder_with_main(folder: Path) -> bool:
 
 def check_storable(call: str, value: Any) -> None:
     if not states.is_storable(value):
-        why = f"can't send a {type(value).__name__}; use tensors, arrays, numbers, strings, and lists and dicts of them"
-        raise NotElastic("a collective", call, why)
+        reason = f"can't send a {type(value).__name__}"
+        remedy = "use tensors, arrays, numbers, strings, and lists and dicts of them"
+        raise NotElastic("a collective", call, reason, remedy)
 
 
 def _text_of(call: str, value: Any, bytes_max: int) -> str:
     check_storable(call, value)
     if (text := states.as_text(value, bytes_max)) is None:
-        raise NotElastic("a collective", call, f"outside of a training, a worker sends at most {bytes_max >> 20} MB")
+        reason = f"outside of a training, a worker sends at most {bytes_max >> 20} MB"
+        raise NotElastic("a collective", call, reason, "pass larger values through a file")
     return text
 
 
@@ -168,9 +170,14 @@ class BeforeTraining:
             return None
         files_max = FILES_MAX if self._share_bytes_left is None else SHARE_FILES_MAX
         if self._num_exchanges > files_max:
-            raise NotElastic("a collective", call, f"more than {files_max} of them come before the first training")
+            reason = f"more than {files_max} of them come before the first training"
+            raise NotElastic("a collective", call, reason, "send several values in one call")
         if not (arrival.has_one_node() or (source == 0 and shares_folder_with_main(folder))):
-            raise NotElastic("a collective", call, "comes before the training, where several nodes have no links yet")
+            reason = "comes before the training, where several nodes have no links yet"
+            remedy = (
+                "compute the value on every rank, or broadcast it from rank 0 with a run folder that the nodes share"
+            )
+            raise NotElastic("a collective", call, reason, remedy)
         ranks = self._ranks_of_node() if source is None else [source]
         files = self._meet(folder, call, self._text_of(call, value), ranks, job)
         return {rank: states.from_text(path.read_text(), _device()) for rank, path in files.items()} or None
@@ -191,8 +198,9 @@ class BeforeTraining:
             return _text_of(call, value, FILE_BYTES_MAX)
         check_storable(call, value)
         if (text := states.as_text(value, self._share_bytes_left)) is None:
-            why = f"before the first training, a rank's evaluations send at most {SHARE_BYTES_MAX >> 20} MB in all"
-            raise NotElastic("a collective", call, why)
+            reason = f"before the first training, a rank's evaluations send at most {SHARE_BYTES_MAX >> 20} MB in all"
+            remedy = "gather sums in place of predictions, or evaluate fewer samples there"
+            raise NotElastic("a collective", call, reason, remedy)
         self._share_bytes_left -= len(text)
         return text
 

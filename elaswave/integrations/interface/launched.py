@@ -71,7 +71,8 @@ VISIBLE_VARIABLES = ("RANK", "WORLD_SIZE")  # scripts derive sizes from these; A
 NODE_SOCKET = "ELASWAVE_NODE_SOCKET"
 LOCAL_RANK = "ELASWAVE_LOCAL_RANK"  # for a script that calls `elaswave.join` itself
 OWN_GROUP_REFUSAL = (
-    "is used beside the framework, and has a fixed size; leave it to the framework, or see docs/loop.md#from-ddp"
+    "is used beside the framework, and has a fixed size",
+    "leave it to the framework, or see docs/loop.md#from-ddp",
 )
 
 _held_job: Job | None = None
@@ -152,7 +153,7 @@ def check_launcher() -> None:
     hide_launcher()
     has_own_group = has_process_group() and _held_job is None  # a job with sharded models provides one
     if unedited_script and has_launcher() and has_own_group:
-        raise NotElastic("torch.distributed", "the default process group", OWN_GROUP_REFUSAL)
+        raise NotElastic("torch.distributed", "the default process group", *OWN_GROUP_REFUSAL)
     if not (has_launcher() or _is_size_declared) and int(os.environ.get("WORLD_SIZE", "1")) > 1:
         why = "start them with torchrun --rdzv-backend=elaswave, see docs/starting.md"
         raise ConfigError("WORLD_SIZE", os.environ["WORLD_SIZE"], f"the workers have no job in common; {why}")
@@ -202,8 +203,8 @@ def fall_back_or_warn(difference: ConfigError, *, is_resumed: bool) -> None:
 def check_joined(job: Job, package: str, entry: str) -> None:
     """Check, behind a training, that it took place in the job."""
     if not job.member.is_in_job:
-        why = "has trained in each worker alone, past the classes of elaswave; is something replaced in the script?"
-        raise NotElastic(package, entry, why)
+        reason = "has trained in each worker alone, past the classes of elaswave"
+        raise NotElastic(package, entry, reason, "look whether something is replaced in the script")
 
 
 initial_workers = arrival.initial_workers

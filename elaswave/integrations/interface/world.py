@@ -55,7 +55,6 @@ MAY_REPEAT = (
     "has counted there, it has each batch once for every worker"
 )
 FILLED = "{call} lacks {ranks}, and repeats the values of other ranks in place"
-INCOMPLETE = "lacks {ranks}, and the script may have divided its work by rank; run that part again with all workers"
 
 
 class ImitatedRank(NamedTuple):
@@ -340,7 +339,8 @@ class World:
 
     def reduce(self, name: str, tensor: torch.Tensor, reduction: str) -> torch.Tensor:
         if reduction not in REDUCTIONS:
-            raise NotElastic("a collective", f"{name} by {reduction}", f"use one of {', '.join(REDUCTIONS)}")
+            remedy = f"use one of {', '.join(REDUCTIONS)}"
+            raise NotElastic("a collective", f"{name} by {reduction}", "is not elastic", remedy)
         parts = self.gather(name, tensor)
         return REDUCTIONS[reduction](torch.stack([part.to(tensor.device) for part in parts]))
 
@@ -439,14 +439,15 @@ class World:
     def _from_all_ranks(self, loop: Loop, call: str, value: Any) -> list[Any] | None:
         if isinstance(value, torch.Tensor) and value.requires_grad and torch.is_grad_enabled():
             if loop.assignment.partners > 1:
-                raise NotElastic("a collective", call, "has gradients, which excludes tensor and context parallelism")
+                reason = "has gradients, which excludes tensor and context parallelism"
+                raise NotElastic("a collective", call, reason, "detach its tensor, or train without those")
             return gather_with_gradients(loop, call, value, self.rank, self.size)
         exchange.check_storable(call, value)
         return model_parallel.gather_in_batch(loop, call, tree_map(_detached, value), self.size)
 
     def _exchange(self, call: str, rank: int, value: Any, source: int | None) -> exchange.Values | None:
         if main_tasks.is_alone or threading.current_thread() is not threading.main_thread():
-            raise NotElastic("a collective", call, "comes where one worker acts alone; call it in the main thread")
+            raise NotElastic("a collective", call, "comes where one worker acts alone", "call it in the main thread")
         if (loop := self._loop) is not None:
             return exchange.in_training(loop, call, lambda: self.rank, value)
         if not hidden_variables:
@@ -467,7 +468,8 @@ class World:
         if missing and not is_following and not (len(present) > 1 and exchange.are_equal(present)):
             lacking = f"rank {', '.join(missing)}"
             if knew_rank and loop is None:
-                raise NotElastic("a collective", call, INCOMPLETE.format(ranks=lacking))
+                reason = f"lacks {lacking}, and the script may have divided its work by rank"
+                raise NotElastic("a collective", call, reason, "run that part again with all workers")
             self.tell(FILLED.format(call=call, ranks=lacking))
         return [values[rank] if rank in values else copy.deepcopy(_stand_in(present, rank)) for rank in ranks]
 

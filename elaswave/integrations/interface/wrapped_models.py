@@ -35,8 +35,8 @@ WRAPPED_MODELS = Patch(
 
 NAME = "module"
 AMBIGUOUS = (
-    "is the model's own submodule here, but under torchrun it is the whole model if that was prepared; give the "
-    "submodule another name, or read it in a method of the model"
+    "is the model's own submodule here, but under torchrun it is the whole model if that was prepared",
+    "give the submodule another name, or read it in a method of the model",
 )
 
 _wrapped = WeakSet[nn.Module]()
@@ -58,7 +58,7 @@ class _ModuleOfWrapper:
             return model
         if submodule is not None and is_user_code(frame.f_code.co_filename) and not _is_method(frame, type(model)):
             place = f"at {os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
-            launched.fall_back_or_warn(NotElastic("model.module", place, AMBIGUOUS), is_resumed=False)
+            launched.fall_back_or_warn(NotElastic("model.module", place, *AMBIGUOUS), is_resumed=False)
         raise AttributeError(NAME)
 
 

@@ -87,8 +87,9 @@ def elastic_strategy(strategy: Any) -> Any:
     is_plain = isinstance(strategy, str) and (strategy == "auto" or strategy.startswith("ddp"))
     if is_plain or isinstance(strategy, of_fabric.DDPStrategy | of_trainer.DDPStrategy):
         return NAME
-    why = "is not elastic; leave it out, or use FSDPStrategy for a model that doesn't fit one worker"
-    raise NotElastic("strategy", strategy if isinstance(strategy, str) else type(strategy).__name__, why)
+    name = strategy if isinstance(strategy, str) else type(strategy).__name__
+    remedy = "leave it out, or use FSDPStrategy for a model that doesn't fit one worker"
+    raise NotElastic("strategy", name, "is not elastic", remedy)
 
 
 def sharded_strategy(strategy: Any, kind: type, precision: Any) -> Any:

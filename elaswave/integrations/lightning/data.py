@@ -26,10 +26,8 @@ SHUFFLING_SAMPLERS = (RandomSampler, SubsetRandomSampler, WeightedRandomSampler)
 COUNTS_BATCHES = "limit_train_batches and val_check_interval count a worker's batches, not steps"
 SHUFFLES = "Lightning shuffles the training data, beginning with the next whole epoch"
 BATCH_HOOKS = ("on_train_batch_start", "on_train_batch_end")
-ONCE_A_STEP = (
-    "counts batches under torchrun, but steps of {} batches in an elastic job; count by trainer.global_step, as in "
-    "on_before_optimizer_step or optimizer_step"
-)
+ONCE_A_STEP = "counts batches under torchrun, but steps of {} batches in an elastic job"
+COUNT_STEPS = "count by trainer.global_step, as in on_before_optimizer_step or optimizer_step"
 
 
 def counters_of_batches(trainer: Any) -> Iterator[str]:
@@ -81,8 +79,9 @@ class BatchOptions:
         interval = self._val_check_interval
         if isinstance(interval, int) and trainer.limit_val_batches:
             if interval % self.accumulate:
-                why = f"would validate within a step; use a multiple of accumulate_grad_batches, {self.accumulate}"
-                raise NotElastic("Trainer(val_check_interval)", interval, why)
+                reason = "would validate within a step"
+                remedy = f"use a multiple of accumulate_grad_batches, {self.accumulate}"
+                raise NotElastic("Trainer(val_check_interval)", interval, reason, remedy)
             trainer.val_check_interval = interval // self.accumulate
         trainer.fit_loop.setup_data = self._set_up_data
         trainer.limit_train_batches = 1.0 if self.limit else 0  # the length of the loader has the limit in it
@@ -100,7 +99,8 @@ class BatchOptions:
         fit = self._trainer.fit_loop
         del fit.setup_data
         if self.accumulate > 1 and (counter := next(counters_of_batches(self._trainer), None)):
-            difference = NotElastic("Trainer(accumulate_grad_batches)", counter, ONCE_A_STEP.format(self.accumulate))
+            reason = ONCE_A_STEP.format(self.accumulate)
+            difference = NotElastic("Trainer(accumulate_grad_batches)", counter, reason, COUNT_STEPS)
             launched.fall_back_or_warn(difference, is_resumed=is_resumed)
         elif self.accumulate > 1:
             self._show_batches_to_script()
@@ -176,8 +176,9 @@ class Epoch:
         if isinstance(limit, int):
             return limit
         if self._trainer.max_steps < 0:
-            why = "does not tell its length; say how many batches an epoch has: Trainer(limit_train_batches=...)"
-            raise NotElastic("train_dataloader", type(self._loader.dataset).__name__, why)
+            reason = "does not tell its length"
+            remedy = "say how many batches an epoch has: Trainer(limit_train_batches=...)"
+            raise NotElastic("train_dataloader", type(self._loader.dataset).__name__, reason, remedy)
         return None
 
     @property

@@ -127,7 +127,8 @@ class ShardedTrainerStrategy(TrainerStrategy):
             self.job = job_for_sharded_models(seed_of_lightning())
             self._mesh = self._asked.mesh(self.job, self.root_device)
         if self._asked.is_by_script and self._mesh is None:
-            raise NotElastic("ModelParallelStrategy", self.trainer.state.fn.value, "has its mesh only from `fit` on")
+            reason = "has its mesh only from `fit` on"
+            raise NotElastic("ModelParallelStrategy", self.trainer.state.fn.value, reason, "call `fit` first")
         self.lightning_module._device_mesh = self._mesh
         super().setup_environment()
 
@@ -301,7 +302,8 @@ def _owners_in(state: Mapping[str, Any]) -> dict[str, Any]:
 def _model_among(owners: Owners) -> torch.nn.Module:
     models = [owner for owner in owners.values() if isinstance(owner, torch.nn.Module)]
     if len(models) != 1:
-        raise NotElastic("a sharded checkpoint", f"{len(models)} models", "has one model; save each in its own folder")
+        reason = "has one model"
+        raise NotElastic("a sharded checkpoint", f"{len(models)} models", reason, "save each in its own folder")
     return models[0]
 
 

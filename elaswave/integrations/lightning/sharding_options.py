@@ -88,15 +88,16 @@ def _move_unsharded(module: nn.Module, device: torch.device) -> None:
 def read_strategy(strategy: Any, precision: Any) -> ShardingStrategy:
     """Raises ConfigError for what can't be carried out; `precision`: the argument of the Trainer or of Fabric."""
     if str(precision).startswith("16"):
-        raise NotElastic("precision", precision, FP16_REFUSAL)
+        raise NotElastic("precision", precision, *FP16_REFUSAL)
     if isinstance(strategy, str) and strategy in BY_NAME:
         strategy = of_fabric.FSDPStrategy(**BY_NAME[strategy])
     if type(strategy) in FSDP_STRATEGIES:
         return _read_fsdp_strategy(strategy)
     if type(strategy) in MODEL_PARALLEL_STRATEGIES:
         return _read_model_parallel(strategy)
-    why = "is not elastic; use FSDPStrategy or ModelParallelStrategy themselves, see docs/lightning.md"
-    raise NotElastic("strategy", strategy if isinstance(strategy, str) else type(strategy).__name__, why)
+    reason = "is not elastic"
+    remedy = "use FSDPStrategy or ModelParallelStrategy themselves, see docs/lightning.md"
+    raise NotElastic("strategy", strategy if isinstance(strategy, str) else type(strategy).__name__, reason, remedy)
 
 
 def _read_fsdp_strategy(strategy: Any) -> ShardingStrategy:
@@ -132,8 +133,9 @@ def _read_model_parallel(strategy: Any) -> ShardingStrategy:
         partners == "auto" and strategy._data_parallel_size == launched.initial_workers()
     )
     if not is_data_parallel:
-        why = "is not elastic here; write tensor_parallel_size=1, or a loop of your own, see docs/sharded.md"
-        raise NotElastic("ModelParallelStrategy.tensor_parallel_size", partners, why)
+        reason = "is not elastic here"
+        remedy = "write tensor_parallel_size=1, or a loop of your own, see docs/sharded.md"
+        raise NotElastic("ModelParallelStrategy.tensor_parallel_size", partners, reason, remedy)
     return ShardingStrategy(
         sharding=Sharding(sharded_checkpoints=strategy._save_distributed_checkpoint),
         is_by_script=True,

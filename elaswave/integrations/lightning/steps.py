@@ -22,7 +22,8 @@ class StepLoader:
 
     def __init__(self, strategy: "TrainerStrategy", loader: DataLoader) -> None:
         if not isinstance(loader, DataLoader):
-            raise NotElastic("train_dataloader", type(loader).__name__, "use a DataLoader")
+            reason = "can't be shared out among the workers"
+            raise NotElastic("train_dataloader", type(loader).__name__, reason, "use a DataLoader")
         find_planned_steps = partial(strategy.runtime.planned_steps_of_run, [strategy.trainer.lightning_module])
         self.loader = strategy.step_size.loader_for(loader, find_planned_steps, strategy.options.loop_limits)
         self._strategy = strategy

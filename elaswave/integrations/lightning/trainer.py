@@ -95,22 +95,24 @@ def seed_of_lightning() -> int | None:
 
 
 def refuse_inelastic_options(trainer: Any, module: Any) -> None:
-    for kind, why in REFUSED_CALLBACKS.items():
+    for kind, remedy in REFUSED_CALLBACKS.items():
         if any(isinstance(callback, kind) for callback in trainer.callbacks):
-            raise NotElastic("Trainer(callbacks=...)", kind.__name__, why)
+            raise NotElastic("Trainer(callbacks=...)", kind.__name__, "is not elastic", remedy)
     if not module.automatic_optimization:
-        why = "a step is made by the Trainer; for several optimizers write the loop yourself, see docs/loop.md"
-        raise NotElastic("automatic_optimization", False, why)
+        reason = "a step is made by the Trainer"
+        remedy = "for several optimizers write the loop yourself, see docs/loop.md"
+        raise NotElastic("automatic_optimization", False, reason, remedy)
     if getattr(trainer, "_val_check_time_interval", None) is not None:
-        raise NotElastic("Trainer(val_check_interval)", "a time", "workers have different clocks; count batches")
+        raise NotElastic("Trainer(val_check_interval)", "a time", "workers have different clocks", "count batches")
 
 
 def refuse_synchronized_statistics(trainer: Any, module: Any) -> None:
     """Call this when `configure_model` has run. Without such layers the option changes nothing."""
     names = (name for name, layer in module.named_modules() if isinstance(layer, _BatchNorm))
     if trainer._accelerator_connector._layer_sync is not None and (name := next(names, None)) is not None:
-        why = f"would normalize {name} over all ranks; leave it out, and its running statistics are means over the step"
-        raise NotElastic("Trainer(sync_batchnorm)", True, why)
+        reason = f"would normalize {name} over all ranks"
+        remedy = "leave it out, and its running statistics are means over the step"
+        raise NotElastic("Trainer(sync_batchnorm)", True, reason, remedy)
 
 
 def _length_of_fit(trainer: Any, epoch: Epoch) -> dict[str, int]:
@@ -330,9 +332,10 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
         job.keep(self.lightning_module)
         is_sharded = self.runtime.choose_engine(self.lightning_module)
         if self.reloads and (is_sharded or loader.epoch.is_stream):
-            why = "is elastic only for an unsharded model and data with a length; change one loader's data set instead"
+            reason = "is elastic only for an unsharded model and data with a length"
+            remedy = "change one loader's data set instead"
             raise NotElastic(
-                "Trainer(reload_dataloaders_every_n_epochs)", trainer.reload_dataloaders_every_n_epochs, why
+                "Trainer(reload_dataloaders_every_n_epochs)", trainer.reload_dataloaders_every_n_epochs, reason, remedy
             )
         progress = self.__progress = Progress(trainer, is_sharded=is_sharded)
         schedulers = [config.scheduler for config in self.lr_scheduler_configs]
@@ -361,8 +364,9 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
     def __training_loader(self) -> StepLoader:
         loaders = self.trainer.fit_loop._combined_loader.flattened
         if len(loaders) != 1:
-            why = "pair the data sets in one loader, by torch.utils.data.StackDataset"
-            raise NotElastic("train_dataloader", f"{len(loaders)} loaders", why)
+            reason = "a step takes its batches from one"
+            remedy = "pair the data sets in one loader, by torch.utils.data.StackDataset"
+            raise NotElastic("train_dataloader", f"{len(loaders)} loaders", reason, remedy)
         return loaders[0]
 
     def __begin_loop(self, loader: StepLoader, **extent: Any) -> None:
@@ -401,8 +405,9 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
         """Continue after the last batch of a checkpoint; see `Runtime.resume`."""
         accumulate = self.options.accumulate
         if (before := saved.get("accumulate", accumulate)) != accumulate:
-            why = f"the checkpoint was saved with {before}, and a run keeps the size of its steps"
-            raise NotElastic("Trainer(accumulate_grad_batches)", accumulate, why)
+            reason = f"the checkpoint was saved with {before}, and a run keeps the size of its steps"
+            remedy = "resume with that number, or load only the weights"
+            raise NotElastic("Trainer(accumulate_grad_batches)", accumulate, reason, remedy)
         self.by_ranks.monitors.load(saved)
         position_of_older_checkpoint = {
             "loop": 0,

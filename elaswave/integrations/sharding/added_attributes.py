@@ -6,7 +6,7 @@ from typing import Any, NoReturn
 
 from elaswave.errors import NotElastic
 
-NOT_OFFERED = "needs DeepSpeed's own engine; see docs/deepspeed.md for what works, or set ELASWAVE_OWN_PROCESSES=1"
+NOT_OFFERED = ("needs DeepSpeed's own engine", "see docs/deepspeed.md for what works, or set ELASWAVE_OWN_PROCESSES=1")
 
 
 @dataclass(frozen=True, eq=False)
@@ -28,6 +28,6 @@ def add_attribute(kind: type, name: str, owners: Container[Any], value_of: Calla
 
 def refuse_call(name: str, _owner: Any = None) -> Callable[..., NoReturn]:
     def refuse(*_: Any, **__: Any) -> NoReturn:
-        raise NotElastic("deepspeed", name, NOT_OFFERED)
+        raise NotElastic("deepspeed", name, *NOT_OFFERED)
 
     return refuse

@@ -75,7 +75,7 @@ def _read_replicas(keys: Keys) -> dict[str, Any]:
     replicas = keys.number("dp_replicate_size") or 1
     shard_size = keys.number("dp_shard_size") or 1
     if (size := keys.number("sp_size") or 1) > 1:
-        raise keys.refusal("sp_size", size, "is not elastic; divide the sequences by cp_size instead")
+        raise keys.refusal("sp_size", size, "is not elastic", "divide the sequences by cp_size instead")
     groups = Groups(
         tensor=keys.number("tp_size") or 1,
         context=keys.number("cp_size") or 1,
@@ -92,10 +92,12 @@ def checked_groups(sharding: Sharding, *, asks_for_fsdp: bool) -> Sharding:
     """Refuses what Accelerate itself can't run, so that an unedited script falls back and gets its message."""
     groups = sharding.groups
     if groups is not None and groups.tensor > 1 and (asks_for_fsdp or groups.context > 1):
-        why = "excludes FSDP's plugin and cp_size; shard the model by DistributedConfig(fsdp_size=...)"
-        raise NotElastic("parallelism_config.tp_size", groups.tensor, why)
+        reason = "excludes FSDP's plugin and cp_size"
+        remedy = "shard the model by DistributedConfig(fsdp_size=...)"
+        raise NotElastic("parallelism_config.tp_size", groups.tensor, reason, remedy)
     if groups is not None and groups.context > 1 and not (asks_for_fsdp and sharding.origin == "FSDP2"):
-        raise NotElastic("parallelism_config.cp_size", groups.context, "needs FSDP with version 2")
+        reason = "needs FSDP with version 2"
+        raise NotElastic("parallelism_config.cp_size", groups.context, reason, "give a plugin with fsdp_version=2")
     return sharding
 
 
@@ -104,7 +106,7 @@ def refuse_groups(options: Mapping[str, Any]) -> None:
     keys = Keys(options, "parallelism_config.")
     for name in ("sp_size", "tp_size", "cp_size"):
         if (size := keys.number(name) or 1) > 1:
-            raise keys.refusal(name, size, "is not elastic with DeepSpeed; cp_size is with FSDP2")
+            raise keys.refusal(name, size, "is not elastic with DeepSpeed", "use cp_size with FSDP2")
 
 
 def _read_wrapping(keys: Keys) -> dict[str, Any]:
@@ -129,5 +131,5 @@ def _read_wrapping(keys: Keys) -> dict[str, Any]:
 def _read_precision(keys: Keys) -> bool | None:
     policy = keys.take("mixed_precision_policy")
     if policy not in (None, "bf16", "fp32"):
-        raise keys.refusal("mixed_precision_policy", policy, FP16_REFUSAL)
+        raise keys.refusal("mixed_precision_policy", policy, *FP16_REFUSAL)
     return policy and policy == "bf16"

@@ -33,8 +33,8 @@ def wrap_policy_of(policy: Any) -> WrapPolicy:
 def _without_options(options_by_module: dict[nn.Module, dict[str, Any]]) -> set[nn.Module]:
     for module, options in options_by_module.items():
         if options:
-            why = f"gives {type(module).__name__} options of its own; set them for the whole model"
-            raise NotElastic("auto_wrap_policy", ", ".join(options), why)
+            reason = f"gives {type(module).__name__} options of its own"
+            raise NotElastic("auto_wrap_policy", ", ".join(options), reason, "set them for the whole model")
     return {*options_by_module}
 
 

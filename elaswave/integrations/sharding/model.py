@@ -50,7 +50,8 @@ def mesh_of(job: Job, sharding: Sharding, device: torch.device) -> DeviceMesh:
         _meshes[job] = _open_mesh(job, sharding, device), sharding.groups
     mesh, groups = _meshes[job]
     if groups != sharding.groups:
-        raise NotElastic("parallelism_config", "changed", "must be the same for all sharded models of a script")
+        reason = "must be the same for all sharded models of a script"
+        raise NotElastic("parallelism_config", "changed", reason, "train the other model in a script of its own")
     return mesh
 
 
@@ -98,8 +99,8 @@ def shard_model(
     if isinstance(model, fsdp.FSDPModule):
         return
     if any(isinstance(module, fsdp.FSDPModule) for module in model.modules()):
-        why = "has parts that are sharded already; save these with save_model, and load them again"
-        raise NotElastic("model", type(model).__name__, why)
+        reason = "has parts that are sharded already"
+        raise NotElastic("model", type(model).__name__, reason, "save these with save_model, and load them again")
     if sharding.stays_whole:
         _keep_whole(model, sharding, mesh)
         use_masters(optimizers)
@@ -143,8 +144,9 @@ def use_masters(optimizers: Iterable[Any]) -> None:
     for optimizer in optimizers:
         for group in optimizer.param_groups:
             if any(map(master_of, group["params"])) and hasattr(optimizer, "eval"):
-                why = "changes the weights in train() and eval(), but ZeRO-1 and 2 gather them only after its step"
-                raise NotElastic("optimizer", type(optimizer).__name__, why)
+                reason = "changes the weights in train() and eval(), but ZeRO-1 and 2 gather them only after its step"
+                remedy = "use ZeRO-3 or FSDP, or another optimizer"
+                raise NotElastic("optimizer", type(optimizer).__name__, reason, remedy)
             for whole in filter(master_of, group["params"]):
                 if state := optimizer.state.pop(whole, None):
                     master = optimized(whole)

@@ -118,7 +118,8 @@ def check_sections(optimizer: Any, scheduler: Any) -> None:
     if scheduler is not None:
         kind = SCHEDULES.get(str(scheduler.get("type")))
         if kind is None:
-            raise NotElastic("scheduler.type", scheduler.get("type"), f"use one of {', '.join(SCHEDULES)}")
+            reason = "is not elastic"
+            raise NotElastic("scheduler.type", scheduler.get("type"), reason, f"use one of {', '.join(SCHEDULES)}")
         fields = dataclasses.fields(kind)
         options = scheduler.get("params", {})
         _check_names("scheduler", options, [field.name for field in fields])
@@ -129,7 +130,7 @@ def check_sections(optimizer: Any, scheduler: Any) -> None:
 
 def _check_names(key: str, options: Section, known: list[str]) -> None:
     for name in sorted(options.keys() - {*known}):
-        raise NotElastic(f"{key}.params.{name}", options[name], f"unknown; use {', '.join(known)}")
+        raise NotElastic(f"{key}.params.{name}", options[name], "unknown", f"use {', '.join(known)}")
 
 
 def _filled(key: str, options: Section, auto: Section) -> dict[str, Any]:

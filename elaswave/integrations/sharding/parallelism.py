@@ -30,10 +30,12 @@ def grid_for(groups: Groups, workers: int) -> Grid:
     """For the workers that are there, which may be fewer or more than the script's world size."""
     degrees = f"tp_size={groups.tensor}, cp_size={groups.context}"
     if groups.world_size != launched.initial_workers():
-        why = f"needs {groups.world_size} processes with its data parallelism, and has {launched.initial_workers()}"
-        raise NotElastic("parallelism_config", degrees, why)
+        reason = f"needs {groups.world_size} processes with its data parallelism, and has {launched.initial_workers()}"
+        remedy = "start that many, or change dp_shard_size or dp_replicate_size"
+        raise NotElastic("parallelism_config", degrees, reason, remedy)
     if workers % groups.size:
-        raise NotElastic("parallelism_config", degrees, f"needs groups of {groups.size}, but has {workers} workers")
+        reason = f"needs groups of {groups.size}, but has {workers} workers"
+        raise NotElastic("parallelism_config", degrees, reason, "start a multiple of that")
     return fit_grid(Grid(groups.replicas, groups.shards, groups.size, groups.context), workers)
 
 

@@ -7,10 +7,10 @@ from typing import Any
 
 from elaswave.engines.deepspeed.config import ZeroConfig
 
-FP16_REFUSAL = "is not elastic with a sharded model; use bf16"
+FP16_REFUSAL = ("is not elastic with a sharded model", "use bf16")
 DISPATCHED = (
     "is an iterable data set, which Accelerate's first process would deal out without regard to tensor or context "
-    "parallelism; set dispatch_batches=False"
+    "parallelism"
 )
 
 

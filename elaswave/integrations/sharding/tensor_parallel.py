@@ -62,11 +62,11 @@ def _meshes_of_job(config: Any) -> Any:
     TENSOR_PARALLEL_MODELS.check()
     for name in ("pp_size", "ep_size"):
         if getattr(config, name) > 1:
-            raise NotElastic(f"DistributedConfig.{name}", getattr(config, name), "is not elastic; leave it out")
+            raise NotElastic(f"DistributedConfig.{name}", getattr(config, name), "is not elastic", "leave it out")
     job = launched.held_job() or launched.hold_job(None, None)
     if job._has_begun:
-        why = "comes after a training; only a model that is loaded before the first one is elastic"
-        raise NotElastic("from_pretrained", f"tp_size={config.tp_size}", why)
+        reason = "comes after a training"
+        raise NotElastic("from_pretrained", f"tp_size={config.tp_size}", reason, "load the model before the first one")
     if launched.role.job is None:
         launched.role.follow_job(job)
     with launched.launcher_variables_restored():  # they tell which shard this worker begins with
@@ -94,13 +94,14 @@ def sharding_for(model: Any, asked: Sharding | None) -> Sharding | None:
     asked_size = asked.groups.tensor if asked is not None and asked.groups is not None else 1
     if part is None:
         if asked_size > 1:
-            why = "needs a model that from_pretrained has loaded with a DistributedConfig of that tp_size"
-            raise NotElastic("parallelism_config.tp_size", asked_size, why)
+            reason = "needs a model that from_pretrained has loaded with a DistributedConfig of that tp_size"
+            raise NotElastic("parallelism_config.tp_size", asked_size, reason, "pass it as distributed_config")
         return asked
     groups = _groups_of(part.config.distributed_config)
     if asked is not None and asked_size != groups.tensor:
-        why = "excludes FSDP's and DeepSpeed's plugins and other degrees; shard it by DistributedConfig(fsdp_size=...)"
-        raise NotElastic("DistributedConfig.tp_size", groups.tensor, why)
+        reason = "excludes FSDP's and DeepSpeed's plugins and other degrees"
+        remedy = "shard it by DistributedConfig(fsdp_size=...)"
+        raise NotElastic("DistributedConfig.tp_size", groups.tensor, reason, remedy)
     _check_model(model, part)
     return Sharding(origin=ORIGIN, groups=groups)
 
@@ -114,7 +115,8 @@ def _check_model(model: Any, part: Any) -> None:
     elif styles := sorted({*model.tp_plan.values()}.intersection(REFUSED_STYLES)):
         why = f"has the style {styles[0]} in its tp_plan"
     if why:
-        raise NotElastic("model", type(part).__name__, f"{why}, which is not elastic with tensor parallelism")
+        reason = f"{why}, which is not elastic with tensor parallelism"
+        raise NotElastic("model", type(part).__name__, reason, "use FSDP alone")
 
 
 def adopt(model: Any) -> DeviceMesh:

@@ -12,7 +12,7 @@ from torch import nn
 
 from elaswave.base.patches import Patch
 from elaswave.engines.deepspeed.config import ZeroConfig
-from elaswave.errors import ConfigError
+from elaswave.errors import NotElastic
 from elaswave.integrations.interface.accelerate_state import distributed_type_for_script
 from elaswave.integrations.interface.launched import role
 from elaswave.integrations.sharding.added_attributes import NOT_OFFERED, add_attribute, refuse_call
@@ -78,7 +78,7 @@ class ZeroEngine:
             raise AttributeError(name)
         if hasattr(self.module, name):
             return getattr(self.module, name)
-        raise _NotOffered("deepspeed", f"engine.{name}", NOT_OFFERED)
+        raise _NotOffered("deepspeed", f"engine.{name}", *NOT_OFFERED)
 
     save_checkpoint = refuse_call("engine.save_checkpoint")
     load_checkpoint = refuse_call("engine.load_checkpoint")
@@ -142,7 +142,7 @@ class ZeroEngine:
             use_state()
 
 
-class _NotOffered(ConfigError, AttributeError):
+class _NotOffered(NotElastic, AttributeError):
     """So that `hasattr` can answer."""
 
 

@@ -89,15 +89,16 @@ def _gathering(parameters: list[torch.nn.Parameter], modifier_rank: int | None) 
     engine: Any = loop_of(job).engine if job is not None and job._has_begun else None
     if engine is None or engine.computes_alone:
         if any(hasattr(parameter, "ds_id") for parameter in parameters):
-            why = "needs the other workers; use it before the model is prepared, or from the first step on"
-            raise NotElastic(NAME, "outside of the training", why)
+            reason = "needs the other workers"
+            remedy = "use it before the model is prepared, or from the first step on"
+            raise NotElastic(NAME, "outside of the training", reason, remedy)
         yield
         if modifier_rank is not None:  # each worker will keep a shard of its own model
             for parameter in parameters:
                 parameter.data.copy_(world.broadcast(NAME, parameter.data, modifier_rank))
         return
     if modifier_rank not in (None, 0):
-        raise NotElastic(f"{NAME}.modifier_rank", modifier_rank, "may name a worker that has failed; use 0")
+        raise NotElastic(f"{NAME}.modifier_rank", modifier_rank, "may name a worker that has failed", "use 0")
     with gathered(engine, parameters, main_modifies=modifier_rank == 0):
         yield
 

@@ -63,8 +63,9 @@ class Accessors:
         """The master weight, or an entry of its optimizer's state."""
         if (engine := self.engine) is None:
             if key is not None or parameter.dtype is not torch.float32:
-                why = "is freed when train() returns; use it in a callback, such as on_train_end"
-                raise NotElastic("deepspeed.utils.safe_get or safe_set", key or "the float32 weight", why)
+                reason = "is freed when train() returns"
+                remedy = "use it in a callback, such as on_train_end"
+                raise NotElastic("deepspeed.utils.safe_get or safe_set", key or "the float32 weight", reason, remedy)
             return parameter
         if (master := master_of(parameter)) is not None:
             master.adopt_changes()
@@ -78,8 +79,9 @@ class Accessors:
 
     def _gradient(self, parameter: nn.Parameter) -> Any:
         if self.engine is not None and self.engine.loop.status.is_computing:
-            why = "no worker has the gradient before all batches of the step are done, as in on_pre_optimizer_step"
-            raise NotElastic("deepspeed.utils.safe_get or safe_set", "a gradient within a batch", why)
+            reason = "no worker has the gradient before all batches of the step are done"
+            remedy = "use it behind them, as in on_pre_optimizer_step"
+            raise NotElastic("deepspeed.utils.safe_get or safe_set", "a gradient within a batch", reason, remedy)
         return optimized(parameter).grad
 
     @as_shards()
@@ -167,7 +169,7 @@ def _setter(method: Callable[..., None], parameter: nn.Parameter) -> Callable[..
 
 
 def _refuse(name: str, _: nn.Parameter) -> NoReturn:
-    raise NotElastic("deepspeed", name, NOT_OFFERED)
+    raise NotElastic("deepspeed", name, *NOT_OFFERED)
 
 
 OF_ALL_STAGES: dict[str, Callable[[Any], Any]] = {

@@ -32,8 +32,8 @@ def read_again(plugin: Any, before: Sharding) -> Sharding:
     sharding = read_plugin(plugin)
     for field, key in FIXED_KEYS.items():
         if (value := getattr(sharding.zero, field)) != getattr(before.zero, field):
-            why = "was changed after the Accelerator was created; set it before"
-            raise NotElastic(f"deepspeed.{key}", value, why)
+            reason = "was changed after the Accelerator was created"
+            raise NotElastic(f"deepspeed.{key}", value, reason, "set it before")
     return sharding
 
 

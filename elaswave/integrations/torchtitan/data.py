@@ -220,8 +220,8 @@ def _encoded(state: Any) -> str:
     states.storable(state, "dataloader.state_dict()")  # names what can't be sent
     text = states.as_text(state, STATE_BYTES_MAX)
     if text is None:
-        why = f"has a state of more than {STATE_BYTES_MAX >> 20} MB, which workers can't hand over: buffer less"
-        raise NotElastic("dataloader", "state_dict()", why)
+        reason = f"has a state of more than {STATE_BYTES_MAX >> 20} MB, which workers can't hand over"
+        raise NotElastic("dataloader", "state_dict()", reason, "buffer less")
     return base64.b64encode(zlib.compress(text.encode())).decode()
 
 

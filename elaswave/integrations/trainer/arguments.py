@@ -8,42 +8,50 @@ from elaswave.integrations.interface import launched
 from elaswave.launch.unedited.assigned_methods import move_assigned_methods
 from elaswave.launch.worker.arrival import has_one_node
 
-REFUSED: dict[str, tuple[Callable[[Any], Any], str]] = {
-    "auto_find_batch_size": (bool, "a step must be the same on every worker; set per_device_train_batch_size"),
-    "enable_jit_checkpoint": (bool, "leave it out: at SIGTERM a worker finishes its step, and the others continue"),
-    "train_sampling_strategy": (lambda value: value == "batch_rebalance", "use random, sequential or group_by_length"),
+REFUSED: dict[str, tuple[Callable[[Any], Any], str, str]] = {
+    "auto_find_batch_size": (bool, "a step must be the same on every worker", "set per_device_train_batch_size"),
+    "enable_jit_checkpoint": (bool, "at SIGTERM a worker finishes its step, and the others continue", "leave it out"),
+    "train_sampling_strategy": (
+        lambda value: value == "batch_rebalance",
+        "is not elastic",
+        "use random, sequential or group_by_length",
+    ),
     "optim": (
         lambda value: "lomo" in str(value).lower() or "layerwise" in str(value).lower(),
-        "steps in the backward pass, where a worker has only its own gradients; use another optimizer",
+        "steps in the backward pass, where a worker has only its own gradients",
+        "use another optimizer",
     ),
-    "use_adaptive_entropy": (bool, "each worker would adapt to its own batches; give a fixed entropy_coef"),  # of TRL
+    "use_adaptive_entropy": (bool, "each worker would adapt to its own batches", "give a fixed entropy_coef"),  # of TRL
 }
-"""By training argument: whether a value is refused, and what to do instead."""
+"""By training argument: whether a value is refused, why, and what to do instead."""
 
 
 def check_arguments(args: Any) -> None:
     """Refuse options that are not elastic."""
     launched.check_launcher()
-    for name, (is_refused, why) in REFUSED.items():
+    for name, (is_refused, reason, remedy) in REFUSED.items():
         value = getattr(args, name, None)
         if is_refused(value):
-            raise NotElastic(f"TrainingArguments.{name}", str(value), why)
+            raise NotElastic(f"TrainingArguments.{name}", str(value), reason, remedy)
     if args.save_on_each_node and not has_one_node():
-        why = "can't be kept when a node is replaced; leave it out, and put output_dir on shared storage"
-        raise NotElastic("TrainingArguments.save_on_each_node", True, why)
+        reason = "can't be kept when a node is replaced"
+        remedy = "leave it out, and put output_dir on shared storage"
+        raise NotElastic("TrainingArguments.save_on_each_node", True, reason, remedy)
     if args.accelerator_config.split_batches and launched.initial_workers() > 1:
-        why = "a step has whole batches; leave it out, and divide per_device_train_batch_size by the number of workers"
-        raise NotElastic("TrainingArguments.accelerator_config.split_batches", True, why)
+        reason = "a step has whole batches"
+        remedy = "leave it out, and divide per_device_train_batch_size by the number of workers"
+        raise NotElastic("TrainingArguments.accelerator_config.split_batches", True, reason, remedy)
     if args.accelerator_config.dispatch_batches:
-        why = "one worker would load the batches of all; leave it out"
-        raise NotElastic("TrainingArguments.accelerator_config.dispatch_batches", True, why)
+        reason = "one worker would load the batches of all"
+        raise NotElastic("TrainingArguments.accelerator_config.dispatch_batches", True, reason, "leave it out")
     if args.n_gpu > 1:
-        why = "start one worker for each GPU, with torchrun --nproc-per-node, or choose one by CUDA_VISIBLE_DEVICES"
-        raise NotElastic("TrainingArguments.n_gpu", args.n_gpu, why)
+        reason = "a worker uses one GPU"
+        remedy = "start one worker for each GPU, with torchrun --nproc-per-node, or choose one by CUDA_VISIBLE_DEVICES"
+        raise NotElastic("TrainingArguments.n_gpu", args.n_gpu, reason, remedy)
 
 
 def check_assigned_methods() -> None:
     """What a library has assigned to the Trainer's class runs within the elastic methods, if these call their base."""
     if "_run_epoch" in move_assigned_methods():
-        why = "would replace the elastic loop; change training_step, or use a callback"
-        raise NotElastic("Trainer._run_epoch", "assigned", why)
+        reason = "would replace the elastic loop"
+        raise NotElastic("Trainer._run_epoch", "assigned", reason, "change training_step, or use a callback")

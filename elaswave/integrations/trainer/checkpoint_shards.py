@@ -81,11 +81,9 @@ def _refuse_foreign_shards(checkpoint: Path) -> None:
     """Without DeepSpeed or its own FSDP, the Trainer would skip these, and begin with a new optimizer."""
     foreign = next((path for pattern in FOREIGN_SHARDS for path in checkpoint.glob(pattern)), None)
     if foreign is not None:
-        why = (
-            f"has the optimizer's state in {foreign.name}, a format of DeepSpeed or Accelerate; resume it with "
-            "ELASWAVE_OWN_PROCESSES=1, or load only its weights with from_pretrained"
-        )
-        raise NotElastic("resume_from_checkpoint", str(checkpoint), why)
+        reason = f"has the optimizer's state in {foreign.name}, a format of DeepSpeed or Accelerate"
+        remedy = "resume it with ELASWAVE_OWN_PROCESSES=1, or load only its weights with from_pretrained"
+        raise NotElastic("resume_from_checkpoint", str(checkpoint), reason, remedy)
 
 
 def finished_checkpoint(wanted: Any, output_dir: str) -> Any:

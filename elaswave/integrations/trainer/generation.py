@@ -45,8 +45,11 @@ def prepare_generation(model: Any, job: Job, *, reshards: bool) -> None:
         if _is_gathered_by_script(model):
             return plain_generate(*args, **options | {"synced_gpus": False})
         if loop_of(job).status.is_computing and not gathering.is_whole and not loop_of(job).replay.is_on:
-            why = "generates in training_step, which with a sharded model is elastic only in GRPO, RLOO and online DPO"
-            raise NotElastic("trainer", type(model).__name__, why)
+            reason = (
+                "generates in training_step, which with a sharded model is elastic only in GRPO, RLOO and online DPO"
+            )
+            remedy = "generate in a callback, or leave the model unsharded"
+            raise NotElastic("trainer", type(model).__name__, reason, remedy)
         with _gathered(job, [model]):
             return plain_generate(*args, **options | {"synced_gpus": False})
 

@@ -35,19 +35,20 @@ def check_training(trainer: Any) -> None:
     """Raises NotElastic before the first step."""
     args = trainer.args
     if args.fp16 or args.fp16_full_eval or trainer.accelerator.scaler is not None:
-        raise NotElastic("mixed precision", "fp16", FP16_REFUSAL)
+        raise NotElastic("mixed precision", "fp16", *FP16_REFUSAL)
     for name in ("predict_with_generate", "bf16_full_eval"):
         if getattr(args, name, False):
-            raise NotElastic(f"TrainingArguments.{name}", True, NOT_ELASTIC)
+            raise NotElastic(f"TrainingArguments.{name}", True, NOT_ELASTIC, "leave it out")
     for name, module in other_modules(trainer).items():
         if [*module.parameters()]:
-            raise NotElastic("trainer", name, f"is a second model, which {NOT_ELASTIC}")
+            raise NotElastic("trainer", name, f"is a second model, which {NOT_ELASTIC}", "use FSDP or ZeRO alone")
     evaluated = trainer.eval_dataset.values() if isinstance(trainer.eval_dataset, dict) else [trainer.eval_dataset]
     for data in (trainer.train_dataset, *evaluated):
         if isinstance(data, IterableDataset) and args.accelerator_config.dispatch_batches is not False:
-            raise NotElastic("trainer", type(data).__name__, f"{DISPATCHED} in accelerator_config")
+            remedy = "set dispatch_batches=False in accelerator_config"
+            raise NotElastic("trainer", type(data).__name__, DISPATCHED, remedy)
 
 
 def check_early_evaluation(sharding: Sharding) -> None:
     if sharding.groups is not None:
-        raise NotElastic("an evaluation", "before train()", f"{NOT_ELASTIC}; set eval_on_start instead")
+        raise NotElastic("an evaluation", "before train()", NOT_ELASTIC, "set eval_on_start instead")

@@ -29,8 +29,8 @@ TAKEN = "elaswave"
 transformers ignores that field without `fsdp`, and a field outlives `dataclasses.replace`, pickles and JSON.
 """
 REFUSED_OF_TRL = {
-    "ds3_gather_for_generation": (False, "each worker generates with the whole weights here; leave it out"),
-    "cast_lm_head_to_fp32": (True, "would convert a sharded layer; leave it out"),
+    "ds3_gather_for_generation": (False, "each worker generates with the whole weights here"),
+    "cast_lm_head_to_fp32": (True, "would convert a sharded layer"),
 }
 """By argument: the value that is refused for a sharded model, and why."""
 REFUSED_OPTIMIZERS = re.compile(r"ademamix|galore\w+8bit", re.IGNORECASE)  # every worker would hold their whole state
@@ -47,12 +47,12 @@ def take_sharding(args: Any) -> Sharding | None:
     sharding = _read(args.fsdp_config.get(TAKEN) if isinstance(args.fsdp_config, Mapping) else None)
     if sharding is None:
         return None
-    for name, (refused, why) in REFUSED_OF_TRL.items():
+    for name, (refused, reason) in REFUSED_OF_TRL.items():
         if getattr(args, name, None) is refused:
-            raise NotElastic(f"TrainingArguments.{name}", refused, why)
+            raise NotElastic(f"TrainingArguments.{name}", refused, reason, "leave it out")
     if sharding.optimizer is None and REFUSED_OPTIMIZERS.search(str(args.optim)):
-        why = "has a state that can't be sharded; use adamw_torch_fused or adamw_8bit"
-        raise NotElastic("TrainingArguments.optim", str(args.optim), why)
+        reason = "has a state that can't be sharded"
+        raise NotElastic("TrainingArguments.optim", str(args.optim), reason, "use adamw_torch_fused or adamw_8bit")
     if sharding.zero is not None and sharding.zero.given.get("gradient_clipping") is None:
         args.max_grad_norm = sharding.clip_norm
     return _with_precision(sharding, args)
@@ -136,13 +136,13 @@ def _with_precision(sharding: Sharding, args: Any) -> Sharding:
     of_launcher = os.environ.get("ACCELERATE_MIXED_PRECISION", "no")
     precision = "fp16" if args.fp16 or args.fp16_full_eval else "bf16" if args.bf16 or sharding.bf16 else of_launcher
     if precision not in ("no", "bf16"):
-        raise NotElastic("mixed precision", precision, FP16_REFUSAL)
+        raise NotElastic("mixed precision", precision, *FP16_REFUSAL)
     if sharding.is_tensor_parallel:  # only autocast narrows its weights
         return sharding
     if precision == "bf16" and sharding.bf16 is False:
         raise ConfigError("TrainingArguments.bf16", True, f'the config of {sharding.origin} turns it off; write "auto"')
     if precision == "no" and args.bf16_full_eval:
-        raise NotElastic("TrainingArguments.bf16_full_eval", True, "would convert a sharded model; set bf16 instead")
+        raise NotElastic("TrainingArguments.bf16_full_eval", True, "would convert a sharded model", "set bf16 instead")
     if sharding.bf16:
         args.bf16 = True
     args.bf16_full_eval = False  # FSDP2 gathers the weights in bfloat16

@@ -152,8 +152,8 @@ class TrainerSteps:
             if len(counts) == 1 and self._group_size == 1:
                 return torch.as_tensor(own_items).clamp(min=1)
             if counts.get(number, float(own_items)) != float(own_items):  # a filler has none
-                why = "can't be combined with accumulation and a get_batch_samples that changes labels; set it to True"
-                raise NotElastic("TrainingArguments.average_tokens_across_devices", False, why)
+                reason = "can't be combined with accumulation and a get_batch_samples that changes labels"
+                raise NotElastic("TrainingArguments.average_tokens_across_devices", False, reason, "set it to True")
         divisor = 1 if args.average_tokens_across_devices else self._group_size
         return torch.full((), _total_of(counts) / divisor, device=args.device)
 
@@ -171,8 +171,9 @@ class TrainerSteps:
         with world.alone():
             batches, items = self._trainer.get_batch_samples(iter([inputs]), 1, self._trainer.args.device)
         if len(batches) != 1:
-            why = "must return as many batches as it has taken, as any worker may compute each"
-            raise NotElastic("Trainer.get_batch_samples", f"{len(batches)} batches for 1", why)
+            reason = "must return as many batches as it has taken, as any worker may compute each"
+            remedy = "join or divide batches in the data collator"
+            raise NotElastic("Trainer.get_batch_samples", f"{len(batches)} batches for 1", reason, remedy)
         return batches[0], self._undivided(items)
 
     def _end_step(self, step: Step) -> float:

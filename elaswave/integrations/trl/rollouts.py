@@ -100,18 +100,16 @@ def steps_of(trainer: Any, job: Job, workers: int, checkpoint: str | None) -> Tr
     if not is_trl_trainer(trainer):
         return TrainerSteps(trainer, job, workers)
     if generates(trainer) and trainer.accelerator.parallelism_config is not None:
-        raise NotElastic("trainer", type(trainer).__name__, f"generates, which {NOT_ELASTIC}")
+        raise NotElastic("trainer", type(trainer).__name__, f"generates, which {NOT_ELASTIC}", "use FSDP or ZeRO alone")
     iterations = getattr(args, "num_iterations", None) or 1
     parts = getattr(args, "steps_per_generation", None) or accumulation
     if hasattr(trainer, "_generate_and_score_completions"):
         schedule = Schedule(workers=workers, accumulation=accumulation, parts=parts, iterations=iterations)
         return ScoredRollouts(trainer, job, schedule, checkpoint)
     if hasattr(trainer, "_buffered_inputs") and parts * iterations > 1:
-        why = (
-            "generates for several batches at once, which is elastic only in GRPO, RLOO and distillation; set "
-            "gradient_accumulation_steps, steps_per_generation and num_iterations to 1"
-        )
-        raise NotElastic("trainer", type(trainer).__name__, why)
+        reason = "generates for several batches at once, which is elastic only in GRPO, RLOO and distillation"
+        remedy = "set gradient_accumulation_steps, steps_per_generation and num_iterations to 1"
+        raise NotElastic("trainer", type(trainer).__name__, reason, remedy)
     if hasattr(trainer, "_calculate_rewards_from_functions"):
         return PairRollouts(trainer, job, Schedule(workers=workers, accumulation=accumulation))
     if uses_servers(args):
@@ -235,16 +233,14 @@ class ScoredRollouts(Rollouts):
         self._saved_rollouts = Path(checkpoint, ROLLOUTS_FOLDER) if checkpoint else None
         self._current: tuple[Step, GenerationUse] | None = None
         if schedule.repeats > 1 and isinstance(trainer.train_dataset, IterableDataset):
-            why = (
-                "does not tell its length, so later steps can't use what was generated; let steps_per_generation times "
-                "num_iterations divide gradient_accumulation_steps"
-            )
-            raise NotElastic("train_dataset", type(trainer.train_dataset).__name__, why)
+            reason = "does not tell its length, so later steps can't use what was generated"
+            remedy = "let steps_per_generation times num_iterations divide gradient_accumulation_steps"
+            raise NotElastic("train_dataset", type(trainer.train_dataset).__name__, reason, remedy)
         for name, is_set in CROSS_BATCH_ARGUMENTS.items():
             value = getattr(trainer.args, name, None)
             if value is not None and is_set(value) and schedule.workers > 1:
-                why = "needs statistics over the batches of all processes, but each is computed alone; leave it out"
-                raise NotElastic(f"TrainingArguments.{name}", value, why)
+                reason = "needs statistics over the batches of all processes, but each is computed alone"
+                raise NotElastic(f"TrainingArguments.{name}", value, reason, "leave it out")
 
     def _replacement_methods(self) -> dict[str, Any]:
         self._plain_generate = self._trainer._generate_and_score_completions

@@ -81,5 +81,5 @@ def check_generation_batch(args: Any, workers: int) -> None:
 def _check_groups(completions: int, group: int | None, workers: int, remedy: str) -> None:
     """Refuse groups that TRL would spread over several processes; it refuses other sizes itself."""
     if group and completions % group and not completions * workers % group:
-        why = f"one worker scores all completions of a prompt, and has {completions}; {remedy} to make that a multiple"
-        raise NotElastic("TrainingArguments.num_generations", group, why)
+        reason = f"one worker scores all completions of a prompt, and has {completions}"
+        raise NotElastic("TrainingArguments.num_generations", group, reason, f"{remedy} to make that a multiple")

@@ -49,8 +49,8 @@ UNBLOCKED_S = 10.0  # a broadcast to a lost server that has not failed by then n
 WEIGHT_INFO_S = 30.0  # vLLM answers between two steps of its engine, but not while it waits for weights
 AWAITS_WEIGHTS = "it waits for the weights of a worker that has failed, and vLLM never gives that up: restart it"
 TOO_OLD = (
-    "has no /weight_info, by which a restarted server is told from one with the newest weights; use a newer vLLM, "
-    "and start it with VLLM_SERVER_DEV_MODE=1"
+    "has no /weight_info, by which a restarted server is told from one with the newest weights",
+    "use a newer vLLM, and start it with VLLM_SERVER_DEV_MODE=1",
 )
 _FALLBACK_RUN_NAME = os.urandom(4).hex()  # names a run that has no folder
 
@@ -99,7 +99,7 @@ class Client(VLLMClient):
         except NoAnswer:
             return None
         if response.status_code == 404:
-            raise NotElastic("generation server", self.base_url, TOO_OLD)
+            raise NotElastic("generation server", self.base_url, *TOO_OLD)
         return str(_content_of(response, self.base_url)["weight_version"])
 
     def set_weights_name(self, name: str) -> None:

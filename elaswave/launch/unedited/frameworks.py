@@ -329,7 +329,7 @@ def _refuse_group_if_elastic() -> None:
     """A framework that has become elastic creates no process group, and has hidden what one is created from."""
     launched: Any = sys.modules.get(LAUNCHED)
     if launched is not None and launched.is_launcher_hidden():
-        raise NotElastic("the default process group", _call_into_torch(), launched.OWN_GROUP_REFUSAL)
+        raise NotElastic("the default process group", _call_into_torch(), *launched.OWN_GROUP_REFUSAL)
 
 
 def _call_into_torch() -> str:
@@ -363,8 +363,8 @@ def _before_process_group() -> None:
     script = _name_of_script()
     size = os.environ.get("WORLD_SIZE", "1")
     if RANKS_PENDING not in os.environ and os.environ.get("GROUP_WORLD_SIZE", "1") != "1":
-        why = "that needs elaswave's own agent; install a torch that `elaswave doctor` accepts"
-        raise NotElastic("torchrun", script, f"creates a torch process group over several nodes: {why}")
+        reason = "creates a torch process group over several nodes: that needs elaswave's own agent"
+        raise NotElastic("torchrun", script, reason, "install a torch that `elaswave doctor` accepts")
     marks.note_group()
     collectives.watch()
     if os.environ.get("RANK") == os.environ.get("TORCHELASTIC_RESTART_COUNT") == "0":

@@ -134,8 +134,9 @@ def _blamed_on_sums(error: BaseException) -> BaseException:
     is_out_of_memory = isinstance(error, getattr(sys.modules.get("torch"), "OutOfMemoryError", ()))
     if not (is_out_of_memory and this_worker.is_unedited and this_worker.epoch >= 0 and this_worker.may_fall_back):
         return error
-    why = "has run out of device memory in its first steps; smaller batches or --training.numerics=compact need less"
-    return errors.NotElastic("the training", type(error).__name__, why)
+    reason = "has run out of device memory in its first steps"
+    remedy = "smaller batches or --training.numerics=compact need less"
+    return errors.NotElastic("the training", type(error).__name__, reason, remedy)
 
 
 def _blamed_on_collective(error: BaseException) -> BaseException:
@@ -143,8 +144,8 @@ def _blamed_on_collective(error: BaseException) -> BaseException:
     call = this_worker.guessed_call
     if not call or not isinstance(error, Exception) or isinstance(error, errors.ElasWaveError):
         return error
-    why = f"has returned a guess for a rank without a worker, and the script has then raised {error!r}"
-    return errors.NotElastic("a collective", call, why)
+    reason = f"has returned a guess for a rank without a worker, and the script has then raised {error!r}"
+    return errors.NotElastic("a collective", call, reason, "let it accept other values there, see docs/ranks.md")
 
 
 def send(error: BaseException) -> bool:

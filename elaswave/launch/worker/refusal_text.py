@@ -23,7 +23,7 @@ def without_own_api(error: ConfigError) -> str:
     """An error without words for frameworks keeps its cause, and loses the advice that such a script can't follow."""
     if error.for_frameworks or not OWN_API.search(str(error)):
         return error.for_frameworks or str(error)
-    cause = " ".join(clause for clause in CLAUSE_END.split(error.remedy) if not OWN_API.search(clause))
+    cause = " ".join(clause for clause in CLAUSE_END.split(error.explanation) if not OWN_API.search(clause))
     subject = error.value if OWN_API.search(error.key) else f"{error.key} = {error.value!r}"
     return f"{subject}: {cause.rstrip('.;:') or 'is not elastic'}; {GENERAL_REMEDY}"
 

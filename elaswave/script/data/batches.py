@@ -113,14 +113,16 @@ class Batches:
         dataset_epoch: Callable[[int], int | None] = lambda epoch: epoch,
     ) -> None:
         if not isinstance(loader, DataLoader):
-            why = "give a torch.utils.data.DataLoader; for a data set: DataLoader(data, batch_size, shuffle=True)"
-            raise NotElastic("loader", type(loader).__name__, why)
+            reason = "can't be shared out among the workers"
+            remedy = "give a torch.utils.data.DataLoader; for a data set: DataLoader(data, batch_size, shuffle=True)"
+            raise NotElastic("loader", type(loader).__name__, reason, remedy)
         if isinstance(loader.sampler, DistributedSampler):
-            why = "gives each rank other samples; leave it out and use shuffle=True, as elaswave shares out the batches"
-            raise NotElastic("loader.sampler", "DistributedSampler", why)
+            reason = "gives each rank other samples"
+            remedy = "leave it out and use shuffle=True, as elaswave shares out the batches"
+            raise NotElastic("loader.sampler", "DistributedSampler", reason, remedy)
         is_stream = isinstance(loader.dataset, IterableDataset)
         if not is_stream and loader.batch_sampler is None:
-            raise NotElastic("loader", "batch_size=None", "a step is divided into batches; give batch_size")
+            raise NotElastic("loader", "batch_size=None", "a step is divided into batches", "give batch_size")
         self._loader = loader
         self._seed = seed
         self._upcoming = upcoming

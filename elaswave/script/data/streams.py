@@ -188,8 +188,9 @@ def count_lanes(data: Any, per_round: int) -> int:
     """Number of lanes of a stream, used anew after `per_round` batches if possible; 0 if every worker must read all."""
     split = getattr(data, "_distributed", None)
     if split is not None and split.world_size > 1:
-        why = "gives each rank other samples; leave split_dataset_by_node out: elaswave shares the stream out"
-        raise NotElastic("loader.dataset", f"split for {split.world_size} nodes", why)
+        reason = "gives each rank other samples"
+        remedy = "leave split_dataset_by_node out: elaswave shares the stream out"
+        raise NotElastic("loader.dataset", f"split for {split.world_size} nodes", reason, remedy)
     parts = _parts(data)
     if not parts or not {type(part).__name__ for part in parts} <= SHARDABLE_PARTS or not is_resumable(data):
         return 0
@@ -296,8 +297,8 @@ class Lane:
         STREAM_SHARDS.check()
         torch.utils.data._utils.worker._worker_info = None  # otherwise `datasets` would split the shards again
         if get_worker_info() is not None:
-            why = f"can't be read in loader processes with torch {torch.__version__}; set num_workers=0"
-            raise NotElastic("loader", type(self._data).__name__, why)
+            reason = f"can't be read in loader processes with torch {torch.__version__}"
+            raise NotElastic("loader", type(self._data).__name__, reason, "set num_workers=0")
         return self._data.shard(*((1, 0) if self._reads_all_shards else (self._num_lanes, self._index)), False)
 
     def _begin_pass(self, state: Any = None) -> None:

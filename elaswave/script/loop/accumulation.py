@@ -5,7 +5,7 @@ from typing import NamedTuple
 import torch
 
 from elaswave.core.member import Member
-from elaswave.errors import NotElastic
+from elaswave.errors import NotElastic, with_remedy
 from elaswave.script.kept import Kept, is_sharded
 from elaswave.script.loop.hints import Hints
 from elaswave.script.loop.status import LoopStatus
@@ -57,11 +57,12 @@ class UnusedGradients:
         self._gradient_before_loop = None
         is_written = not torch.allclose(gradient, copy, 0.0, 0.0, equal_nan=True)
         if is_written and all(parameter.grad is None for parameter in self._kept.parameters()):
-            why = (
+            reason = (
                 "finds no gradients: they were written to the tensors that .grad had before the loop, as a captured "
-                "CUDA graph does. Each batch begins with .grad = None; after the replay, set .grad to a clone of those"
+                "CUDA graph does. Each batch begins with .grad = None"
             )
-            raise NotElastic("optimizer.step()", f"step {self._member.step + 1}", why)
+            remedy = "after the replay, set .grad to a clone of those"
+            raise NotElastic("optimizer.step()", f"step {self._member.step + 1}", reason, remedy)
 
     def note_commit(self, step: int, *, is_finite: bool) -> None:
         self._committed = Committed(step, is_finite, self._is_updated)
@@ -84,14 +85,17 @@ class UnusedGradients:
         if not first:
             return
         batches = (step.number - first + 1) * batches_per_step
-        why = (
+        reason = (
             f"the gradients of step {first} were never used: each step begins without gradients, so they don't add up "
-            f"over steps. To accumulate, give job.steps batches_per_step={batches}, and call optimizer.step() in every "
-            "step; to leave a step out, call zero_grad() in it"
+            "over steps"
+        )
+        remedy = (
+            f"To accumulate, give job.steps batches_per_step={batches}, and call optimizer.step() in every step; to "
+            "leave a step out, call zero_grad() in it"
         )
         if (was_suspect or first - self._status.cursor.steps_before <= EARLY_STEPS) and not self._has_gradients():
-            raise NotElastic("optimizer.step()", f"step {step.number}", why)
-        self._hints.tell("unused", why)
+            raise NotElastic("optimizer.step()", f"step {step.number}", reason, remedy)
+        self._hints.tell("unused", with_remedy(reason, remedy))
 
     def _has_gradients(self) -> bool:
         gradients = (parameter.grad for parameter in self._kept.parameters() if parameter.grad is not None)

@@ -119,8 +119,8 @@ class ForwardUpdatedParameters:
 
     def _refuse(self, name: str) -> NotElastic:
         why = "and not from the first batch on" if self._copies_fit else "and is too large to be copied for every batch"
-        text = f"is changed in the loop over the batches, {why}: update it after that loop, once in a step"
-        return NotElastic("model", name, text)
+        reason = f"is changed in the loop over the batches, {why}"
+        return NotElastic("model", name, reason, "update it after that loop, once in a step")
 
     @torch.no_grad()
     def _set(self, values: Sequence[torch.Tensor]) -> None:

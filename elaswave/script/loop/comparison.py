@@ -54,8 +54,8 @@ class StateComparison:
             return
         digest = batches.digest_at((first_epoch, 0))
         if len({*self._workers.run_together(lambda: self._workers.gather("compares its first batch", digest))}) > 1:
-            why = "gives each worker other batches, as if it were split by rank; leave that to elaswave"
-            raise NotElastic("the dataset", type(batches.loader.dataset).__name__, why)
+            reason = "gives each worker other batches, as if it were split by rank"
+            raise NotElastic("the dataset", type(batches.loader.dataset).__name__, reason, "leave that to elaswave")
 
     def begin(self) -> None:
         self._digests = Digests(self._workers.read)

@@ -159,11 +159,11 @@ class Gradients:
         self.is_noisy = True
         self.forget_proof()
         if entry:
-            text = (
+            reason = (
                 "gets other inputs when the same batch is computed twice, so results would depend on which worker "
-                f"computes what. {self._changes}{CARRY_NOTHING}"
+                f"computes what{self._changes}"
             )
-            raise NotElastic("an operation", entry, text)
+            raise NotElastic("an operation", entry, reason, CARRY_NOTHING)
 
     def remember_first_computation(self) -> None:
         """Store digests of the gradients after the first computation of a batch, and remove the gradients."""
@@ -219,23 +219,27 @@ class Gradients:
     def _changes(self) -> str:
         if not self.carried_values:
             return ""
-        return f"The batch changes {format_paths(self.carried_values)}, which the next one may read. "
+        return f". The batch changes {format_paths(self.carried_values)}, which the next one may read"
 
     def describe_noise(self, step: int) -> str:
         return (
             f"in step {step}, two computations of a batch gave different gradients. The job continues, but its "
-            "results are not bitwise reproducible. Probably a kernel adds atomically, as fused experts do. "
-            f"{self._changes}If the next batch shows that it depends on the one before it, the script is refused: see "
-            "docs/loop.md#what-raises-an-error"
+            "results are not bitwise reproducible. Probably a kernel adds atomically, as fused experts do"
+            f"{self._changes}. If the next batch shows that it depends on the one before it, the script is refused: "
+            "see docs/loop.md#what-raises-an-error"
         )
 
     def _refuse(self, parameter: nn.Parameter) -> NotElastic:
-        text = (
+        reason = (
             "has different gradients when the same batch is computed twice, so results would depend on which worker "
-            f"computes what. {self._changes}{CARRY_NOTHING}. Or a kernel is not deterministic; or this processor is "
-            "faulty, which elaswave doctor --burn-in 600 tests"
+            f"computes what{self._changes}"
         )
-        return NotElastic("model", self._kept.names_by_id().get(id(parameter), str(tuple(parameter.shape))), text)
+        remedy = (
+            f"{CARRY_NOTHING}. Or a kernel is not deterministic; or this processor is faulty, which elaswave doctor "
+            "--burn-in 600 tests"
+        )
+        name = self._kept.names_by_id().get(id(parameter), str(tuple(parameter.shape)))
+        return NotElastic("model", name, reason, remedy)
 
 
 def _digests(parameters: Sequence[nn.Parameter]) -> Digests:

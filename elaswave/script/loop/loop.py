@@ -324,8 +324,9 @@ class Loop:
         step = self._take_step()
         self._closed_step = step
         if not step.whole:
-            why = "was left before all its batches were computed; run `for batch in step` to its end"
-            raise NotElastic("job.steps", f"step {step.number}", why).or_for_frameworks(LEFT_BEFORE_BACKWARD)
+            reason = "was left before all its batches were computed"
+            remedy = "run `for batch in step` to its end"
+            raise NotElastic("job.steps", f"step {step.number}", reason, remedy).or_for_frameworks(LEFT_BEFORE_BACKWARD)
         self.member.liveness.note_point(step.number, StepPart.COMMIT)  # the device may still compute
         self.comparison.commit()
         self.comparison.count_writes()
@@ -373,8 +374,11 @@ class Loop:
     def _open_loop(self, loader: Any, request: LoopRequest) -> Position | None:
         """Find the loop's data, buffers and generators; returns the position that the script has loaded, if any."""
         if self.is_in_step:
-            why = "begins inside another training loop; evaluate with job.share(loader), or end the first loop before"
-            raise NotElastic("job.steps", f"step {self.member.step + 1}", why).or_for_frameworks(NESTED_LOOPS)
+            reason = "begins inside another training loop"
+            remedy = "evaluate with job.share(loader), or end the first loop before"
+            raise NotElastic("job.steps", f"step {self.member.step + 1}", reason, remedy).or_for_frameworks(
+                NESTED_LOOPS
+            )
         if self.script.is_explicit and not self.member.is_in_with_block:
             why = "can't tell a `break` from an error without looking into the script; write `with ew.join() as job:`"
             raise ConfigError("elasticity.script_state", "explicit", why)

@@ -52,8 +52,8 @@ class OptimizerHooks:
         loop.kept.check_optimizer(optimizer)
         self.has_stepped = True
         if loop.status.is_computing and not self.steps_by_closure:
-            why = "must come after the loop over the step's batches: within it, a worker has only its own gradients"
-            raise NotElastic("optimizer.step()", f"step {loop.member.step + 1}", why)
+            reason = "must come after the loop over the step's batches: within it, a worker has only its own gradients"
+            raise NotElastic("optimizer.step()", f"step {loop.member.step + 1}", reason, "move it there")
         if self._is_kept(optimizer):
             loop.before_update()
             if not loop.is_catching_up:

@@ -18,7 +18,7 @@ from elaswave.errors import NotElastic
 from elaswave.state import states
 
 CERTAIN = "certain"  # in place of the digest of an answer that was no guess
-UNEQUAL_CALLS = "is called by rank {}, but not at that place by rank {}; every rank must call it"
+UNEQUAL_CALLS = "is called by rank {}, but not at that place by rank {}"
 
 
 class Call(NamedTuple):
@@ -87,7 +87,9 @@ def _check_same_call(reports: Sequence[Report], index: int) -> None:
     caller = min(names, default=None)
     for rank, report in enumerate(reports if caller is not None else ()):
         if (rank in names or report.finished) and names.get(rank) != names[caller or 0]:
-            raise NotElastic("a collective", names[caller or 0], UNEQUAL_CALLS.format(caller, rank))
+            raise NotElastic(
+                "a collective", names[caller or 0], UNEQUAL_CALLS.format(caller, rank), "every rank must call it"
+            )
 
 
 class _Unanswered(BaseException):

@@ -203,11 +203,12 @@ class NoCommunication(TorchDispatchMode):
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if func.namespace in ("c10d", "_c10d_functional"):
-            why = (
+            reason = (
                 "communicates with other workers in the loop over the step's batches, where each has a different "
-                "number of them. Move it after that loop; use step.log for sums and means of numbers"
+                "number of them"
             )
-            raise NotElastic("torch.distributed", func.__name__.partition(".")[0], why)
+            remedy = "Move it after that loop; use step.log for sums and means of numbers"
+            raise NotElastic("torch.distributed", func.__name__.partition(".")[0], reason, remedy)
         return func(*args, **(kwargs or {}))
 
 

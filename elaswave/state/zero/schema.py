@@ -254,8 +254,9 @@ class _Trial:
         except ConfigError:
             raise
         except Exception as error:
-            why = f"cannot be sharded: a trial on flat parts of weights raised {type(error).__name__}: {error}"
-            raise NotElastic("optimizer.name", type(self.optimizer).__name__, why) from error
+            reason = f"cannot be sharded: a trial on flat parts of weights raised {type(error).__name__}: {error}"
+            remedy = "use an elementwise optimizer"
+            raise NotElastic("optimizer.name", type(self.optimizer).__name__, reason, remedy) from error
 
     def copied(self, schema: Schema) -> "_Trial":
         other = copy.copy(self)
@@ -309,7 +310,7 @@ def _refuse(optimizer: torch.optim.Optimizer, why: str, remedy: str = "use an el
     if any(group.get("fused") for group in optimizer.param_groups):
         why = "fused=True rounds the last elements of a tensor in another way"
         remedy = "leave it out"
-    return NotElastic("optimizer.name", type(optimizer).__name__, f"cannot be sharded: {why}; {remedy}")
+    return NotElastic("optimizer.name", type(optimizer).__name__, f"cannot be sharded: {why}", remedy)
 
 
 def maker_of(optimizer: torch.optim.Optimizer) -> MakeOptimizer:
@@ -317,12 +318,12 @@ def maker_of(optimizer: torch.optim.Optimizer) -> MakeOptimizer:
     kind = type(optimizer)
     plain = torch.optim.Optimizer([torch.zeros(1)], {})
 
-    def refusal(why: str) -> ConfigError:
-        return NotElastic("optimizer", kind.__name__, why)
+    def refusal(reason: str, remedy: str) -> NotElastic:
+        return NotElastic("optimizer", kind.__name__, reason, remedy)
 
     if optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks:
         raise refusal(
-            "has hooks on its steps, but steps are made on parts of the weights here; use callbacks of the job"
+            "has hooks on its steps, but steps are made on parts of the weights here", "use callbacks of the job"
         )
     defaults = copy.deepcopy(optimizer.defaults)
     attributes = {
@@ -344,8 +345,8 @@ def maker_of(optimizer: torch.optim.Optimizer) -> MakeOptimizer:
             if not _has_parameters(value):
                 setattr(new_optimizer, name, copy.copy(value))
             elif not hasattr(new_optimizer, name):
-                why = f"keeps parameters in its attribute {name!r}; hand over a function that makes it"
-                raise refusal(f"{why}, such as `lambda groups: Adam(groups, lr=1e-3)`")
+                remedy = "hand over a function that makes it, such as `lambda groups: Adam(groups, lr=1e-3)`"
+                raise refusal(f"keeps parameters in its attribute {name!r}", remedy)
         return new_optimizer
 
     group = {name: value for name, value in optimizer.param_groups[0].items() if name != "params"}
@@ -353,7 +354,7 @@ def maker_of(optimizer: torch.optim.Optimizer) -> MakeOptimizer:
     new = make([{"params": [parameter], **group}]).state[parameter]
     for state in optimizer.state.values():
         if state.keys() - new.keys() or float(state.get("step", 0)) > 0:
-            raise refusal("has made steps already; hand over a new one, and resume with checkpoint.resume")
+            raise refusal("has made steps already", "hand over a new one, and resume with checkpoint.resume")
     return make
 
 

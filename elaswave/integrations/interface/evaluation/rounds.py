@@ -27,7 +27,10 @@ from elaswave.script.loop.loop import Loop
 from elaswave.script.loop.passes import Attempt, Call, Knowledge, Report, after_pass
 from elaswave.state import rng, states
 
-UNSENDABLE = "can't send its value in an evaluation; use tensors, arrays, numbers, strings, and lists and dicts of them"
+UNSENDABLE = (
+    "can't send its value in an evaluation",
+    "use tensors, arrays, numbers, strings, and lists and dicts of them",
+)
 
 BeforeWork = Callable[[], AbstractContextManager[None]]
 """Returns a context for collectives that precede a batch's work."""
@@ -222,7 +225,7 @@ class Rounds:
 def _exchange(loop: Loop, rank: int, name: str, value: Any) -> list[Any] | None:
     """None if a worker has failed, which the job notices after the batch."""
     if not states.is_storable(value):
-        raise NotElastic("a collective", name, UNSENDABLE)
+        raise NotElastic("a collective", name, *UNSENDABLE)
     if not loop.status.step_is_abandoned:
         with suppress(PeerLost):
             return [part for _, part in loop.ranks.gather_by_rank(f"calls {name} in an evaluation", rank, value)]

@@ -30,9 +30,10 @@ from elaswave.script.variables.objects import is_of_product
 from elaswave.script.variables.operands import instruction_of
 from elaswave.script.variables.stack import SOURCES_MAX, Place, objects_around
 
+REPEATS_BATCHES = "but an elastic job repeats some batches, and that would be counted"
 REMEDY = (
-    "but an elastic job repeats some batches, and that would be counted. Write `for batch in loader:` within a loop "
-    "over epochs, count the steps in a variable, and `break` after the last one"
+    "Write `for batch in loader:` within a loop over epochs, count the steps in a variable, and `break` after the last "
+    "one"
 )
 TAKEN_BY_CALL = "takes its batches by a call such as `next()`"
 _COLLECTS = ("LIST_APPEND", "SET_ADD", "MAP_ADD")  # the last instruction of a comprehension's body
@@ -91,7 +92,7 @@ def place_of(frame: FrameType) -> str:
 
 
 def refusal_at(place: str, obstacle: str) -> NotElastic:
-    return NotElastic("the training loop", place, f"{obstacle}, {REMEDY}")
+    return NotElastic("the training loop", place, f"{obstacle}, {REPEATS_BATCHES}", REMEDY)
 
 
 def refusal_of_frames(frames: list[FrameType]) -> ConfigError | None:

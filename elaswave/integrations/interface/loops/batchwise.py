@@ -48,26 +48,31 @@ POSITION_FORMAT = 1
 OWN_GRADIENTS = "each rank adds up the gradients of its own samples, so their last digits differ"
 SKIPPED = "_skipped"  # logged by a batch that the script has left out
 LEFT_TOO_SOON = (
-    "ends the function of the training loop, and this worker has a further batch in the step; write the `break` or "
-    "`return` on one line of its own, outside of `with` and `finally`"
+    "ends the function of the training loop, and this worker has a further batch in the step",
+    "write the `break` or `return` on one line of its own, outside of `with` and `finally`",
 )
 ACCUMULATED_MAX = 256  # steps without an update that a job's probation waits for
-NOT_CARRIED = (
-    "gradients can't add up over batches {where}. Call step() after every {backward}, and let the framework "
-    "accumulate: see docs/accelerate.md and docs/lightning.md"
+LET_ACCUMULATE = (
+    "Call step() after every {backward}, and let the framework accumulate: see docs/accelerate.md and docs/lightning.md"
 )
-NO_OPTIMIZER = "the framework has got no optimizer; give it to accelerator.prepare or fabric.setup"
+NO_OPTIMIZER = ("the framework has got no optimizer", "give it to accelerator.prepare or fabric.setup")
 EDITED_GRADIENTS = (
-    "holds the mean of all ranks after every batch here, but without gradient synchronization it would hold this "
-    "rank's own; clip or scale gradients only right before optimizer.step()"
+    (
+        "holds the mean of all ranks after every batch here, but without gradient synchronization it would hold this "
+        "rank's own"
+    ),
+    "clip or scale gradients only right before optimizer.step()",
 )
 BRANCHES_BY_COUNTER = (
-    "the loop chooses between them by a counter of its own, which a worker with the batches of other ranks would "
-    "advance too early. Count with enumerate, or call it in one place, within no_sync or a nullcontext"
+    (
+        "the loop chooses between them by a counter of its own, which a worker with the batches of other ranks would "
+        "advance too early"
+    ),
+    "Count with enumerate, or call it in one place, within no_sync or a nullcontext",
 )
 ADVANCED_IN_BODY = (
-    "advances in the body of the training loop, and so once more for each batch that an elastic job repeats. Compute "
-    "the value from a count of the steps, or load both data sets with one loader over torch's StackDataset"
+    "advances in the body of the training loop, and so once more for each batch that an elastic job repeats",
+    "Compute the value from a count of the steps, or load both data sets with one loader over torch's StackDataset",
 )
 
 
@@ -204,8 +209,8 @@ class BatchwiseTraining:
     def check_can_resume(self) -> None:
         """The script loads a checkpoint."""
         if self._has_entered and not (self._has_trained or self.job.step):
-            why = "comes too late to resume, after a loop without training; load it right after the model is prepared"
-            raise NotElastic("a checkpoint", "loaded", why)
+            reason = "comes too late to resume, after a loop without training"
+            raise NotElastic("a checkpoint", "loaded", reason, "load it right after the model is prepared")
 
     def batches(self, loader: DataLoader, number: int, skipped: int, to_device: Callable[[Any], Any]) -> Iterator[Any]:
         """This worker's batches.
@@ -352,12 +357,14 @@ class BatchwiseTraining:
         workers = self.data_ranks
         saved_batches = math.ceil(batch / workers)
         if skipped != saved_batches:
-            why = (
-                f"the checkpoint was saved after {saved_batches} batches of this epoch for each of {workers} workers. "
+            reason = (
+                f"the checkpoint was saved after {saved_batches} batches of this epoch for each of {workers} workers"
+            )
+            remedy = (
                 "Resume with gradient_accumulation_steps as before; if the run began with N workers, with "
                 "ELASWAVE_WORKERS=N"
             )
-            raise NotElastic("skip_first_batches", skipped, why)
+            raise NotElastic("skip_first_batches", skipped, reason, remedy)
 
     def _batches_of(self, step: Step) -> Iterator[Any]:
         loop = loop_of(self.job)
@@ -395,13 +402,14 @@ class BatchwiseTraining:
         """No optimizer has used the gradients of this step."""
         loop = loop_of(self.job)
         if not self._can_carry_gradients:
+            missing = f"not called in step {step.number}"
+            if not loop.kept.optimizers:
+                raise NotElastic("optimizer.step()", missing, *NO_OPTIMIZER)
             where = "in a sharded model" if self.accumulate == 1 else f"within steps of {self.accumulate} batches"
-            why = (
-                NOT_CARRIED.format(where=where, backward=self._backward_name) if loop.kept.optimizers else NO_OPTIMIZER
-            )
-            raise NotElastic("optimizer.step()", f"not called in step {step.number}", why)
+            reason = f"gradients can't add up over batches {where}"
+            raise NotElastic("optimizer.step()", missing, reason, LET_ACCUMULATE.format(backward=self._backward_name))
         if loop.carried_gradients.are_edited():
-            difference = NotElastic(".grad", "changed between two updates", EDITED_GRADIENTS)
+            difference = NotElastic(".grad", "changed between two updates", *EDITED_GRADIENTS)
             launched.fall_back_or_warn(difference, is_resumed=self.is_resumed)
 
     def _carry_gradients(self) -> None:
@@ -426,15 +434,17 @@ class BatchwiseTraining:
             self._skip_batch()
         loop.script.end_iteration()
         if self._awaits_backward:
-            why = (
-                "every batch needs it once, before the script takes the next one. To count the tokens of several "
-                f"batches, weigh each instead; to ignore a batch, use a loss of 0: {self._backward_name}(0 * loss). "
-                "If this loop evaluates, put it within torch.no_grad(), or call eval() on all prepared models before"
+            reason = "every batch needs it once, before the script takes the next one"
+            remedy = (
+                "To count the tokens of several batches, weigh each instead; to ignore a batch, use a loss of 0: "
+                f"{self._backward_name}(0 * loss). If this loop evaluates, put it within torch.no_grad(), or call "
+                "eval() on all prepared models before"
             )
-            raise NotElastic(self._backward_name, "not called", why)
+            raise NotElastic(self._backward_name, "not called", reason, remedy)
         if self._next_batch is not NO_BATCH and self._learning_rates() != rates:
-            why = "changed a learning rate before the step was complete; prepare the scheduler with the optimizer"
-            raise NotElastic("scheduler.step", f"step {self.job.step + 1}", why)
+            reason = "changed a learning rate before the step was complete"
+            remedy = "prepare the scheduler with the optimizer"
+            raise NotElastic("scheduler.step", f"step {self.job.step + 1}", reason, remedy)
 
     @contextmanager
     def _watching_outputs(self) -> Iterator[None]:
@@ -505,21 +515,23 @@ class BatchwiseTraining:
         place = [(frame.f_code, frame.f_lineno) for frame in frames]
         self._place_of_backward = self._place_of_backward or place
         if place != self._place_of_backward:
-            raise NotElastic(self._backward_name, "called in two places", BRANCHES_BY_COUNTER)
+            raise NotElastic(self._backward_name, "called in two places", *BRANCHES_BY_COUNTER)
 
     def _after_backward(self, loss: torch.Tensor) -> None:
         """Check the script's backward call, and fetch the next batch: if there is none, the step is complete."""
         if not self.is_training:
-            why = "must be in a loop over a prepared loader, which begins after model.train() and outside of no_grad()"
-            raise NotElastic(self._backward_name, "not in a training loop", why)
+            reason = "must be in a loop over a prepared loader"
+            remedy = "begin that loop after model.train(), and outside of no_grad()"
+            raise NotElastic(self._backward_name, "not in a training loop", reason, remedy)
         if self._step is None:  # the others have finished this loop
             for parameter in loop_of(self.job).kept.parameters():
                 parameter.grad = None
             return
         self._step.log(loss=loss)
         if not self._awaits_backward:
-            why = "was called again for the same batch; add the losses and call it once, or see docs/loop.md"
-            raise NotElastic(self._backward_name, "called twice", why)
+            reason = "was called again for the same batch"
+            remedy = "add the losses and call it once, or see docs/loop.md"
+            raise NotElastic(self._backward_name, "called twice", reason, remedy)
         self._check_loop()
         self._advance()
         self._check_iterators()
@@ -530,7 +542,7 @@ class BatchwiseTraining:
                 raise refusal
             # The script counts the step as done and may leave its loop, but this worker has a further batch in the
             # step, or repeats it. There the count is put back, and the script will leave its loop again.
-            self._script_loop.trap_exit(NotElastic("return", f"step {self._step.number}", LEFT_TOO_SOON))
+            self._script_loop.trap_exit(NotElastic("return", f"step {self._step.number}", *LEFT_TOO_SOON))
 
     def _check_loop(self) -> None:
         """A run that has begun with this loop is not taken from its checkpoint."""
@@ -553,7 +565,7 @@ class BatchwiseTraining:
             return
         script.moved_iterators = {}
         for path in sorted(path for number, path in moved.items() if number not in self._script_loop.feeding_ids):
-            difference = NotElastic("the iterator", f"{path}, {self._script_loop.place}", ADVANCED_IN_BODY)
+            difference = NotElastic("the iterator", f"{path}, {self._script_loop.place}", *ADVANCED_IN_BODY)
             if this_worker.may_fall_back and not self.is_resumed:
                 raise difference
             if path not in self._told:

@@ -26,9 +26,9 @@ from elaswave.script.variables.objects import frames_above, is_of_script
 
 EARLY_LENGTH = (
     "is asked before the loader's first loop, and is {told}. But a loop that trains gets {rounds} batches, and one "
-    "that evaluates gets all {batches} on every worker. Ask in or after the loop; for an evaluation, also within "
-    "torch.no_grad()"
+    "that evaluates gets all {batches} on every worker"
 )
+ASK_LATER = "Ask in or after the loop; for an evaluation, also within torch.no_grad()"
 
 
 def _place_that_uses_length() -> str:
@@ -143,7 +143,7 @@ class Loader:
             batches = self._length(evaluates=True) if self._training.job._has_begun else self._imitated_length
             lengths = {"rounds": self._length(evaluates=False), "batches": batches}
             if told != lengths["batches" if evaluates else "rounds"]:
-                difference = NotElastic("len(loader)", place, EARLY_LENGTH.format(told=told, **lengths))
+                difference = NotElastic("len(loader)", place, EARLY_LENGTH.format(told=told, **lengths), ASK_LATER)
                 if self._will_be_divided(told):
                     loop = loop_for_kept_models(self._training.job)
                     loop.ranks.obstacle = loop.ranks.obstacle or difference
