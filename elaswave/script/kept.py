@@ -187,8 +187,11 @@ class Kept:
             why = f"the state is of {len(states)} objects; keep the same, in the same order"
             raise ConfigError("job.keep", len(objects), why)
         for kept_object, state in zip(objects, states, strict=True):
-            with _keeping_group_objects(kept_object):
-                self._load_object(kept_object, state)
+            self.load_one(kept_object, state)
+
+    def load_one(self, kept_object: Any, state: Any) -> None:
+        with _keeping_group_objects(kept_object):
+            self._load_object(kept_object, state)
 
     def _load_object(self, kept_object: Any, state: Any) -> None:
         try:

@@ -63,6 +63,16 @@ def test_without_a_replacement_the_only_group_saves_the_missing_shard_too(health
 
 
 @slow
+def test_the_checkpoint_of_an_incomplete_group_has_nothing_of_the_interrupted_step(job: TrainJob, tmp_path):
+    with closing(TrainJob(tmp_path / "healthy")) as unharmed:
+        expected = bits(unharmed, start(unharmed, 2, TP=2, SCHEDULED=1))
+    agent = start(job, 2, restarts=0, TP=2, SCHEDULED=1, KILLS="3:optimizer:0")
+    assert job.ended(agent) != 0
+    with closing(TrainJob(tmp_path / "resumed")) as resumed:
+        assert bits(resumed, start(resumed, 2, resume_option(job, agent, 2), TP=2, SCHEDULED=1)) == expected
+
+
+@slow
 def test_a_job_that_is_stopped_while_it_waits_saves_its_last_step(healthy: str, job: TrainJob, tmp_path):
     agent = start(job, 2, TP=2, KILLS="3:backward:1", STALLS=1)
     job.wait_output(agent, WAITS)

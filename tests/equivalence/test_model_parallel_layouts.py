@@ -108,6 +108,14 @@ def test_a_loss_that_injects_its_gradient_is_refused_before_the_first_step(job: 
 
 
 @slow
+@pytest.mark.parametrize(("numerics", "warnings"), [("fast", 1), ("exact", 0)])
+def test_a_job_says_when_it_cannot_check_for_injected_gradients(numerics: str, warnings: int, job: TrainJob):
+    agent = start(job, 2, f"--training.numerics={numerics}", **Layout(ep=2).environment | pretended.environment())
+    bits(job, agent)
+    assert job.output(agent).count("injects its own gradient") == warnings, job.story()
+
+
+@slow
 @pytest.mark.parametrize("node_size", ["", "2"])
 def test_on_devices_the_bits_depend_neither_on_the_transport_nor_on_the_groups(
     node_size: str, job: TrainJob, tmp_path: Path

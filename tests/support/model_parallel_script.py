@@ -8,6 +8,7 @@ Usage: model_parallel_script.py FOLDER [settings]. The final weights go to FOLDE
     KILLS                  STEP:PLACE:RANK ..., where a worker is killed once: counted, backward, optimizer or end
     INJECTS                the auxiliary losses inject their gradients, as Megatron's do
     NODE_SIZE              see `pretended_nodes`
+    SCHEDULED              a kept object of the script has a scheduler of torch
     STALLS                 replacements never get ready
 """
 
@@ -283,6 +284,17 @@ def train_plainly():
     dist.destroy_process_group()
 
 
+class Schedules:
+    def __init__(self, optimizer):
+        self.rate = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 / (1 + step))
+
+    def state_dict(self):
+        return self.rate.state_dict()
+
+    def load_state_dict(self, state):
+        self.rate.load_state_dict(state)
+
+
 def train_elastically():
     import elaswave as ew
 
@@ -292,6 +304,9 @@ def train_elastically():
         model, optimizer, dense = build(job.device)
         piece = dense["cp"].get_local_rank()  # remembered, as scripts do
         job.keep(model, optimizer, buffers={"*.counts": "sum"})
+        schedules = Schedules(optimizer) if "SCHEDULED" in os.environ else None
+        if schedules:
+            job.keep(schedules)
         NOW.job = job
         loader = DataLoader(make_batches(), collate_fn=itemgetter(0))
         for step in job.steps(loader, batches_per_step=BATCHES, steps=STEPS):
@@ -303,6 +318,8 @@ def train_elastically():
                 loss.backward()
                 step.log(loss=loss)
             norm = update(model, optimizer)
+            if schedules:
+                schedules.rate.step()
             if job.is_main:
                 assert dist.get_rank() == 0, "libraries gather and save on torch's rank 0"
                 sys.stdout.write(f"step {step.number} loss {step['loss']!r} norm {norm!r}\n")

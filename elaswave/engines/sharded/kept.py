@@ -32,8 +32,8 @@ if TYPE_CHECKING:
 
 RETAINED_MAX = 1 << 28  # elements of the gradients of a rank's batches in a step, which it keeps until the scales fit
 INJECTED = (
-    "Or a loss injects its own gradient, which context and expert parallelism can't weigh: add it to the loss that "
-    "backward() begins with. "
+    ". Or a loss injects its own gradient, which context and expert parallelism can't weigh: add it to the loss that "
+    "backward() begins with"
 )
 RESCALED = (
     "the loop's body runs again for step {step}, as the gradients are too large or too small for the scales of their "

@@ -8,6 +8,7 @@ from torch import nn
 from torch.utils._pytree import tree_leaves
 
 from elaswave.engines.sharded import torch_fsdp
+from elaswave.engines.sharded.frozen import replace_frozen_marks
 from elaswave.engines.sharded.kept import ShardedKept
 from elaswave.engines.sharded.shards import ShardRows
 from elaswave.engines.sharded.torch_fsdp import cut_as, kinds_of, leaf_of, memory_of, own_rows, with_rows
@@ -47,6 +48,19 @@ def filled(kept: ShardedKept, unsharded: Mapping[str, Any], rows: ShardRows) -> 
     return states.replace_marks(
         unsharded, lambda number, leaf: weights[number] if number in weights else new_tensor(number, leaf)
     )
+
+
+def load_unsharded_objects(kept: ShardedKept, unsharded: Mapping[str, Any]) -> None:
+    """Set back the kept objects that need no shards for that, such as schedulers."""
+    for kept_object, state in zip(kept.objects, unsharded["kept"], strict=False):
+        if not (isinstance(kept_object, nn.Module | torch.optim.Optimizer) or _has_marks(state)):
+            kept.load_one(kept_object, states.copy_state(state, torch.Tensor.clone))
+
+
+def _has_marks(state: Any) -> bool:
+    frozen = list[int]()
+    replace_frozen_marks(state, frozen.append)
+    return bool(frozen or states.marked_leaves(state))
 
 
 def _marked_weights(

@@ -35,6 +35,11 @@ WEIGHTED_BACKWARD = Patch(
     tested="torch for fully_shard",
     switch="Only with a mesh dimension named `cp`, `sp` or `ep`; run the script unedited instead.",
 )
+UNCHECKED = (
+    "the batches of a model-parallel group have different weights, and without bitwise reproducible kernels it can't "
+    "be checked that all losses get them. One that injects its own gradient, as Megatron's auxiliary losses do, is "
+    "weighted wrongly: add it to the loss that backward() begins with"
+)
 
 
 class Weights(NamedTuple):
@@ -66,10 +71,8 @@ class MixedGradients:
         for parameter in engine.kept.parameters():
             if parameter.requires_grad and not is_sharded(parameter):
                 reason = "is trained, but not sharded, which context and expert parallelism need"
-                remedy = "wrap the root last"
-                raise NotElastic(
-                    "fully_shard", engine.kept.names_by_id().get(id(parameter), "a parameter"), reason, remedy
-                )
+                name = engine.kept.names_by_id().get(id(parameter), "a parameter")
+                raise NotElastic("fully_shard", name, reason, "wrap the root last")
         if self._torch_backward is None:
             WEIGHTED_BACKWARD.check()
             self._torch_backward = torch.autograd.backward
@@ -121,6 +124,10 @@ class MixedGradients:
                 raise
             torch_fsdp.end_passes(engine.kept.units)
 
+    @property
+    def _is_provable(self) -> bool:
+        return self._loop.are_kernels_exact and not self._loop.gradients.is_noisy
+
     def _factor(self, *, may_double: bool) -> float:
         """The group's first backward pass of a batch takes one exchange between its hosts."""
         engine = self._engine
@@ -131,5 +138,7 @@ class MixedGradients:
             if of_group := engine.communicate(lambda: gather_json(engine.group_along("partners"), own)):
                 mean = statistics.mean(weight for weight in of_group if weight is not None)
                 scale = 2.0 if self._loop.gradients.is_first_of_proof and may_double else 1.0
+                if len({*of_group}) > 1 and not self._is_provable:
+                    self._loop.hints.tell("injected", UNCHECKED)
                 self._weights = Weights(step._weight, mean / scale, scale * own / mean if own else 0.0)
         return self._weights.factor if self._weights else 1.0

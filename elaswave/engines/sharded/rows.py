@@ -17,7 +17,7 @@ from elaswave.engines.sharded.checkpoints import SHARD_READER
 from elaswave.engines.sharded.frozen import FrozenShard, FrozenWeights, changed_numbers
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.headroom import Fit
-from elaswave.engines.sharded.loading import filled, free_shards
+from elaswave.engines.sharded.loading import filled, free_shards, load_unsharded_objects
 from elaswave.engines.sharded.mapped_loading import read_shards_only
 from elaswave.engines.sharded.process_group import JobGroup
 from elaswave.engines.sharded.resharding import layout
@@ -399,6 +399,8 @@ class CommittedRows:
         engine.has_lost_member = True
         if self._committed is not None and (loop.status.step_is_abandoned or self._member.step != plan.version):
             adopt_position(loop, self._committed.unsharded)
+            # A checkpoint has the script's variables as they are then, and these may lead into kept objects.
+            load_unsharded_objects(engine.kept, self._committed.unsharded)
             loop.status.weight_digests = Digests()
         self._return_to(plan.version, reports)
         if can_wait or all(report["is_ending"] for report in reports):

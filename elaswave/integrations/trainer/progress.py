@@ -144,7 +144,7 @@ class Progress:
     def outrank_variables(self) -> None:
         """The job has offered a step, and may have loaded this state and then the script's variables.
 
-        In the checkpoint of an incomplete group, those have the Trainer's counters of the interrupted step.
+        In an older checkpoint of an incomplete group, those have the Trainer's counters of the interrupted step.
         """
         if self._loaded is not None:
             self.load_state_dict(self._loaded)

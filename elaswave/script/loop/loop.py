@@ -671,9 +671,14 @@ class Loop:
 
     @property
     def must_prove(self) -> bool:
-        """Whether to compute the next batch twice, to compare the gradients; fast kernels of a device may differ."""
-        repeats = self.member.is_exact or self.member.device == CPU
-        return repeats and not (self.gradients.is_proven or self.ranks.are_own) and len(self.workers.ids) > 1
+        """Whether to compute the next batch twice, to compare the gradients."""
+        is_open = not (self.gradients.is_proven or self.ranks.are_own)
+        return self.are_kernels_exact and is_open and len(self.workers.ids) > 1
+
+    @property
+    def are_kernels_exact(self) -> bool:
+        """Fast kernels of a device may give other bits each time."""
+        return self.member.is_exact or self.member.device == CPU
 
     @contextmanager
     def opening(self, number: int) -> Iterator[None]:
