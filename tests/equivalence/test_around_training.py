@@ -135,7 +135,6 @@ STORES_RANK = "globals().update(get_rank=lambda rank=get_rank(): rank)"
     [
         ("accelerate", {"DURING": "step == 5 and 1 / 0"}, 5),
         slow("accelerate", {"DURING": "step == 3 and 1 / 0"}, 3),
-        slow("accelerate", {"DURING": "step == 5 and not get_rank() and 1 / 0", "ELASWAVE_SPARES": "1"}, 5),
         slow("accelerate", {"SAVING": "1 / 0"}, 6),
         slow("accelerate", {"BEFORE": STORES_RANK, "SAVING": "1 / 0"}, 6),
         slow("trainer", {"DURING": "step == 4 and 1 / 0"}, 4),
@@ -153,6 +152,19 @@ def test_an_error_that_ends_the_job_after_its_probation_saves_the_state(kind, co
     run(job, kind)
     continued, undisturbed = results(job)
     assert continued == undisturbed
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("kind", "spares"), [("accelerate", "0"), ("accelerate", "1"), ("trainer", "0")])
+def test_a_task_in_which_rank_0_fails_each_time_is_no_success(kind, spares, job: TrainJob):
+    output = run(job, kind, status=1, DURING="step == 4 and not get_rank() and 1 / 0", ELASWAVE_SPARES=spares)
+    assert re.search(r"elaswave: error: .*ZeroDivisionError", output), output
+
+
+@pytest.mark.slow
+def test_a_task_that_the_replacement_of_rank_0_does_is_a_success(job: TrainJob):
+    once = "if step == 4 and not get_rank() and not Path('failed').exists(): Path('failed').touch(); 1 / 0"
+    assert "ZeroDivisionError" in run(job, "accelerate", DURING=once)
 
 
 @pytest.mark.slow

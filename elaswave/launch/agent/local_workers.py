@@ -268,6 +268,8 @@ class LocalWorkers:
         message = self.ranks.give_up(rank, why)
         if report is None:
             agent_log.error("%s is not restarted: %s", _describe(rank), message)
+        else:
+            self._script_errors.note_given_up(rank, report)
         self.first_failure = self.first_failure or (message if report is None else report.error)
 
     # -- all ranks ---------------------------------------------------------------------------------------------

@@ -20,6 +20,8 @@ class ScriptErrors:
         self._ranks = ranks
         self._start_errors: dict[int, str] = {}  # by local rank: of its first process, before any step
         self._behind_batches: dict[str, ExitReport] = {}  # by worker id
+        self._of_main_task: dict[int, ExitReport] = {}  # by local rank: the last one behind the batches of a step
+        self._undone_task: ExitReport | None = None
 
     def add(self, rank: Rank, report: ExitReport) -> None:
         if not rank.is_replacement and report.step <= 0:
@@ -28,6 +30,14 @@ class ScriptErrors:
             self._behind_batches[rank.process.worker_id] = report
             if len(self._behind_batches) > REPORTS_MAX:
                 del self._behind_batches[next(iter(self._behind_batches))]
+            if report.is_main:
+                self._of_main_task[rank.local_rank] = report
+
+    def note_given_up(self, rank: Rank, report: ExitReport) -> None:
+        """The replacement of a script's rank 0 repeats its task while it catches up, so it fails there as no member."""
+        first = self._of_main_task.get(rank.local_rank)
+        if first is not None and report.lacks_state and report.is_main and report.trace == first.trace:
+            self._undone_task = first
 
     def why_job_has_failed(self) -> str:
         """All workers of this node have ended; empty if no error stands against their success."""
@@ -40,6 +50,8 @@ class ScriptErrors:
         for (step, error), times in of_main.items():
             if times > 1:
                 return f"{times} main workers in a row have failed after step {step}: {error}"
+        if (task := self._undone_task) is not None:
+            return f"the main worker and its replacement have failed after step {task.computed_step}: {task.error}"
         return self._why_one_is_left()
 
     def why_job_cannot_go_on(self) -> str:
