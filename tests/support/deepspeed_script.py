@@ -75,10 +75,10 @@ def die_in_save(job: Any, deadly_step: int) -> None:
 
     write = checkpoints._write_parameters
 
-    def write_or_die(*arguments: Any) -> None:
+    def write_or_die(*arguments: Any) -> dict[str, int]:
         if (job.member.step, job.member.rank) == (deadly_step, 1):
             os.kill(os.getpid(), signal.SIGKILL)
-        write(*arguments)
+        return write(*arguments)
 
     checkpoints._write_parameters = write_or_die
 
