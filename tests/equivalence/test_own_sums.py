@@ -83,6 +83,19 @@ def test_a_replacement_goes_on_with_the_sums_of_the_failed_worker(seed, tmp_path
 
 @pytest.mark.timeout(2 * TIMEOUT_S)
 @pytest.mark.parametrize(
+    ("framework", "victim"),
+    [("lightning", 1), *(pytest.param(name, 0, marks=pytest.mark.slow) for name, _ in KINDS[2:])],
+)
+def test_so_it_does_if_the_survivors_of_a_sharded_model_get_each_others_batches(framework, victim, tmp_path):
+    case = {"framework": framework, "is_sharded": True, "workers": 3, "accumulation": 1, "steps": STEPS}
+    case |= {"kill": [6, "batch"], "victim": victim}
+    story = run(case, tmp_path / "killed", KILL_MARKER=str(tmp_path / "died"), ELASWAVE_SPARES="0")
+    assert (tmp_path / "died").exists()
+    assert results_in(story, story) == expected_of(case), story
+
+
+@pytest.mark.timeout(2 * TIMEOUT_S)
+@pytest.mark.parametrize(
     ("framework", "mishap"),
     [
         ("lightning", "7:chunk:0"),

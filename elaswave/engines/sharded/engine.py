@@ -673,6 +673,8 @@ class ShardedEngine(LoopEngine):
         awaits_main = self.member.client.newest_view.successor is not None  # who is to take part in this step
         if awaits_main or loop.ranks.sharded.size or self.rows.has_changed(state) or self.unkept.find(state.tensors):
             return not self.abandon_step()
+        if loop.ranks.framework.has_counted_in_pass():  # of invalid values, and other workers may get these batches
+            return not self.abandon_step()
         assert loop.present_step is not None
         loop.buffers.end_batch(None)  # undoes what the interrupted batch has changed
         self.rows.is_within_batches = True

@@ -136,6 +136,17 @@ class FrameworkRanks:
         assignment = self._loop.assignment
         return not assignment.is_own and assignment.current in assignment.done and self.is_on
 
+    def has_counted_in_pass(self) -> bool:
+        """Whether the batches of an interrupted pass have changed the script's variables."""
+        if not self._counts_batches:
+            return False
+        present = self._capture()
+        with self._loop.replay.unrecorded():
+            finish_reads(present.pending_reads())
+        committed = self._own.committed
+        before_batches = new_changes(self._before_batches, committed, {}) if self._before_batches else {}
+        return bool(new_changes(present, committed, before_batches))
+
     def pending_reads(self) -> list[PendingRead]:
         """The batches are computed."""
         self._after_batches = self._capture() if self._counts_batches else None
