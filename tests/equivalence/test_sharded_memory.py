@@ -123,6 +123,6 @@ def test_a_trainer_waits_or_saves_or_goes_back_with_the_same_bits(job: TrainJob)
     assert (job.folder / "saves/checkpoint-3").is_dir()
     resumed = run_trainer(job, "saves", 1, resume=True)
     gone_back = run_trainer(job, "picky", 2, PICKY="1", DIE="forward 4 other")
-    assert "goes back to the checkpoint of step 3" in gone_back
+    assert re.search("goes back to the checkpoint of step [23]", gone_back), "the last snapshot may be on its way"
     weights = [{line.split(",")[0] for line in told("bits", output)} for output in (waited, resumed, gone_back)]
     assert weights[0] == weights[1] == weights[2], "only logged means and counts of tokens may differ after a resume"

@@ -146,12 +146,15 @@ class ShardedEngine(LoopEngine):
     def leave(self, member: Member, error: BaseException | None) -> None:
         """An error that a failure has caused would hit all survivors, and the state would be lost with them."""
         try:
-            if isinstance(error, Exception) and not isinstance(error, ElasWaveError) and self._is_step_interrupted():
+            if self.may_stem_from_failure(error):
                 self.rows.script_error = f"{type(error).__name__}: {error}"
                 self.loop.status.step_is_abandoned = True
                 self.loop.workers.recover(within_step=True)
         finally:
             super().leave(member, error)
+
+    def may_stem_from_failure(self, error: BaseException | None) -> bool:
+        return isinstance(error, Exception) and not isinstance(error, ElasWaveError) and self._is_step_interrupted()
 
     def _is_step_interrupted(self) -> bool:
         """Whether the script has computed with values that a failure has made invalid, and all have yet to recover."""
@@ -509,10 +512,11 @@ class ShardedEngine(LoopEngine):
     def wait_for_pending_step(self) -> None:
         self.ahead.wait()
 
-    def forget_pending_step(self) -> None:
+    def return_to_snapshot(self) -> None:
         if self.has_pending_step:
             self.ahead.go_back()
             self.loop.script.return_to_step()
+        self.rows.set_back_kept_objects()
 
     def _recover_behind_step(self) -> None:
         loop = self.loop

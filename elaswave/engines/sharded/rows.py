@@ -399,8 +399,6 @@ class CommittedRows:
         engine.has_lost_member = True
         if self._committed is not None and (loop.status.step_is_abandoned or self._member.step != plan.version):
             adopt_position(loop, self._committed.unsharded)
-            # A checkpoint has the script's variables as they are then, and these may lead into kept objects.
-            load_unsharded_objects(engine.kept, self._committed.unsharded)
             loop.status.weight_digests = Digests()
         self._return_to(plan.version, reports)
         if can_wait or all(report["is_ending"] for report in reports):
@@ -552,8 +550,14 @@ class CommittedRows:
         draft = replace(draft, step=decision.version, weights_digest=weights_digest)
         return _Fetched(draft, self.snapshots.reshard(snapshot, draft, decision, offered), digest)
 
+    def set_back_kept_objects(self) -> None:
+        """For a last checkpoint: it has the script's present variables, and these may lead into kept objects."""
+        if self._committed is not None:
+            load_unsharded_objects(self._engine.kept, self._committed.unsharded)
+
     def save_before_end(self) -> None:
         """Write the committed snapshot, also if checkpoints are off; all members call this."""
+        self.set_back_kept_objects()
         with suppress(PeerLost):
             self._loop.ranks.sharded.collect_before_end()
         self._loop.saver.write_last_step()

@@ -126,6 +126,10 @@ class LoopEngine(Engine):
                 member.fail(error)
             member.close()
 
+    def may_stem_from_failure(self, error: BaseException | None) -> bool:
+        """Whether the script may have raised it over invalid values; `leave` then lets all workers restart."""
+        return False
+
     def close(self) -> None:
         self.loop.close()
 
@@ -236,8 +240,8 @@ class LoopEngine(Engine):
     def wait_for_pending_step(self) -> None:
         """Until it counts, as something else than batches follows. Collective; raises PeerLost."""
 
-    def forget_pending_step(self) -> None:
-        """For a last checkpoint after an error: let the script and the journal be as before that step."""
+    def return_to_snapshot(self) -> None:
+        """For a last checkpoint after an error: let the script and the journal be as at the committed step."""
 
     # -- for the loop: members come and go ---------------------------------------------------------------------
 

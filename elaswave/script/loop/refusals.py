@@ -43,6 +43,11 @@ class LateRefusal:
         """This worker has the state. A refusal may come after the training, too; this doesn't keep it in memory."""
         exit_report.on_uncaught_error = partial(_save_if_alive, weakref.ref(self))
 
+    def save_uncaught(self, error: BaseException) -> None:
+        """A job that a framework holds is left only later, at the process's exit."""
+        if not self._loop.engine.may_stem_from_failure(error):
+            self.save(error)
+
     def save(self, error: BaseException) -> None:
         """The script ends with an error: save if a refusal or an error ends the job, here or in another worker."""
         loop = self._loop
@@ -115,7 +120,7 @@ class LateRefusal:
         if not member.has_finished:
             member.liveness.note_point(member.step, StepPart.SNAPSHOT)  # a slow checkpoint is no hang
         if not engine.computes_alone and not member.has_finished:  # each has a snapshot of its shard
-            engine.forget_pending_step()
+            engine.return_to_snapshot()
             self._loop.move_to(self._loop.saver.step)
             self._save_checkpoint("")
         elif is_first and engine.has_whole_state:
@@ -165,7 +170,7 @@ class LateRefusal:
 
 def _save_if_alive(reference: "weakref.ref[LateRefusal]", error: BaseException) -> None:
     if (refusal := reference()) is not None:
-        refusal.save(error)
+        refusal.save_uncaught(error)
 
 
 def _create(path: Path) -> bool:
