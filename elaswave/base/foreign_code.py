@@ -15,6 +15,7 @@ from importlib.util import find_spec
 from operator import attrgetter
 from pathlib import Path
 
+IGNORED_FIELDS = ("annotation", "returns", "is_lazy")  # every import has the last from Python 3.15 on
 DIGEST_LENGTH = 8
 NEXT_DEFINITION = r"\n {0,%d}(?:def |async def |class |@)"
 
@@ -73,7 +74,7 @@ def _words_of(node: object) -> Iterator[str]:
         case ast.AST():
             yield type(node).__name__
             for field, value in sorted(ast.iter_fields(node)):
-                if field not in ("annotation", "returns") and value not in (None, []):
+                if field not in IGNORED_FIELDS and value not in (None, []):
                     yield from (field, *_words_of(value))
             yield "end"
         case list():

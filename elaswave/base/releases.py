@@ -44,7 +44,7 @@ TESTED = {
     "trl": Releases((1, 20), (1, 20)),
     "peft": Releases((0, 22), (0, 22)),
     "datasets": Releases((4, 0), (5, 2)),
-    "numpy": Releases((1, 26), (2, 5)),
+    "numpy": Releases((1, 26), (2, 6)),
     "torchtitan": Releases((0, 3), (0, 3)),
     "nemo-automodel": Releases((0, 7), (0, 7)),
     "safetensors": Releases((0, 4), (0, 8)),

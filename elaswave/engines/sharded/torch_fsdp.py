@@ -297,10 +297,15 @@ def reduce_each_batch(unit: Unit) -> None:
     unit.__class__ = _AlwaysReduces
 
 
+def _accumulates_apart(part: Any) -> bool:
+    """In torch 2.16, autograd accumulates in `.grad`, and this field is only a read-only name of that."""
+    return "unsharded_accumulated_grad" in vars(part)
+
+
 class _Accumulates(FSDPParamGroup):
     def post_backward(self, *unused: Any) -> None:
         """Accumulated gradients are widened, so the zeros for a parameter without any must be as wide."""
-        parts = trained_parts(self)
+        parts = [*filter(_accumulates_apart, trained_parts(self))]
         dtypes = {sums.dtype for part in parts if (sums := part.unsharded_accumulated_grad) is not None}
         for part in parts if self.reduce_grads and dtypes else ():
             if part.unsharded_accumulated_grad is None:
@@ -486,9 +491,10 @@ def end_passes(units: Sequence[tuple[Any, Unit]]) -> None:
     for _, unit in of_fsdp:
         unit._to_sharded()
         for part in unit.fsdp_params:  # what an error in backward has left would become part of the next gradients
-            part.unsharded_accumulated_grad = None
             if hasattr(part, "_unsharded_param"):
                 part._unsharded_param.grad = None
+            if _accumulates_apart(part):
+                part.unsharded_accumulated_grad = None
 
 
 def recut(units: Sequence[tuple[Any, Unit]]) -> None:
