@@ -234,7 +234,7 @@ def test_a_change_of_a_library_is_noticed(old, new, problem, is_imported, instal
     if is_imported:
         import_module("library")
     if problem:
-        with pytest.raises(ConfigError, match=f"{problem}, .*: pip install "):
+        with pytest.raises(ConfigError, match=f"{problem}, .*; pip install "):
             OF_LIBRARY.check()
     else:
         assert OF_LIBRARY.problem() is None, source_digest("library:Trainer._run")

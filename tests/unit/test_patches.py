@@ -95,7 +95,7 @@ def test_every_patch_has_a_name_of_its_own_and_is_checked():
 @pytest.mark.parametrize("target", ["torch:Tensor.gone", "torch.gone:Tensor", "torch.optim:*.gone"])
 def test_a_missing_target_is_one_error_with_the_release_to_install(target, monkeypatch):
     patch = replace(DECLARED[0][1], name="new", replaces=(target,), tested="torch")
-    with pytest.raises(ConfigError, match=r"has no torch\.\S*gone.* patch new needs: pip install 'torch>=2\.7,<"):
+    with pytest.raises(ConfigError, match=r"has no torch\.\S*gone.* patch new needs; pip install 'torch>=2\.7,<"):
         patch.check()
     assert "new" not in patches.in_use
 

@@ -57,7 +57,7 @@ def test_an_evaluation_does_not_tell_that_there_is_no_teacher():
 
 def test_a_teacher_that_begins_to_move_later_is_named():
     net = Pair()
-    with pytest.raises(ConfigError, match=r"teacher.weight.*not from the first batch on: update it after that loop"):
+    with pytest.raises(ConfigError, match=r"teacher.weight.*not from the first batch on; update it after that loop"):
         train(net, lambda number: number and net.follow(1))
 
 

@@ -47,7 +47,8 @@ def test_devices(capacity_gb, options, outcome, said):
 
 @given(st.integers(3 * GB, 60 * GB), st.integers(1, 64))
 def test_the_option_that_is_named_fits(capacity, shards):
-    outcome, text = on_devices(capacity, shards=shards)
+    verdict = on_devices(capacity, shards=shards)
+    outcome, text = verdict.outcome, verdict.text
     if wanted := re.search(r"at least (\d+) shards", text):
         assert on_devices(capacity, shards=int(wanted[1]) - 1).outcome is not Outcome.FITS
         outcome = on_devices(capacity, shards=int(wanted[1])).outcome
