@@ -13,6 +13,7 @@ from typing import NamedTuple
 from elaswave.base.formatting import counted, size
 from elaswave.config import Numerics
 from elaswave.engines.sharded.memory import ModelSize, device_bytes, host_bytes, least_device_bytes
+from elaswave.errors import with_remedy
 
 SHARDS_MAX = 1 << 17
 Routes = Sequence[tuple[int, int]]  # ranks of the owner and of a holder of each copy
@@ -32,7 +33,7 @@ class Verdict(NamedTuple):
 
     @property
     def text(self) -> str:
-        return self.problem and f"{self.problem}; {self.remedy}"
+        return self.problem and with_remedy(self.problem, self.remedy)
 
 
 def judge_devices(

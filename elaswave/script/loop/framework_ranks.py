@@ -143,9 +143,14 @@ class FrameworkRanks:
         present = self._capture()
         with self._loop.replay.unrecorded():
             finish_reads(present.pending_reads())
+        _, in_batches = self._changes_up_to(present)
+        return bool(in_batches)
+
+    def _changes_up_to(self, capture: Capture) -> tuple[Changed, Changed]:
+        """Since the last commit: before the batches of this pass, and in them."""
         committed = self._own.committed
         before_batches = new_changes(self._before_batches, committed, {}) if self._before_batches else {}
-        return bool(new_changes(present, committed, before_batches))
+        return before_batches, new_changes(capture, committed, before_batches)
 
     def pending_reads(self) -> list[PendingRead]:
         """The batches are computed."""
@@ -158,9 +163,7 @@ class FrameworkRanks:
         if (after := self._after_batches) is None:
             return None
         before = self._before_batches
-        committed = self._own.committed
-        before_batches = new_changes(before, committed, {}) if before else {}
-        in_batches = new_changes(after, committed, before_batches)
+        before_batches, in_batches = self._changes_up_to(after)
         note = joined(
             *(message_of(changes, after.left_out) if changes else b"" for changes in (before_batches, in_batches))
         )
