@@ -154,8 +154,7 @@ def test_an_error_that_ends_the_job_after_its_probation_saves_the_state(kind, co
     assert continued == undisturbed
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("kind", "spares"), [("accelerate", "0"), ("accelerate", "1"), ("trainer", "0")])
+@pytest.mark.parametrize(("kind", "spares"), [("accelerate", "0"), slow("accelerate", "1"), slow("trainer", "0")])
 def test_a_task_in_which_rank_0_fails_each_time_is_no_success(kind, spares, job: TrainJob):
     output = run(job, kind, status=1, DURING="step == 4 and not get_rank() and 1 / 0", ELASWAVE_SPARES=spares)
     assert re.search(r"elaswave: error: .*ZeroDivisionError", output), output

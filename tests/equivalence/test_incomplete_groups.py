@@ -62,7 +62,6 @@ def test_without_a_replacement_the_only_group_saves_the_missing_shard_too(health
         assert bits(resumed, start(resumed, 2, resume_option(job, agent, 3), TP=2)) == healthy
 
 
-@slow
 def test_the_checkpoint_of_an_incomplete_group_has_nothing_of_the_interrupted_step(job: TrainJob, tmp_path):
     with closing(TrainJob(tmp_path / "healthy")) as unharmed:
         expected = bits(unharmed, start(unharmed, 2, TP=2, SCHEDULED=1))

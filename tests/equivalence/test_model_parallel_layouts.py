@@ -107,8 +107,7 @@ def test_a_loss_that_injects_its_gradient_is_refused_before_the_first_step(job: 
     assert not STEP.findall(job.output(agent))
 
 
-@slow
-@pytest.mark.parametrize(("numerics", "warnings"), [("fast", 1), ("exact", 0)])
+@pytest.mark.parametrize(("numerics", "warnings"), [("fast", 1), pytest.param("exact", 0, marks=slow)])
 def test_a_job_says_when_it_cannot_check_for_injected_gradients(numerics: str, warnings: int, job: TrainJob):
     agent = start(job, 2, f"--training.numerics={numerics}", **Layout(ep=2).environment | pretended.environment())
     bits(job, agent)
