@@ -297,7 +297,7 @@ class Elastic(_AnyTrainer):
             epoch=epoch,
             limit=self.__data.limit,
         )
-        self.__next_step = self.__take_step()
+        self.__next_step = next(self.__steps, None)
         if self.__sharded_files is not None:
             self.__sharded_files.check_frozen()
         name_tensorboard_folder(self.callback_handler.callbacks, self.args.output_dir)
@@ -345,7 +345,7 @@ class Elastic(_AnyTrainer):
             self.control = self.callback_handler.on_epoch_end(self.args, self.state, self.control)
             log_save_evaluate()
 
-        while (step := self.__next_step or self.__take_step()) is not None:
+        while (step := self.__next_step or next(self.__steps, None)) is not None:
             self.__next_step = None
             epoch = step.epoch  # a replay may have skipped epochs
             with suppress(StepAbandoned):
@@ -365,11 +365,6 @@ class Elastic(_AnyTrainer):
             elif self.__precedes_epoch(step) or self.control.should_training_stop:
                 return
         end_epoch()
-
-    def __take_step(self) -> Step | None:
-        step = next(self.__steps, None)
-        self.__progress.outrank_variables()
-        return step
 
     def __train_step(self, model: Any, step: Step, steps_in_epoch: int) -> None:
         self.__progress.resume()
@@ -396,7 +391,7 @@ class Elastic(_AnyTrainer):
             return False
         if self.control.should_training_stop:
             ShardedRuntime(self.__job).note_last_step()
-        self.__next_step = self.__take_step()
+        self.__next_step = next(self.__steps, None)
         return self.__next_step is not None and self.__next_step.number <= step.number
 
     def __precedes_epoch(self, step: Step) -> bool:

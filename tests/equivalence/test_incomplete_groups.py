@@ -62,13 +62,24 @@ def test_without_a_replacement_the_only_group_saves_the_missing_shard_too(health
         assert bits(resumed, start(resumed, 2, resume_option(job, agent, 3), TP=2)) == healthy
 
 
-def test_the_checkpoint_of_an_incomplete_group_has_nothing_of_the_interrupted_step(job: TrainJob, tmp_path):
-    with closing(TrainJob(tmp_path / "healthy")) as unharmed:
-        expected = bits(unharmed, start(unharmed, 2, TP=2, SCHEDULED=1))
-    agent = start(job, 2, restarts=0, TP=2, SCHEDULED=1, KILLS="3:optimizer:0")
+@pytest.fixture(scope="module")
+def scheduled(tmp_path_factory) -> str:
+    with closing(TrainJob(tmp_path_factory.mktemp("scheduled"))) as job:
+        return bits(job, start(job, 2, TP=2, SCHEDULED="kept"))
+
+
+@pytest.mark.parametrize(
+    "how", ["kept with shards", pytest.param("kept", marks=slow), pytest.param("unkept", marks=slow)]
+)
+def test_a_resumed_run_has_nothing_of_the_interrupted_step(how: str, scheduled: str, job: TrainJob, tmp_path):
+    agent = start(job, 2, restarts=0, TP=2, SCHEDULED=how, KILLS="3:optimizer:0")
     assert job.ended(agent) != 0
     with closing(TrainJob(tmp_path / "resumed")) as resumed:
-        assert bits(resumed, start(resumed, 2, resume_option(job, agent, 2), TP=2, SCHEDULED=1)) == expected
+        assert bits(resumed, start(resumed, 2, resume_option(job, agent, 2), TP=2, SCHEDULED=how)) == scheduled
+
+
+def test_a_repeated_step_advances_a_scheduler_once_although_it_is_not_kept(scheduled: str, job: TrainJob):
+    assert bits(job, start(job, 2, TP=2, SCHEDULED="unkept", KILLS="3:optimizer:0")) == scheduled
 
 
 @slow

@@ -8,7 +8,7 @@ Usage: model_parallel_script.py FOLDER [settings]. The final weights go to FOLDE
     KILLS                  STEP:PLACE:RANK ..., where a worker is killed once: counted, backward, optimizer or end
     INJECTS                the auxiliary losses inject their gradients, as Megatron's do
     NODE_SIZE              see `pretended_nodes`
-    SCHEDULED              a kept object of the script has a scheduler of torch
+    SCHEDULED              an object of the script has a scheduler of torch, and is: kept, kept with shards, or unkept
     STALLS                 replacements never get ready
 """
 
@@ -285,14 +285,16 @@ def train_plainly():
 
 
 class Schedules:
-    def __init__(self, optimizer):
+    def __init__(self, model, optimizer):
         self.rate = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 / (1 + step))
+        self.parts = [self.rate, model] if os.environ["SCHEDULED"] == "kept with shards" else [self.rate]
 
     def state_dict(self):
-        return self.rate.state_dict()
+        return [part.state_dict() for part in self.parts]
 
-    def load_state_dict(self, state):
-        self.rate.load_state_dict(state)
+    def load_state_dict(self, states):
+        for part, state in zip(self.parts, states, strict=True):
+            part.load_state_dict(state)
 
 
 def train_elastically():
@@ -304,8 +306,8 @@ def train_elastically():
         model, optimizer, dense = build(job.device)
         piece = dense["cp"].get_local_rank()  # remembered, as scripts do
         job.keep(model, optimizer, buffers={"*.counts": "sum"})
-        schedules = Schedules(optimizer) if "SCHEDULED" in os.environ else None
-        if schedules:
+        schedules = Schedules(model, optimizer) if "SCHEDULED" in os.environ else None
+        if schedules and os.environ["SCHEDULED"] != "unkept":
             job.keep(schedules)
         NOW.job = job
         loader = DataLoader(make_batches(), collate_fn=itemgetter(0))

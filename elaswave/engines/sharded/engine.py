@@ -7,7 +7,7 @@ nothing. Then the others restore the state after the last step, cut for one work
 
 import gc
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import astuple
 from functools import partial
 from itertools import compress
@@ -29,6 +29,7 @@ from elaswave.engines.sharded.grid import ALL, Grid, fit_grid, have_partners
 from elaswave.engines.sharded.guards import UnkeptTensors, check_same_block, refuse_global_batch
 from elaswave.engines.sharded.headroom import Fit, Headroom
 from elaswave.engines.sharded.kept import RoundAssignment, ShardedGradients, ShardedKept
+from elaswave.engines.sharded.loading import preserving_states
 from elaswave.engines.sharded.master_weights import Bucket
 from elaswave.engines.sharded.mixed_gradients import MixedGradients
 from elaswave.engines.sharded.neighbours import Neighbours
@@ -265,6 +266,9 @@ class ShardedEngine(LoopEngine):
 
     def load_checkpoint(self, stored: Mapping[str, Any]) -> None:
         self.rows.load_checkpoint(stored)
+
+    def restoring_variables(self) -> AbstractContextManager[None]:
+        return preserving_states(self.kept)
 
     def save(self, timeout_s: float | None = None) -> None:
         if self.has_vacancy:  # the script's own ways to save need its model
@@ -512,11 +516,10 @@ class ShardedEngine(LoopEngine):
     def wait_for_pending_step(self) -> None:
         self.ahead.wait()
 
-    def return_to_snapshot(self) -> None:
+    def forget_pending_step(self) -> None:
         if self.has_pending_step:
             self.ahead.go_back()
             self.loop.script.return_to_step()
-        self.rows.set_back_kept_objects()
 
     def _recover_behind_step(self) -> None:
         loop = self.loop

@@ -1,6 +1,7 @@
 """Puts a flat shard into the objects of the script, without holding any tensor twice on the device."""
 
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -8,11 +9,11 @@ from torch import nn
 from torch.utils._pytree import tree_leaves
 
 from elaswave.engines.sharded import torch_fsdp
-from elaswave.engines.sharded.frozen import replace_frozen_marks
 from elaswave.engines.sharded.kept import ShardedKept
-from elaswave.engines.sharded.shards import ShardRows
+from elaswave.engines.sharded.shards import ShardRows, split_state
 from elaswave.engines.sharded.torch_fsdp import cut_as, kinds_of, leaf_of, memory_of, own_rows, with_rows
 from elaswave.script.kept import is_sharded
+from elaswave.script.variables.values import digest_of_state
 from elaswave.state import states
 from elaswave.state.states import ShardedLeaf
 
@@ -50,17 +51,19 @@ def filled(kept: ShardedKept, unsharded: Mapping[str, Any], rows: ShardRows) -> 
     )
 
 
-def load_unsharded_objects(kept: ShardedKept, unsharded: Mapping[str, Any]) -> None:
-    """Set back the kept objects that need no shards for that, such as schedulers."""
-    for kept_object, state in zip(kept.objects, unsharded["kept"], strict=False):
-        if not (isinstance(kept_object, nn.Module | torch.optim.Optimizer) or _has_marks(state)):
-            kept.load_one(kept_object, states.copy_state(state, torch.Tensor.clone))
+@contextmanager
+def preserving_states(kept: ShardedKept) -> Iterator[None]:
+    """Kept objects whose unsharded values change in this context load their present states again.
 
-
-def _has_marks(state: Any) -> bool:
-    frozen = list[int]()
-    replace_frozen_marks(state, frozen.append)
-    return bool(frozen or states.marked_leaves(state))
+    A checkpoint that is written in an interrupted step has the states of the last snapshot, but the variables of that
+    moment. Some of those lie within kept objects, such as a Trainer's count of steps.
+    """
+    before = split_state(kept.states(), kept.grid.degrees)
+    yield
+    after = split_state(kept.states(), kept.grid.degrees)
+    for kept_object, state, new_state in zip(kept.objects, before.unsharded, after.unsharded, strict=True):
+        if digest_of_state(state) != digest_of_state(new_state):
+            kept.load_one(kept_object, states.replace_marks(state, lambda number, _: before.tensors[number]))
 
 
 def _marked_weights(

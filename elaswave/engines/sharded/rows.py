@@ -17,7 +17,7 @@ from elaswave.engines.sharded.checkpoints import SHARD_READER
 from elaswave.engines.sharded.frozen import FrozenShard, FrozenWeights, changed_numbers
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.headroom import Fit
-from elaswave.engines.sharded.loading import filled, free_shards, load_unsharded_objects
+from elaswave.engines.sharded.loading import filled, free_shards
 from elaswave.engines.sharded.mapped_loading import read_shards_only
 from elaswave.engines.sharded.process_group import JobGroup
 from elaswave.engines.sharded.resharding import layout
@@ -550,14 +550,8 @@ class CommittedRows:
         draft = replace(draft, step=decision.version, weights_digest=weights_digest)
         return _Fetched(draft, self.snapshots.reshard(snapshot, draft, decision, offered), digest)
 
-    def set_back_kept_objects(self) -> None:
-        """For a last checkpoint: it has the script's present variables, and these may lead into kept objects."""
-        if self._committed is not None:
-            load_unsharded_objects(self._engine.kept, self._committed.unsharded)
-
     def save_before_end(self) -> None:
         """Write the committed snapshot, also if checkpoints are off; all members call this."""
-        self.set_back_kept_objects()
         with suppress(PeerLost):
             self._loop.ranks.sharded.collect_before_end()
         self._loop.saver.write_last_step()

@@ -83,7 +83,6 @@ class Progress:
         self._log_chunks = LogChunks()
         self._pending_sums = dict[str, Any]()
         self._has_steps_begun = False
-        self._loaded: Mapping[str, Any] | None = None
         self.is_at_start = False
         self.last_update: Sequence[Any] = None, None
         for name in (*LOSS_SUMS, "_tr_loss"):  # from an earlier training
@@ -115,7 +114,6 @@ class Progress:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue from a state. Before the first step the sums wait for `resume`, as the Trainer resets them."""
         trainer = self._trainer
-        self._loaded = state if self._is_sharded and trainer.accelerator.parallelism_config else None
         saved_state = json.loads(state["trainer"])
         self._other_modules.load_state_dict(state.get("others", {}))
         trainer.state.log_history = [entry for chunk in state.get("log", ()) for entry in json.loads(chunk)]
@@ -140,15 +138,6 @@ class Progress:
             self._pending_sums = start | self._pending_sums
             self.resume()
             self.is_at_start = is_at_start
-
-    def outrank_variables(self) -> None:
-        """The job has offered a step, and may have loaded this state and then the script's variables.
-
-        In an older checkpoint of an incomplete group, those have the Trainer's counters of the interrupted step.
-        """
-        if self._loaded is not None:
-            self.load_state_dict(self._loaded)
-        self._loaded = None
 
     def save_other_models(self, checkpoint: Path) -> None:
         """Those that have changed, unless they are sharded."""

@@ -160,6 +160,10 @@ class LoopEngine(Engine):
     def load_checkpoint(self, stored: Mapping[str, Any]) -> None:
         raise NotImplementedError
 
+    def restoring_variables(self) -> AbstractContextManager[None]:
+        """In this context the script gets the variables of a checkpoint whose state is loaded."""
+        return nullcontext()
+
     def whole_state(self) -> AbstractContextManager[None]:
         """In this context the state can be sent or written; all workers with the state enter it."""
         return nullcontext()
@@ -240,8 +244,8 @@ class LoopEngine(Engine):
     def wait_for_pending_step(self) -> None:
         """Until it counts, as something else than batches follows. Collective; raises PeerLost."""
 
-    def return_to_snapshot(self) -> None:
-        """For a last checkpoint after an error: let the script and the journal be as at the committed step."""
+    def forget_pending_step(self) -> None:
+        """For a last checkpoint after an error: let the script and the journal be as before that step."""
 
     # -- for the loop: members come and go ---------------------------------------------------------------------
 

@@ -120,7 +120,7 @@ class LateRefusal:
         if not member.has_finished:
             member.liveness.note_point(member.step, StepPart.SNAPSHOT)  # a slow checkpoint is no hang
         if not engine.computes_alone and not member.has_finished:  # each has a snapshot of its shard
-            engine.return_to_snapshot()
+            engine.forget_pending_step()
             self._loop.move_to(self._loop.saver.step)
             self._save_checkpoint("")
         elif is_first and engine.has_whole_state:

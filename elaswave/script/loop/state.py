@@ -123,7 +123,9 @@ def restore_script_state(loop: "Loop") -> None:
     if inherited.get("causes") and loop.is_main and (loop.status.first_index or not loop.replay.has_inherited):
         causes = format_paths(inherited["causes"])
         worker_log.warning(f"the resumed run may lack what the steps that it has not replayed have made of {causes}")
-    loop.script.restore(inherited.get("values"), tells=loop.is_main)
+    if values := inherited.get("values"):
+        with loop.engine.restoring_variables():
+            loop.script.restore(values, tells=loop.is_main)
     loop.script.restore_older(inherited.get("changes"), tells=loop.is_main)
     if inherited:
         loop.ranks.follow_journal(None)  # the others have still to get the state

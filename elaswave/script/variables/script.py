@@ -118,12 +118,14 @@ class Script:
 
     # -- code that runs twice ------------------------------------------------------------------------------------
 
-    def _snapshot(self) -> Undo | None:
+    def _snapshot(self, *, is_of_step: bool = False) -> Undo | None:
         if self._is_off:
             return None
         # FSDP2 swaps sharded and gathered parameters, and leaves those of a model without a backward pass gathered.
         layers = self._kept.tree.named_modules() if self._kept.takes_sharded else ()
-        undo = Undo(self._undone_roots(), self._kept_ids() | {id(layer._parameters) for _, layer in layers})
+        left_out = self._kept_ids() | {id(layer._parameters) for _, layer in layers}
+        # Between two batches that a script gets one by one, a scheduler may set a rate, and that rate stays.
+        undo = Undo(self._undone_roots(), left_out, has_training_state=is_of_step or not self.visible_every)
         if self.visible_every:
             undo.note_iterators()
         return undo
@@ -206,7 +208,7 @@ class Script:
 
     def snapshot_before_step(self) -> None:
         """A step follows that is offered again if a member is lost in it."""
-        self._before_step = self._snapshot()
+        self._before_step = self._snapshot(is_of_step=True)
 
     def end_step(self, *, is_offered_again: bool) -> None:
         """Its code has run; if it is offered again, what that code has changed is put back."""
@@ -242,9 +244,9 @@ class Script:
     def note_forward(self, *, is_in_next_step: bool) -> None:
         """A step is to be computed again that has ended: keep what it has left, on a worker that has run it."""
         if self._before_step is None:
-            self._after_step = self._snapshot() if is_in_next_step else None
+            self._after_step = self._snapshot(is_of_step=True) if is_in_next_step else None
         else:
-            self._after_step = self._before_step if is_in_next_step else self._snapshot()
+            self._after_step = self._before_step if is_in_next_step else self._snapshot(is_of_step=True)
 
     def go_back(self, undo: Undo | None) -> None:
         """To the start of an earlier step: at once, or when the code of the present one has run."""

@@ -4,13 +4,15 @@ import random
 import types
 from argparse import Namespace
 from collections import OrderedDict
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
+from functools import cache
 from operator import is_not
 from typing import Any
 
 import numpy as np
 import torch
 from torch import nn
+from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from elaswave.script.variables import objects
@@ -22,7 +24,7 @@ from elaswave.state.mapped_tensors import have_same_bytes
 PARTS_MAX = 20_000
 COPIED_MAX = 16 << 20  # size of the tensors and arrays that are copied at most
 FILLED_BY_SCRIPTS = (*CONTAINERS, nn.Module, Dataset, Sampler, DataLoader, types.SimpleNamespace, Namespace)
-"""Other objects of libraries are left alone: their code is in the middle of its work, and relies on what it has set."""
+"""The code of most other objects of libraries is in the middle of its work, and relies on what it has set."""
 
 
 def belongs_to_script(thing: Any) -> bool:
@@ -34,10 +36,47 @@ def belongs_to_script(thing: Any) -> bool:
     return issubclass(kind, (types.ModuleType, *FILLED_BY_SCRIPTS)) or is_of_script(str(kind.__module__))
 
 
-class Undo:
-    """What the script holds now; `left_out`: ids of objects. Of a long container, only which objects are in it."""
+def is_training_state(thing: Any, kept: Collection[int]) -> bool:
+    """Whether a library's object has a `state_dict()`, as a scheduler or a metric has; `kept`: ids of parameters."""
+    if not _is_stateful(type(thing)):
+        return False
+    if issubclass(type(thing), Optimizer):  # that of kept parameters gets its state with them
+        parameters = [parameter for group in vars(thing).get("param_groups", ()) for parameter in group["params"]]
+        return bool(parameters) and all(id(parameter) not in kept and is_plain(parameter) for parameter in parameters)
+    return True
 
-    def __init__(self, roots: Roots, left_out: Collection[int] = (), copied_max: int = COPIED_MAX) -> None:
+
+@cache
+def _is_stateful(kind: type) -> bool:
+    """Sources of data read ahead, and a framework that has been made elastic restores itself."""
+    if issubclass(kind, Iterable) or any(objects.is_of_product(base.__module__) for base in kind.__mro__):
+        return False
+    return all(any(name in vars(base) for base in kind.__mro__) for name in ("state_dict", "load_state_dict"))
+
+
+class Undo:
+    """What the script holds now. Of a long container, only which objects are in it.
+
+    Args:
+        left_out: ids of objects.
+        has_training_state: also the objects of libraries for which `is_training_state` holds.
+    """
+
+    def __init__(
+        self,
+        roots: Roots,
+        left_out: Collection[int] = (),
+        copied_max: int = COPIED_MAX,
+        *,
+        has_training_state: bool = False,
+    ) -> None:
+        def is_state(thing: Any) -> bool:
+            return has_training_state and is_training_state(thing, left_out)
+
+        def is_entered(reached: Reached) -> bool:
+            is_short = len(reached.entries or ()) <= LONG_CONTAINER
+            return is_short and (belongs_to_script(reached.thing) or is_state(reached.thing))
+
         self.roots = roots
         self._objects: list[Reached] = []
         self._empty_dicts: list[Reached] = []  # every module has a dozen of them
@@ -45,7 +84,7 @@ class Undo:
         self._versions: list[tuple[Reached, int]] = []  # of tensors that are too large to be copied
         self._iterators: list[tuple[str, Any, Any]] = []  # each with its path and its position
         self._bytes_left = copied_max
-        for reached in objects.walk(roots, PARTS_MAX, left_out, is_entered=_is_entered):
+        for reached in objects.walk(roots, PARTS_MAX, left_out, is_entered):
             if type(reached.thing) in (dict, OrderedDict):  # most are, so they come first
                 (self._objects if reached.entries else self._empty_dicts).append(reached)
             elif isinstance(reached.thing, rng.GENERATOR_TYPES):
@@ -53,7 +92,7 @@ class Undo:
                     self._copies.append((reached, rng.state_of(reached.thing)))
             elif issubclass(type(reached.thing), ARRAYS):
                 self._copy(reached)
-            elif belongs_to_script(reached.thing):
+            elif belongs_to_script(reached.thing) or is_state(reached.thing):
                 self._objects.append(reached)
 
     def _copy(self, reached: Reached) -> None:
@@ -113,7 +152,7 @@ class Undo:
 
 
 def objects_of_script(roots: Roots, left_out: Collection[int]) -> Iterator[Reached]:
-    """Those that `Undo` puts back, without tensors and generators."""
+    """Its own, without tensors and generators."""
     reached = objects.walk(roots, PARTS_MAX, left_out, is_entered=_is_entered)
     return (candidate for candidate in reached if belongs_to_script(candidate.thing))
 

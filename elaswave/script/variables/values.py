@@ -198,8 +198,17 @@ def _digest_of_optimizer(optimizer: Optimizer, read_max: int, left_out: Collecti
         skeleton = states.pack(state, tensors)
     except (ConfigError, AttributeError):
         return UNKNOWN
-    if not all(map(is_plain, tensors)):
-        return UNKNOWN
+    return _digest_of_packed(skeleton, tensors, read_max) if all(map(is_plain, tensors)) else UNKNOWN
+
+
+def digest_of_state(state: Any) -> int:
+    """Of a `state_dict()`. Tensors that aren't plain count only by their form."""
+    tensors = list[torch.Tensor]()
+    skeleton = states.pack(state, tensors)
+    return _digest_of_packed(skeleton, [*filter(is_plain, tensors)], READ_MAX)
+
+
+def _digest_of_packed(skeleton: Any, tensors: list[torch.Tensor], read_max: int) -> int:
     return short_digest(repr([skeleton, [_digest_of_array(tensor, read_max) for tensor in tensors]]))
 
 
