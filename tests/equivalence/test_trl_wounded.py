@@ -109,7 +109,8 @@ def test_an_understudy_asks_no_server_and_takes_over(job: TrainJob, warm, tmp_pa
         assert job.ended(agent, timeout_s=250) == 0, job.story()
         run.output = job.output(agent)
         assert "spare activated" in str(job.history().run.lines), job.story()
-        assert len(run.answers()) == 2 * 2 + 6 * 2 + 3 * 2  # the script's evaluation, the steps, their evaluations
+        assert len(run.answers()) == (1 + 6 + 3) * 2  # the script's evaluation, the steps, their evaluations
+        assert "keeps its own" not in run.output, run.output
         assert [server.count("/reset_prefix_cache") for server in run.servers] == [7, 7]
         run.check_against_one_process()
 

@@ -7,6 +7,7 @@ sent. All else is each worker's own, such as a time or the sum of its own losses
 
 import sys
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from types import FunctionType
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -272,7 +273,8 @@ def _is_bookkeeping_of_library(change: Change, value: Value) -> bool:
     Computing leads to tensors and floats.
     """
     assert value.holder is not None
-    module = type(value.holder.thing).__module__
+    holder = value.holder.thing
+    module = str((holder if type(holder) is FunctionType else type(holder)).__module__)
     is_of_library = module not in ("builtins", "types") and not objects.is_of_script(module)
     return is_of_library and not issubclass(type(value.thing), COMPUTED) and not isinstance(change.value, COMPUTED)
 
