@@ -16,6 +16,7 @@ from elaswave.base.process_watch import ProcessWatch
 from elaswave.base.processes import kill_session
 from elaswave.cli.agents import TORCHRUN_MODULE
 from elaswave.cli.trial_training import Training, training_of
+from elaswave.control.protocol.secret import variables_on_one_machine
 from elaswave.launch import bootstrap, seal
 from elaswave.launch.agent import started_script
 from elaswave.launch.agent.worker_process import without_own_settings
@@ -95,6 +96,8 @@ class Trial:
         plan = TrialPlan(folder=str(folder), has_kill=has_kill, timeout_s=self.timeout_s)
         variables = {PLAN_VARIABLE: json.dumps(asdict(plan)), bootstrap.PARENT_PID: str(os.getpid())}
         variables |= OFFLINE_TRACKERS | {"MLFLOW_TRACKING_URI": f"sqlite:///{folder}/mlflow.db"}
+        # The sandbox would take a new folder for the user's secret for a temporary one, and remove it under other jobs.
+        variables |= variables_on_one_machine()
         environment = {**self._variables_for_cpus(), **environment}
         log = folder / "output.log"
         with seal.for_whole_job([f"{folder}/", _datasets_cache()]) as sandbox, log.open("w") as output:

@@ -119,7 +119,11 @@ def try_script(folder, framework, habits):
     return rows, problems, {what for what, row in rows.items() if not row["is_compared"]}
 
 
-def test_a_script_is_compared_with_torchrun_and_with_a_kill(tmp_path):
+def test_a_script_is_compared_with_torchrun_and_with_a_kill(tmp_path, tmp_path_factory, monkeypatch):
+    new_home = tmp_path_factory.mktemp("home")
+    (new_home / ".config").mkdir()
+    monkeypatch.setenv("HOME", str(new_home))
+    monkeypatch.delenv("ELASWAVE_SECRET", raising=False)
     files = {"weights": "trained", "old/result": "kept"}
     (tmp_path / "old").mkdir()
     for name, text in files.items():
@@ -135,6 +139,7 @@ def test_a_script_is_compared_with_torchrun_and_with_a_kill(tmp_path):
     assert "a replacement has trained" in rows["time to recover"]["remark"]
     assert {name: (tmp_path / name).read_text() for name in files} == files
     assert {path.name for path in tmp_path.iterdir()} == {"train.py", "weights", "old", "runs"}
+    assert (new_home / ".config/elaswave/secret").is_file(), "a job that has started meanwhile relies on it"
 
 
 @pytest.mark.slow
