@@ -21,6 +21,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import clip_grad_norm_, clip_grads_with_norm_, get_total_norm
 from torch.utils.data import DataLoader, TensorDataset
 
+from elaswave.base.log import worker_log
 from elaswave.config import Config, Numerics
 from elaswave.control.detector import Timeouts
 from elaswave.engines.layers.build import optimizer_maker, schedule_of
@@ -36,6 +37,7 @@ from elaswave.lab.bench.part_meter import BACKWARD, FORWARD, METER, OPTIMIZER, R
 from elaswave.lab.bench.workload import Workload
 from elaswave.launch.launch_settings import FOLLOWED_VARIABLE
 from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
+from elaswave.script.replay.inspection import AROUND_NEXT
 from elaswave.state.numerics.threads import pin_threads
 
 # An ElasWave job as a contender in turns: workers as `elaswave launch` starts them, with a node's service beside.
@@ -201,6 +203,7 @@ def elastic_loop(name: str, config: Config, workers: int) -> Iterator[StepFigure
     else:
         kept = {"sums_mib": 8 * trained / 2**20 if exact else 0.0}
     METER.follow(job.member)
+    worker_log.addFilter(lambda record: AROUND_NEXT not in record.getMessage())  # nothing here is replayed
     for step in job.steps(loader, batches_per_step=workers, steps=1_000_000):
         for x, y in step:
             METER.enter(FORWARD)
