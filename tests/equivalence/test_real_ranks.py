@@ -14,6 +14,7 @@ from support.torchrun_job import ROOT, TrainJob
 
 SCRIPT = str(ROOT / "tests/support/ranks_script.py")
 GATHERS = str(ROOT / "tests/support/gathers_script.py")
+REDUCES = str(ROOT / "tests/support/reducing_script.py")
 WAITS = "the script needs rank"
 
 
@@ -64,6 +65,15 @@ def test_kills_change_no_bit_of_the_weights_or_of_a_ranks_own_sums(kills, health
     assert len([*tmp_path.glob("died*")]) == len(kills.split(","))
     assert results_in(output) == healthy, output
     assert WAITS in output
+
+
+@pytest.mark.parametrize("workers", [2, pytest.param(3, marks=pytest.mark.slow)])
+def test_a_replacement_reduces_its_own_values_and_gets_the_true_norm(workers, tmp_path):
+    options = {"script": REDUCES, "workers": workers}
+    killed = run(tmp_path / "killed", DIE="count:3,alarm:6,late:9", **options)
+    assert len([*tmp_path.glob("killed/died*")]) == 3
+    assert results_in(killed) == results_in(run(tmp_path / "healthy", **options)) != {}, killed
+    assert {*re.findall(r"takes the survivor's (.*) in step", killed)} == ({"norm"} if workers == 2 else set())
 
 
 @pytest.mark.slow

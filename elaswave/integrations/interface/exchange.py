@@ -31,7 +31,7 @@ from elaswave.links.tree_gather import VALUE_BYTES_MAX
 from elaswave.run.run_folder import EVENTS_FOLDER, has_begun
 from elaswave.script.loop.loop import Loop
 from elaswave.script.loop.main_tasks import main_tasks
-from elaswave.script.replay.replay import Replay, ReplayKind
+from elaswave.script.replay.replay import ReplayKind
 from elaswave.state import states
 
 Values = dict[int, Any]
@@ -87,10 +87,15 @@ def _device() -> torch.device:
     return torch.accelerator.current_accelerator(check_available=True) or torch.device("cpu")
 
 
-def were_others_divided(replay: Replay) -> bool:
-    """In a replay: whether their ranks had shares of the evaluation that follows. It matters only to a collective."""
-    event = replay.peek(takes_pending=True)
-    return event is not None and event.kind == ReplayKind.COLLECTIVE and isinstance(event.values, dict)
+def were_others_divided(loop: Loop) -> bool:
+    """In a replay: whether their ranks had shares of the evaluation that follows.
+
+    They had while all were there. A collective knows it also where a rank has failed since the last step.
+    """
+    event = loop.replay.peek(takes_pending=True)
+    if event is not None and event.kind == ReplayKind.COLLECTIVE:
+        return isinstance(event.values, dict)
+    return loop.ranks.are_several or loop.ranks.sharded.had_all
 
 
 def in_training(loop: Loop, call: str, rank: Callable[[], int], value: Any) -> Values | None:
@@ -99,7 +104,7 @@ def in_training(loop: Loop, call: str, rank: Callable[[], int], value: Any) -> V
     workers = loop.workers
     loop.close_left_step()
     ranks = loop.ranks
-    if replay.is_following and not (ranks.are_several and ranks.catch_up.join_here()):
+    if replay.is_following and not (ranks.are_several and ranks.catch_up.join_here(value)):
         entry = replay.take(ReplayKind.COLLECTIVE)
         recorded = replay.decode(entry[DIVIDED] if isinstance(entry, dict) else entry)
         if recorded and len(recorded) < ranks.size:
@@ -112,6 +117,8 @@ def in_training(loop: Loop, call: str, rank: Callable[[], int], value: Any) -> V
         return None
     check_storable(call, value)
     ranks.framework.note_collective()
+    if ranks.are_several and loop.is_in_step:
+        ranks.snapshots.sample_at(call)
 
     def attempt() -> list[Any]:
         ranks.sharded.before_collective()

@@ -16,6 +16,7 @@ from elaswave.base.log import worker_log
 from elaswave.script.loop.neighbour_notes import Neighbours, Row, joined, neighbours_in, parts_of, row_for
 from elaswave.script.loop.passes import copy_of
 from elaswave.script.loop.schedules import Schedules
+from elaswave.script.loop.variable_samples import VariableSamples
 from elaswave.script.variables.changes import format_paths
 from elaswave.script.variables.own_values import Capture, RankValues, values_of
 from elaswave.state import states
@@ -97,6 +98,7 @@ class RankSnapshots:
         self._sender_ranks: Sequence[int] = ()
         self._rows: Sequence[Row] = ()  # of the safe point
         self._before_update: Capture | None = None
+        self._samples = VariableSamples()
         self._told = set[str]()
 
     def begin_loop(self) -> None:
@@ -136,7 +138,7 @@ class RankSnapshots:
             with loop.replay.unrecorded():
                 finish_reads(reads, loop.member.mesh.read)
         base = b"" if has_base else self._own.committed.encode()
-        note = joined(base, capture.encode())
+        note = joined(self._samples.encode(), joined(base, capture.encode()))
         point = SafePoint([*self._members, self._count], [*loop.replay.place], meeting)
         self._pending = Pending(point, capture, note, self._ring, self._sender_ranks)
         return row_for(note, len(loop.workers.ids))
@@ -156,6 +158,7 @@ class RankSnapshots:
         if members != self._members:
             self._members = members
             self._count = 0
+            self._samples.restart()
             self._ring = neighbours_in(loop.workers, loop.member.config.snapshot.copies)
             self._sender_ranks = [loop.ranks.rank_of(workers.ids[peer]) for peer in self._ring.senders]
         return self.point is not None and self.point.serial[:-1] == members
@@ -188,8 +191,12 @@ class RankSnapshots:
         notes = pending.ring.notes_in(pending.rows, pending.large_notes)
         for held, note in zip(self._held.values(), notes, strict=True):
             paths = {*pending.capture.changes}
-            paths.update(*map(held.apply, filter(None, parts_of(note))))
+            samples, changes = parts_of(note)
+            paths.update(*map(held.apply, filter(None, parts_of(changes))))
             self.differing |= self._own.committed.differing(held, paths - self.differing)
+            if samples:
+                self.differing |= self._samples.differing(samples)
+        self._samples.clear()
         self.name_too_large(pending.capture.left_out)
 
     def name_too_large(self, paths: Collection[str]) -> None:
@@ -210,6 +217,13 @@ class RankSnapshots:
         """The gradients and the old weights are about to be gone: keep what the script has made of them."""
         if self._before_update is None:
             self._before_update = self.capture()
+            self.sample_at("the update")
+
+    def sample_at(self, place: str) -> None:
+        """Every rank comes to this place behind the backward pass."""
+        if self._samples.visit(place):
+            capture = self.capture()
+            self._samples.add(place, self._present_values(capture), capture.paths)
 
     # -- after a failure ---------------------------------------------------------------------------------------
 
@@ -245,6 +259,10 @@ class RankSnapshots:
         capture = self.capture()
         return self._present_values(capture).differing(self._own.committed, capture.paths)
 
+    def paths_unlike(self, values: RankValues, paths: Collection[str]) -> set[str]:
+        """Those among some paths that have another value here."""
+        return self._present_values(self.capture()).differing(values, paths)
+
     def for_replacements(self, ranks: Sequence[int]) -> dict[str, Any]:
         """Collective. What the replacements of these ranks need beside the state; see `RankCatchUp`."""
         loop = self._loop
@@ -269,6 +287,7 @@ class RankSnapshots:
             "changed": sorted({*now.paths, *self._own.committed.paths}),
             "before_update": rows[0]["before_update"],
             "shared": sorted(shared - self.differing),
+            "is_shared_proven": bool(second),
             "results": self.results,
             "schedules": self.schedules.noted(),
         }

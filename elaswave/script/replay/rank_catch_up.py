@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import torch
+from torch.utils._pytree import tree_leaves
 
 from elaswave.base.log import worker_log
 from elaswave.launch import seal
@@ -21,6 +22,7 @@ from elaswave.script.loop.rank_snapshots import Meeting, SafePoint, as_bytes
 from elaswave.script.loop.succession import as_successor
 from elaswave.script.variables.changes import format_paths
 from elaswave.script.variables.own_values import values_of
+from elaswave.script.variables.undo import is_plain
 from elaswave.state import states
 
 if TYPE_CHECKING:
@@ -30,6 +32,10 @@ LOST = "the variables of rank {rank} were lost with its neighbours, so it goes o
 OTHER_VALUE = (
     "the new rank {rank} has another value for {call} than the failed worker had, as with a time. The result stays, "
     "but the script's own variables of that rank may differ"
+)
+UNPROVEN = (
+    "the new rank {rank} takes the survivor's {paths} in step {step}, which both ranks had alike so far; "
+    "see docs/ranks.md"
 )
 LEFT_OUT = "the new rank {rank} ends step {step} without its {paths}, which are too large to be copied"
 
@@ -53,6 +59,7 @@ class RankCatchUp:
         self._has_passed_update = False
         self._has_evaluated = False
         self._results = deque[Any]()
+        self._operand: Any = None  # of the collective at which this process joins
 
     # -- the side of the first survivor ------------------------------------------------------------------------
 
@@ -125,13 +132,16 @@ class RankCatchUp:
             worker_log.warning(OTHER_VALUE.format(rank=loop.ranks.own, call=call))
         return pairs
 
-    def join_here(self) -> bool:
+    def join_here(self, operand: Any = None) -> bool:
         """The script is at a collective, or ends its training: join, if the others wait here."""
         replay = self._loop.replay
         if replay.peek(takes_pending=True) is None or not (self.is_announced and replay.is_at_pending):
             return False
         replay.pause()
-        if replay.peek(can_join=True) is not None:
+        self._operand = operand
+        event = replay.peek(can_join=True)
+        self._operand = None
+        if event is not None:
             return False
         self._loop.end_replay()
         return True
@@ -191,10 +201,25 @@ class RankCatchUp:
 
     def before_update(self) -> None:
         """What the script has made of the gradients since the safe point, the others have made of the true ones."""
-        if self.is_for_real and not self._has_passed_update and self._loop.is_in_step:
-            self._has_passed_update = True
-            values = values_of(as_bytes(self._package["before_update"]))
-            self._loop.ranks.snapshots.restore(values, self._package["shared"])
+        loop = self._loop
+        if not self.is_for_real or self._has_passed_update or not loop.is_in_step:
+            return
+        self._has_passed_update = True
+        values = values_of(as_bytes(self._package["before_update"]))
+        # A restored variable is another object, so it would miss what a collective is about to write in place.
+        shared = {*self._package["shared"]} - self._paths_of_operand()
+        if not (paths := loop.ranks.snapshots.paths_unlike(values, shared)):
+            return
+        aliases = {path for path in shared & values.records.keys() if values.records[path].is_alias}
+        loop.ranks.snapshots.restore(values, paths | aliases)
+        if not self._package["is_shared_proven"]:
+            names = format_paths(sorted(paths))
+            worker_log.warning(UNPROVEN.format(rank=loop.ranks.own, paths=names, step=loop.member.step + 1))
+
+    def _paths_of_operand(self) -> set[str]:
+        addresses = {*map(_address_of, tree_leaves(self._operand))} - {0}
+        holders = self._loop.script.reachable_objects() if addresses else ()
+        return {path for holder in holders for path, _, part in holder.parts() if _address_of(part) in addresses}
 
     def note_joined(self, package: Mapping[str, Any], place: Mapping[str, Any]) -> None:
         loop = self._loop
@@ -212,3 +237,9 @@ class RankCatchUp:
         as_successor.note_joined()
         self._package = {}
         self.abandon()
+
+
+def _address_of(value: Any) -> int:
+    """Of a tensor's memory; 0 for all else."""
+    is_tensor = type(value) is torch.Tensor and is_plain(value.detach())
+    return value.untyped_storage().data_ptr() if is_tensor else 0

@@ -247,6 +247,9 @@ class Record:
             return False
         return not self.entries or self.digest_of_entries() == other.digest_of_entries()
 
+    def digest(self) -> int:
+        return _digest_of(self.digest_of_entries(), [self.head, _hash(self.data).hexdigest()])
+
     def digest_of_entries(self) -> int:
         if self.head.startswith('["set"'):
             return _digest_of(0, sorted(self.entries))

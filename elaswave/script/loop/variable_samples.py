@@ -1,0 +1,50 @@
+"""Finds the variables that differ between the ranks only for a part of a step, such as a loss before its all-reduce.
+
+They are equal at the safe points, so a single survivor would take them for shared, and give its own to a replacement.
+Each rank therefore notes digests behind the backward pass, at the 1st, 2nd, 4th and so on time of each place.
+"""
+
+import json
+from collections import Counter
+from collections.abc import Iterable
+
+from elaswave.errors import ProtocolError
+from elaswave.script.variables.own_values import RankValues
+
+
+class VariableSamples:
+    def __init__(self) -> None:
+        self._visits = Counter[str]()  # by place
+        self._digests = dict[str, dict[str, int]]()  # since the last safe point: by visit, and then by path
+
+    def visit(self, place: str) -> bool:
+        """Returns whether a sample is due."""
+        self._visits[place] += 1
+        return self._visits[place].bit_count() == 1
+
+    def add(self, place: str, values: RankValues, paths: Iterable[str]) -> None:
+        digests = {path: values.records[path].digest() for path in paths if path in values.records}
+        self._digests[f"{place} {self._visits[place]}"] = digests
+
+    def encode(self) -> bytes:
+        return json.dumps(self._digests).encode() if self._digests else b""
+
+    def differing(self, of_neighbour: bytes) -> set[str]:
+        """Given what `encode` has returned there."""
+        try:
+            return {
+                path
+                for visit, digests in json.loads(of_neighbour).items()
+                for path, digest in self._digests.get(visit, {}).items()
+                if digests.get(path, digest) != digest
+            }
+        except (ValueError, AttributeError, RecursionError):
+            raise ProtocolError("a member sent digests of variables that can't be read") from None
+
+    def clear(self) -> None:
+        self._digests = {}
+
+    def restart(self) -> None:
+        """With other members, so that all count the same visits."""
+        self._visits.clear()
+        self.clear()
