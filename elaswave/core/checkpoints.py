@@ -51,6 +51,7 @@ class Checkpoints(CheckpointWriter):
     Attributes:
         of_script: those that the script's framework asks for, in its own places.
         origin: the one that the run has resumed from.
+        origin_step: its step, which its name need not tell; 0 without one.
         script_advice: how to resume, if a framework writes the checkpoints.
         stop_estimate: how long it takes to stop and save.
     """
@@ -67,6 +68,7 @@ class Checkpoints(CheckpointWriter):
         self.format = Format(folders.newest_of_run, folders.prune)
         self.of_script = CheckpointWriter(recorder)
         self.origin: Path | None = None
+        self.origin_step = 0
         self.script_advice = ""
         self.stop_estimate = StopEstimate(config.elasticity, first_run_folder())
 

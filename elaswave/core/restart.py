@@ -137,8 +137,8 @@ class Restart:
         checkpoints, recorder = self._of_training(training, run_folder)
         checkpoints.wait(checkpoints.stop_estimate.timeout_s / 2)
         newest = checkpoints.newest()
-        step = 0 if newest is None else folders.step_of(newest)
         origin = checkpoints.origin if newest is None else checkpoints.folder  # in a folder, damaged ones are skipped
+        step = checkpoints.origin_step if newest is None else folders.step_of(newest)
         ids = member.view.worker_ids()
         try:
             is_first, earlier_tries = self._count_try(run_folder, step)

@@ -15,7 +15,7 @@ from support.generated_scripts import FIRST_SHARDED, REPEATABLE_LOOPS, Script, d
 from support.torchrun_job import Event, TrainJob
 
 LAUNCHER = warm.TORCHRUN_FRAMEWORKS
-CI_SEEDS = (0, 12, 19, FIRST_SHARDED + 36)
+CI_SEEDS = (0, 12, 19, *(FIRST_SHARDED + offset for offset in (2, 7, 8, 36)))
 SEEDS = (*range(100), *range(FIRST_SHARDED, FIRST_SHARDED + 50))
 TIMEOUT_S = 120
 TOLERANCE = 2e-5

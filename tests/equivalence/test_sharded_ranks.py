@@ -49,6 +49,21 @@ def test_without_a_replacement_such_a_script_saves_and_resumes_with_all_sums(hea
 
 
 @pytest.mark.parametrize(
+    "trouble",
+    [{"DIE": "epoch:1:6"}, pytest.param({"ELASWAVE_REPLAY_MODE": "2"}, marks=pytest.mark.slow)],
+    ids=["kill", "no replay"],
+)
+def test_a_resume_in_a_later_epoch_has_all_sums(trouble, healthy, tmp_path):
+    options = {"script": SCRIPT, "USES_TORCH": "1"}
+    run(tmp_path, ELASWAVE_SETTINGS="--checkpoint.every_steps=4", **options)
+    (checkpoint,) = tmp_path.glob("runs/latest/checkpoints/step-*4")
+    checkpoint = checkpoint.rename(tmp_path / "best")
+    resumed = run(tmp_path / "again", ELASWAVE_SETTINGS=f"--checkpoint.resume={checkpoint}", **trouble, **options)
+    assert results_in(resumed) | {"totals 0": healthy["totals 0"]} == healthy, resumed
+    assert ("goes back to the checkpoint of step 4" in resumed) == ("DIE" in trouble), resumed
+
+
+@pytest.mark.parametrize(
     "kills", ["tail:0:4,batch:2:10", pytest.param("batch:1:1,tail:0:6,batch:2:8,batch:0:9", marks=pytest.mark.slow)]
 )
 def test_kills_change_no_bit_of_them(kills, healthy, tmp_path):

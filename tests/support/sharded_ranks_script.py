@@ -2,6 +2,7 @@
 
 DIE=place:rank:body,... kills each of these ranks once. STAYS_AWAY=1 keeps replacements from joining.
 FORM=next takes the batches by `next`; FORM=shifts advances a second iterator in the loop's body.
+USES_TORCH=1 also calls a collective of torch after each epoch.
 The gradients of step 1 are tiny, so the scales of the sums fit neither there nor in step 2.
 """
 
@@ -11,6 +12,7 @@ import signal
 from pathlib import Path
 
 import torch
+import torch.distributed as dist
 from accelerate import Accelerator, DeepSpeedPlugin, FullyShardedDataParallelPlugin
 from torch import nn
 from torch.distributed.fsdp.wrap import ModuleWrapPolicy
@@ -21,8 +23,10 @@ FORM = os.environ.get("FORM")
 
 def die(place):
     order = f"{place}:{accelerator.process_index}:{bodies}"
-    if order in os.environ.get("DIE", "").split(",") and not Path(f"died {order}").exists():
-        Path(f"died {order}").touch()
+    # A replay can write only to the run folder.
+    mark = Path(os.environ["ELASWAVE_RUN_FOLDER"] if place == "epoch" else "", f"died {order}")
+    if order in os.environ.get("DIE", "").split(",") and not mark.exists():
+        mark.touch()
         os.kill(os.getpid(), signal.SIGKILL)
 
 
@@ -52,6 +56,7 @@ losses = []
 shifts = itertools.count()
 for epoch in range(2):
     total = torch.zeros(1)
+    die("epoch")
     for x in by_next(iter(loader)) if FORM == "next" else loader:
         bodies += 1
         print("BODY;", flush=True)  # noqa: T201
@@ -69,6 +74,8 @@ for epoch in range(2):
         if bodies == 10 and accelerator.sync_gradients:
             break
     say(f"totals {epoch}", total)
+    if os.environ.get("USES_TORCH"):
+        dist.all_gather_object([None] * accelerator.num_processes, bodies)
 say("bodies", torch.tensor([bodies]))
 say("losses", torch.tensor(losses))
 weights = [getattr(weight, "full_tensor", weight.detach)().flatten() for weight in model.parameters()]

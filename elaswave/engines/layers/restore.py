@@ -86,6 +86,7 @@ def load_checkpoint(engine: "LayersEngine", shards: LocalShards, folder: Path) -
         return _load_universal(engine, shards, universal), None
     manifest = folders.read_manifest(folder)
     engine.member.checkpoints.origin = folder
+    engine.member.checkpoints.origin_step = manifest.step
     choose_denormals(engine.member, Denormals(manifest.setting("training", "denormals")))
     changed = folders.check_manifest(manifest, engine.member.config, folder)
     if manifest.corpus != engine.member.data_identity:

@@ -56,6 +56,7 @@ LACKS_FIRST_SHARD = (
     "resume from their checkpoints, or are repeated"
 )
 LEFT_TOO_SOON = "a worker has failed while the script left its loop, before the snapshot of the last step had arrived"
+FAILED_IN_RESUME = "a worker has failed before the state of the checkpoint had a snapshot"
 NEEDS_FIRST_SHARDS = "no snapshot or checkpoint has the initial shards of the failed workers"
 LOST_WITH_HOLDERS = "a worker has failed together with all that had snapshots of its shard"
 
@@ -365,6 +366,8 @@ class CommittedRows:
 
     def _return_to(self, step: int, reports: Sequence[dict[str, Any]]) -> None:
         """All have the state after this step; they restart from it if some script can't go on from there."""
+        if any(report["resumes_at"] > step for report in reports):  # the snapshot has the script's initial weights
+            self._restart_from_checkpoint(FAILED_IN_RESUME)
         can_go_on = self._engine.ahead.after_restoring(step, reports)
         if script_errors := [report["error"] for report in reports if report["error"]]:
             self._restart_from_snapshot(script_errors[0])
@@ -391,8 +394,7 @@ class CommittedRows:
         if not can_wait and vacancy.can_shrink(plan):
             vacancy.leave()
         if not (can_wait or any(report["has_trained"] for report in reports)):  # the snapshot may lack a checkpoint
-            error = LaunchError(f"{vacancy.reason}. {self._member.checkpoints.advice()}")
-            self._member.restart.go_back(vacancy.reason, error, num_coming=self._member.restart.num_coming)
+            self._restart_from_checkpoint(vacancy.reason)
 
         self.snapshots.adopt((plan.version, plan.layout_epoch))
         vacancy.open(plan)
@@ -499,7 +501,13 @@ class CommittedRows:
 
     def _report(self) -> dict[str, Any]:
         """For `_choose_state` and `_return_to`."""
-        return {**self.snapshots.report(), **self._engine.ahead.report(), "error": self.script_error[:ERROR_MAX]}
+        checkpoint = self._loop.checkpoint_state
+        return {
+            **self.snapshots.report(),
+            **self._engine.ahead.report(),
+            "error": self.script_error[:ERROR_MAX],
+            "resumes_at": checkpoint["step"] if checkpoint is not None and self._engine.has_begun else 0,
+        }
 
     def _exchange_reports(self, own_state: SplitState, *, is_outside_steps: bool) -> list[dict[str, Any]]:
         workers = self._loop.workers
@@ -571,6 +579,11 @@ class CommittedRows:
         advice = self._loop.engine.stop_advice or self._member.checkpoints.advice()
         raise LaunchError(f"{why}. The job ends after step {self._member.step}. {advice}")
 
+    def _restart_from_checkpoint(self, why: str) -> NoReturn:
+        """The job has trained no step, so it has nothing to save."""
+        restart = self._member.restart
+        restart.go_back(why, LaunchError(f"{why}. {self._member.checkpoints.advice()}"), num_coming=restart.num_coming)
+
     def _restart_from_snapshot(self, script_error: str) -> NoReturn:
         """No script can go on after an error has left its loop; but no step is lost."""
         self._loop.script.return_to_step()
@@ -587,8 +600,8 @@ class CommittedRows:
         checkpoints = self._member.checkpoints
         self.save_before_end()
         error = LaunchError(f"{why}. {checkpoints.advice()}")
-        saved = checkpoints.newest() or checkpoints.origin
-        if (folders.step_of(saved) if saved else 0) != self._member.step:
+        saved = checkpoints.newest()
+        if (folders.step_of(saved) if saved else checkpoints.origin_step) != self._member.step:
             raise error
         self._member.restart.go_back(why, error, num_coming=num_coming, needs_all=needs_all)
 

@@ -360,7 +360,7 @@ class Admission:
             loop.script.compare(
                 world, survivors, joining, self._member.device, snapshots.stored_paths() if is_resumed else ()
             )
-            if is_resumed:
+            if is_resumed and not loop.ranks.sharded.size:  # there it has no rank yet; see `ShardedRanks.review`
                 snapshots.restore_stored()
         self._regroup(joining, compares_data=compares_data)
 

@@ -211,7 +211,8 @@ class BatchCollectives:
             if loop.ranks.are_several:
                 loop.workers.recover()
             else:
-                self._failed_at = loop.workers.agreements  # the job notices the failure after the batch
+                self._failed_at = loop.workers.agreements  # the job recovers after the batch
+                loop.engine.note_loss()
         else:
             values = [part for _, part in pairs[:: loop.assignment.partners]]
             self._knowledge[place] = self._known(place).with_result(Result(name, values))

@@ -330,6 +330,7 @@ class StateSaver:
             log.warning(f"resumes with the checkpoint's setting: {text}")
         self._checkpoints.saved_step = state["step"]
         member.checkpoints.origin = origin
+        member.checkpoints.origin_step = state["step"]
         return state
 
     def _read(self, folder: Path, readers: Group | None) -> dict[str, Any]:

@@ -249,6 +249,9 @@ class LoopEngine(Engine):
 
     # -- for the loop: members come and go ---------------------------------------------------------------------
 
+    def note_loss(self) -> None:
+        """A member was lost while the script computes, which goes on with invalid values."""
+
     def abandon_step(self) -> bool:
         """A member was lost: whether the present step can't go on, and will be offered again."""
         return False

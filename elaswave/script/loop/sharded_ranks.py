@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 from elaswave.base.device import PendingRead
 from elaswave.base.log import worker_log
 from elaswave.core.carrier import gather_json
+from elaswave.launch.worker.arrival import launched_workers
 from elaswave.script.loop.neighbour_notes import Row
 from elaswave.script.loop.rank_snapshots import Meeting, as_bytes
 from elaswave.script.variables.changes import format_paths
@@ -146,7 +147,7 @@ class ShardedRanks:
         self._settle()
         is_due = self.are_complete and self._place != self._here
         row = self._loop.ranks.snapshots.offer(Meeting.BETWEEN_STEPS) if is_due else None
-        return [row, self._point and [*self._point]]
+        return [row, self._point and [*self._point], self._loop.member.has_committed_step, self.are_awaited]
 
     def review(self, reports: Sequence[Any]) -> None:
         """Collective; raises PeerLost."""
@@ -154,19 +155,25 @@ class ShardedRanks:
         if not self.size:
             return
         loop = self._loop
-        rows = [row for row, _ in reports]
-        points = [point and Point(*point) for _, point in reports]
+        rows, reported_points, trained, awaited = zip(*reports, strict=True)
+        points = [point and Point(*point) for point in reported_points]
         newest = max(filter(None, points), default=None)
         if not self.are_complete:
-            self._awaited_after = newest.step if newest is not None and len(reports) < self.size else -1
+            if len(reports) < self.size and newest is not None:
+                self._awaited_after = newest.step
+            elif len(reports) < self.size <= launched_workers() and not any(trained):
+                self._awaited_after = loop.member.step
             return
         if rows.count(None) == len(rows):
             return
         snapshots = loop.ranks.snapshots
         changed_ranks = [rank for rank, point in enumerate(points) if point is None or point.rank != rank]
-        if newest is not None and changed_ranks:
+        has_awaited_start = newest is None and any(awaited)
+        if has_awaited_start:
+            snapshots.restore_stored()
+        elif newest is not None and changed_ranks:
             self._deal_out(changed_ranks, is_witness=self._point is not None and self._point.serial == newest.serial)
-        if None in rows or (newest is not None and changed_ranks):
+        if None in rows or has_awaited_start or (newest is not None and changed_ranks):
             rows = loop.workers.gather("leaves its variables", snapshots.offer(Meeting.BETWEEN_STEPS))
         snapshots.settle_meeting(rows)
         self._note_point(self._here)

@@ -133,6 +133,7 @@ def restore_script_state(loop: "Loop") -> None:
         worker_log.warning(f"the checkpoint has only one rank's {format_paths(paths)}, so every rank goes on with that")
     loop.ranks.framework.load(inherited.get("framework_ranks"))
     size, of_ranks = inherited.get("ranks") or (0, {})
-    if of_ranks and (size == loop.ranks.size or (size == loop.ranks.sharded.size and loop.ranks.sharded.are_complete)):
+    if of_ranks and size in (loop.ranks.size, loop.ranks.sharded.size):
         loop.ranks.snapshots.for_checkpoint = of_ranks
-        loop.ranks.snapshots.restore_stored()
+        if size == loop.ranks.size or loop.ranks.sharded.are_complete:  # otherwise when the missing ranks have come
+            loop.ranks.snapshots.restore_stored()
