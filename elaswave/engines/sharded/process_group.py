@@ -181,12 +181,16 @@ class JobGroup(ElasticProcessGroup):
                 raise
             return operation(self, *arguments)
 
+    def _has_skipped_loop(self) -> bool:
+        """A run that resumes without a replay passes the code behind its earlier loops, and nobody hears that."""
+        loop = self._engine.loop
+        return loop.status.index >= 0 and loop.is_catching_up
+
     def check(self, operation: str) -> None:
         if self._thread != threading.get_ident() and not in_backward():
             reason = "is used by another thread than the one that has joined the job"
             raise NotElastic("torch.distributed", operation, reason, "call it from that one")
-        has_skipped_loop = self._engine.loop.status.index >= 0 and self._engine.loop.is_catching_up
-        if not self._engine.has_begun and (self._engine.wants_only_shapes or has_skipped_loop):
+        if not self._engine.has_begun and (self._engine.wants_only_shapes or self._has_skipped_loop()):
             return
         if not self._engine.has_begun and operation != "barrier":
             reason = "communicates before job.steps, where a worker that joins later has no others"
