@@ -3,6 +3,7 @@
 import ctypes
 import importlib.machinery
 import importlib.util
+import site
 from array import array
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -72,10 +73,17 @@ BACKSTOP = Library(
 
 
 def path(library: Library) -> Path | None:
-    spec = importlib.util.find_spec(library.name)
+    spec = importlib.util.find_spec(library.name) or _installed_spec(library)
     if spec is None or not isinstance(spec.loader, importlib.machinery.ExtensionFileLoader):
         return None
     return Path(str(spec.origin))
+
+
+def _installed_spec(library: Library) -> importlib.machinery.ModuleSpec | None:
+    """In the clone that was installed, `python -m` imports its sources, beside which nothing is compiled."""
+    *package, _ = library.name.split(".")
+    folders = [str(Path(folder, *package)) for folder in (*site.getsitepackages(), site.getusersitepackages())]
+    return importlib.machinery.PathFinder.find_spec(library.name, folders)
 
 
 @cache
