@@ -67,13 +67,22 @@ def test_kills_change_no_bit_of_the_weights_or_of_a_ranks_own_sums(kills, health
     assert WAITS in output
 
 
-@pytest.mark.parametrize("workers", [2, pytest.param(3, marks=pytest.mark.slow)])
-def test_a_replacement_reduces_its_own_values_and_gets_the_true_norm(workers, tmp_path):
-    options = {"script": REDUCES, "workers": workers}
-    killed = run(tmp_path / "killed", DIE="count:3,alarm:6,late:9", **options)
-    assert len([*tmp_path.glob("killed/died*")]) == 3
+@pytest.mark.parametrize(
+    ("framework", "workers"),
+    [
+        ("accelerate", 2),
+        pytest.param("accelerate", 3, marks=pytest.mark.slow),
+        pytest.param("fabric", 2, marks=pytest.mark.slow),
+    ],
+)
+def test_a_replacement_reduces_its_own_values_and_gets_the_true_norm(framework, workers, tmp_path):
+    options = {"script": REDUCES, "workers": workers, "FRAMEWORK": framework}
+    killed = run(tmp_path / "killed", DIE="norm:2,count:4,alarm:6,late:9", **options)
+    assert len([*tmp_path.glob("killed/died*")]) == 4
     assert results_in(killed) == results_in(run(tmp_path / "healthy", **options)) != {}, killed
-    assert {*re.findall(r"takes the survivor's (.*) in step", killed)} == ({"norm"} if workers == 2 else set())
+    assert {*re.findall(r"takes the survivor's (.*) in step", killed)} == ({"largest"} if workers == 2 else set())
+    named = {int(step): paths for paths, step in re.findall(r"has computed another (.*) in step (\d+)", killed)}
+    assert named == {2: "largest", 4: "largest", 6: "alarm, largest", 9: "clipped"}, killed
 
 
 @pytest.mark.slow

@@ -1,6 +1,6 @@
 """An unedited Accelerate script whose variables are equal between two steps, but not behind the backward pass.
 
-DIE=place:step,... kills rank 0 once at each of these.
+DIE=place:step,... kills rank 0 once at each of these. FRAMEWORK=fabric uses Fabric instead.
 """
 
 import os
@@ -9,44 +9,74 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
-from accelerate import Accelerator
 from torch import nn
 from torch.utils.data import DataLoader
 
 
 def die(place):
     order = f"{place}:{step}"
-    is_due = order in os.environ.get("DIE", "").split(",") and accelerator.process_index == 0
+    is_due = order in os.environ.get("DIE", "").split(",") and rank() == 0
     if is_due and not Path(f"died {order}").exists():
         Path(f"died {order}").touch()
         os.kill(os.getpid(), signal.SIGKILL)
 
 
-accelerator = Accelerator(cpu=True)
+def rank():
+    return fabric.global_rank if is_fabric else accelerator.process_index
+
+
+def clip():
+    if is_fabric:
+        return fabric.clip_gradients(model, optimizer, max_norm=0.1)
+    return accelerator.clip_grad_norm_(model.parameters(), 0.1)
+
+
+def largest_gradient():
+    return max(parameter.grad.max() for parameter in model.parameters())
+
+
 torch.manual_seed(0)
 model = nn.Linear(8, 4)
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
-rows = torch.randn(40 * accelerator.num_processes, 8)
-model, optimizer, loader = accelerator.prepare(model, optimizer, DataLoader(rows, 4))
+workers = int(os.environ["WORLD_SIZE"])
+loader = DataLoader(torch.randn(40 * workers, 8), 4)
+is_fabric = os.environ.get("FRAMEWORK") == "fabric"
+if is_fabric:
+    from lightning import Fabric
+
+    framework = fabric = Fabric(accelerator="cpu", devices=workers, strategy="ddp")
+    fabric.launch()
+    model, optimizer = fabric.setup(model, optimizer)
+    loader = fabric.setup_dataloaders(loader)
+else:
+    from accelerate import Accelerator
+
+    framework = accelerator = Accelerator(cpu=True)
+    model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
 for step, x in enumerate(loader, 1):
     loss = model(x).square().mean()
-    accelerator.backward(loss)
-    norm = accelerator.clip_grad_norm_(model.parameters(), 0.1).item()
+    framework.backward(loss)
+    largest = largest_gradient().item()
+    norm = clip()
     count = torch.tensor(len(x))
-    total = loss.detach().clone()
-    alarm = torch.tensor(int(step == 6 and accelerator.process_index == 0))
-    late = x.sum()
+    total = torch.stack([loss.detach(), norm])
+    alarm = torch.tensor(int(step == 6 and rank() == 0))
+    late = x.sum() * norm
     printed = loss.item()
+    die("norm")
+    dist.all_reduce(norm)
     die("count")
     dist.all_reduce(count)
     dist.all_reduce(total)
     die("alarm")
     dist.all_reduce(alarm)
     optimizer.step()
+    clipped = largest_gradient().item()  # no replacement can compute it, once the survivors have dropped the gradients
     optimizer.zero_grad()
     die("late")
-    late = accelerator.reduce(late)
-    results = [norm, count.item(), total.item(), alarm.item(), late.item(), printed]
-    accelerator.print(f"RESULT step {step} = {results};", flush=True)
+    late = fabric.all_reduce(late) if is_fabric else accelerator.reduce(late)
+    results = [largest, norm.item(), count.item(), total.tolist(), alarm.item(), late.item(), printed]
+    framework.print(f"RESULT step {step} = {results};", flush=True)
     printed = None
-accelerator.end_training()
+if not is_fabric:
+    accelerator.end_training()

@@ -244,7 +244,7 @@ class Accelerator(accelerate.Accelerator):
             return torch.zeros((), device=self.device)
         if self.__sharded is not None and self.__sharded.deepspeed is not None:
             return self.__sharded.gradient_norm
-        return super().clip_grad_norm_(*args, **more)
+        return self.__training.norm_before_clipping(super().clip_grad_norm_(*args, **more))
 
     def get_state_dict(self, model: Any, unwrap: bool = True) -> Any:
         """See accelerate. With a sharded model only the main process gets the weights."""

@@ -158,7 +158,9 @@ class FabricStrategy(InWorld, SingleDeviceFabricStrategy):
         self.__update_role()
 
     def clip_gradients_norm(self, *args: Any, **more: Any) -> Any:
-        return super().clip_gradients_norm(*args, **more) if self.__training.is_step_complete else None
+        if not self.__training.is_step_complete:
+            return None
+        return self.__training.norm_before_clipping(super().clip_gradients_norm(*args, **more))
 
     def clip_gradients_value(self, *args: Any, **more: Any) -> Any:
         return super().clip_gradients_value(*args, **more) if self.__training.is_step_complete else None

@@ -75,6 +75,7 @@ class RankSnapshots:
     """Attributes:
     point: None before the first.
     results: of the collectives outside of batches since then; None if they were too large to be kept.
+    norms: that the framework's clipping has returned since then, each with its call site.
     differing: paths in which this rank and a neighbour have ever differed.
     for_checkpoint: by rank, encoded: what the next checkpoint stores, or what the loaded one had.
     """
@@ -87,6 +88,7 @@ class RankSnapshots:
         self.point: SafePoint | None = None
         self.results: list[Any] | None = []
         self._results_bytes = 0
+        self.norms: list[tuple[str, Any]] = []
         self.differing = set[str]()
         self.for_checkpoint: dict[int, torch.Tensor] = {}
         self._held: dict[int, RankValues] = {}  # by rank
@@ -185,6 +187,7 @@ class RankSnapshots:
         self._before_update = None
         self.results = []
         self._results_bytes = 0
+        self.norms = []
         self.schedules.note()
         self._own.commit(pending.capture)
         self._held = {rank: self._held.get(rank) or RankValues() for rank in pending.ranks}
@@ -212,6 +215,9 @@ class RankSnapshots:
             self.results = None
         if self.results is not None:
             self.results.append(copy_of(result))
+
+    def note_norm(self, call_site: str, norm: Any) -> None:
+        self.norms.append((call_site, copy_of(norm)))
 
     def note_update(self) -> None:
         """The gradients and the old weights are about to be gone: keep what the script has made of them."""
@@ -288,7 +294,9 @@ class RankSnapshots:
             "before_update": rows[0]["before_update"],
             "shared": sorted(shared - self.differing),
             "is_shared_proven": bool(second),
+            "at_wait": as_tensor(self._present_values(now).encode()),
             "results": self.results,
+            "norms": self.norms,
             "schedules": self.schedules.noted(),
         }
 
@@ -296,6 +304,7 @@ class RankSnapshots:
         """In a replacement, which has restored its rank's values."""
         self.point = point
         self.results = [*package["results"]]
+        self.norms = [*package["norms"]]
         self.differing = {*package["differing"]}
         self.schedules.adopt(package["schedules"])
 

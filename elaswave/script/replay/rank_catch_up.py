@@ -37,6 +37,11 @@ UNPROVEN = (
     "the new rank {rank} takes the survivor's {paths} in step {step}, which both ranks had alike so far; "
     "see docs/ranks.md"
 )
+UNLIKE = (
+    "the new rank {rank} has computed another {paths} in step {step} than the survivors, which never differed before. "
+    "If that comes from gradients or weights, which they have changed since, what the script has made of it may be "
+    "wrong. See docs/ranks.md"
+)
 LEFT_OUT = "the new rank {rank} ends step {step} without its {paths}, which are too large to be copied"
 
 
@@ -59,6 +64,7 @@ class RankCatchUp:
         self._has_passed_update = False
         self._has_evaluated = False
         self._results = deque[Any]()
+        self._norms: list[tuple[str, Any]] = []
         self._operand: Any = None  # of the collective at which this process joins
 
     # -- the side of the first survivor ------------------------------------------------------------------------
@@ -132,6 +138,14 @@ class RankCatchUp:
             worker_log.warning(OTHER_VALUE.format(rank=loop.ranks.own, call=call))
         return pairs
 
+    def take_norm(self, call_site: str, computed: Any) -> Any:
+        """The one that the survivors got there, as this process has their gradients only as they are now."""
+        for index, (logged_site, norm) in enumerate(self._norms):
+            if logged_site == call_site:
+                del self._norms[index]
+                return norm.to(computed.device, copy=True) if isinstance(computed, torch.Tensor) else norm
+        return computed
+
     def join_here(self, operand: Any = None) -> bool:
         """The script is at a collective, or ends its training: join, if the others wait here."""
         replay = self._loop.replay
@@ -162,6 +176,7 @@ class RankCatchUp:
             return
         self._package = package
         self._results = deque(package["results"])
+        self._norms = [*package["norms"]]
         self._has_passed_update = False
         self._has_evaluated = False
         self._take_gradients(place)
@@ -221,11 +236,21 @@ class RankCatchUp:
         holders = self._loop.script.reachable_objects() if addresses else ()
         return {path for holder in holders for path, _, part in holder.parts() if _address_of(part) in addresses}
 
+    def _name_unlike(self, package: Mapping[str, Any]) -> None:
+        """It can't be told whether such a value is the rank's own, and it may have gone into an operand."""
+        loop = self._loop
+        snapshots = loop.ranks.snapshots
+        alike_so_far = snapshots.changed_paths() - {*package["differing"]}
+        if paths := snapshots.paths_unlike(values_of(as_bytes(package["at_wait"])), alike_so_far):
+            step = loop.member.step + int(loop.is_in_step)
+            worker_log.warning(UNLIKE.format(rank=loop.ranks.own, paths=format_paths(sorted(paths)), step=step))
+
     def note_joined(self, package: Mapping[str, Any], place: Mapping[str, Any]) -> None:
         loop = self._loop
         if not self.is_for_real:
             self._take_values(package)
         elif self._point is not None and self._point.meeting != Meeting.BETWEEN_STEPS:
+            self._name_unlike(package)
             self.before_update()
         loop.ranks.snapshots.adopt(self._point, package)
         self._take_gradients(place)

@@ -9,6 +9,7 @@ from collections.abc import Callable, Generator, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
+from types import CodeType
 from typing import TYPE_CHECKING, Any, Protocol
 
 import torch
@@ -511,8 +512,7 @@ class BatchwiseTraining:
         may_accumulate = loop.carried_gradients.is_on or not loop.optimizer_hooks.last_stepped
         if loop.ranks.are_real or loop.replay.is_on or not (may_accumulate and self._can_carry_gradients):
             return
-        frames = (frame for frame in frames_above(0) if is_of_script(frame.f_globals.get("__name__", "")))
-        place = [(frame.f_code, frame.f_lineno) for frame in frames]
+        place = _place_in_script()
         self._place_of_backward = self._place_of_backward or place
         if place != self._place_of_backward:
             raise NotElastic(self._backward_name, "called in two places", *BRANCHES_BY_COUNTER)
@@ -572,6 +572,18 @@ class BatchwiseTraining:
                 self._told.add(path)
                 worker_log.warning(f"in step {self.job.step + 1}, {difference}")
 
+    def norm_before_clipping(self, computed: Any) -> Any:
+        """Given what the framework's clipping has returned. It is logged, as a replacement can't compute it again."""
+        if not (self.is_training and self.is_step_complete and loop_of(self.job).ranks.are_several):
+            return computed
+        loop = loop_of(self.job)
+        call_site = str([(code.co_qualname, line) for code, line in _place_in_script()[:1]])
+        if loop.ranks.catch_up.is_for_real:
+            return loop.ranks.catch_up.take_norm(call_site, computed)
+        if not loop.replay.is_on:
+            loop.ranks.snapshots.note_norm(call_site, computed)
+        return computed
+
     def weigh(self, count: float | torch.Tensor) -> None:
         if self._step is not None:
             self._step.weigh(count)
@@ -602,6 +614,11 @@ class BatchwiseTraining:
         loop = loop_for_kept_models(self.job)
         loop.gradients.resume(state["exponents"])
         loop.trackers.resume(state.get("trackers", {}), logs=role.is_main())
+
+
+def _place_in_script() -> list[tuple[CodeType, int]]:
+    frames = (frame for frame in frames_above(0) if is_of_script(frame.f_globals.get("__name__", "")))
+    return [(frame.f_code, frame.f_lineno) for frame in frames]
 
 
 def _marks_of(saved: dict[str, Any] | None) -> dict[str, int]:
