@@ -95,6 +95,11 @@ assert is_readable(2000, 30.0)
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
 
 
+def test_a_job_admits_the_light_workers_of_the_bench():
+    (figures,) = control_costs.measure(16, [Case.START]).values()
+    assert (figures["expelled"], figures["elected"]) == (0, 1)
+
+
 @pytest.mark.slow
 def test_the_bench_finds_that_no_case_harms_a_job_of_256_light_workers():
     measured = control_costs.measure(256)

@@ -86,6 +86,7 @@ class LightNode(NodeService):
     """Plays its workers in the service's own thread."""
 
     def play(self, number: int, worker_ids: Sequence[str], row: "memoryview[float]") -> None:
+        self._real_host = self.host_id  # for the workers' addresses: a job refuses loopback between hosts
         self.host_id = secrets.token_hex(6)  # as on a host of its own, where no other node sees its process end
         self._row = row
         self._all_ids = worker_ids
@@ -103,7 +104,7 @@ class LightNode(NodeService):
         core.workers.is_stopped = lambda pid: False
         core.workers.stacks_of = lambda pid, is_silent: ""
         core.workers.connected(now, hello, os.getpid())
-        address = {"host_id": self.host_id, "unix": f"elaswave-{secrets.token_hex(12)}", "tcp": [*self.address]}
+        address = {"host_id": self._real_host, "unix": f"elaswave-{secrets.token_hex(12)}", "tcp": [*self.address]}
         core.workers.on_message(now, worker_id, msg.Join(address=address, versions=FACTS, resumes=True))
 
     def _wait_for_events(self, core: NodeCore) -> None:
