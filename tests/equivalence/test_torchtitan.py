@@ -17,7 +17,8 @@ from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 SCRIPT = str(ROOT / "tests/support/titan_script.py")
 LOGGED = re.compile(r"((?:validate )?step: +\d+ +loss: +\S+(?: +grad_norm: +\S+)?)")
-PLAIN = ("--parallelism.spmd_backend=partial_dtensor", "--training.disable_cuda_graphs")
+# Plain torchtitan draws its seed. With some seeds, a router's biases are back at zero when a test looks at them.
+PLAIN = ("--parallelism.spmd_backend=partial_dtensor", "--training.disable_cuda_graphs", "--debug.seed=1")
 slow = pytest.mark.slow
 
 
