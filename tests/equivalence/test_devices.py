@@ -97,6 +97,8 @@ def test_activations_stay_on_the_devices_and_no_broken_transfer_counts(
     assert sum("wrong digest" in message for message in errors) == 1
     by_nccl = {commit.step for commit in history.commits if commit.collectives == "nccl"}
     runs = [run for run in map(json.loads, (tmp_path / "copies.jsonl").read_text().splitlines()) if run["has_peers"]]
+    through_host = {run["step"] for run in runs if run["bytes"] >= ACTIVATION_BYTES}
+    assert min({run["step"] for run in runs} - through_host) in by_nccl
     carried = [run for run in runs if run["step"] in by_nccl]
     assert {run["workers"] for run in carried} == {3, 4}
     assert any(run["is_recheck"] for run in carried)

@@ -188,7 +188,8 @@ class LayersStep:
 def _transport_fields(engine: "LayersEngine") -> CommitFields:
     """A step counts as carried by NCCL only if its activations were, too."""
     carrier = engine.member.carrier
-    return {} if carrier.used is Collectives.NCCL and engine.open_step.sends_through_host else carrier.event_fields()
+    fields = carrier.event_fields()  # in every step, or its staging would count for the next one
+    return {} if carrier.used is Collectives.NCCL and engine.open_step.sends_through_host else fields
 
 
 def _reduce_and_vote(engine: "LayersEngine") -> tuple[torch.Tensor, Vote]:
