@@ -95,13 +95,14 @@ def test_a_trainjob_of_kubeflow_loses_a_pod_and_is_suspended(job: TrainJob, host
 
     def start(index: int, host: int) -> Process:
         name, container = recipes.trainjob(index)
-        return job.start(names.torchrun(name, host, container.arguments), container.variables)
+        return job.start(names.torchrun(name, host, [*container.arguments, "--steps=300"]), container.variables)
 
     pods = [start(index, index) for index in range(3)]
     job.wait_running(1, 3)
     pods[0].kill()
     job.wait_size(2, job.poll())
     pods[0] = start(0, 3)
+    job.wait_size(3, job.poll())  # asks for no steps, which would end the job before the pod is up
     job.wait_running(1, 3, job.poll())
     for pod in pods:
         pod.terminate()
@@ -111,7 +112,7 @@ def test_a_trainjob_of_kubeflow_loses_a_pod_and_is_suspended(job: TrainJob, host
     pods = [start(index, index) for index in range(3)]
     assert [job.ended(pod) for pod in pods] == [0] * 3, job.story()
     assert "resumes from" in "".join(map(job.output, pods))
-    assert results(job) == undisturbed(job, OWN_LOOP)
+    assert results(job) == undisturbed(job, OWN_LOOP, "--steps=300")
 
 
 def test_a_notice_to_one_machine_of_skypilot_saves_the_step_of_all(job: TrainJob):

@@ -49,6 +49,7 @@ def test_the_cells_end_with_the_file_to_send_in(tmp_path, monkeypatch, capsys):
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(900)
 def test_the_cells_install_the_package(monkeypatch):
     monkeypatch.setenv("PYTHONPATH", str(pretended.FOLDER))
     report = run_cells(["attention", "frozen"])
