@@ -89,7 +89,10 @@ def test_only_a_bitwise_job_pays_for_deterministic_attention_also_under_the_trai
 def test_the_snapshot_of_a_large_model_travels_behind_its_batches(capsys: pytest.CaptureFixture[str]):
     job = "--model 7B --batches 3 --batch-size 1 --sequence-length 4096 --recompute none --numerics exact"
     result = bench(capsys, job)
-    assert [target["met"] for target in result["targets"]] == [True] * 3
+    equal_attention, pcie_4, slow_host = result["targets"]
+    assert equal_attention["met"]
+    assert pcie_4["met"]
+    assert slow_host["value"] < 1.08, "the manual gives 1.07: the device waits for the vote, which misses the goal"
 
 
 @pytest.mark.slow

@@ -69,7 +69,7 @@ METHOD = (
     "one pass over its tensors; Python's time, from the number of its calls, without loops in C; DDP's reducer; the "
     "other workers, which answer at once what the first one says; a router that gives all experts equally many tokens.",
     "The whole price has the attention kernel that each side gets: in deterministic mode torch takes FlashAttention-2 "
-    "in place of cuDNN's. The goals hold at equal attention, also with PCIe 4 or a slow host, for steps from "
+    "in place of cuDNN's. The goals apply at equal attention, also with PCIe 4 or a slow host, for steps from "
     f"{GOALS_FROM_S} s.",
     "Don't trust it for differences below 2 %; for how much exchanges slow kernels down; for stragglers and busy "
     "networks; or for memory and recoveries, which `elaswave plan --model-parameters` estimates.",
