@@ -598,6 +598,21 @@ class Metrics(Event):
     step: int
 
 
+@event(Kind.HELD_OUT)
+class HeldOut(Event):
+    """The model was evaluated on a set of held-out samples; written by one worker, perhaps again after a failure."""
+
+    step: int
+    """The last committed step; 0 before the training."""
+    name: str
+    """Name of the set: the file or the source of its task."""
+    loss: float | None
+    """Mean over all targets; null if it is not finite."""
+    accuracy: float | None = None
+    """Share of the targets that got the highest score, from 0 to 1; absent unless the model scores classes."""
+    samples: int
+
+
 @event(Kind.CHECKPOINT)
 class Checkpoint(Event):
     """A checkpoint is complete."""

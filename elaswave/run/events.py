@@ -75,6 +75,7 @@ class Kind(StrEnum):
     REPLAYED = "replayed"
     VARIABLES = "variables"
     METRICS = "metrics"
+    HELD_OUT = "held_out"
     CHECKPOINT = "checkpoint"
     SERVER = "server"
     ERROR = "error"
