@@ -55,7 +55,7 @@ def test_any_model(starter: Starter, folder: Path, words: tuple[str, ...]) -> No
 @pytest.mark.slow
 def test_a_model_of_transformers(starter: Starter, folder: Path, tmp_path: Path) -> None:
     pytest.importorskip("transformers", reason="needs pip install '.[hf]'")
-    save_config(tmp_path / "model", "gpt2", attn_pdrop=0.0)
+    save_config(tmp_path / "model", "gpt2")
     check(starter, folder, ("--model.name", "transformers", "--model.path", str(tmp_path / "model")))
 
 

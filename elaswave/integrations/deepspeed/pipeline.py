@@ -81,7 +81,7 @@ def _build_layer(number: int, entry: Any) -> nn.Module:
     else:
         raise ConfigError("layers", type(entry).__name__, "list LayerSpecs, TiedLayerSpecs or functions")
     if type(module) is nn.Dropout:
-        return KeyedDropout(module.p, layer=number, site=0)
+        return KeyedDropout.in_place_of(module, layer=number, site=0)
     use_keyed_dropouts(module, number)
     forward_fn = getattr(entry, "forward_fn", None)
     return module if forward_fn is None else WithForward(module, forward_fn)

@@ -92,12 +92,12 @@ def old_names(folder):
 @pytest.mark.parametrize(
     ("kind", "rest", "change"),
     [
-        ("gpt2", KINDS["gpt2"], old_names),
+        ("gpt2", {}, old_names),
         ("mixtral", {"num_local_experts": 4, "num_key_value_heads": 2}, None),  # stored under other names than computed
-        ("bloom", {"hidden_dropout": 0.0}, None),  # all below the head is one layer
+        ("bloom", {}, None),  # all below the head is one layer
         ("gpt_neo", {"attention_types": [[["global", "local"], 1], [["global"], 1]], "window_size": 4}, None),
-        ("xlm", {"attention_dropout": 0.0}, None),  # drops activations outside of its modules, but not in evaluation
-        ("openai-gpt", {"attn_pdrop": 0.0, "resid_pdrop": 0.0, "embd_pdrop": 0.0}, None),
+        ("xlm", {}, None),  # drops activations outside of its modules, but not in evaluation
+        ("openai-gpt", {}, None),
     ],
 )
 def test_stored_weights_are_loaded_whatever_their_names(kind, rest, change, tmp_path):
@@ -133,10 +133,10 @@ def test_weights_that_do_not_suit_the_model_are_refused_by_name(tmp_path):
 
 
 def test_dropout_is_drawn_by_place_where_it_can_be(tmp_path):
-    save_config(tmp_path, "gpt2", attn_pdrop=0.0, resid_pdrop=0.2, embd_pdrop=0.1)
+    save_config(tmp_path, "gpt2", resid_pdrop=0.2, embd_pdrop=0.1)
     layers = Layers(build_model(model_config(tmp_path), 1), seed=3)
     found = [[m for m in layers.build(n).modules() if isinstance(m, KeyedDropout)] for n in range(2)]
-    assert [[m.rate for m in modules] for modules in found] == [[0.1], [0.2, 0.2]]
+    assert [[m.rate for m in modules] for modules in found] == [[0.1], [0.1, 0.2, 0.2]]
 
 
 def test_settings_that_do_not_suit_the_model_are_refused(tmp_path):

@@ -4,7 +4,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, Protocol, Self
 
 import torch
 from torch import nn
@@ -31,21 +31,32 @@ class StreamUser(nn.Module):
         self.streams: MaskSource | None = None
 
 
-class KeyedDropout(StreamUser):
+class KeyedDropout(StreamUser, nn.Dropout):
     """Zero activations with probability `rate`, and scale the others by 1 / (1 - rate)."""
 
     def __init__(self, rate: float, layer: int, site: int) -> None:
         super().__init__()
-        self.rate = rate
+        self.p = rate
         self.layer = layer
         self.site = site
 
-    def forward(self, x: torch.Tensor) -> torch.Tensor:  # (batch, ...)
+    @classmethod
+    def in_place_of(cls, dropout: nn.Dropout, layer: int, site: int) -> Self:
+        """Make one that has the attributes, the mode and the hooks of a plain dropout."""
+        keyed = cls(dropout.p, layer, site)
+        vars(keyed).update(vars(dropout), layer=layer, site=site)
+        return keyed
+
+    @property
+    def rate(self) -> float:
+        return self.p
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:  # type: ignore[override]  # (batch, ...)
         if self.rate == 0.0 or not self.training or self.streams is None:
             return x
         keep = 1.0 - self.rate
         mask = self.streams.mask(self.layer, self.site, tuple(x.shape), keep)
-        return _Masked.apply(x, copy_to_device(mask, x.device), 1.0 / keep)
+        return _Masked.apply(x, copy_to_device(mask, x.device), 1.0 / keep if keep else 0.0)
 
 
 class _Masked(torch.autograd.Function):
@@ -69,12 +80,10 @@ def set_streams(model: nn.Module, streams: MaskSource | None) -> None:
 
 def use_keyed_dropouts(model: nn.Module, layer: int) -> None:
     """Replace a module's plain dropouts with ones whose masks depend on sample and position."""
-    dropouts = [
-        (name, module.p) for name, module in model.named_modules() if type(module) is nn.Dropout and module.p > 0
-    ]
-    for site, (name, rate) in enumerate(dropouts):
+    dropouts = [(name, module) for name, module in model.named_modules() if type(module) is nn.Dropout and module.p > 0]
+    for site, (name, dropout) in enumerate(dropouts):
         parent, _, last = name.rpartition(".")
-        setattr(model.get_submodule(parent), last, KeyedDropout(rate, layer=layer, site=site))
+        setattr(model.get_submodule(parent), last, KeyedDropout.in_place_of(dropout, layer, site))
 
 
 @dataclass(frozen=True, slots=True)
