@@ -70,6 +70,11 @@ def number_ranges(numbers: Sequence[int]) -> str:
     return ", ".join(min_to_max(pair) for pair in zip(firsts, lasts, strict=True)) or "none"
 
 
+def numbered(noun: str, numbers: Sequence[int]) -> str:
+    """Name things by their ascending numbers: `rank 3`, or `ranks 0-2, 5`."""
+    return f"{noun}{'s' * (len(numbers) != 1)} {number_ranges(numbers)}"
+
+
 def text_table(header: Sequence[str], rows: Sequence[Sequence[str]], left: Sequence[int] = ()) -> str:
     """Align text in columns: to the right, or to the left for the columns in `left`."""
     widths = [max(len(row[i]) for row in (header, *rows)) for i in range(len(header))]

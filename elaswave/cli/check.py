@@ -1,4 +1,4 @@
-"""`elaswave check`: checks from a run's folder that it has kept all guarantees; 0 all, 1 not all."""
+"""`elaswave check`: checks from a run's folder that it has kept all guarantees; 0 all, 1 not all or failed."""
 
 from collections.abc import Sequence
 
@@ -8,6 +8,7 @@ from rich.text import Text
 from elaswave.cli.arguments import RUNS_HELP, Parser
 from elaswave.errors import ConfigError
 from elaswave.faults import checker
+from elaswave.faults.checker import Rule, RuleVerdict
 from elaswave.run.event_files import Follower
 from elaswave.run.monitor.console import STATE_STYLES
 from elaswave.run.monitor.runs import is_over
@@ -18,8 +19,18 @@ EPILOG = """\
 It reads the events of the run, and searches this machine for processes, sockets
 and memory that the run has left behind.
 
-Exit status: 0 all rules hold, 1 a rule is broken, 2 there is no such run, or it
-is still running."""
+Exit status: 0 all rules hold, 1 the run has failed or a rule is broken, 2 there
+is no such run, or it is still running."""
+
+PROMISES = {
+    Rule.LEDGER: "every sample was trained once",
+    Rule.DIGESTS: "all workers had the same state and loss after each step",
+    Rule.SURVIVORS: "workers that did not fail kept their process, rank and memory",
+    Rule.VIEWS: "all workers agreed on who was in the job",
+    Rule.PRIMARIES: "only one node coordinated the job at a time",
+    Rule.DEADLINES: "no worker waited longer than its timeouts allow",
+    Rule.LEFTOVERS: "no process, socket or shared memory was left behind",
+}
 
 
 def run(argv: Sequence[str]) -> int:
@@ -40,17 +51,23 @@ def run(argv: Sequence[str]) -> int:
     if reference is not None and not reference:
         raise ConfigError("--reference", arguments.reference, "has committed no step; name a run that has finished")
     verdicts = checker.check(folder, reference=reference, over=not arguments.live)
-    Console().print(Text(f"{'state':<10} {run_state.describe(state)}", style=STATE_STYLES[state]), soft_wrap=True)
+    Console().print(Text(f"state: {run_state.describe(state)}", style=STATE_STYLES[state]), soft_wrap=True)
     for verdict in verdicts:
-        result = "holds" if verdict.looked_at else "nothing to check"
-        if verdict.violations:
-            result = "broken"
-        print(f"{verdict.rule:<10} {result:<7} {verdict.looked_at}")
-        for text in verdict.violations:
-            print(f"           {text}")
+        print(_verdict_text(verdict, has_survivors=not state.is_bad))
     unmet_faults = () if state.is_ongoing else run_state.unmet_faults
     for text in unmet_faults:
-        print(f"{'faults':<10} {'broken':<7} {text}")
+        print(f"broken: {text}")
     if trainings := describe_trainings(folder):
-        print(f"{'checked':<10} {trainings}")
-    return int(bool(unmet_faults) or any(verdict.violations for verdict in verdicts))
+        print(f"checked: {trainings}")
+    if state.is_bad:
+        print("broken: the job has crashed before its end")
+    return int(state.is_bad or bool(unmet_faults) or any(verdict.violations for verdict in verdicts))
+
+
+def _verdict_text(verdict: RuleVerdict, *, has_survivors: bool) -> str:
+    promise = PROMISES[verdict.rule]
+    if verdict.violations:
+        return "\n    ".join([f"broken: the rule that {promise}", *verdict.violations])
+    if not verdict.looked_at or (verdict.rule is Rule.SURVIVORS and not has_survivors):
+        return f"nothing to check: whether {promise}"
+    return f"ok: {promise} ({verdict.looked_at})"

@@ -33,7 +33,7 @@ def run(argv: Sequence[str]) -> int:
     unharmed = launch.launch([*job, "--run.name=reference", "--elasticity.spares=0"], brief=True)
     if unharmed.status:
         return unharmed.status
-    print("\n3. The recovery in milliseconds, and whether it changed the result.\n")
+    print("\n3. What the failure has cost, and whether it changed the result.\n")
     return show_result(wounded.folder, unharmed.folder)
 
 

@@ -1,9 +1,8 @@
 """`elaswave report`: shows what happened in a run, and writes report.json, report.html and trace.json."""
 
-import shutil
 import sys
 import textwrap
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from statistics import median
 
@@ -12,7 +11,9 @@ from rich.text import Text
 
 from elaswave.base.formatting import duration, percent
 from elaswave.cli.arguments import RUNS_HELP, Parser
-from elaswave.run.monitor.console import STATE_STYLES
+from elaswave.run.monitor.console import STATE_STYLES, output_width
+from elaswave.run.monitor.held_out import by_set, held_out_summary
+from elaswave.run.monitor.period_text import period_table
 from elaswave.run.monitor.recovery_text import recovery_table
 from elaswave.run.monitor.runs import write_report
 from elaswave.run.monitor.script_report import restart_table, script_facts
@@ -39,7 +40,7 @@ NAME_WIDTH = 14  # width of the names in the list of facts
 
 
 def run(argv: Sequence[str]) -> int:
-    about = "Show what happened in a run: how it ended, failures, and recovery times."
+    about = "Show what happened in a run: how it ended, its throughput, and its recoveries."
     parser = Parser("report", about, EPILOG)
     parser.add_argument("run", nargs="?", default="latest", help="run folder, or its name in --runs (default: latest)")
     parser.add_argument("--reference", metavar="RUN", help="run of the same config without faults, to compare with")
@@ -57,10 +58,9 @@ def run(argv: Sequence[str]) -> int:
 
 
 def show(report: RunReport, folder: Path) -> None:
-    width = shutil.get_terminal_size().columns
-    script = report.history.run.script
-    print(recovery_table(report.recoveries, width) if script is None else restart_table(script.restarts))
-    print()
+    width = output_width()
+    for table in _tables(report, width):
+        print(table, end="\n\n")
     state = _wrapped_row("state", report.history.run.describe(report.status), width)
     Console().print(Text(state, style=STATE_STYLES[report.status]), soft_wrap=True)
     for name, value in facts(report):
@@ -71,6 +71,16 @@ def show(report: RunReport, folder: Path) -> None:
         print(f"{'this is':<{NAME_WIDTH}}{trainings}")
     print(f"{'report':<{NAME_WIDTH}}{folder / 'report.html'}")
     print(f"{'trace':<{NAME_WIDTH}}{folder / 'trace.json'} (open in ui.perfetto.dev)")
+
+
+def _tables(report: RunReport, width: int) -> Iterator[str]:
+    if (script := report.history.run.script) is not None:
+        yield restart_table(script.restarts)
+        return
+    if report.throughput.periods:
+        yield period_table(report.throughput, report.rate_unit, width)
+    if report.recoveries:
+        yield recovery_table(report.recoveries, width)
 
 
 def _wrapped_row(name: str, value: str, width: int) -> str:
@@ -89,13 +99,16 @@ def facts(report: RunReport) -> list[tuple[str, str]]:
     rows = [
         ("steps", f"{report.last_step} {report.steps_text()}"),
         ("final loss", "-" if last is None or last.loss is None else f"{last.loss:.6g}"),
+        *(("held out", held_out_summary(series)) for series in by_set(report.history.held_out).values()),
         (ledger.unit, trained),
     ]
     if ledger.unconfirmed_samples:
-        rows.append(("", f"{ledger.unconfirmed_samples} of them confirmed only by the step's vote"))
+        rows.append(("", f"{ledger.unconfirmed_samples} of them by a worker that died before it could record them"))
     if rate := report.rate_text():
-        goodput = run.goodput
-        rows.append(("rate", rate + ("" if goodput is None else f", goodput {percent(goodput)}")))
+        goodput = (
+            "" if run.goodput is None else f"; goodput {percent(run.goodput)} (the time not lost to interruptions)"
+        )
+        rows.append(("rate", ", ".join(filter(None, (rate, report.healthy_share_text()))) + goodput))
     if report.status.is_ongoing and (left := run.time_left_text()):
         rows.append(("time", left))
     if run.trace:
@@ -103,7 +116,7 @@ def facts(report: RunReport) -> list[tuple[str, str]]:
     if mttrs_s:
         of_several = f" median, {duration(max(mttrs_s))} worst of {len(mttrs_s)}" if len(mttrs_s) > 1 else ""
         text = duration(median(mttrs_s)) + of_several
-        rows.append(("MTTR", f"{text}, from the fault to the next committed step"))
+        rows.append(("MTTR", f"{text}, from a failure to the end of its step"))
     rows.extend(
         (
             "repaired",

@@ -26,7 +26,8 @@ def run(argv: Sequence[str]) -> int:
     if args.json:
         print(json.dumps(asdict(comparison)))
         return EXIT_STATUS[comparison.verdict]
-    print(f"{comparison.verdict}: {comparison.reason}")
+    is_only_length = comparison.verdict is Verdict.DIFFERENT and comparison.first_mismatch_step is None
+    print(f"{comparison.verdict}{' in length' * is_only_length}: {comparison.reason}")
     if comparison.verdict is not Verdict.INCOMPARABLE:
         print(f"equal steps: {comparison.equal_steps} of {comparison.common_steps}")
     if comparison.differences:

@@ -4,6 +4,8 @@ import math
 from dataclasses import astuple, dataclass
 from enum import StrEnum
 
+from elaswave.base.formatting import time_left
+
 
 class Choice(StrEnum):
     """What the job does now; less disruptive choices first."""
@@ -12,6 +14,14 @@ class Choice(StrEnum):
     SWAP = "swap"  # the spare is ready, and takes over at once
     SHRINK = "shrink"  # continue without the member; admit the spare later if that saves time
     WAIT = "wait"  # pause until the spare is ready
+
+
+_DOING = {
+    Choice.STAY: "keeping the plan",
+    Choice.SWAP: "taking a spare",
+    Choice.SHRINK: "continuing with fewer workers",
+    Choice.WAIT: "waiting",
+}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -28,21 +38,29 @@ class Outlook:
 
 
 def decide(outlook: Outlook) -> tuple[Choice, str]:
-    """The choice that finishes the run first, the less disruptive one on ties, and a one-line reason."""
+    """Choose what finishes the run first, the less disruptive on ties; the words compare it with the next best."""
+    done = finish_times_s(outlook)
+    best, second, *_ = sorted(done, key=lambda choice: done[choice])
+    if math.isinf(done[best]):
+        raise ValueError(f"{outlook}: no way ends: no spare is coming, and too few members are left")
+    saved_s = done[second] - done[best]
+    if math.isinf(saved_s):
+        return best, "the only way to finish"
+    comparison = f"{time_left(saved_s)} faster than" if saved_s >= 1 else "as fast as"
+    return best, f"about {comparison} {_DOING[second]}"
+
+
+def finish_times_s(outlook: Outlook) -> dict[Choice, float]:
+    """Estimate how long the rest of the run takes with each choice."""
     if not all(value >= 0 for value in astuple(outlook)):
         raise ValueError(f"{outlook}: give times that are not negative")
     full_s = _steps_s(outlook.steps_left, outlook.step_full_s)
-    done = {
+    return {
         Choice.STAY: _steps_s(outlook.steps_left, outlook.step_now_s),
         Choice.SWAP: math.inf if outlook.arrival_s > 0 else outlook.admit_s + full_s,
         Choice.SHRINK: _time_after_shrinking(outlook),
         Choice.WAIT: outlook.arrival_s + outlook.admit_s + full_s,
     }
-    best = min(done, key=lambda choice: done[choice])
-    if math.isinf(done[best]):
-        raise ValueError(f"{outlook}: no way ends: no spare is coming, and too few members are left")
-    others = ", ".join(f"{choice} {_format_seconds(done[choice])}" for choice in done if choice is not best)
-    return best, f"{best}: {outlook.steps_left} steps are done in {_format_seconds(done[best])} ({others})"
 
 
 def _time_after_shrinking(outlook: Outlook) -> float:
@@ -59,7 +77,3 @@ def _time_after_shrinking(outlook: Outlook) -> float:
 def _steps_s(count: int, step_s: float) -> float:
     """Duration of the steps; zero steps take no time, even if a step would take forever."""
     return count * step_s if count else 0.0
-
-
-def _format_seconds(value: float) -> str:
-    return "never" if math.isinf(value) else f"{value:.3g} s" if value < 1000 else f"{value:.0f} s"

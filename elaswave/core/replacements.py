@@ -7,6 +7,7 @@ from statistics import median
 from typing import TYPE_CHECKING
 
 from elaswave.base.clock import SYSTEM, Clock
+from elaswave.base.formatting import counted, numbered
 from elaswave.base.topology import View, absent_from, lost_between
 from elaswave.core.carrier import gather_rows
 from elaswave.core.choice import Choice, Outlook, decide
@@ -104,16 +105,18 @@ def choose_replacement(timings: MedianTimings, before: View | None, view: View) 
 
     Each choice is rated by when the run would finish. Without measurements, at the first failure, nobody is waited for.
     A step with fewer members is assumed to take longer in proportion.
+
+    The words promise no replacement, since a view is often published before the agent decides not to restart a rank.
     """
     lost = lost_between(before, view) if before is not None else ()
     retaken_ranks = {member.rank for member in lost} & set(view.ranks())
-    ranks = ", ".join(map(str, view.coming or sorted(retaken_ranks)))
     if not view.coming:
-        places = f"the places of rank {ranks} are" if len(retaken_ranks) > 1 else f"the place of rank {ranks} is"
-        return (Choice.SWAP, f"swap: {places} taken at once") if retaken_ranks else (None, "")
-    if timings.arrival_s is None or timings.step_s is None:
-        return Choice.SHRINK, f"shrink: rank {ranks} will be replaced, but it is not known when"
+        swapped = f"{numbered('rank', sorted(retaken_ranks))} replaced at once"
+        return (Choice.SWAP, swapped) if retaken_ranks else (None, "")
     num_members = len(view.members)
+    continuing = f"continuing with {counted(num_members, 'worker')}"
+    if timings.arrival_s is None or timings.step_s is None:
+        return Choice.SHRINK, continuing
     outlook = Outlook(
         steps_left=timings.steps_left,
         arrival_s=timings.arrival_s,
@@ -123,7 +126,10 @@ def choose_replacement(timings: MedianTimings, before: View | None, view: View) 
         shrink_s=timings.shrink_s or 0.0,
         admit_s=timings.admit_s or 0.0,
     )
-    return decide(outlook)
+    choice, comparison = decide(outlook)
+    if choice is Choice.WAIT:  # a replacement that comes in time begins another recovery, with its own words
+        return choice, f"{continuing}, as no replacement came in time"
+    return choice, f"{continuing}, which is {comparison}"
 
 
 def wait_for_standby(member: "Member", view: View) -> View | None:

@@ -83,5 +83,6 @@ def open_recorder(
         sinks.append(SafeSink(OpenTelemetry(Path(folder).name if folder else config.run.name)))
     if config.run.progress and os.environ.get(FOLLOWED_VARIABLE) != "1":
         knows_steps = "steps" in config.training.model_fields_set  # the user's own loop reports its length later
-        sinks.append(PlainProgress(config.training.steps if knows_steps else 0))
+        total_steps = config.training.steps if knows_steps else 0
+        sinks.append(PlainProgress(total_steps, samples_per_step=config.training.train_batch_size))
     return Recorder(tuple(sinks), {"worker_id": worker_id, "pid": os.getpid()})

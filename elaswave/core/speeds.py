@@ -114,7 +114,7 @@ class Speeds:
             shrink_s=0.0,
             admit_s=max(known_s, default=ADMIT_S),
         )
-        choice, why = decide(outlook)
+        choice, _ = decide(outlook)
         if choice is not Choice.SWAP:
             return None
         if member.world().rank == 0:
@@ -128,6 +128,6 @@ class Speeds:
                 target_rank=rank,
                 factor=factor,
                 slow=True,
-                message=f"rank {rank} computes {factor:.3g}x slower than its peers: a spare takes its place; {why}",
+                message=f"rank {rank} computes {factor:.3g}x slower than its peers: a spare takes its place",
             )
         return worker_id

@@ -50,10 +50,13 @@ def check(
 def _judge(record: RunRecord, reference: Mapping[int, str] | None, over: bool) -> Iterator[RuleVerdict]:
     steps = _count({event["step"] for event in record.all(Kind.STEP_COMMITTED)}, "step")
     workers = _count(record.workers, "worker")
-    primaries = _count({view["node_id"] for view in record.all(Kind.VIEW)}, "primary", "primaries")
+    primaries = _count({view["node_id"] for view in record.all(Kind.VIEW)}, "coordinator")
     results = {
         Rule.LEDGER: (steps, _ledger(record)),
-        Rule.DIGESTS: (steps + (" and a reference" if reference is not None else ""), _digests(record, reference)),
+        Rule.DIGESTS: (
+            steps + (" and a reference" if steps and reference is not None else ""),
+            _digests(record, reference),
+        ),
         Rule.SURVIVORS: (workers, _survivors(record)),
         Rule.VIEWS: (_count(record.views, "membership"), _views(record)),
         Rule.PRIMARIES: (primaries, _primaries(record)),

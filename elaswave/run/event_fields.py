@@ -17,6 +17,7 @@ from typing import Annotated, Any, ClassVar, Literal, TypedDict, TypeVar, datacl
 
 from elaswave.base.formatting import duration, size
 from elaswave.run.events import Kind
+from elaswave.run.shares import Share
 
 T = TypeVar("T")
 
@@ -256,6 +257,8 @@ class Commit(ByWorker):
     lr: float | None = None
     mhz: int | None = None
     """Clock of the worker's device, after it was set."""
+    step_nominal_s: float | None = None
+    """Modelled duration of the step, had all clocks been nominal."""
     energy_j: float | None = None
     """Modelled energy of the step on this worker."""
     energy_nominal_j: float | None = None
@@ -298,6 +301,7 @@ class CommitFields(TypedDict, total=False):
     loop: int
     loaded: bool
     mhz: int
+    step_nominal_s: float
     energy_j: float
     energy_nominal_j: float
     collectives: str
@@ -315,7 +319,7 @@ COLUMNS: dict[str, Column] = {
 @event(Kind.RECOVERY)
 class Recovered(ByWorker):
     """A worker has entered a view, and resumes training. Written again in the same view after corrupted state was
-    restored."""
+    restored, or layers have moved because of a straggler."""
 
     epoch: int
     step: int
@@ -443,6 +447,18 @@ class Slow(Event):
     micro_batches: Sequence[int] | None = None
     """Number of the worker's micro-batches before and after; absent if a spare replaces it. The same for `layers`."""
     layers: Sequence[int] | None = None
+
+
+@event(Kind.REPLANNED)
+class Replanned(Event):
+    """A pipeline has committed a step with other shares of layers or micro-batches; written by one worker."""
+
+    step: int
+    epoch: int
+    shares: Sequence[Share]
+    """Rank, stage, layers as in `recovery`, and number of micro-batches of each worker."""
+    message: str = ""
+    """Absent where the event repeats a plan made for a straggler, which it does every 1,000 steps."""
 
 
 @event(Kind.SCALES)

@@ -7,6 +7,7 @@ the lines around a moment are found by bisection.
 import os
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +19,7 @@ WHOLE_BYTES_MAX = 8 << 20  # a run with no more is read completely
 ENDS_BYTES = 2 << 20  # read of the beginnings and the ends of all files together
 CHANGES_BYTES_MAX = 24 << 20  # read around changes of members; the newest come first
 CHANGE_BYTES_MAX = 1 << 20  # of one file, for one change
-SEARCH_BYTES_MAX = 64 << 20  # searched for the newest checkpoint
+SEARCH_BYTES_MAX = 64 << 20  # searched for the newest checkpoint, and again for the newest plan
 BLOCK_BYTES = 8 << 10
 COMMITS_AFTER_CHANGE = 2
 SAMPLES = 600  # places at which a step is read, for the curves
@@ -103,12 +104,13 @@ class _WorkerFile:
                 self.take(position, len(line) + 2)
                 return
 
-    def take_last_checkpoint(self, bytes_max: int) -> None:
+    def take_last(self, kind: Kind, bytes_max: int) -> None:
         for stop in range(self.size, max(0, self.size - bytes_max), -CHANGE_BYTES_MAX):
             start = max(0, stop - CHANGE_BYTES_MAX - BLOCK_BYTES)
             data = self._read(start, stop)
-            if (match := data.rfind(b'"kind":"checkpoint"')) >= 0:
-                self.take(start + data.rfind(b"\n", 0, match) + 1, BLOCK_BYTES)
+            if (match := data.rfind(f'"kind":"{kind}"'.encode())) >= 0:
+                line_start = start + data.rfind(b"\n", 0, match) + 1
+                self.events.update(islice(self.events_from(line_start, CHANGE_BYTES_MAX), 1))
                 return
 
 
@@ -128,7 +130,8 @@ def skim(follower: Follower) -> list[Event]:
         file.take(file.size - end_bytes, end_bytes + 1)
         for offset in range(0, file.size, total_bytes // SAMPLES):
             file.take_first_commit(offset)
-        file.take_last_checkpoint(SEARCH_BYTES_MAX * file.size // total_bytes)
+        for kind in (Kind.CHECKPOINT, Kind.REPLANNED):
+            file.take_last(kind, SEARCH_BYTES_MAX * file.size // total_bytes)
     for view in reversed([event for event in events if event.get("kind") == Kind.VIEW]):
         if sum(file.bytes_taken for file in files) > CHANGES_BYTES_MAX:
             break

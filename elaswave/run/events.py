@@ -29,7 +29,15 @@ BY_SCRIPT = "ended by the script"
 GOES_BACK = "goes back to an older checkpoint"
 """Reason of LEFT when all workers end, and are started again."""
 
+FOR_STRAGGLER = "who is slow"
+"""Cause of a RECOVERY in the same view that moves layers from or to a straggler."""
+
 PHASES = frozenset(str(phase) for phase in Phase)
+
+
+def phase_title(name: str) -> str:
+    """Give the name by which displays call a part of a recovery."""
+    return {"relink": "reconnect", "redo": "rest of step"}.get(name, name)
 
 
 class StepPart(StrEnum):
@@ -64,6 +72,7 @@ class Kind(StrEnum):
     FAULT = "fault"
     COSTS = "costs"
     SLOW = "slow"
+    REPLANNED = "replanned"
     SCALES = "scales"
     WRONG = "wrong"
     WENT_BACK = "went_back"

@@ -185,7 +185,7 @@ def test_a_slow_worker_makes_room_for_a_spare(warm: Starter, folder: Path, expec
     assert losses(history) == pytest.approx(expected, rel=1e-6)
     assert not history.deaths
     told = [event["message"] for event in Follower(folder).drain() if event["kind"] == Kind.SLOW]
-    assert sum("a spare takes its place; swap: " in message for message in told) == 1
+    assert sum("a spare takes its place" in message for message in told) == 1
 
 
 @pytest.mark.parametrize("how", ["told", "left"])

@@ -35,7 +35,7 @@ def test_launch_goes_on_through_a_kill(job: TrainJob, unharmed: dict[int, str]):
     job.replace_one()
     job.finish(unharmed, [0])
     shown = job.output(command)
-    assert "training stood still for" in shown
+    assert "recovered in" in shown
     assert "\x1b" not in shown, "plain lines where there is no terminal"
 
 
@@ -137,7 +137,7 @@ def test_a_second_ctrl_c_ends_at_once(session: Session):
 def test_the_demo_shows_a_recovery_and_equal_bits(session: Session, columns: int, turned: bool):
     terminal = session.run("demo", size=(40, columns))
     terminal.wait_text("fault: kill rank 2", TIMEOUT_S)
-    terminal.wait_text("training stood still for", TIMEOUT_S)
+    terminal.wait_text("recovered in", TIMEOUT_S)
     session.hurry.touch()
     assert terminal.wait_end(TIMEOUT_S) == 0, terminal.text
     assert "rank 2 died: SIGKILL" in terminal.text
@@ -146,8 +146,8 @@ def test_the_demo_shows_a_recovery_and_equal_bits(session: Session, columns: int
     assert f"{STEPS * MICRO_BATCHES} trained, 0 lost, 0 twice" in end
     assert "A new process has taken over rank 2 in step" in end
     assert "Both runs are bitwise identical" in end
-    assert ("\nMTTR ms" in end) == turned
-    assert max(map(len, end.partition("steps  ")[0].splitlines()[3:])) <= columns
+    assert ("\ntotal" in end) == turned
+    assert max(map(len, end.partition("\nsteps         ")[0].splitlines()[3:])) <= columns
     assert terminal.raw.rfind(SHOWS_CURSOR) >= terminal.raw.rfind(HIDES_CURSOR)
 
 

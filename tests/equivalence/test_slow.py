@@ -20,6 +20,7 @@ from elaswave.run.event_files import Follower
 from elaswave.run.events import Kind, StepPart
 from elaswave.run.monitor.history import History
 from elaswave.run.monitor.runs import read_history
+from elaswave.run.monitor.summary import build_report
 
 STEPS, SLOW_FROM, SLOW_UNTIL = 28, 7, 16
 CONFIG = f"""
@@ -91,6 +92,11 @@ def test_a_slow_worker_gets_less_to_do_and_the_bits_stay(
     assert after < before or found["layers"][1] < found["layers"][0]
     assert re.match(r"rank 3 computes [\d.]+x slower than its peers: \d+ -> \d+ ", found["message"])
     assert any(not event["slow"] and event["step"] > SLOW_UNTIL for event in told), "it is cleared when it is over"
+    report = build_report(history)
+    period = next(period for period in report.throughput.periods if period.first_step == found["step"] + 1)
+    assert 3 in period.slow_ranks
+    assert all(share.micro_batches is not None for share in period.shares)
+    assert not report.healings
     if grid == "replicas":
         share = shares(history, 3)
         assert share[1] == 4
@@ -125,7 +131,7 @@ def test_a_slow_worker_makes_room_for_a_spare(starter: Starter, folder: Path, st
     assert not history.deaths
     assert ends[spare] == 0
     told = [event["message"] for event in Follower(folder).drain() if event["kind"] == Kind.SLOW]
-    assert sum("a spare takes its place; swap: " in message for message in told) == 1
+    assert sum("a spare takes its place" in message for message in told) == 1
     assert sorted(set(shares(history, 3))) == list(range(1, STEPS + 1)), "no step is without it"
     assert len({commit.worker_id for commit in history.commits if commit.rank == 3}) == 2
 

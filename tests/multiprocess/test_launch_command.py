@@ -115,9 +115,11 @@ def test_a_script_runs_with_its_own_arguments_and_loses_a_worker(job: ToyJob):
     shown = job.output(command)
     assert "['--workers', 'two words'] 2" in shown
     (recovery,) = recoveries(read_history(job.folder / "runs/latest"))
-    _, died, stood, _ = (line for line in shown.splitlines() if line.startswith("elaswave: "))
+    told = [line for line in shown.splitlines() if line.startswith("elaswave: ")]
+    _, died, recovered, _ = (line for line in told if "rank 1 joined" not in line)  # the job may end before that
     assert re.fullmatch(r"elaswave: rank 1 \(pid \d+\) died: SIGKILL", died)
-    assert stood == f"elaswave: training stood still for {duration(recovery.mttr_s)}, until step 100 was done"
+    assert recovered.startswith("elaswave: recovered in ")
+    assert f"; step 100 ended {duration(recovery.mttr_s)} after the failure" in recovered
     assert "view" not in shown
     assert "\x1b" not in shown, "plain lines where there is no terminal"
     assert re.search(r"elaswave: finished; see: \S*elaswave report runs/", shown)

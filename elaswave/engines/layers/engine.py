@@ -33,7 +33,7 @@ from elaswave.engines.layers.step import LayersStep
 from elaswave.errors import ConfigError, ElasWaveError, PeerLost
 from elaswave.links.group import Group, GroupSpec
 from elaswave.run.event_fields import Error, RecoveryFields
-from elaswave.run.events import Phase
+from elaswave.run.events import FOR_STRAGGLER, Phase
 from elaswave.state.numerics.digests import combine
 from elaswave.state.numerics.scales import FIRST, Scales
 from elaswave.state.zero.ring import at_risk, with_owners
@@ -391,7 +391,7 @@ class LayersEngine(Engine):
             return None
         must_connect = member.carrier.expects_nccl() and not plan.routes() <= before.routes()
         if must_connect or (plan.layers, plan.buckets, plan.stages) != (before.layers, before.buckets, before.stages):
-            return "who is slow"
+            return FOR_STRAGGLER
         self.pacing.present_plan = plan
         self.set_tasks(plan.tasks)
         self.pacing.plan_clocks(plan, member.index)

@@ -21,6 +21,7 @@ from elaswave.core.speeds import SPARES_WORDS, Speeds, spares_report
 from elaswave.engines.layers.governor import Governor
 from elaswave.engines.layers.pipeline.meter import LAYER_WORDS
 from elaswave.engines.layers.pipeline.stage import Stage
+from elaswave.engines.layers.plan_news import PlanNews
 from elaswave.engines.layers.planner.plan import EMPTY_PLAN, Plan, layers_gib_of
 from elaswave.engines.layers.planner.scheduler import POLICIES, make_plan, step_time
 from elaswave.run.event_fields import Costs, Slow
@@ -35,6 +36,7 @@ class Pacing(Speeds):
         super().__init__(config)
         self._governor = governor
         self.present_plan = EMPTY_PLAN
+        self._news = PlanNews()
         self._stage: Stage | None = None
         self._plan_without_clocks: tuple[Plan, int] | None = None
         self._memory = 0  # smallest device memory of all members, in bytes; 0 if one is unknown
@@ -69,6 +71,7 @@ class Pacing(Speeds):
         return [*spares_report(member, step), *self.stage.meter.report_messages(), *layers]
 
     def learn(self, member: Member, step: int, rows: Sequence[Sequence[int]]) -> None:
+        self._news.note_step(member, step, self.present_plan)
         self.standby = None
         if not rows or not rows[0]:
             return
@@ -184,14 +187,15 @@ def _report_speed_change(
         index = plan.index_of(worker_id)
         counts.append(len(plan.micro_batches[index]))
         layers.append(len(plan.layers[index]))
-    if slowdown is None:
-        speed = "computes as fast as its peers again"
-    else:
-        speed = f"computes {slowdown:.3g}x slower than its peers"
+    speed = "is back to normal speed" if slowdown is None else f"computes {slowdown:.3g}x slower than its peers"
     effects = [f"{counts[0]} -> {counts[1]} micro-batches"] if counts[0] != counts[1] else []
     effects += [f"{layers[0]} -> {layers[1]} layers"] if layers[0] != layers[1] else []
-    if not effects:
-        effects = ["no other plan would be faster" if new_plan is None else "others do more of the work"]
+    if not effects and slowdown is not None:
+        effects = [
+            "it keeps its share, as moving work would save no time"
+            if new_plan is None
+            else "others do more of the work"
+        ]
     member.recorder.emit(
         Slow,
         step=member.step,
@@ -201,7 +205,7 @@ def _report_speed_change(
         slow=slowdown is not None,
         micro_batches=counts,
         layers=layers,
-        message=f"rank {rank} {speed}: {', '.join(effects)}",
+        message=f"rank {rank} {speed}" + (f": {', '.join(effects)}" if effects else ""),
     )
 
 

@@ -1,4 +1,4 @@
-"""What an agent prints about a failure besides the end of its own processes: how long the training stood still.
+"""What an agent prints about a failure besides the end of its own processes: how long the recovery took.
 
 The figure is measured from the run's events, as the report does it. They are read only after a failure, and only by
 the agent of the lowest surviving rank, whose output has the progress, too.
@@ -16,7 +16,7 @@ from elaswave.run.event_skimming import events_since
 from elaswave.run.events import Kind
 from elaswave.run.monitor.history import build_history
 from elaswave.run.monitor.recoveries import recoveries
-from elaswave.run.monitor.recovery_text import standstill_line
+from elaswave.run.monitor.recovery_text import recovered_line
 from elaswave.run.run_folder import current_run_folder, of_newest_training
 
 DELAY_S = 0.2  # before the first reading and between two, which leaves the processors to the recovery
@@ -93,7 +93,7 @@ class FailureLines:
         for recovery in measured:
             if recovery.epoch > self._told_epoch:
                 self._told_epoch = recovery.epoch
-                yield standstill_line(recovery)
+                yield recovered_line(recovery)
 
     def _read(self, failure: _Failure) -> None:
         if failure.follower is not None:

@@ -24,9 +24,11 @@ from elaswave.base.clock import SYSTEM, Deadline
 from elaswave.base.gpus import VISIBLE
 from elaswave.base.log import agent_log
 from elaswave.base.patches import Patch
+from elaswave.base.topology import View
 from elaswave.errors import Fenced, LaunchError
 from elaswave.launch import spot
 from elaswave.launch.agent.failure_lines import FailureLines
+from elaswave.launch.agent.join_lines import join_line
 from elaswave.launch.agent.local_ranks import Rank
 from elaswave.launch.agent.local_workers import LocalWorkers
 from elaswave.launch.agent.output import WaitNotice
@@ -89,6 +91,7 @@ class ElasticAgent(LocalElasticAgent):
         self._spot_notice = threading.Event()
         self._why_leaving = ""  # if not for a signal
         self._failure_lines = FailureLines()
+        self._shown_view: View | None = None
         notices.outlast_terminal()
 
     def run(self, *args: Any, **kwargs: Any) -> RunResult:
@@ -177,7 +180,7 @@ class ElasticAgent(LocalElasticAgent):
             return RunResult(state=WorkerState.HEALTHY)
         self._update_pids(context, worker_group)
         result = super()._monitor_workers(worker_group)
-        self._show_failure_lines(context.workers)
+        self._show_changes(context.workers)
         if result.state is WorkerState.HEALTHY:
             self._update_pids(context, worker_group)
         elif result.state is WorkerState.FAILED:
@@ -185,13 +188,18 @@ class ElasticAgent(LocalElasticAgent):
             raise LaunchError(context.workers.first_failure)  # every rank has used up its own restarts
         return result
 
-    def _show_failure_lines(self, workers: LocalWorkers) -> None:
+    def _show_changes(self, workers: LocalWorkers) -> None:
         if workers.rounds.keeps_processes or not agent_log.isEnabledFor(logging.WARNING):
             return
         service = self._handler.node()
         running = [rank.process.worker_id for rank in workers.ranks.active if rank.restart_at_s is None]
-        for line in self._failure_lines.poll(service.view, service.node_id, running, SYSTEM.wall()):
+        view = service.view
+        for line in self._failure_lines.poll(view, service.node_id, running, SYSTEM.wall()):
             agent_log.warning("%s", line)
+        is_new = view is not self._shown_view
+        if view is not None and is_new and (line := join_line(self._shown_view, view, service.node_id)):
+            agent_log.info("%s", line)
+        self._shown_view = view
 
     def _check_other_notices(self) -> None:
         """Notices of the cloud and of other nodes act like SIGTERM, but a real one that follows is no second signal."""

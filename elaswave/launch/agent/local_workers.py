@@ -267,7 +267,8 @@ class LocalWorkers:
     def _give_up(self, rank: Rank, why: str, report: ExitReport | None) -> None:
         message = self.ranks.give_up(rank, why)
         if report is None:
-            agent_log.error("%s is not restarted: %s", _describe(rank), message)
+            reason = message.removeprefix(f"{self.ranks.describe_exit(rank.process)}: ")  # its death has its own line
+            agent_log.error("%s is not restarted: %s", _describe(rank), reason)
         else:
             self._script_errors.note_given_up(rank, report)
         self.first_failure = self.first_failure or (message if report is None else report.error)

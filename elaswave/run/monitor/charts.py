@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from itertools import islice, pairwise
 
 from elaswave.base.formatting import duration, percent
-from elaswave.run.events import Phase
+from elaswave.run.events import Phase, phase_title
 from elaswave.run.monitor import markup
 from elaswave.run.monitor.markup import LEFT, RIGHT, WIDTH, Axis, Markup, el, empty, figure, join, path, x_labels
 from elaswave.run.monitor.pace import downsample
@@ -17,7 +17,7 @@ from elaswave.run.monitor.timeline import BACKWARD, FORWARD, RECOVERY, SHARED, W
 
 BARS_MAX = 24  # recoveries drawn as bars; the slowest, when there are more
 SEGMENTS = (*(str(phase) for phase in Phase), "redo")
-LEGEND = markup.legend("seg-", {name: name for name in SEGMENTS})
+LEGEND = markup.legend("seg-", {name: phase_title(name) for name in SEGMENTS})
 STAIRCASE_STEPS_MAX = 400  # steps up to which throughput is drawn as a staircase, each step as wide as it lasted
 
 
@@ -85,7 +85,7 @@ def phase_boxes(phases_s: Mapping[str, float]) -> list[Box]:
     boxes = []
     start_s = 0.0
     for name, seconds in phases_s.items():
-        title = f"{name}: {duration(seconds)}"
+        title = f"{phase_title(name)}: {duration(seconds)}"
         boxes += [Box(start_s, start_s + seconds, f"seg-{name}", title, inset=6)] if seconds > 0 else []
         start_s += seconds
     return boxes
@@ -308,7 +308,7 @@ def window_chart(window: Window) -> Markup:
         boxes = [Box(0.0, window.seconds, "t-bubble", "waits")]
         for block in lane.blocks:
             if (seconds := block.stop_s - block.start_s) >= shortest_s:
-                text = f"rank {lane.rank}: {block.name}, {duration(seconds)}"
+                text = f"rank {lane.rank}: {phase_title(block.name)}, {duration(seconds)}"
                 boxes.append(Box(block.start_s, block.stop_s, f"t-{block.kind}", text))
         lost = None if lane.lost_s is None else min(lane.lost_s, x.high)
         rows.append(_row(f"rank {lane.rank}", boxes, x, TOP + ROW * number, ROW, lost=lost))

@@ -1,6 +1,6 @@
 """Whether two runs are equal, step by step and bit by bit."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any
@@ -68,7 +68,7 @@ def compare(a: History, b: History) -> Comparison:
     elif first is not None:
         reason = f"step {first} differs"
     elif {number for number in steps_a.keys() ^ steps_b.keys() if number >= start}:
-        reason = f"equal as far as both go, but one ends at step {last[0]}, the other at {last[1]}"
+        reason = _unequal_lengths(common, last)
     else:
         verdict = Verdict.EQUAL
         by = "losses and parameters" if digests == len(common) else f"losses (and the state of {digests} steps)"
@@ -84,6 +84,15 @@ def compare(a: History, b: History) -> Comparison:
         last_steps=last,
         reason=reason,
     )
+
+
+def _unequal_lengths(common: Sequence[int], last_steps: tuple[int, int]) -> str:
+    """Tell of two runs that are equal in the steps that both have."""
+    if last_steps[0] == last_steps[1] or len(common) != min(last_steps):
+        return f"the {len(common)} steps that both runs have are identical, but one has steps that the other lacks"
+    shorter, longer = ("first", "second") if last_steps[0] < last_steps[1] else ("second", "first")
+    ends = f"the {shorter} run stopped there, the {longer} at step {max(last_steps)}"
+    return f"the first {len(common)} steps are identical; {ends}"
 
 
 def _differing_settings(a: Mapping[str, Any], b: Mapping[str, Any]) -> tuple[Difference, ...]:

@@ -1,5 +1,6 @@
 """A run on a terminal: the progress of `launch` and of workers."""
 
+import shutil
 import sys
 from typing import Any, TextIO
 
@@ -16,7 +17,8 @@ from elaswave.run.event_files import Follower
 from elaswave.run.event_reading import RawEvent
 from elaswave.run.events import Kind
 from elaswave.run.monitor.live_run import LiveRun
-from elaswave.run.monitor.recovery_text import recovery_table, standstill_line
+from elaswave.run.monitor.pace import Pace
+from elaswave.run.monitor.recovery_text import recovered_line, recovery_table
 from elaswave.run.monitor.sinks import LoggingWorker
 from elaswave.run.monitor.state import Line, RunState, RunStatus, Tone
 
@@ -30,15 +32,21 @@ STATE_STYLES = {
     RunStatus.FAILED: "red",
     RunStatus.LOST: "red",
 }
-PRINTED_BY_WORKERS = (Kind.WRONG, Kind.WENT_BACK, Kind.REVIEWED, Kind.WAITING)  # also where no progress is shown
+# their writers print these, also where no progress is shown
+PRINTED_BY_WORKERS = (Kind.WRONG, Kind.WENT_BACK, Kind.REVIEWED, Kind.WAITING, Kind.REPLANNED)
 GAP = 2  # between two columns
+FILE_WIDTH = 120  # of tables in an output that is no terminal
+
+
+def output_width() -> int:
+    return shutil.get_terminal_size((FILE_WIDTH, 0)).columns
 
 
 class PlainProgress:
     """A sink that prints progress on one worker of the job, by default to stderr: stdout belongs to the script."""
 
-    def __init__(self, total_steps: int = 0, out: TextIO | None = None) -> None:
-        self._run = RunState(total_steps=total_steps)
+    def __init__(self, total_steps: int = 0, out: TextIO | None = None, samples_per_step: int = 0) -> None:
+        self._run = RunState(total_steps=total_steps, pace=Pace(samples_per_step))
         self._logging_worker = LoggingWorker()
         self._out = sys.stderr if out is None else out
         self._is_broken = False
@@ -51,7 +59,8 @@ class PlainProgress:
             line = self._run.observe(event)
             is_news = line is not None and line.tone is not Tone.DETAIL
             is_printed = event.get("kind") in PRINTED_BY_WORKERS or event.get("reason") == UNSAVED
-            if is_news and is_logging_worker and not is_printed:
+            is_only_writer = event.get("kind") == Kind.HELD_OUT
+            if is_news and (is_logging_worker or is_only_writer) and not is_printed:
                 self._write(f"{line}\n")
         except (OSError, ValueError, TypeError):  # a closed stream or a malformed event: print nothing more
             self._is_broken = True
@@ -107,7 +116,7 @@ class Console:
         self._out.flush()
 
     def _width(self) -> int:
-        return Terminal(file=self._out).width
+        return Terminal(file=self._out).width if self._out.isatty() else output_width()
 
     def _show_event(self, event: RawEvent) -> None:
         line = self.run.observe(event)
@@ -115,7 +124,7 @@ class Console:
         if line is not None and line.tone is not Tone.DETAIL and not is_in_display:
             self._print_line(line)
         for recovery in self.run.measure(event):
-            self._print_line(Line(t=self.run.newest_event_t, text=standstill_line(recovery), tone=Tone.GOOD))
+            self._print_line(Line(t=self.run.newest_event_t, text=recovered_line(recovery), tone=Tone.GOOD))
 
     def _print_line(self, line: Line) -> None:
         if self._live is not None:

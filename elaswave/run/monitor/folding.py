@@ -31,7 +31,17 @@ _COMMIT = b'"kind":"step_committed"'
 _BALLOT = b'"kind":"ballot"'  # this and the next two: a report has no use for them
 _METRICS = b'"kind":"metrics"'
 _COSTS = b'"kind":"costs"'
-_TIMED_KINDS = (Kind.VIEW, Kind.DEATH, Kind.FAULT, Kind.JOINED, Kind.LEFT, Kind.RECOVERY, Kind.WRONG, Kind.WENT_BACK)
+_TIMED_KINDS = (
+    Kind.VIEW,
+    Kind.DEATH,
+    Kind.FAULT,
+    Kind.JOINED,
+    Kind.LEFT,
+    Kind.RECOVERY,
+    Kind.SLOW,
+    Kind.WRONG,
+    Kind.WENT_BACK,
+)
 _ROW = np.dtype(
     [
         ("t", "f8"),

@@ -5,6 +5,7 @@ Invalid events are counted and left out, so that a report is possible for every 
 
 import json
 from bisect import bisect_right
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -12,7 +13,19 @@ from itertools import accumulate
 from typing import TYPE_CHECKING, Any
 
 from elaswave.run import event_fields
-from elaswave.run.event_fields import ClocksApplied, Commit, Death, Recovered, Span, ViewChange, WentBack, Wrong
+from elaswave.run.event_fields import (
+    ClocksApplied,
+    Commit,
+    Death,
+    HeldOut,
+    Recovered,
+    Replanned,
+    Slow,
+    Span,
+    ViewChange,
+    WentBack,
+    Wrong,
+)
 from elaswave.run.event_reading import RawEvent, as_integer, as_mapping, is_time, read, time_of
 from elaswave.run.events import Kind
 from elaswave.run.monitor.state import RunState
@@ -72,6 +85,10 @@ class History:
     views: tuple[ViewChange, ...] = ()
     commits: tuple[Commit, ...] = ()  # without those that were repeated after going back
     recovered: tuple[Recovered, ...] = ()
+    replanned: tuple[Replanned, ...] = ()
+    slow: tuple[Slow, ...] = ()
+    held_out: tuple[HeldOut, ...] = ()  # one for each step and set, in order of steps
+    writers: frozenset[str] = frozenset()  # ids of the workers whose own events are in this folder
     clocks: tuple[ClocksApplied, ...] = ()
     faults: tuple[RecordedFault, ...] = ()
     deaths: tuple[Death, ...] = ()
@@ -91,8 +108,7 @@ class History:
 
 def build_history(events: Iterable[RawEvent], config: Mapping[str, Any] | None = None) -> History:
     """Events must be in order of time unless they are a list; without `config`, the RUN event has the settings."""
-    kinds = (Commit, ClocksApplied, ViewChange, Recovered, RecordedFault, Death, Span, Note, Wrong, WentBack)
-    facts: dict[type, list[Any]] = {kind: [] for kind in kinds}
+    facts: dict[type, list[Any]] = defaultdict(list)
     joins_and_leaves: dict[tuple[str, str], RawEvent] = {}  # by kind and worker, how it joined and left
     run_event = {}
     ended_t = 0.0
@@ -119,6 +135,8 @@ def build_history(events: Iterable[RawEvent], config: Mapping[str, Any] | None =
                 facts[type(fact)].append(fact)
                 if isinstance(fact, Wrong | WentBack):
                     facts[Note].append(Note(t=fact.t, kind="wrong result", rank=None, text=fact.message))
+                elif isinstance(fact, Slow):
+                    facts[Note].append(Note(t=fact.t, kind="slow", rank=fact.target_rank, text=fact.message))
     by_epoch: dict[int, ViewChange] = {}
     for view in facts[ViewChange]:
         by_epoch.setdefault(view.epoch, view)
@@ -136,6 +154,10 @@ def build_history(events: Iterable[RawEvent], config: Mapping[str, Any] | None =
         views=tuple(views),
         commits=_valid_commits(facts[Commit], facts[Wrong], facts[WentBack]),
         recovered=tuple(facts[Recovered]),
+        replanned=tuple(facts[Replanned]),
+        slow=tuple(facts[Slow]),
+        held_out=_valid_results(facts[HeldOut], facts[WentBack]),
+        writers=frozenset(worker_id for _, worker_id in joins_and_leaves),
         clocks=tuple(facts[ClocksApplied]),
         faults=tuple(facts[RecordedFault]),
         deaths=tuple(facts[Death]),
@@ -145,6 +167,14 @@ def build_history(events: Iterable[RawEvent], config: Mapping[str, Any] | None =
         notes=tuple(facts[Note]),
         skipped=skipped,
     )
+
+
+def _valid_results(results: Sequence[HeldOut], went_back: Sequence[WentBack]) -> tuple[HeldOut, ...]:
+    """Keep the newest result of each step and set, unless a rollback has voided its step."""
+    for event in went_back:
+        results = [result for result in results if result.step <= event.to or result.t > event.t]
+    newest = {(result.step, result.name): result for result in results}
+    return tuple(sorted(newest.values(), key=lambda result: result.step))
 
 
 def _valid_commits(
@@ -264,9 +294,6 @@ def _note(event: RawEvent) -> Note:
             fields = read(event_fields.Error, event)
             name = "damage" if fields.damaged else "warning" if fields.is_warning else "error"
             return Note(t=t, kind=name, rank=rank, text=fields.message)
-        case Kind.SLOW:
-            fields = read(event_fields.Slow, event)
-            return Note(t=t, kind="slow", rank=fields.target_rank, text=fields.message)
         case Kind.REVIEWED:
             return Note(t=t, kind="wrong result", rank=None, text=read(event_fields.Reviewed, event).message)
         case Kind.REST:
@@ -290,6 +317,9 @@ _READERS: dict[str, Callable[[RawEvent], object]] = {
     Kind.STEP_COMMITTED: partial(read, Commit),
     Kind.VIEW: partial(read, ViewChange),
     Kind.RECOVERY: _recovered,
+    Kind.REPLANNED: partial(read, Replanned),
+    Kind.SLOW: partial(read, Slow),
+    Kind.HELD_OUT: partial(read, HeldOut),
     Kind.CLOCKS: partial(read, ClocksApplied),
     Kind.FAULT: _fault,
     Kind.DEATH: partial(read, Death),
@@ -297,8 +327,7 @@ _READERS: dict[str, Callable[[RawEvent], object]] = {
     Kind.WRONG: partial(read, Wrong),
     Kind.WENT_BACK: partial(read, WentBack),
     **dict.fromkeys(
-        (Kind.ERROR, Kind.SLOW, Kind.REST, Kind.SCALES, Kind.SERVER, Kind.WAITING, Kind.REVIEWED, Kind.CHECKPOINT),
-        _note,
+        (Kind.ERROR, Kind.REST, Kind.SCALES, Kind.SERVER, Kind.WAITING, Kind.REVIEWED, Kind.CHECKPOINT), _note
     ),
 }
 

@@ -11,6 +11,7 @@ from elaswave.run.monitor.markup import LEFT, RIGHT, WIDTH, Markup, document, el
 from elaswave.run.monitor.ranks import RankState
 from elaswave.run.monitor.recoveries import MeasuredRecovery
 from elaswave.run.monitor.recovery_text import recovery_line
+from elaswave.run.shares import ranges_text
 
 REFRESH_MS = 1000
 HEIGHT = 208.0
@@ -98,15 +99,17 @@ def _grid(run: LiveRun, now_t: float, *, ended: bool) -> Markup:
             row = row + 1
             column = 0
             stage = slot.stage
-        cells.append(_cell(slot, run.activity_of(slot, now_t, ended=ended), column * (CELL + GAP), row * row_height))
+        cells.append(
+            _cell(run, slot, run.activity_of(slot, now_t, ended=ended), column * (CELL + GAP), row * row_height)
+        )
         column += 1
     return figure((row + 1) * row_height, *cells)
 
 
-def _cell(slot: RankState, state: str, x: float, y: float) -> Markup:
+def _cell(run: LiveRun, slot: RankState, state: str, x: float, y: float) -> Markup:
     kind = {"training": "", "done": "", "free": "free", "ended": "free"}.get(state, "hurt")
-    layers = ", ".join(f"{start}-{stop - 1}" for start, stop in slot.layers) or "all"
-    summary = f"rank {slot.rank}: {state}; step {slot.step}, {duration(slot.step_s)}; layers {layers}; pid {slot.pid}"
+    summary = f"rank {slot.rank}: {run.describe_activity(slot, state)}; step {slot.step}, {duration(slot.step_s)}"
+    summary += f"; layers {ranges_text(slot.layers) or 'all'}; pid {slot.pid}"
     title = el("title", f"{summary}; {slot.remark}" if slot.remark else summary)
     box = el("rect", title, x=x, y=y, width=CELL, height=CELL / 2, rx=5, class_=f"rank {kind}".strip())
     return join([box, el("text", f"{slot.rank}", x=x + CELL / 2, y=y + CELL / 4 + 4, class_="in-rank")])

@@ -19,7 +19,16 @@ MEMBERS_MIN = 8
 """A recovery is measured from this many of the newest events per member, counting at least `MEMBERS_MIN` members."""
 PATIENCE_STEPS = 3  # a recovery is measured after this many steps, even if some survivor has not committed one
 # no set: in a damaged event a list may stand here
-_IRRELEVANT_KINDS = (Kind.STEP_COMMITTED, Kind.BALLOT, Kind.COSTS, Kind.METRICS, Kind.CLOCKS, Kind.CHECKPOINT)
+_IRRELEVANT_KINDS = (
+    Kind.STEP_COMMITTED,
+    Kind.BALLOT,
+    Kind.COSTS,
+    Kind.METRICS,
+    Kind.CLOCKS,
+    Kind.CHECKPOINT,
+    Kind.REPLANNED,
+    Kind.HELD_OUT,
+)
 
 
 @dataclass(slots=True, kw_only=True)

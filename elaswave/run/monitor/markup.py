@@ -29,6 +29,7 @@ def join(children: Sequence[str], between: str = "") -> Markup:
     return Markup(between.join(c if isinstance(c, Markup) else html.escape(c) for c in children))
 
 
+UNWRAPPED_MAX = 22  # characters of a cell that stays on one line
 ROWS_MAX = 200  # rows of a table on the page; `report.json` has all
 
 
@@ -65,21 +66,21 @@ def tile(name: str, value: str, about: str, tone: str = "") -> Markup:
 def table(
     header: Sequence[str], rows: Sequence[Sequence[str]], left: Sequence[int] = (), strong: Sequence[int] = ()
 ) -> Markup:
-    """A table. `left`: columns whose text begins at the left, and wraps in the last one; `strong`: columns in bold."""
+    """Make a table. `left`: columns whose text begins at the left; `strong`: columns in bold.
 
-    last = len(header) - 1
-    classes = [
-        ("l " if i in left else "") + ("strong " if i in strong else "") + ("wrap" if i == last and i in left else "")
-        for i in range(len(header))
-    ]
+    Long cells wrap. On a narrow screen each row is a card, whose cells are labelled with their `data-title`.
+    """
+
+    def cell(i: int, text: str) -> Markup:
+        classes = "l " * (i in left) + "strong " * (i in strong) + "wrap" * (len(text) > UNWRAPPED_MAX)
+        return el("td", text, class_=classes.strip() or None, **{"data-title": header[i] or None})
+
     head = el("tr", *(el("th", name, class_="l" if i in left else None) for i, name in enumerate(header)))
-    body = [
-        el("tr", *(el("td", cell, class_=classes[i].strip() or None) for i, cell in enumerate(row))) for row in rows
-    ]
+    body = [el("tr", *(cell(i, text) for i, text in enumerate(row))) for row in rows]
     has_header = any(header)
     return el(
         "div",
-        el("table", *([head] if has_header else []), *body, class_=None if has_header else "facts"),
+        el("table", *([head] if has_header else []), *body, class_="rows" if has_header else "facts"),
         class_="scroll",
     )
 

@@ -25,6 +25,8 @@ class Point(NamedTuple):
 class Pace:
     """Gets the first commit of each step; of a long run, perhaps only of some steps."""
 
+    samples_per_step: int = 0  # 0 if it isn't known
+    _most_tokens: int = 0  # of any step
     _recent: deque[Point] = field(default_factory=lambda: deque(maxlen=RATE_STEPS + 1))  # all of one view
     _marks: deque[Point] = field(default_factory=lambda: deque(maxlen=MARKS_MAX))
     _intervals_s: deque[float] = field(default_factory=lambda: deque(maxlen=USUAL_STEPS))
@@ -34,6 +36,7 @@ class Pace:
     _lost_s: float = 0.0
 
     def note_step(self, point: Point) -> None:
+        self._most_tokens = max(self._most_tokens, point.tokens)
         self._note_for_rates(point)
         furthest = self._furthest
         if furthest is None:
@@ -87,17 +90,24 @@ class Pace:
 
     @property
     def unit(self) -> str:
-        return "tokens" if self._newest and self._newest.tokens else "steps"
+        """Name what the rate counts. Tokens are the targets of the loss, of which a classifier has one a sample."""
+        if not (self._newest and self._newest.tokens):
+            return "steps"
+        return "samples" if self._most_tokens == self.samples_per_step else "tokens"
 
     def rate_text(self) -> str:
         """Empty if it isn't known."""
         if (tokens_per_s := self.tokens_per_s) is not None:
-            return f"{tokens_per_s:,.0f} tokens/s"
+            return f"{rate_number(tokens_per_s)} {self.unit}/s"
         return "" if (steps_per_s := self.steps_per_s) is None else steps_rate_text(steps_per_s)
 
 
 def _steps_per_s(first: Point, last: Point) -> float | None:
     return (last.step - first.step) / (last.t - first.t) if last.t > first.t and last.step > first.step else None
+
+
+def rate_number(rate: float) -> str:
+    return f"{rate:,.0f}" if rate >= 99.95 else f"{rate:#.3g}"
 
 
 def steps_rate_text(steps_per_s: float) -> str:

@@ -1,22 +1,26 @@
 """The page about a run: text, charts and evidence in a single file."""
 
+import re
 from datetime import UTC, datetime
 from statistics import median
 
-from elaswave.base.formatting import counted, duration, milliseconds, percent, size
+from elaswave.base.formatting import counted, duration, milliseconds, numbered, percent, size
 from elaswave.config import DEEPSPEED_MODEL_NAME, LOOP_MODEL_NAME
 from elaswave.run.event_fields import COLUMNS
+from elaswave.run.event_reading import is_time
 from elaswave.run.events import Phase
 from elaswave.run.monitor import charts
 from elaswave.run.monitor.comparison import Verdict
+from elaswave.run.monitor.held_out import accuracy_text, by_set, held_out_summary, loss_text
 from elaswave.run.monitor.history import config_toml, faults_toml
 from elaswave.run.monitor.live_page import curve
 from elaswave.run.monitor.markup import ROWS_MAX, Markup, collapsible, document, el, legend, section, table, tile
+from elaswave.run.monitor.period_text import left_columns, period_notes, period_rows
 from elaswave.run.monitor.recoveries import Healing, MeasuredRecovery
+from elaswave.run.monitor.recovery_text import PART_TITLES
 from elaswave.run.monitor.script_report import RESTARTS_HEADER, restart_row, script_facts
 from elaswave.run.monitor.script_run import ScriptRun
 from elaswave.run.monitor.state import RunStatus
-from elaswave.run.monitor.steps import rate_around
 from elaswave.run.monitor.summary import (
     RunReport,
     carriers_text,
@@ -28,25 +32,21 @@ from elaswave.run.monitor.summary import (
 from elaswave.run.monitor.timeline import rank_plans, windows
 
 PICTURES_MAX = 3  # recoveries whose steps and plan are drawn
-_FAULT_SOURCE = {
-    "fault": "as it was injected",
-    "death": "from the first evidence of the death",
-    "silence": "from when the worker or its host fell silent",
-    "phase": "from the survivor's first phase",
-}
-
+ESTIMATED_TIMES = ("silence", "phase")  # sources of the time of a failure that nothing has recorded
+# in stored runs of earlier releases; it may promise a replacement that never came
+_OLD_CHOICE = re.compile(r"(^|; )(shrink|wait): .*")
 
 MEMBERS_LEGEND = {
     "own": "first worker of a rank",
     "later": "replacement",
-    "window": "from a fault to the next committed step",
+    "window": "from a failure to the end of its step",
 }
 
 
 def page(report: RunReport) -> str:
     if (script := report.history.run.script) is not None:
         return _page_of_script(report, script)
-    sections = [_header(report), _tiles(report), _loss(report), _members(report)]
+    sections = [_header(report), _tiles(report), _periods(report), _loss(report), _held_out(report), _members(report)]
     if report.recoveries:
         sections += [_recoveries(report), *_steps_around(report)]
     if report.healings:
@@ -100,7 +100,7 @@ def _headline(report: RunReport) -> str:
     if report.status is RunStatus.STOPPED:
         return "Stopped as asked."
     if not report.recoveries:
-        return "A run without failures."
+        return "Finished after a rollback." if report.history.went_back else "A run without failures."
     if report.comparison is not None:
         return "Recovered, and bitwise identical."
     return f"Workers failed. {'The run continued.' if report.ledger.unconfirmed_samples else 'Nothing was lost.'}"
@@ -110,7 +110,8 @@ def _lead(report: RunReport) -> str:
     died = sum(len(recovery.lost_ranks) for recovery in report.recoveries)
     first = f"{report.last_step:,} steps on {counted(_first_worker_count(report), 'worker')}. "
     if not died:
-        return first + "No worker failed."
+        has_failed = report.status.is_bad or any(member.lost for member in report.history.members)
+        return first.strip() if has_failed else first + "No worker failed."
     middle = f"{died} worker{'s' * (died != 1)} died"
     if report.mttrs_s:
         middle += f", and the survivors committed their next step {duration(median(report.mttrs_s))} after the fault"
@@ -131,7 +132,7 @@ def _tiles(report: RunReport) -> Markup:
         about = f"worst {duration(max(mttrs_s))} of {len(mttrs_s)}"
         tiles.append(tile("MTTR, median", duration(median(mttrs_s)), about))
     elif mttrs_s:
-        tiles.append(tile("MTTR", duration(mttrs_s[0]), "fault to next committed step"))
+        tiles.append(tile("MTTR", duration(mttrs_s[0]), "from the failure to the end of its step"))
     about = f"{ledger.samples:,} trained, {twice} twice"
     tiles.append(tile(f"{ledger.unit.capitalize()} lost", f"{lost:,}", about, "bad" if lost or twice else "good"))
     target = report.steps_text() if report.target_steps else "no target known"
@@ -144,15 +145,42 @@ def _tiles(report: RunReport) -> Markup:
         agree = ledger.num_steps - len(ledger.disagreements)
         about = f"of {ledger.num_steps:,} losses and digests"
         tiles.append(tile("Ranks agree on", f"{agree:,}", about, "bad" if ledger.disagreements else "good"))
-    if report.rates:
+    if report.rate_text():
         rate, _, unit = report.rate_text().partition(" ")
         goodput = report.history.run.goodput
-        about = f"{unit}, median step" + ("" if goodput is None else f"; goodput {percent(goodput)}")
-        tiles.append(tile("Throughput", rate, about))
+        about = ", ".join(filter(None, (unit, report.healthy_share_text())))
+        tiles.append(tile("Throughput", rate, about + ("" if goodput is None else f"; goodput {percent(goodput)}")))
     if steps and steps[-1].loss is not None:
         first = "-" if steps[0].loss is None else f"{steps[0].loss:.4f}"
         tiles.append(tile("Final loss", f"{steps[-1].loss:.4f}", f"from {first}"))
     return el("dl", *tiles, class_="tiles")
+
+
+def _periods(report: RunReport) -> Markup:
+    if not report.throughput.periods:
+        return Markup("")
+    header, rows = period_rows(report.throughput, report.rate_unit, ROWS_MAX)
+    notes = [
+        "Each row is a period between two changes, with the rate of its median step.",
+        "Goodput is the share of the time that was not lost to interruptions.",
+        *period_notes(report.throughput, ROWS_MAX),
+    ]
+    rate_column = [index for index, title in enumerate(header) if title == f"{report.rate_unit}/s"]
+    return section("Throughput", " ".join(notes), table(header, rows, left_columns(header), rate_column))
+
+
+def _held_out(report: RunReport) -> Markup:
+    results = report.history.held_out
+    if not results:
+        return Markup("")
+    summaries = (el("li", held_out_summary(series)) for series in by_set(results).values())
+    rows = [
+        [str(result.step), loss_text(result), accuracy_text(result), f"{result.samples:,}", result.name]
+        for result in results[-ROWS_MAX:]
+    ]
+    title = "All evaluations" if len(results) <= ROWS_MAX else f"The last {ROWS_MAX} evaluations"
+    evaluations = collapsible(title, table(["after step", "loss", "accuracy", "samples", "set"], rows, left=(4,)))
+    return section("Held-out data", "These samples were never trained on.", el("ul", *summaries), evaluations)
 
 
 def _loss(report: RunReport) -> Markup:
@@ -174,38 +202,39 @@ def _members(report: RunReport) -> Markup:
 
 def _recoveries(report: RunReport) -> Markup:
     note = (
-        "Time from the fault to the next committed step of the slowest survivor, divided into its phases; redo is the "
-        "rest of the interrupted step. Recomputed work includes the whole share of failed workers, whose progress is "
-        "unknown."
+        "The time from a failure until the slowest survivor has finished the interrupted step (MTTR), divided into its "
+        "phases. Recomputed work includes the whole share of failed workers, whose progress is unknown."
     )
-    header = ["view", "lost", "cause", "step", *(str(phase) for phase in Phase), "redo", "MTTR", "stall"]
+    header = ["failed", "step", *PART_TITLES, "total", "usual step"]
     time_rows = []
     cost_rows = []
     for recovery in report.recoveries[:ROWS_MAX]:
         phases = (recovery.phases_s.get(str(phase)) for phase in Phase)
-        spent = map(milliseconds, (*phases, recovery.redo_s, recovery.mttr_s, recovery.stall_s))
-        lost = f"rank {', '.join(map(str, recovery.lost_ranks))}"
-        time_rows.append([str(recovery.epoch), lost, recovery.cause, str(recovery.step + 1), *spent])
-        around = rate_around(report.rates, recovery.epoch, "per_s")
-        rates = ("-" if rate is None else f"{rate:,.0f}" if rate >= 100 else f"{rate:.3g}" for rate in around)
-        plan = recovery.plan + (
-            f" (overtaken by view {recovery.superseded_by})" if recovery.superseded_by is not None else ""
-        )
-        source = _FAULT_SOURCE.get(recovery.fault_time_source, "unknown")
-        cost_rows.append(
-            [str(recovery.epoch), source, *rates, _recomputed_text(recovery), size(recovery.bytes_moved), plan]
-        )
-    cost_header = ["view", "time of fault", f"{report.rate_unit}/s before", "after", "recomputed", "moved", "plan"]
+        spent = map(milliseconds, (*phases, recovery.redo_s, recovery.mttr_s, recovery.usual_step_s))
+        failure = numbered("rank", recovery.lost_ranks), str(recovery.step + 1)
+        time_rows.append([*failure, *spent])
+        plan = _OLD_CHOICE.sub("", recovery.plan)
+        plan += "" if recovery.superseded_by is None else " (overtaken by the next failure)"
+        cost = _recomputed_text(recovery), size(recovery.bytes_moved)
+        cost_rows.append([*failure, _failure_time(recovery), recovery.cause, *cost, plan])
+    cost_header = ["failed", "step", "time, UTC", "why", "recomputed", "state moved", "plan"]
     return section(
         "Recoveries",
         note,
         charts.LEGEND,
         charts.mttr_chart(report.recoveries),
         el("h3", "In milliseconds"),
-        table(header, time_rows, left=(1, 2), strong=(len(header) - 2,)),
+        table(header, time_rows, left=(0,), strong=(len(header) - 2,)),
         el("h3", "Cost"),
-        table(cost_header, cost_rows, left=(1, 6)),
+        table(cost_header, cost_rows, left=(0, 3, 4, 6)),
     )
+
+
+def _failure_time(recovery: MeasuredRecovery) -> str:
+    if not is_time(recovery.fault_t):
+        return "unknown"
+    time = datetime.fromtimestamp(recovery.fault_t, UTC).strftime("%d %b %H:%M:%S")
+    return f"about {time}" if recovery.fault_time_source in ESTIMATED_TIMES else time
 
 
 def _steps_around(report: RunReport) -> list[Markup]:
@@ -215,13 +244,12 @@ def _steps_around(report: RunReport) -> list[Markup]:
         shown = windows(report.history, recovery)
         planned = rank_plans(report.history, recovery)
         if shown or planned:
+            failure = f"Failure of {numbered('rank', recovery.lost_ranks)} in step {recovery.step + 1}"
             before, after = (percent(x) if x is not None else "-" for x in report.busy.around(recovery))
-            pieces.append(
-                el("h3", f"View {recovery.epoch}: workers computed {before} of the time before, {after} after")
-            )
+            pieces.append(el("h3", f"{failure}: workers computed {before} of the time before, {after} after"))
             pieces += map(charts.window_chart, shown)
         if planned:
-            pieces += [el("h3", f"The plan of view {recovery.epoch}: layers by rank"), charts.plan_chart(planned)]
+            pieces += [el("h3", f"The plan from step {recovery.step + 1}: layers by rank"), charts.plan_chart(planned)]
     note = (
         "Each lane is a worker. Times are wall times: with more workers than cores, workers also wait for cores. "
         "Outlines in a plan are layers that a worker held before."
@@ -251,7 +279,7 @@ def _healings(report: RunReport) -> Markup:
                 damaged,
             ]
         )
-    header = ["time", "from step", "found", "stall ms", "recomputed", "damaged"]
+    header = ["time", "from step", "found", "delay, ms", "recomputed", "damaged"]
     note = "State with a wrong digest; it was restored from intact snapshots."
     return section("Repaired corruption", note, table(header, rows, left=(2, 5)))
 
@@ -261,12 +289,11 @@ def _changes(report: RunReport) -> Markup:
     for change in report.changes[:ROWS_MAX]:
         stall = milliseconds(change.stall_s)
         moved = size(change.bytes_moved)
-        rows.append(
-            [str(change.epoch), change.cause, str(change.step + 1), str(change.members), stall, moved, change.plan]
-        )
-    header = ["view", "change", "from step", "workers", "stall ms", "moved", "plan"]
+        plan = _OLD_CHOICE.sub("", change.plan)
+        rows.append([change.cause, str(change.step + 1), str(change.members), stall, moved, plan])
+    header = ["change", "from step", "workers", "delay, ms", "state moved", "plan"]
     note = "Joins and planned leaves take effect between two steps, and interrupt no worker."
-    return section("Planned changes", note, table(header, rows, left=(1, 6)))
+    return section("Planned changes", note, table(header, rows, left=(0, 5)))
 
 
 def _evidence(report: RunReport) -> Markup:
@@ -284,7 +311,7 @@ def _evidence(report: RunReport) -> Markup:
     pieces = [
         table(["", ""], _totals(report), left=(0, 1)),
         _table_of_workers(report),
-        collapsible("Views", table(["time", "view", "members", "reason"], views, left=(3,))),
+        collapsible("Views: who was in the job", table(["time", "view", "members", "reason"], views, left=(3,))),
     ]
     if history.notes:
         notes = [
@@ -314,7 +341,7 @@ def _totals(report: RunReport) -> list[list[str]]:
     rows += [
         [f"{unit} trained, each once", f"{ledger.samples:,}"],
         [f"{unit} missing / trained twice", f"{ledger.samples_lost:,} / {ledger.duplicate_samples:,}"],
-        [f"{unit} confirmed only by the vote of their step", f"{ledger.unconfirmed_samples:,}"],
+        [f"{unit} of workers that died before they could record them", f"{ledger.unconfirmed_samples:,}"],
         ["Steps repeated after a fault during a commit", f"{sum(step.attempts > 1 for step in ledger.steps):,}"],
         ["Steps with different results between ranks", ", ".join(map(str, ledger.disagreements[:10])) or "none"],
         ["Computed by a second worker", rechecks_text(report.history) or "nothing"],
@@ -327,7 +354,11 @@ def _totals(report: RunReport) -> list[list[str]]:
         rows.append(["Collective backend", carriers])
     if report.energy is not None:
         rows.append([report.energy.label.capitalize(), energy_text(report.energy)])
-    return [*rows, ["Views", f"{len(report.history.views)}"], ["Invalid events", f"{report.history.skipped}"]]
+    return [
+        *rows,
+        ["Views (lists of members)", f"{len(report.history.views)}"],
+        ["Invalid events", f"{report.history.skipped}"],
+    ]
 
 
 def _table_of_workers(report: RunReport) -> Markup:

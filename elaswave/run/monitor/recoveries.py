@@ -9,7 +9,7 @@ from statistics import median
 from elaswave.base.topology import CUT_OFF
 from elaswave.config import Elasticity
 from elaswave.run.event_fields import Commit, Recovered, Span
-from elaswave.run.events import PHASES, Phase
+from elaswave.run.events import FOR_STRAGGLER, PHASES, Phase
 from elaswave.run.monitor.history import History, Membership, RecordedFault
 
 HEALTHY_STEPS = 50  # number of steps before a fault whose median is the time of a healthy step
@@ -73,6 +73,10 @@ class MeasuredRecovery:
     plan: str  # the plan's reason
     superseded_by: int | None  # epoch of a later recovery that began before this one led to a commit
 
+    @property
+    def usual_step_s(self) -> float | None:
+        return None if self.mttr_s is None or self.stall_s is None else self.mttr_s - self.stall_s
+
 
 def changes(history: History) -> tuple[PlannedChange, ...]:
     commits_of = _by_worker(history.commits)
@@ -102,6 +106,8 @@ def healings(history: History) -> tuple[Healing, ...]:
     result = []
     repairs = chain.from_iterable(rounds[1:] for rounds in _rounds_by_epoch(history.recovered).values())
     for group in repairs:
+        if group[0].cause == FOR_STRAGGLER:
+            continue
         start = min(report.t - sum(report.phases_s.values()) for report in group)
         end = max(report.t for report in group)
         notes = [note for note in history.notes if note.kind == "damage" and start <= note.t <= end]

@@ -3,35 +3,44 @@
 import textwrap
 from collections.abc import Iterator, Sequence
 
-from elaswave.base.formatting import duration, milliseconds, percent, text_table
-from elaswave.run.events import Phase
+from elaswave.base.formatting import duration, milliseconds, numbered, percent, text_table
+from elaswave.run.events import Phase, phase_title
 from elaswave.run.monitor.recoveries import MeasuredRecovery
 
 CAUSE_WIDTH = 50  # in the table; the page has the whole cause
-WORTH_TELLING_S = 0.0005  # shorter phases are left out of the line about a recovery
 
-HEADER = ("failed", "why", "step", "again", *(str(phase) for phase in Phase), "redo", "MTTR ms")
+PART_TITLES = tuple(phase_title(str(name)) for name in (*Phase, "redo"))
+HEADER = ("failed", "why", "step", "recomputed", *PART_TITLES, "total")
+TITLE = "Recoveries, in ms from the failure to the end of its step"
+ROWS_MAX = 20
 
 
-def standstill_line(recovery: MeasuredRecovery) -> str:
-    """For the output of a job, which has just said who has died."""
-    return f"training stood still for {duration(recovery.mttr_s)}, until step {recovery.step + 1} was done"
+def recovered_line(recovery: MeasuredRecovery) -> str:
+    """Tell how long a recovery took, in the output of a job that has just said who has died."""
+    usual = "" if recovery.usual_step_s is None else f" (a step usually takes {duration(recovery.usual_step_s)})"
+    return _times(recovery) + usual
+
+
+def _times(recovery: MeasuredRecovery) -> str:
+    ended = f"step {recovery.step + 1} ended {duration(recovery.mttr_s)} after the failure"
+    return f"recovered in {duration(sum(recovery.phases_s.values()))}; {ended}"
 
 
 def recovery_line(recovery: MeasuredRecovery) -> str:
-    ranks = ", ".join(str(rank) for rank in recovery.lost_ranks)
-    parts = [*recovery.phases_s.items(), ("redo", recovery.redo_s or 0.0)]
-    phases = ", ".join(f"{name} {1e3 * seconds:.0f}" for name, seconds in parts if seconds >= WORTH_TELLING_S)
-    return f"back in {duration(recovery.mttr_s)} after the failure of rank {ranks} ({recovery.cause}): {phases} ms"
+    """Tell who has failed and how long the recovery took, for the displays of a run."""
+    return f"{numbered('rank', recovery.lost_ranks)} failed ({recovery.cause}): {_times(recovery)}"
 
 
 def recovery_table(recoveries: Sequence[MeasuredRecovery], width: int | None = None) -> str:
-    """The table of all recoveries, phases in milliseconds; one wider than `width` is transposed and split."""
-    if not recoveries:
-        return "no worker failed"
+    """Lay out the newest recoveries under a title; a table wider than `width` is transposed and split."""
+    omitted = f"\nThese are the last {ROWS_MAX}; report.json has all." if len(recoveries) > ROWS_MAX else ""
+    return f"{TITLE}\n{_table(recoveries[-ROWS_MAX:], width)}{omitted}"
+
+
+def _table(recoveries: Sequence[MeasuredRecovery], width: int | None) -> str:
     rows = [
         (
-            " ".join(f"rank {rank}" for rank in recovery.lost_ranks),
+            numbered("rank", recovery.lost_ranks),
             textwrap.shorten(recovery.cause, CAUSE_WIDTH, placeholder=" ..."),
             str(recovery.step + 1),
             percent(recovery.recomputed_share) if recovery.recomputed_share else "-",

@@ -8,7 +8,7 @@ from elaswave.run.monitor.pace import steps_rate_text
 from elaswave.run.monitor.script_run import Restart, ScriptRun
 from elaswave.run.monitor.state import RunState
 
-RESTARTS_HEADER = ("restart, as", "step", "resumed", "lost", "MTTR", "rate before", "after")
+RESTARTS_HEADER = ("cause of restart", "at step", "resumed from", "lost steps", "MTTR", "rate before", "after")
 
 
 def restart_row(restart: Restart) -> list[str]:

@@ -266,7 +266,18 @@ AFTER_STEPS = 2  # number of steps that are recorded in full after an unusual ev
 SILENT_S = 5.0
 """After this time without a recorded event, the next span is recorded, so that a slow worker shows its progress."""
 HELD_MAX = 10_000  # limit of held spans; the oldest are dropped first
-ORDINARY_KINDS = frozenset({Kind.STEP_COMMITTED, Kind.BALLOT, Kind.COSTS, Kind.METRICS, Kind.CHECKPOINT, Kind.CLOCKS})
+ORDINARY_KINDS = frozenset(
+    {
+        Kind.STEP_COMMITTED,
+        Kind.BALLOT,
+        Kind.COSTS,
+        Kind.METRICS,
+        Kind.CHECKPOINT,
+        Kind.CLOCKS,
+        Kind.REPLANNED,
+        Kind.HELD_OUT,
+    }
+)
 
 
 class DetailFilter:

@@ -10,9 +10,10 @@ from statistics import median
 
 from elaswave.base.formatting import counted, time_left
 from elaswave.config import ENDLESS
-from elaswave.run.event_fields import Waiting
+from elaswave.run.event_fields import HeldOut, Replanned, Waiting
 from elaswave.run.event_reading import RawEvent, as_mapping, is_time, read
-from elaswave.run.events import BY_SCRIPT, GOES_BACK, PHASES, Kind
+from elaswave.run.events import BY_SCRIPT, GOES_BACK, PHASES, Kind, phase_title
+from elaswave.run.monitor.held_out import held_out_line
 from elaswave.run.monitor.pace import USUAL_STEPS, Pace, Point, downsample
 from elaswave.run.monitor.ranks import Agent, RankState
 from elaswave.run.monitor.script_run import ScriptRun
@@ -283,6 +284,14 @@ class RunState:
             return f"no step for {silent_s:.0f} s"
         return "slow" if slot.slowdown > 1 else "training"
 
+    def describe_activity(self, slot: RankState, activity: str) -> str:
+        """Word an activity for people; programs read it as it is from `/status.json`."""
+        if activity == "free":
+            return "left" if slot.worker_id in self._left_workers else "dead, not replaced"
+        if activity == "slow":
+            return f"slow ({slot.slowdown:.2g}x)"
+        return activity.replace(slot.phase, phase_title(slot.phase))
+
     def _rank_state(self, rank: object) -> RankState:
         if not isinstance(rank, int):
             raise TypeError("not a rank")
@@ -305,7 +314,9 @@ class RunState:
         self.agents[str(event["node_id"])] = Agent(int(event["pid"]), int(event.get("started_ticks", 0)), host, address)
 
     def _on_run(self, event: RawEvent) -> tuple[str, Tone]:
-        steps = int(as_mapping(as_mapping(event.get("config")).get("training")).get("steps") or 0)
+        training = as_mapping(as_mapping(event.get("config")).get("training"))
+        steps = int(training.get("steps") or 0)
+        self.pace.samples_per_step = int(training.get("train_batch_size") or 0)
         self.total_steps = (steps if steps < ENDLESS else 0) or self.total_steps
         self.num_workers = int(event.get("workers") or 0)
         return f"started with {counted(self.num_workers, 'worker')}", Tone.DETAIL
@@ -377,6 +388,8 @@ class RunState:
         slot.device_total = int(event.get("device_total") or 0)
         slot.device_busy = None if event.get("device_busy") is None else int(event["device_busy"])
         slot.copied_bytes = int(event.get("copied_bytes") or 0)
+        if not slot.layers and "micro_batches" in event:  # only a pipeline has a plan that tells them
+            slot.micro_batches = len(event["micro_batches"])
         if slot.step == self.step and slot.step_s is not None:
             self._step_times_s.append(slot.step_s)
 
@@ -393,6 +406,18 @@ class RunState:
         slot.layers = tuple((int(start), int(stop)) for start, stop in event.get("layers") or ())
         slot.micro_batches = None if event.get("micro_batches") is None else int(event["micro_batches"])
 
+    def _on_replanned(self, event: RawEvent) -> tuple[str, Tone] | None:
+        plan = read(Replanned, event)
+        for share in plan.shares:
+            slot = self._rank_state(share.rank)
+            slot.stage = share.stage
+            slot.layers = share.layers
+            slot.micro_batches = share.micro_batches
+        return (plan.message, Tone.CALM) if plan.message else None
+
+    def _on_held_out(self, event: RawEvent) -> tuple[str, Tone]:
+        return held_out_line(read(HeldOut, event)), Tone.GOOD
+
     def _on_span(self, event: RawEvent) -> None:
         if event["name"] in PHASES:
             self._rank_state(event["rank"]).phase = str(event["name"])
@@ -408,7 +433,7 @@ class RunState:
             return None
         slot.remark = f"joined after step {self.step}"
         step = max(self.step, int(event.get("step") or 0))  # a newcomer has not committed any step yet
-        return f"rank {slot.rank} joined after step {step} (pid {slot.pid})", Tone.DETAIL
+        return f"rank {slot.rank} joined after step {step} (pid {slot.pid})", Tone.GOOD
 
     def _on_left(self, event: RawEvent) -> tuple[str, Tone] | None:
         self._left_workers.add(str(event.get("worker_id")))
@@ -470,7 +495,10 @@ class RunState:
         return f"fault: {event['what']}{whom} at step {event.get('step')}{where}", Tone.BAD
 
     def _on_slow(self, event: RawEvent) -> tuple[str, Tone]:
-        self._rank_state(event["target_rank"]).slowdown = float(event["factor"]) if event["slow"] else 1.0
+        slot = self._rank_state(event["target_rank"])
+        slot.slowdown = float(event["factor"]) if event["slow"] else 1.0
+        if counts := event.get("micro_batches"):
+            slot.micro_batches = int(counts[-1])
         return str(event["message"]), Tone.BAD if event["slow"] else Tone.GOOD
 
     def _on_server(self, event: RawEvent) -> tuple[str, Tone] | None:

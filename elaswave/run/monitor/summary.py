@@ -11,14 +11,15 @@ from itertools import islice
 from statistics import fmean, median
 from typing import Any
 
-from elaswave.base.formatting import duration, energy, for_json, size
+from elaswave.base.formatting import duration, energy, for_json, percent, size
 from elaswave.config import ENDLESS
 from elaswave.run.event_fields import COLUMNS
 from elaswave.run.events import Phase
 from elaswave.run.monitor import steps
 from elaswave.run.monitor.comparison import Comparison, Verdict, compare
 from elaswave.run.monitor.history import History
-from elaswave.run.monitor.pace import steps_rate_text
+from elaswave.run.monitor.pace import rate_number, steps_rate_text
+from elaswave.run.monitor.periods import Throughput, throughput_of
 from elaswave.run.monitor.recoveries import Healing, MeasuredRecovery, PlannedChange, changes, healings, recoveries
 from elaswave.run.monitor.state import RunStatus
 from elaswave.run.monitor.steps import Ledger, Rate, ledger, rates
@@ -175,6 +176,7 @@ class RunReport:
     history: History
     ledger: Ledger
     rates: tuple[Rate, ...]
+    throughput: Throughput
     recoveries: tuple[MeasuredRecovery, ...]
     changes: tuple[PlannedChange, ...]
     healings: tuple[Healing, ...]
@@ -207,12 +209,15 @@ class RunReport:
         return 1 / median(rate.seconds for rate in self.rates) if self.rates else None
 
     def rate_text(self) -> str:
-        """Of the median step; empty if there is none."""
-        if (steps_per_s := self.steps_per_s) is None:
+        """Tell the rate over all periods; empty if it isn't known."""
+        if (rate := self.throughput.rate) is None:
             return ""
-        if self.rate_unit == "steps":
-            return steps_rate_text(steps_per_s)
-        return f"{median(rate.tokens_per_s for rate in self.rates):,.0f} tokens/s"
+        return steps_rate_text(rate) if self.rate_unit == "steps" else f"{rate_number(rate)} {self.rate_unit}/s"
+
+    def healthy_share_text(self) -> str:
+        """Compare that rate with the healthy one; empty if nothing has changed."""
+        share = self.throughput.share_of_healthy(self.throughput.rate)
+        return "" if share is None or len(self.throughput.periods) == 1 else f"{percent(share)} of the healthy rate"
 
     def steps_text(self) -> str:
         """What to write behind the last step."""
@@ -269,10 +274,12 @@ class RunReport:
 def build_report(history: History, reference: History | None = None, *, over: bool = True) -> RunReport:
     """Compute all results of a run; `over`: none of its processes is left. The reference must be bitwise equal."""
     step_ledger = ledger(history)
+    step_rates = rates(step_ledger.steps)
     return RunReport(
         history=history,
         ledger=step_ledger,
-        rates=rates(step_ledger.steps),
+        rates=step_rates,
+        throughput=throughput_of(history, step_rates),
         recoveries=recoveries(history),
         changes=changes(history),
         healings=healings(history),
@@ -349,6 +356,8 @@ def _without_lists_of_steps(report: RunReport) -> dict[str, Any]:
         "command": history.command,
         "config": history.config,
         "goodput": history.run.goodput,
+        "throughput": _throughput(report),
+        "held_out": [fields_of(result, "step", "name", "loss", "accuracy", "samples") for result in history.held_out],
         **({"spot_trace": history.run.trace} if history.run.trace else {}),
         "steps": _steps(report),
         "samples_lost": report.ledger.samples_lost,
@@ -387,6 +396,27 @@ def _without_lists_of_steps(report: RunReport) -> dict[str, Any]:
         values["restarts"] = [fields_of(restart) for restart in script.restarts]
         values["lost_steps"] = script.lost_steps
     return for_json(values)
+
+
+def _throughput(report: RunReport) -> dict[str, Any]:
+    throughput = report.throughput
+    periods = [
+        {
+            **asdict(period),
+            "workers": len(period.shares),
+            "shares": [share._asdict() for share in period.shares],
+            "rate": period.rate,
+            "share_of_healthy": throughput.share_of_healthy(period.rate),
+        }
+        for period in throughput.periods
+    ]
+    return {
+        "unit": f"{report.rate_unit}/s",
+        "rate": throughput.rate,
+        "healthy_rate": throughput.healthy_rate,
+        "share_of_healthy": throughput.share_of_healthy(throughput.rate),
+        "periods": periods,
+    }
 
 
 def _steps(report: RunReport) -> dict[str, Any]:

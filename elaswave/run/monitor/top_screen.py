@@ -1,6 +1,7 @@
 """The display of `elaswave top`: a row per rank, with unusual ones preferred when space is short."""
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 
 from rich.console import Group
 from rich.table import Table
@@ -11,13 +12,26 @@ from elaswave.run.monitor.console import GAP, STATE_STYLES, STYLES, headline
 from elaswave.run.monitor.live_run import LiveRun
 from elaswave.run.monitor.ranks import RankState
 from elaswave.run.monitor.recovery_text import recovery_line
+from elaswave.run.shares import ranges_text
 
 OTHER_LINES = 12  # lines of the screen that don't show ranks
 RANKS_MIN = 4
 NEWS_MAX = 5  # number of shown messages
-COLUMNS = ("rank", "state", "step", "time", "stage", "layers", "parts", "device", "clock", "pid", "last news")
+COLUMNS = (
+    "rank",
+    "state",
+    "step",
+    "step time",
+    "stage",
+    "layers",
+    "micro-batches",
+    "device",
+    "clock",
+    "pid",
+    "last news",
+)
 LEFT_ALIGNED = ("state", "layers", "device", "last news")  # left-aligned columns
-OMITTED_FIRST = ("parts", "clock", "layers", "stage", "device", "time")  # omitted on a narrow screen, in this order
+OMITTED_FIRST = ("device", "clock", "stage", "step time", "layers", "micro-batches")  # on a narrow screen
 NO_VALUE = "-"  # a column that has nothing else is omitted
 NEWS_WIDTH = 16  # minimum width of the last column
 
@@ -38,7 +52,7 @@ def screen(run: LiveRun, name: str, now_t: float, height: int, width: int = 120,
         headline(run, 20 if width < 100 else 30, is_ongoing=state.is_ongoing),
         facts,
         Text(),
-        _grid(rows, room, width),
+        _grid(run, rows, room, width),
         Text(),
         *last,
         *news[-NEWS_MAX:],
@@ -58,16 +72,16 @@ def _facts(run: LiveRun, over: bool) -> list[str]:
     if run.script is not None and run.script.lost_steps:
         facts.append(f"lost steps {run.script.lost_steps}")
     if run.checkpoint_step:
-        facts.append(f"checkpoint {run.checkpoint_step}")
+        facts.append(f"checkpoint of step {run.checkpoint_step}")
     return facts
 
 
-def _grid(rows: Sequence[tuple[RankState, str]], room: int, width: int) -> Group:
+def _grid(run: LiveRun, rows: Sequence[tuple[RankState, str]], room: int, width: int) -> Group:
     """As many ranks as fit, in order of rank; prefers those that are not training normally."""
     shown = rows
     if len(rows) > room:
         shown = sorted(rows, key=lambda row: (row[1] in ("training", "done"), row[0].rank))[: room - 1]
-    cells = [_cells(slot, state) for slot, state in sorted(shown, key=lambda row: row[0].rank)]
+    cells = [_cells(run, slot, state) for slot, state in sorted(shown, key=lambda row: row[0].rank)]
     table = Table(box=None, padding=(0, GAP, 0, 0), header_style="dim")
     columns = _columns_that_fit(cells, width)
     for column, needed in columns.items():
@@ -94,16 +108,18 @@ def _columns_that_fit(rows: Sequence[Mapping[str, Text]], width: int) -> dict[st
     return {**needed, last: max(NEWS_WIDTH, left())} if any(row[last] for row in rows) else needed
 
 
-def _cells(slot: RankState, state: str) -> dict[str, Text]:
+def _cells(run: LiveRun, slot: RankState, state: str) -> dict[str, Text]:
+    if state == "free" or (state == "ended" and slot.rank not in run.ranks):  # it has no part in the present plan
+        slot = replace(slot, step_s=None, stage=None, layers=(), micro_batches=None, mhz=None)
     busy = "" if slot.device_busy is None else f" {slot.device_busy}%"
     without_device = "cpu" if slot.worker_id else NO_VALUE  # an unedited script doesn't tell its device
     values = (
         f"{slot.rank}",
-        state + (f" ({slot.slowdown:.2g}x)" if state == "slow" else ""),
+        run.describe_activity(slot, state),
         f"{slot.step or '-'}",
         duration(slot.step_s),
         "-" if slot.stage is None else f"{slot.stage}",
-        ", ".join(str(a) if b == a + 1 else f"{a}-{b - 1}" for a, b in slot.layers) or "-",
+        ranges_text(slot.layers) or "-",
         "-" if slot.micro_batches is None else f"{slot.micro_batches}",
         f"{slot.device} {size(slot.device_bytes)}{busy}" if slot.device else without_device,
         NO_VALUE if slot.mhz is None else f"{slot.mhz} MHz",

@@ -85,11 +85,11 @@ def test_the_last_step_is_not_the_end_of_a_loop_that_was_left_before():
 @pytest.mark.parametrize(
     ("seen", "now", "expected", "why"),
     [
-        (SEEN, LOST, Choice.SHRINK, "shrink: 100 steps are done in"),
-        (replace(SEEN, arrival_s=0.3), LOST, Choice.WAIT, "wait: 100 steps are done in 100 s"),
-        (replace(SEEN, arrival_s=None), LOST, Choice.SHRINK, "rank 2 will be replaced, but it is not known when"),
-        (replace(SEEN, step_s=None), LOST, Choice.SHRINK, "it is not known when"),
-        (SEEN, with_newcomer([0, 1, 3], 2, 3), Choice.SWAP, "swap: the place of rank 2 is taken at once"),
+        (SEEN, LOST, Choice.SHRINK, "faster than waiting"),
+        (replace(SEEN, arrival_s=0.3), LOST, Choice.WAIT, "no replacement came in time"),
+        (replace(SEEN, arrival_s=None), LOST, Choice.SHRINK, "continuing with 3 workers"),
+        (replace(SEEN, step_s=None), LOST, Choice.SHRINK, "continuing with 3 workers"),
+        (SEEN, with_newcomer([0, 1, 3], 2, 3), Choice.SWAP, "rank 2 replaced at once"),
         (SEEN, view([0, 1, 3], 3), None, ""),
     ],
 )
@@ -156,19 +156,19 @@ def test_waiting_is_weighed_against_steps_that_are_longer_by_the_share_of_the_mi
     seen = MedianTimings(steps_left=3, step_s=3.0, arrival_s=50.0)
     assert (
         choose_replacement(seen, BEFORE, LOST)[1]
-        == "shrink: 3 steps are done in 12 s (stay never, swap never, wait 59 s)"
+        == "continuing with 3 workers, which is about 47 s faster than waiting"
     )
     priced = replace(seen, shrink_s=2.0, admit_s=4.0)
     assert (
         choose_replacement(priced, BEFORE, LOST)[1]
-        == "shrink: 3 steps are done in 14 s (stay never, swap never, wait 63 s)"
+        == "continuing with 3 workers, which is about 49 s faster than waiting"
     )
 
 
 def test_several_places_that_are_taken_at_once_are_named():
     successors = [replace(member, worker_id=f"new{member.rank}") for member in BEFORE.members[2:]]
     swapped = replace(BEFORE, epoch=3, members=(*BEFORE.members[:2], *successors))
-    assert choose_replacement(SEEN, BEFORE, swapped) == (Choice.SWAP, "swap: the places of rank 2, 3 are taken at once")
+    assert choose_replacement(SEEN, BEFORE, swapped) == (Choice.SWAP, "ranks 2-3 replaced at once")
 
 
 def test_only_the_last_measurements_count():

@@ -4,8 +4,9 @@ from support.events import START_T, Kill, MadeUpRun, worker_id, write_run
 
 from elaswave.base.topology import View, ViewMember
 from elaswave.launch.agent.failure_lines import FailureLines
+from elaswave.launch.agent.join_lines import join_line
 from elaswave.run.monitor.recoveries import recoveries
-from elaswave.run.monitor.recovery_text import standstill_line
+from elaswave.run.monitor.recovery_text import recovered_line
 from elaswave.run.monitor.runs import read_history
 from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
 
@@ -22,7 +23,7 @@ def test_the_node_of_the_lowest_survivor_tells_each_failure_after_the_death(tmp_
         tmp_path / "run", MadeUpRun(steps=30, kills=[Kill(rank=2, step=5), Kill(rank=0, step=20)]).events
     )
     monkeypatch.setenv(RUN_FOLDER_VARIABLE, str(folder))
-    first, second = map(standstill_line, recoveries(read_history(folder)))
+    first, second = map(recovered_line, recoveries(read_history(folder)))
     views = [view(1, range(4)), *[view(2, [0, 1, 3], "lost rank 2: SIGSEGV")] * 2]
 
     def lines_of(node_id, agent):
@@ -36,3 +37,13 @@ def test_the_node_of_the_lowest_survivor_tells_each_failure_after_the_death(tmp_
         assert not list(agent.poll(seen, "a", [worker_id(0)], START_T + t)), "its agent has yet to say how it died"
     assert list(agent.poll(view(3, [1, 3]), "a", (), START_T + 3)) == [second]
     assert not list(agent.finish())
+
+
+def test_a_join_is_told_on_its_own_node_and_on_that_of_the_lowest_survivor():
+    small, grown = view(1, [0, 1]), view(2, range(4))
+    assert join_line(None, small, "a") is None
+    assert join_line(None, small, "b").startswith("this node has found the running job")
+    assert join_line(small, grown, "a") == "ranks 2-3 joined; the job has 4 workers now"
+    assert join_line(small, grown, "b").startswith("ranks 2-3 joined from this node; the job has 4 workers now")
+    assert join_line(small, grown, "c") is None
+    assert join_line(grown, view(3, [0, 1]), "a") is None

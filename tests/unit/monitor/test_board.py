@@ -27,6 +27,7 @@ def test_every_rank_has_its_state():
     seen = run_of(run, run.now - 0.01)
     states = {slot.rank: seen.activity_of(slot, run.now) for slot in seen.rank_states.values()}
     assert states == {0: "training", 1: "free", 2: "training", 3: "training"}
+    assert seen.describe_activity(seen.rank_states[1], "free") == "dead, not replaced"
     assert seen.rank_states[1].remark == "died: robust mutex"
     assert seen.rank_states[2].remark == "joined after step 11"
     assert [one.lost_ranks for one in seen.recoveries] == [(2,), (1,)]
@@ -81,7 +82,7 @@ def test_top_shows_a_run_on_a_terminal_until_it_is_interrupted(tmp_path):
     command = [str(Path(sys.executable).parent / "elaswave"), "top", str(folder)]
     shown = Terminal(command, cwd=tmp_path, env={"PATH": "/usr/bin:/bin"}, size=(30, 120))
     try:
-        shown.wait_text(r"(?s)step 20/20.*recoveries 2.*back in .* after the failure of rank 1", timeout_s=60)
+        shown.wait_text(r"(?s)step 20/20.*recoveries 2.*rank 1 failed \(kill\): recovered in", timeout_s=60)
         shown.type(CTRL_C)
         assert shown.wait_end(30) == 0
         assert shown.raw.rindex(SHOWS_CURSOR) > shown.raw.rindex(HIDES_CURSOR)

@@ -48,7 +48,11 @@ def test_plain_lines_are_few_and_tell_what_matters(tmp_path, monkeypatch):
     assert re.search(r"tokens/s  \d s left  4 workers", progress[-2])
     assert sum("fault: kill rank 2 (pid 4194306) at step 8" in line for line in lines) == 1
     others = [line.partition("] ")[2] for line in lines if line.startswith("[") and line not in progress]
-    assert others[1:] == ["rank 2 died: robust mutex", "training stood still for 213 ms, until step 8 was done"]
+    assert others[1:] == [
+        "rank 2 died: robust mutex",
+        "recovered in 110 ms; step 8 ended 213 ms after the failure (a step usually takes 100 ms)",
+        "rank 2 joined after step 11 (pid 4195306)",
+    ]
     table = lines[lines.index(next(line for line in lines if line.startswith("failed"))) :]
     assert table[2].split()[-1] == "213"
     assert len(console.run.recoveries) == 1

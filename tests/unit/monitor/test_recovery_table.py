@@ -1,4 +1,4 @@
-"""The recovery table fits its terminal, and the one line tells only what took time."""
+"""The recovery table fits its terminal, and the one line tells the recovery from the rest of the step."""
 
 from support.events import Kill, MadeUpRun
 
@@ -10,13 +10,13 @@ FOUND = recoveries(build_history(MadeUpRun(kills=[Kill(rank=2, step=8), Kill(ran
 
 
 def test_a_table_that_does_not_fit_is_turned():
-    wide = recovery_table(FOUND).splitlines()
-    assert recovery_table(FOUND, 200).splitlines() == wide
+    wide = recovery_table(FOUND).splitlines()[1:]
+    assert recovery_table(FOUND, 200).splitlines()[1:] == wide
     assert len(wide) == 2 + len(FOUND)
-    narrow = recovery_table(FOUND, 60).splitlines()
+    narrow = recovery_table(FOUND, 60).splitlines()[1:]
     assert max(map(len, narrow)) <= 60 < max(map(len, wide))
     assert len(narrow) == len(HEADER) + 1
-    assert narrow[-1].split() == ["MTTR", "ms", *(line.split()[-1] for line in wide[2:])]
+    assert narrow[-1].split() == ["total", *(line.split()[-1] for line in wide[2:])]
 
 
 def test_many_recoveries_are_shown_below_each_other():
@@ -25,12 +25,5 @@ def test_many_recoveries_are_shown_below_each_other():
     assert sum(line.split().count("rank") for line in told) == 9 * len(FOUND)
 
 
-def test_no_loss_is_one_sentence():
-    assert recovery_table(()) == "no worker failed"
-
-
-def test_the_line_leaves_out_what_took_no_time():
-    line = recovery_line(FOUND[0])
-    assert line.startswith("back in 213 ms after the failure of rank 2 (kill): detect ")
-    assert " 0 " not in line.partition(": ")[2]
-    assert line.endswith(" ms")
+def test_the_line_tells_the_recovery_from_the_rest_of_the_step():
+    assert recovery_line(FOUND[0]) == "rank 2 failed (kill): recovered in 110 ms; step 8 ended 213 ms after the failure"

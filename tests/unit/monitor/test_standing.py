@@ -90,7 +90,8 @@ def a_run(folder, steps: int, *more: dict):
     return write_run(folder, [node, *events, *({"t": run.now + 9, **event} for event in more)], CONFIG)
 
 
-def test_commands_tell_how_a_run_stands(tmp_path, capsys):
+def test_commands_tell_how_a_run_stands(tmp_path, capsys, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "80")
     going_on = a_run(tmp_path / "going", 6)
     stopped = a_run(tmp_path / "stopped", 6, {"kind": "ended", "status": 130})
     failed = a_run(tmp_path / "failed", 6, {"kind": "error", "message": "no room"}, {"kind": "ended", "status": 1})

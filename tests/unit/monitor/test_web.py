@@ -116,7 +116,7 @@ def test_a_browser_draws_ranks_curves_and_recoveries(page, tmp_path):
     for text in (
         "rank 2: done",
         "Tokens per second",
-        "back in 213 ms after the failure of rank 2",
+        "rank 2 failed (kill): recovered in 110 ms",
         'class="fault"',
         'class="loss"',
     ):

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elaswave.core.choice import Choice, Outlook, decide
+from elaswave.core.choice import Choice, Outlook, decide, finish_times_s
 
 LOST = Outlook(
     steps_left=1000, arrival_s=60.0, step_full_s=1.0, step_now_s=math.inf, step_shrunk_s=1.25, shrink_s=0.2, admit_s=0.5
@@ -42,8 +42,8 @@ def test_extremes(outlook, changes, expected):
     assert choice(outlook, **changes) is expected
 
 
-def test_the_reason_names_all_prices():
-    assert decide(LOST)[1] == "shrink: 1000 steps are done in 1013 s (stay never, swap never, wait 1060 s)"
+def test_the_reason_compares_with_the_next_best():
+    assert decide(LOST)[1] == "about 47 s faster than waiting"
 
 
 def test_a_run_that_cannot_end_is_an_error():
@@ -82,12 +82,10 @@ def test_shrinking_is_priced_as_the_better_of_staying_small_and_growing_at_the_f
     outlook = dataclasses.replace(LOST, arrival_s=arrival_s, step_shrunk_s=step_shrunk_s, **changes)
     boundaries = [0.5 + steps * step_shrunk_s for steps in range(9)]
     grown = [time + 0.25 + (8 - steps) * 0.5 for steps, time in enumerate(boundaries) if time >= arrival_s]
-    price = f"{min([boundaries[-1], *grown[:1]]):.3g} s"
-    reason = decide(outlook)[1]
-    assert f"shrink {price}" in reason or reason.startswith(f"shrink: 8 steps are done in {price}")
+    assert finish_times_s(outlook)[Choice.SHRINK] == min([boundaries[-1], *grown[:1]])
 
 
-def test_no_steps_take_no_time_and_long_times_have_no_exponent():
-    assert decide(dataclasses.replace(LOST, steps_left=0))[1].startswith("stay: 0 steps are done in 0 s")
+def test_no_steps_take_no_time_and_a_tie_is_told():
+    assert finish_times_s(dataclasses.replace(LOST, steps_left=0))[Choice.STAY] == 0
     reason = decide(dataclasses.replace(LOST, arrival_s=0.0, admit_s=0.0))[1]
-    assert reason == "swap: 1000 steps are done in 1000 s (stay never, shrink 1000 s, wait 1000 s)"
+    assert reason == "about as fast as waiting"

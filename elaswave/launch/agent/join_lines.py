@@ -1,0 +1,24 @@
+"""Tells of workers that join a running job: on their own node, and on the node that has shown the progress."""
+
+from elaswave.base.formatting import counted, numbered
+from elaswave.base.topology import View, absent_from
+
+
+def join_line(before: View | None, view: View, node_id: str) -> str | None:
+    """Word what a node prints when it sees a view; `before` is the one that it saw last."""
+    if view.finished or not view.members:
+        return None
+    if before is None:
+        is_member = any(member.node_id == node_id for member in view.members)
+        return None if is_member else "this node has found the running job; its workers join when they are ready"
+    newcomers = absent_from(view, before)
+    survivor = next((member for member in view.members if member not in newcomers), None)
+    if not newcomers or survivor is None:
+        return None
+    size = f"the job has {counted(len(view.members), 'worker')} now"
+    if survivor.node_id == node_id:
+        return f"{numbered('rank', [member.rank for member in newcomers])} joined; {size}"
+    if own_ranks := [member.rank for member in newcomers if member.node_id == node_id]:
+        progress = f"the node of rank {view.members[0].rank} shows its progress"
+        return f"{numbered('rank', own_ranks)} joined from this node; {size}, and {progress}"
+    return None

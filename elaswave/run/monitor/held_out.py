@@ -1,0 +1,50 @@
+"""Words the results on held-out data."""
+
+from collections.abc import Sequence
+
+from elaswave.run.event_fields import HeldOut
+
+
+def loss_text(result: HeldOut) -> str:
+    return "not finite" if result.loss is None else f"{result.loss:.4f}"
+
+
+def accuracy_text(result: HeldOut) -> str:
+    return "-" if result.accuracy is None else f"{100 * result.accuracy:.1f} %"
+
+
+def _scores(result: HeldOut) -> str:
+    return f"loss {loss_text(result)}" + ("" if result.accuracy is None else f", accuracy {accuracy_text(result)}")
+
+
+def _when(result: HeldOut) -> str:
+    return f"after step {result.step}" if result.step else "before training"
+
+
+def held_out_line(result: HeldOut) -> str:
+    return f"held-out {result.name} {_when(result)}: {_scores(result)} ({result.samples:,} samples)"
+
+
+def by_set(results: Sequence[HeldOut]) -> dict[str, list[HeldOut]]:
+    series: dict[str, list[HeldOut]] = {}
+    for result in results:
+        series.setdefault(result.name, []).append(result)
+    return series
+
+
+def held_out_summary(series: Sequence[HeldOut]) -> str:
+    """Tell a set's last result beside its best one, which shows what was forgotten, or else beside its first."""
+    last = series[-1]
+    text = f"{last.name}: {_scores(last)} {_when(last)}"
+    best = min(reversed(series), key=_badness)
+    other = series[0] if best is last else best
+    if other is last:
+        return text
+    score = loss_text(other) if other.accuracy is None else accuracy_text(other)
+    return f"{text} ({'best: ' * (other is best)}{score} {_when(other)})"
+
+
+def _badness(result: HeldOut) -> float:
+    if result.accuracy is not None:
+        return -result.accuracy
+    return float("inf") if result.loss is None else result.loss

@@ -1,0 +1,248 @@
+"""Divides a run into periods in which workers, plan and stragglers stay the same, and measures the rate of each.
+
+It needs only events that all engines and all releases write. Of a long run it gets the steps that were not folded,
+which include those around every change.
+"""
+
+from collections import deque
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+from itertools import groupby
+from statistics import median
+
+from elaswave.base.formatting import numbered
+from elaswave.run.event_fields import Commit, Recovered, Replanned, Slow
+from elaswave.run.monitor.history import History
+from elaswave.run.monitor.steps import Rate
+from elaswave.run.shares import Share, moved_layers
+
+HEALTHY_STEPS_MIN = 4  # a shorter period gives the healthy rate only if no other can
+
+
+class Change(StrEnum):
+    START = "start"
+    FAILURE = "failure"
+    LEAVE = "leave"
+    JOIN = "join"
+    ROLLBACK = "rollback"
+    STRAGGLER = "straggler"
+    NORMAL_SPEED = "normal speed"
+    MOVED_LAYERS = "moved layers"
+    NEW_PLAN = "new plan"
+
+
+@dataclass(frozen=True, slots=True)
+class Cause:
+    kind: Change
+    text: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PeriodClocks:
+    min_mhz: int
+    max_mhz: int
+    gain: float | None  # in rate over nominal clocks, 0.05 for 5 %; None if the events don't tell
+    simulated: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Period:
+    """The steps between two changes. Rates are medians without the first step, which bears the cost of the change."""
+
+    first_step: int
+    last_step: int
+    shares: tuple[Share, ...]  # one for each worker, in order of rank
+    slow_ranks: tuple[int, ...]
+    causes: tuple[Cause, ...]
+    first_step_s: float | None  # from the commit before it; None for the first step of a run
+    steps_per_s: float | None  # None if it has a single step
+    tokens_per_s: float | None  # also None if the engine counts no tokens
+    clocks: PeriodClocks | None
+
+    @property
+    def num_steps(self) -> int:
+        return self.last_step - self.first_step + 1
+
+    @property
+    def rate(self) -> float | None:
+        return self.tokens_per_s or self.steps_per_s
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Throughput:
+    """Rates are per second, in tokens if the engine counts them and otherwise in steps."""
+
+    periods: tuple[Period, ...]
+    rate: float | None  # over all periods, with the time that the changes have cost
+    healthy_rate: float | None  # with as many workers as at the start, and no straggler
+
+    def share_of_healthy(self, rate: float | None) -> float | None:
+        return rate / self.healthy_rate if rate and self.healthy_rate else None
+
+
+@dataclass(frozen=True, slots=True)
+class _Setup:
+    """A step is computed by these workers, of which some are slow; both are by worker id."""
+
+    shares: Mapping[str, Share]
+    slowdowns: Mapping[str, float]
+
+
+def throughput_of(history: History, rates: Sequence[Rate]) -> Throughput:
+    periods = tuple(_periods(history, {rate.step: rate for rate in rates}))
+    return Throughput(periods=periods, rate=_overall_rate(periods), healthy_rate=_healthy_rate(periods))
+
+
+def _periods(history: History, rates: Mapping[int, Rate]) -> Iterator[Period]:
+    commits: dict[int, list[Commit]] = {}
+    for commit in history.commits:
+        commits.setdefault(commit.step, []).append(commit)
+    setups = _Setups(history)
+    dead = {member.worker_id for member in history.members if member.lost}
+    repeated_from = {event.to + 1 for event in history.went_back}
+    is_simulated = any(clock.simulated for clock in history.clocks)
+    before = None
+    for setup, group in groupby(sorted(commits), key=lambda step: setups.advance(commits[step])):
+        steps = list(group)
+        timed = [rates[step] for step in steps[1:] if step in rates]
+        whole_steps = [commits[step] for step in steps[1:] or steps]
+        yield Period(
+            first_step=steps[0],
+            last_step=steps[-1],
+            shares=_with_counts(setup.shares, whole_steps),
+            slow_ranks=tuple(sorted(setup.shares[worker_id].rank for worker_id in setup.slowdowns)),
+            causes=_causes(before, setup, dead, is_rollback=steps[0] in repeated_from),
+            first_step_s=rates[steps[0]].seconds if steps[0] in rates else None,
+            steps_per_s=median(1 / rate.seconds for rate in timed) if timed else None,
+            tokens_per_s=median([rate.tokens_per_s for rate in timed] or [0.0]) or None,
+            clocks=_clocks(whole_steps, is_simulated=is_simulated),
+        )
+        before = setup
+
+
+def _in_force_from(event: Recovered | Slow | Replanned) -> tuple[int, int]:
+    """Give the view and the first step to which an event applies."""
+    return event.epoch, event.step + (not isinstance(event, Replanned))
+
+
+class _Setups:
+    """Follows the events that change a setup, step by step."""
+
+    def __init__(self, history: History) -> None:
+        events = (*history.recovered, *history.slow, *history.replanned)
+        self._pending = deque(sorted(events, key=lambda event: (_in_force_from(event), event.t)))
+        self._members = {view.epoch: {rank: worker for rank, worker, _ in view.members} for view in history.views}
+        self._shares: dict[str, Share] = {}
+        self._slowdowns: dict[str, float] = {}
+        # A loop's newcomer is a member while it catches up. Workers whose events lie on other disks count at once.
+        founders = history.views[0].worker_ids() if history.views else frozenset[str]()
+        self._catching_up = set(history.writers - founders)
+
+    def advance(self, commits: Sequence[Commit]) -> _Setup:
+        """Go on to the step with these commits, and return its setup."""
+        epoch = max(commit.voted for commit in commits)
+        while self._pending and _in_force_from(self._pending[0]) <= (epoch, commits[0].step):
+            self._apply(self._pending.popleft())
+        self._catching_up.difference_update(commit.worker_id for commit in commits)
+        members = self._members.get(epoch) or {commit.rank: commit.worker_id for commit in commits}
+        shares = {
+            worker_id: self._shares.get(worker_id) or Share(rank)
+            for rank, worker_id in sorted(members.items())
+            if worker_id not in self._catching_up
+        }
+        return _Setup(shares, {worker: self._slowdowns[worker] for worker in shares if worker in self._slowdowns})
+
+    def _apply(self, event: Recovered | Slow | Replanned) -> None:
+        members = self._members.get(event.epoch, {})
+        if isinstance(event, Recovered):
+            self._shares[event.worker_id] = Share(event.rank, event.stage, tuple(event.layers), event.micro_batches)
+        elif isinstance(event, Replanned):
+            self._shares |= {members[share.rank]: share for share in event.shares if share.rank in members}
+        elif event.target_rank in members:
+            self._apply_slow(event, members)
+
+    def _apply_slow(self, event: Slow, members: Mapping[int, str]) -> None:
+        target = members[event.target_rank]
+        if event.slow:
+            self._slowdowns[target] = event.factor
+        else:
+            self._slowdowns.pop(target, None)
+        if event.micro_batches and event.micro_batches[0] != event.micro_batches[-1]:
+            # runs of earlier releases have no `replanned` that would tell the others' new shares
+            for worker_id in self._shares.keys() & members.values():
+                count = event.micro_batches[-1] if worker_id == target else None
+                self._shares[worker_id] = self._shares[worker_id]._replace(micro_batches=count)
+
+
+def _with_counts(shares: Mapping[str, Share], steps: Sequence[Sequence[Commit]]) -> tuple[Share, ...]:
+    """Take the numbers of micro-batches that no plan tells from the losses of the fullest step."""
+    fullest = max(steps, key=lambda commits: sum(len(commit.micro_batches) for commit in commits))
+    counts = {commit.worker_id: len(commit.micro_batches) for commit in fullest}
+    completed = []
+    for worker_id, share in shares.items():
+        count = counts.get(worker_id)
+        is_told_by_losses = count or share.stage is None  # only the last stage of a pipeline has losses
+        is_filled = share.micro_batches is None and is_told_by_losses
+        completed.append(share._replace(micro_batches=count) if is_filled else share)
+    return tuple(completed)
+
+
+def _causes(before: _Setup | None, after: _Setup, dead: set[str], *, is_rollback: bool) -> tuple[Cause, ...]:
+    if is_rollback:
+        return (Cause(Change.ROLLBACK, "repeated after a rollback"),)
+    if before is None:
+        return (Cause(Change.START, "start"),)
+    gone = before.shares.keys() - after.shares.keys()
+    slowed = {worker for worker, _ in after.slowdowns.items() - before.slowdowns.items()}
+    factor = max((after.slowdowns[worker] for worker in slowed), default=1.0)
+    changes = (
+        (Change.FAILURE, gone & dead, "died"),
+        (Change.LEAVE, gone - dead, "left"),
+        (Change.JOIN, after.shares.keys() - before.shares.keys(), "joined"),
+        (Change.STRAGGLER, slowed, f"found {'up to ' * (len(slowed) > 1)}{factor:.3g}x slower"),
+        (Change.NORMAL_SPEED, before.slowdowns.keys() - after.slowdowns.keys() - gone, "back to normal speed"),
+    )
+    shares = {**before.shares, **after.shares}
+    causes = [
+        Cause(kind, f"{numbered('rank', sorted(shares[worker].rank for worker in workers))} {verb}")
+        for kind, workers, verb in changes
+        if workers
+    ]
+    if moved := moved_layers([*before.shares.values()], [*after.shares.values()]):
+        causes.append(Cause(Change.MOVED_LAYERS, f"{numbered('layer', moved)} moved"))
+    return tuple(causes) or (Cause(Change.NEW_PLAN, "new plan"),)
+
+
+def _clocks(steps: Sequence[Sequence[Commit]], *, is_simulated: bool) -> PeriodClocks | None:
+    commits = [commit for commits in steps for commit in commits]
+    # each worker's last clock counts, as those of the plan before may last for a step or two
+    clocks = {commit.worker_id: commit.mhz for commit in commits if commit.mhz is not None}.values()
+    if not clocks:
+        return None
+    times = [(commit.step_nominal_s, commit.step_s) for commit in commits if commit.step_nominal_s and commit.step_s]
+    actual_s = sum(step_s for _, step_s in times)
+    gain = sum(nominal_s for nominal_s, _ in times) / actual_s - 1 if actual_s else None
+    return PeriodClocks(min_mhz=min(clocks), max_mhz=max(clocks), gain=gain, simulated=is_simulated)
+
+
+def _healthy_rate(periods: Sequence[Period]) -> float | None:
+    healthy = [
+        period
+        for period in periods
+        if period.rate and len(period.shares) == len(periods[0].shares) and not period.slow_ranks
+    ]
+    candidates = [period for period in healthy if period.num_steps >= HEALTHY_STEPS_MIN] or healthy
+    return candidates[0].rate if candidates else None
+
+
+def _overall_rate(periods: Sequence[Period]) -> float | None:
+    """Count the first step of each period as long as it took, and the others at the period's rate."""
+    timed = [(period.num_steps - 1, period.steps_per_s, period.rate or 0.0) for period in periods if period.steps_per_s]
+    if not timed:
+        return None
+    first_steps_s = [period.first_step_s for period in periods if period.first_step_s]
+    num_steps = sum(steps for steps, _, _ in timed)
+    seconds = sum(steps / steps_per_s for steps, steps_per_s, _ in timed)
+    work_per_step = sum(steps * rate / steps_per_s for steps, steps_per_s, rate in timed) / num_steps
+    return work_per_step * (num_steps + len(first_steps_s)) / (seconds + sum(first_steps_s))

@@ -1,0 +1,67 @@
+"""Describes how the work of a step is shared out, in the same words while a job runs and in its report."""
+
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+from elaswave.base.formatting import min_to_max, numbered
+
+COUNTS_SHOWN_MAX = 4  # a stage with more workers is shown by its smallest and largest share
+
+
+class Share(NamedTuple):
+    """One worker computes this part of every step."""
+
+    rank: int
+    stage: int | None = None  # None if the model isn't cut into layers, or the worker is idle
+    layers: tuple[tuple[int, int], ...] = ()  # ranges: first layer, and last layer plus one
+    micro_batches: int | None = None  # None if the events don't tell
+
+
+def by_stage(shares: Sequence[Share]) -> list[list[Share]]:
+    """Group the workers by stage; a job without stages has a single group."""
+    stages: dict[int, list[Share]] = {}
+    for share in shares:
+        if share.stage is not None:
+            stages.setdefault(share.stage, []).append(share)
+    return [stages[stage] for stage in sorted(stages)] or [list(shares)]
+
+
+def ranges_text(layers: Iterable[tuple[int, int]]) -> str:
+    return ", ".join(min_to_max((start, stop - 1)) for start, stop in layers)
+
+
+def layers_text(shares: Sequence[Share]) -> str:
+    """List the layers by stage, as in `0-4 | 5-7`; the replicas of a stage may be cut differently."""
+    cuts = (sorted({share.layers for share in stage if share.layers}) for stage in by_stage(shares))
+    return " | ".join(" or ".join(map(ranges_text, variants)) for variants in cuts)
+
+
+def micro_batches_text(shares: Sequence[Share]) -> str:
+    """List the workers' micro-batches by stage, as in `8+8 | 16`."""
+    return " | ".join(_counts_text([share.micro_batches for share in stage]) for stage in by_stage(shares))
+
+
+def _counts_text(counts: Sequence[int | None]) -> str:
+    if len(counts) <= COUNTS_SHOWN_MAX:
+        return "+".join("?" if count is None else str(count) for count in counts)
+    known = [count for count in counts if count is not None]
+    return f"{min_to_max(known)} each" if known else "?"
+
+
+def moved_layers(before: Sequence[Share], after: Sequence[Share]) -> list[int]:
+    """Find the layers that a stage has gained."""
+    held = _stages_and_layers(before)
+    return sorted({layer for _, layer in _stages_and_layers(after) - held}) if held else []
+
+
+def _stages_and_layers(shares: Sequence[Share]) -> set[tuple[int | None, int]]:
+    ranges = {(share.stage, layer_range) for share in shares for layer_range in share.layers}
+    return {(stage, layer) for stage, layer_range in ranges for layer in range(*layer_range)}
+
+
+def new_plan_line(step: int, before: Sequence[Share], after: Sequence[Share]) -> str:
+    """Tell the plan that holds from a step on, and which layers it has moved."""
+    moved = moved_layers(before, after)
+    change = f"{numbered('layer', moved)} moved; " if moved else ""
+    layers = f"layers {layers_text(after)}, " if moved or len(by_stage(after)) > 1 else ""
+    return f"{change}the plan from step {step}: {layers}micro-batches {micro_batches_text(after)}"
