@@ -241,7 +241,7 @@ def _view_labels(report: RunReport, x: Axis, top: float) -> Markup:
     last = -100.0
     for view in report.history.views:
         at = x(view.t - report.history.started_t)
-        if at - last > 60 and at < x.end - 30:
+        if at - last > 80 and at < x.end - 30:
             title = el("title", view.reason)
             pieces.append(el("text", title, f"view {view.epoch}", x=at + 3, y=top - 8, class_="tick"))
             last = at
@@ -284,7 +284,7 @@ BLOCK_NAMES = {
     FORWARD: "forward",
     BACKWARD: "backward",
     WEIGHTS: "gradients of weights, deferred",
-    SHARED: "reduce to commit",
+    SHARED: "gradient sum and update",
     RECOVERY: "recovery",
 }
 TIMELINE_LEGEND = markup.legend("t-", {**BLOCK_NAMES, "bubble": "waits"})

@@ -55,7 +55,7 @@ def page(report: RunReport) -> str:
         sections.append(_changes(report))
     origin = "Made from the events in this folder. "
     footer = el("footer", origin, el("code", "trace.json"), " opens in ui.perfetto.dev.")
-    main = el("main", *sections, _evidence(report), _reproduce(report), footer)
+    main = el("main", *sections, _evidence(report), _reproduce(report), footer, class_="report")
     return document(f"{report.history.name or 'run'}: ElasWave report", main)
 
 
@@ -192,7 +192,7 @@ def _loss(report: RunReport) -> Markup:
 def _members(report: RunReport) -> Markup:
     return section(
         "Workers and throughput",
-        "A rank is a slot; the worker is the process that holds it.",
+        "A rank is a slot, and a worker is the process that holds it. Each change of workers begins a new view.",
         legend("k-", MEMBERS_LEGEND),
         charts.members_chart(report),
         el("h3", f"{report.rate_unit.capitalize()} per second, step by step"),

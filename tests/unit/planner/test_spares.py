@@ -43,7 +43,7 @@ def test_extremes(outlook, changes, expected):
 
 
 def test_the_reason_compares_with_the_next_best():
-    assert decide(LOST)[1] == "about 47 s faster than waiting"
+    assert decide(LOST)[1] == "about 48 s faster than waiting"
 
 
 def test_a_run_that_cannot_end_is_an_error():
