@@ -89,3 +89,10 @@ def test_a_loaded_model_survives_the_failure_of_a_stage(folder: Path, kind: str,
             assert set(re.findall(r"weights \S+", job.log())) == {*weights}
     assert digests(history) == reference
     assert (len(reference), len(history.faults)) == (6, 3)
+
+
+def test_importances_of_tied_weights(starter: Starter, folder: Path) -> None:
+    """The first failure is in a step that measures."""
+    options = {"strength": 5, "task_ends": [3], "fisher_steps": 2, "per_sample": "true"}
+    ewc = ("--optimizer.name=ewc", *(f"--optimizer.options.{key}={value}" for key, value in options.items()))
+    check(starter, folder, (*MODELS["tied gpt"], "--training.micro_batch_size=1", *ewc))

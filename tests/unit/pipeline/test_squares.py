@@ -18,14 +18,12 @@ from support.stages import (
     layers_of,
     same_sums,
     sums_of,
-    units_of,
-    whole_stage,
 )
 from torch import nn
 from torch.nn import functional
 
 from elaswave.engines.layers.models.transformer import KeyedDropout
-from elaswave.errors import ConfigError, NumericsError
+from elaswave.errors import NumericsError
 
 DEPTH, WIDTH, TARGETS = 4, 6, 3
 MEASURED = 2
@@ -45,10 +43,13 @@ class Twice(nn.Module):
 
 
 class Chain:
-    """A few of them."""
+    """A few of them; three share a matrix, and two a vector."""
 
     def layers(self) -> list[nn.Module]:
-        return [Twice(number) for number in range(DEPTH)]
+        layers = [Twice(number) for number in range(DEPTH)]
+        layers[3].mix.weight = layers[2].mix.weight = layers[0].mix.weight
+        layers[3].norm.weight = layers[1].norm.weight
+        return layers
 
     def loss_sum(self, output: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
         return functional.cross_entropy(output.float().flatten(0, 1), targets.flatten(), reduction="sum")
@@ -108,8 +109,7 @@ def test_other_steps_add_gradients():
 @settings(deadline=None, max_examples=15)
 @given(data=st.data())
 def test_any_legs_and_any_order_give_the_bits_of_one_leg(data):
-    layers = layers_of(Chain())
-    members = [stage(layers=layers, checkpointing=data.draw(st.booleans())) for _ in range(2)]
+    members = [stage(checkpointing=data.draw(st.booleans())) for _ in range(2)]
     routes = []
     for _ in range(MICRO_BATCHES):
         bounds = [0, *sorted(data.draw(st.sets(st.integers(1, DEPTH - 1)))), DEPTH]
@@ -133,12 +133,16 @@ def test_what_is_to_be_added_at_once_waits_for_its_other_parts():
 
 
 def test_a_square_that_is_infinite_is_named():
-    alone = stage(units_of(layers_of(Chain()), range(DEPTH)))
+    alone = stage()
     alone.enable_squares(lambda step: True, 10**80)
     with pytest.raises(NumericsError, match="micro-batch 0 has a gradient of inf"):
         compute([alone], [(0, 0, DEPTH)], 0, step=MEASURED)
 
 
-def test_weights_that_layers_share_are_refused():
-    with pytest.raises(ConfigError, match=r"model.tied.*don't support shared weights"):
-        whole_stage().enable_squares(lambda step: True, 8)
+@pytest.mark.parametrize("lost", [1, 2, 3])
+def test_layers_whose_sums_were_lost_are_computed_again_alone(lost):
+    members = [stage(), stage()]
+    for micro_batch in range(MICRO_BATCHES):
+        for missing in ((lost, DEPTH), (0, lost)):
+            compute(members, [(0, 0, 2), (1, 2, DEPTH)], micro_batch, (missing,), MEASURED)
+    assert same_sums(sums_of(members), reference())

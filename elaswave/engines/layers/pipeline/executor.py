@@ -323,8 +323,7 @@ class Executor:
             self._device_messages.send(outputs, peer, tag)
             return
         self._send_tensors(outputs, peer, tag + 1, encode_header(outputs))
-        with_gradient = [tensor for tensor in outputs if tensor.requires_grad]
-        self._gradient_shapes[op.micro_batch, op.start] = shapes_of(with_gradient)
+        self._gradient_shapes[op.micro_batch, op.start] = self._stage.gradient_shapes(op.micro_batch, op.start, outputs)
 
     def _send_gradient(self, op: Operation, peer: int, gradients: Tensors) -> None:
         send = self._send_tensors if self._device_messages is None else self._device_messages.send

@@ -1,7 +1,7 @@
 """Make the modules of a layer compute the same bits for a micro-batch on any worker."""
 
 import hashlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
@@ -129,6 +129,17 @@ class DeferredProducts:
     def compute(self, sink: GradientSink) -> None:
         while self._products:
             _compute_product(*self._products.pop(0), sink)
+
+    @torch.no_grad()
+    def compute_for(self, parameters: Container[torch.Tensor | None], sink: GradientSink) -> None:
+        """Compute only the products that have one of these parameters as their weight or bias."""
+        products = self._products
+        self._products = []
+        for product in products:
+            if product[0] in parameters or product[1] in parameters:
+                _compute_product(*product, sink)
+            else:
+                self._products.append(product)
 
 
 _active_deferred: DeferredProducts | None = None

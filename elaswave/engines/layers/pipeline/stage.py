@@ -21,6 +21,7 @@ from elaswave.engines.layers.pipeline.embeddings import protect_layer
 from elaswave.engines.layers.pipeline.experts import Loads, counting_loads
 from elaswave.engines.layers.pipeline.gradients import SquaringSink, StageGradients, SummingSink, SumTarget
 from elaswave.engines.layers.pipeline.layers import Layers
+from elaswave.engines.layers.pipeline.messages import Shapes, shapes_of
 from elaswave.engines.layers.pipeline.meter import DeviceMeter, Meter
 from elaswave.engines.layers.pipeline.mirror import Mirror
 from elaswave.engines.layers.pipeline.modules import (
@@ -32,8 +33,8 @@ from elaswave.engines.layers.pipeline.modules import (
     cast,
 )
 from elaswave.engines.layers.pipeline.table import BucketKey, Buckets
+from elaswave.engines.layers.pipeline.ties import TiedGradients
 from elaswave.engines.layers.pipeline.weights import DeviceWeights, Weights, move_to_device
-from elaswave.errors import ConfigError
 from elaswave.state.numerics.flat_sums import Accumulator
 
 if TYPE_CHECKING:
@@ -52,6 +53,7 @@ class Pass:
     missing: tuple[Range, ...]
     expert_loads: Loads
     sums_squares: bool = False  # sum the squares of gradients instead
+    ties: TiedGradients | None = None  # only if squares are summed
     gradients: dict[torch.Tensor, torch.Tensor] = field(default_factory=dict)
     deferred: DeferredProducts = field(default_factory=DeferredProducts)
 
@@ -232,9 +234,6 @@ class Stage:
 
     def enable_squares(self, sums_squares: Callable[[int], bool], samples_per_step: int) -> None:
         """In the steps for which `sums_squares` is true on all workers, sum squared gradients of single samples."""
-        if len(self.layers.table.users) > self.layers.num_layers:
-            why = "squared gradients per sample don't support shared weights; use false"
-            raise ConfigError("model.tied", True, why)
         self.sums_squares = sums_squares
         self._square_scale = samples_per_step**0.5
 
@@ -283,12 +282,14 @@ class Stage:
         with refusing_changes(watches), torch.set_grad_enabled(needs_gradients):
             outputs = self._seeded_layers.compute_seeded(range(start, stop), modules.tensors_in(x), compute)
         if needs_gradients:
+            sums_squares = self.sums_squares(step)
             self._passes[micro_batch, start] = Pass(
                 inputs=incoming,
                 ends=tuple(get_gradient_edge(x) for x in outputs if x.requires_grad),
                 missing=missing,
                 expert_loads=expert_loads,
-                sums_squares=self.sums_squares(step),
+                sums_squares=sums_squares,
+                ties=TiedGradients(self.layers.table, self._parameters, start, stop, missing) if sums_squares else None,
             )
         return outputs
 
@@ -305,6 +306,14 @@ class Stage:
         return x
 
     # -- backward ----------------------------------------------------------------------------------------------
+
+    def gradient_shapes(self, micro_batch: int, start: int, outputs: Tensors) -> Shapes:
+        """Return the shapes of what the next leg will send back for the outputs of a forward pass."""
+        shapes = shapes_of([tensor for tensor in outputs if tensor.requires_grad])
+        leg = self._passes.get((micro_batch, start))
+        if leg is None or leg.ties is None or not leg.ties.received_sizes:
+            return shapes
+        return [*shapes, (torch.float32, (sum(leg.ties.received_sizes.values()),))]
 
     def backward_input(
         self,
@@ -323,16 +332,29 @@ class Stage:
         leg = self._passes[micro_batch, start]
         if self._uses_checkpointing:
             self._streams.select(step, self._source.ids(step, micro_batch))
+        if at_once and not leg.sums_squares:
+            leg.deferred = DeferredProducts(self._summing_sink(micro_batch, start, stop, leg.missing))
+        if leg.ties is None:
+            return self._backward(leg, start, stop, gradients)
+        tied_parts = None
+        if leg.ties.received_sizes:
+            tied_parts = copy_to_device(gradients[-1], self.device)
+            gradients = gradients[:-1]
+        input_gradients = self._backward(leg, start, stop, gradients)
+        return *input_gradients, *leg.ties.add_up(tied_parts, leg.gradients, leg.deferred)
+
+    def _backward(self, leg: Pass, start: int, stop: int, gradients: Sequence[torch.Tensor | None]) -> Tensors:
         is_last_leg = stop == self.layers.num_layers
         inputs = [x for x in leg.inputs if x.requires_grad]
         layers = within(leg.missing, start, stop)
         parameters = [
             parameter for layer in layers for parameter, _ in self._parameters[layer] if parameter.requires_grad
         ]
+        if leg.ties is not None:  # an earlier layer may need their parts, although their own layers are summed
+            tied = [parameter for parameter, _ in leg.ties.uses if parameter.requires_grad]
+            parameters = [*dict.fromkeys([*parameters, *tied])]
         if not leg.ends or not (inputs or parameters):
             return tuple(torch.zeros_like(x) for x in inputs)
-        if at_once and not leg.sums_squares:
-            leg.deferred = DeferredProducts(self._summing_sink(micro_batch, start, stop, leg.missing))
         output_gradients = None if is_last_leg else copy_to_device(gradients, self.device)
         results = modules.backward(leg.ends, output_gradients, [*inputs, *parameters], leg.deferred)
         for parameter, gradient in zip(parameters, results[len(inputs) :], strict=True):
