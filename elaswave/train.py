@@ -36,12 +36,18 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def _train(argv: Sequence[str]) -> None:
     from elaswave.config import load_command
+    from elaswave.engines.layers.models.completion import complete, unused_tokenizer_warning
+    from elaswave.run.run_folder import current_run_folder
 
-    config = load_command(argv, "elaswave.train")
+    config = complete(load_command(argv, "elaswave.train"), current_run_folder())
     from elaswave.core import session  # import torch only after the config was checked
     from elaswave.faults.injector import open_probe
 
     _name_skipped(config)
+    if os.environ.get("RANK", "0") == "0" and (warning := unused_tokenizer_warning(config)):
+        log.warning(warning)
+    if current_run_folder() is None and config.checkpoint.save_last and not config.checkpoint.every_steps:
+        log.warning("the model will not be saved, as there is no run folder; start with `elaswave launch` or torchrun")
     recorder = session.open_recorder(config)
     train(config, recorder=recorder, probe=open_probe(recorder))
 
@@ -51,9 +57,13 @@ def train(config: "Config", *, recorder: "Recorder | None" = None, probe: "Probe
     from elaswave.engines.layers.build import optimizer_maker, schedule_of
     from elaswave.engines.layers.data.dataset import build_dataset
     from elaswave.engines.layers.models.build import build_model
+    from elaswave.engines.layers.models.completion import complete
     from elaswave.job import connect_job
+    from elaswave.run.run_folder import current_run_folder
 
+    config = complete(config, current_run_folder())
     with connect_job(config, recorder=recorder, probe=probe) as job:
+        job.member.checkpoints.keep_last_step()
         dataset = build_dataset(config)
         model = job.pipeline(build_model(config.model, config.training.seed), dataset)
         model.hands_back = False  # the model isn't used after the loop

@@ -18,6 +18,7 @@ from elaswave.cli.rehearsal import rehearse
 from elaswave.cli.trace import check_replay, run_on_trace
 from elaswave.config import Config, check_file, load
 from elaswave.config.given import SETTINGS_VARIABLE, given_to_launcher, settings_among
+from elaswave.engines.layers.models.completion import complete
 from elaswave.errors import ConfigError
 from elaswave.faults.hosts import Hosts
 from elaswave.faults.scenario import FAULTS, replay_in
@@ -78,7 +79,7 @@ def launch(argv: Sequence[str], *, brief: bool = False) -> Outcome:
         from elaswave.engines.deepspeed.settings import overrides_of
 
         overrides = [*overrides_of(arguments.deepspeed, arguments.workers), *overrides]
-    config = load(arguments.config, overrides)
+    config = complete(load(arguments.config, overrides))
     preflight.check_config(config)
     overrides = [*overrides, *_resume_override(config)]
     if replay is not None:

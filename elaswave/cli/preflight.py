@@ -8,6 +8,7 @@ from contextlib import closing
 from pathlib import Path
 
 from elaswave.base import releases
+from elaswave.base.bundled import path_or_bundled
 from elaswave.base.plugins import import_named
 from elaswave.base.processes import port_holder
 from elaswave.config import FILE_SOURCES, MODELS, OPTIMIZERS, Collectives, Config, check_file, check_paths, read_toml
@@ -56,7 +57,7 @@ def check_torch(command: Sequence[str]) -> None:
 
 def check_config(config: Config) -> None:
     check_paths(config)
-    if config.data.tokenizer:
+    if config.data.tokenizer and not tokens.uses_model_tokenizer(config):
         check_file("data.tokenizer", config.data.tokenizer)
     for key, source, name in data_sources(config):
         if source in FILE_SOURCES:
@@ -73,7 +74,7 @@ def data_sources(config: Config) -> list[tuple[str, str, str]]:
 
 
 def _check_source(config: Config, key: str, source: str, name: str) -> None:
-    path = Path(name)
+    path = path_or_bundled(name)
     if not path.exists():
         raise ConfigError(key, name, "no such file or folder")
     if not os.access(path, os.R_OK):

@@ -23,6 +23,14 @@ from elaswave.errors import ConfigError
 
 FORMER_DEFAULTS: Mapping[str, Mapping[str, Any]] = {"training": {"denormals": Denormals.KEEP.value}}
 """Former behaviour, for settings whose default differs from it."""
+OTHER_PARALLELISMS = {
+    ("tp", "tensor"): "pipelines have no tensor parallelism; a sharded model has it, see docs/sharded.md",
+    ("cp", "context", "sp", "sequence"): "pipelines have no context or sequence parallelism; see docs/sharded.md",
+    ("ep", "expert"): "pipelines have no expert parallelism; see docs/sharded.md",
+    ("pp", "pipeline"): "unknown key; the number of pipeline stages is parallelism.stages",
+    ("dp", "data"): "leave it out: workers beyond parallelism.stages are data parallel",
+}
+"""Answers to the keys of other frameworks, by their first word."""
 
 
 def check_file(key: str, path: str | Path, *, suffix: str = "", may_be_pipe: bool = True) -> None:
@@ -189,10 +197,18 @@ def _as_config_error(problem: ErrorDetails) -> ConfigError:
         return cause
     key = ".".join(str(part) for part in problem["loc"])
     if problem["type"] == "extra_forbidden":
-        return ConfigError(
-            key, problem["input"], f"unknown key; {did_you_mean(key, setting_names())}{_known_keys(problem['loc'])}"
-        )
+        return ConfigError(key, problem["input"], _explain_unknown(key, problem["loc"]))
     return ConfigError(key, problem["input"], problem["msg"][:1].lower() + problem["msg"][1:])
+
+
+def _explain_unknown(key: str, location: tuple[int | str, ...]) -> str:
+    if location[0] == "parallelism":
+        first_word = str(location[-1]).lower().partition("_")[0]
+        for words, explanation in OTHER_PARALLELISMS.items():
+            if first_word in words:
+                return explanation
+    names = [name for name in setting_names() if "." in name or len(location) == 1]
+    return f"unknown key; {did_you_mean(key, names)}{_known_keys(location)}"
 
 
 def _known_keys(location: tuple[int | str, ...]) -> str:

@@ -23,7 +23,10 @@ class Checkpoint(Section):
     """Checkpoints on disk or in object storage."""
 
     every_steps: Count = 0
-    """Steps between checkpoints; another one follows the last step. 0: write none."""
+    """Steps between checkpoints; another one follows the last step. 0: write none, but see `save_last`."""
+    save_last: Annotated[bool, Field(repr=False)] = True  # see `Data.encoding`
+    """Without `every_steps`, the run of a config still [keeps its last step](checkpoints.md#the-last-step-of-a-config).
+    The default is false if you set `every_steps` to 0 yourself. Scripts ignore it."""
     keep: PositiveInt = 2
     """Number of checkpoints to keep."""
     keep_older: Annotated[Count, Field(le=30, repr=False)] = 4
@@ -35,6 +38,12 @@ class Checkpoint(Section):
     resume: str = ""
     """Checkpoint to start from, or a run folder, for its newest; written by any number of workers. `auto`: the newest
     of this job, if there is one, so that the same command starts and resumes a run."""
+
+    @model_validator(mode="after")
+    def _follow_explicit_zero(self) -> Self:
+        if not self.every_steps and self.model_fields_set & {"every_steps", "save_last"} == {"every_steps"}:
+            self.__dict__["save_last"] = False  # remains a default: not added to the fields that were set
+        return self
 
     @property
     def num_older(self) -> int:
@@ -86,7 +95,7 @@ class Config(Section):
 
     @model_validator(mode="after")
     def _check_sections(self) -> Self:
-        steps = self.training.steps  # nothing may begin or end after the last one
+        steps = self.training.steps  # no task may begin or end after the last one
         if self.data.switches and self.data.switches[-1].step > steps:
             remedy = f"begins after the last step; raise training.steps = {steps}"
             raise ConfigError("data.switches", self.data.switches[-1].step, remedy)
@@ -98,9 +107,6 @@ class Config(Section):
             shorter = self.optimizer.model_copy()
             shorter.__dict__["warmup_steps"] = steps  # remains a default: not added to the fields that were set
             self.__dict__["optimizer"] = shorter
-        if self.optimizer.warmup_steps > steps:
-            remedy = f"must not exceed training.steps = {steps}"
-            raise ConfigError("optimizer.warmup_steps", self.optimizer.warmup_steps, remedy)
         # the optimizer of binary weights needs their temperature
         of_optimizer = self.optimizer.options.get("anneal_steps", 0)
         of_model = self.model.anneal_steps

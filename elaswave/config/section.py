@@ -1,8 +1,9 @@
 """The base of all sections of the settings, and the types of values that they share."""
 
-from typing import Annotated
+from enum import StrEnum
+from typing import Annotated, Literal, get_args, get_origin
 
-from pydantic import BaseModel, ConfigDict, Field
+from pydantic import BaseModel, ConfigDict, Field, ValidationInfo, field_validator
 
 PositiveInt = Annotated[int, Field(ge=1)]
 Count = Annotated[int, Field(ge=0)]
@@ -15,3 +16,18 @@ class Section(BaseModel):
     """Base of all sections: frozen, and unknown keys are errors."""
 
     model_config = ConfigDict(frozen=True, extra="forbid")
+
+    @field_validator("*", mode="before")
+    @classmethod
+    def _accept_any_case(cls, value: object, info: ValidationInfo) -> object:
+        if isinstance(value, str) and cls._is_choice(info.field_name or "", value.lower()):
+            return value.lower()
+        return value
+
+    @classmethod
+    def _is_choice(cls, key: str, word: str) -> bool:
+        """Tell whether a word is one of a setting's choices. Sections add those that no type lists."""
+        kind = cls.model_fields[key].annotation
+        if get_origin(kind) is Literal:
+            return word in get_args(kind)
+        return isinstance(kind, type) and issubclass(kind, StrEnum) and word in list(kind)

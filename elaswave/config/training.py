@@ -10,6 +10,7 @@ from elaswave.config.section import Count, Option, PositiveInt, Section, Share
 from elaswave.errors import ConfigError
 
 MODELS = ("binary", "encoder", "gpt", "mixer", "perceptron", "transformers")
+BYTE_VOCABULARY = 256
 DEEPSPEED_MODEL_NAME = "deepspeed"
 LOOP_MODEL_NAME = "loop"
 """`model.name` in the run folder of a DeepSpeed engine, and of a training loop written by the user."""
@@ -22,7 +23,10 @@ class Model(Section):
     """`gpt`, `encoder` (masked tokens), `mixer`, `perceptron` (image classifiers), `binary` (a perceptron with weights
     of +1 or -1), `transformers` (any causal language model of that package), or `package.module:Class`."""
     path: str = ""
-    """`transformers`: folder with the model's config.json, which sets its sizes, and optionally its weights."""
+    """`transformers`: a name on the Hugging Face Hub, or a folder with a config.json and optionally weights. Sizes,
+    vocabulary and tokenizer follow from it."""
+    revision: Annotated[str, Field(repr=False)] = ""  # see `Data.encoding`
+    """Branch, tag or commit of a model on the Hub; empty: the newest. A training keeps its first commit."""
     layers: PositiveInt = 4
     """Number of blocks."""
     width: PositiveInt = 128
@@ -31,8 +35,8 @@ class Model(Section):
     """Attention heads per block."""
     sequence_length: PositiveInt = 128
     """Tokens, or pixels, per sample."""
-    vocabulary: Annotated[int, Field(ge=256)] = 256
-    """Number of token ids or grey values; bytes need 256."""
+    vocabulary: Annotated[int, Field(ge=BYTE_VOCABULARY)] = BYTE_VOCABULARY
+    """Number of token ids or grey values; bytes need 256. Leave it out for `transformers`."""
     dropout: Share = 0.1
     """Probability of zeroing an activation."""
     tied: bool = False
@@ -52,6 +56,10 @@ class Model(Section):
     adapter_hold: Annotated[float, Field(ge=0)] = 0.0
     """Strength of the penalty on adapters that change important weights of `base`; 0: none."""
 
+    @classmethod
+    def _is_choice(cls, key: str, word: str) -> bool:
+        return (key == "name" and word in MODELS) or super()._is_choice(key, word)
+
     @model_validator(mode="after")
     def _check(self) -> Self:
         if self.width % self.heads:
@@ -65,6 +73,7 @@ class Model(Section):
         return self
 
 
+BINARY = "binary"  # value of `data.encoding` for files whose raw bytes are used
 FILE_SOURCES = ("datasets", "text", "tokens")  # they read `data.path`
 SOURCES = (
     "clusters",
@@ -88,6 +97,10 @@ class Switch(Section):
     path: str = ""
     """As `data.path`."""
 
+    @classmethod
+    def _is_choice(cls, key: str, word: str) -> bool:
+        return (key == "source" and word in SOURCES) or super()._is_choice(key, word)
+
 
 class Data(Section):
     """The data of `elaswave launch`."""
@@ -102,12 +115,17 @@ class Data(Section):
     column: str = "text"
     """`datasets`: column with the text, or with lists of token ids."""
     tokenizer: str = ""
-    """`text`, `datasets`: a tokenizer.json of Hugging Face `tokenizers`; without one, bytes are tokens."""
+    """`text`, `datasets`: a tokenizer.json of Hugging Face `tokenizers`, or the value of `model.path` for that model's,
+    which is [usually the default](pipeline.md#a-pretrained-model-in-a-config). Without one, bytes are tokens."""
     encoding: Annotated[str, Field(repr=False)] = ""  # keeps the repr of earlier releases
     """`text`, `datasets`: encoding of files that are not UTF-8 and declare none, such as `cp1252`; UTF-16 is detected.
     `binary`: train on the raw bytes of the files; only without a tokenizer."""
     switches: tuple[Switch, ...] = ()
     """Later tasks, in order of their first steps; each starts at the beginning of its data."""
+
+    @classmethod
+    def _is_choice(cls, key: str, word: str) -> bool:
+        return (key == "source" and word in SOURCES) or super()._is_choice(key, word)
 
     @model_validator(mode="after")
     def _check_sources(self) -> Self:
@@ -178,6 +196,10 @@ class Training(Section):
     threads: PositiveInt = 1
     """Torch threads per worker; fixed, because their number changes the results."""
 
+    @classmethod
+    def _is_choice(cls, key: str, word: str) -> bool:
+        return key == "device" or super()._is_choice(key, word)
+
     @model_validator(mode="after")
     def _check_batch(self) -> Self:
         if self.train_batch_size % self.micro_batch_size:
@@ -233,6 +255,10 @@ class Optimizer(Section):
     """`adamw`: decoupled weight decay."""
     decay: Decay = Decay.MATRICES
     """Parameters that weight decay applies to: `matrices` (no vectors such as biases) or `all`."""
+
+    @classmethod
+    def _is_choice(cls, key: str, word: str) -> bool:
+        return (key == "name" and word in OPTIMIZERS) or super()._is_choice(key, word)
 
     @model_validator(mode="after")
     def _check_rates(self) -> Self:

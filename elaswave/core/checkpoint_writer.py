@@ -237,10 +237,13 @@ class CheckpointWriter:
     def _fail(self, step: int, why: str, *, informs_user: bool) -> None:
         failure = step, _not_written(step, why)
         if informs_user and failure != self._failure and not self._is_silent:
-            self._recorder.emit(Error, message=failure[1], reason=UNSAVED)
-            tell_user(f"error: {failure[1]}")
+            self._tell_failure(failure[1])
         if step >= self._failure[0]:
             self._failure = failure
+
+    def _tell_failure(self, message: str) -> None:
+        self._recorder.emit(Error, message=message, reason=UNSAVED)
+        tell_user(f"error: {message}")
 
 
 class _Job:

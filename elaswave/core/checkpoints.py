@@ -16,9 +16,10 @@ from elaswave.core.carrier import gather_json
 from elaswave.core.checkpoint_writer import STILL_WRITING, CheckpointWriter
 from elaswave.core.identity import versions
 from elaswave.errors import ConfigError, WorkersDiffer
-from elaswave.launch.command import Command, short_path
+from elaswave.launch.command import Command, short_path, tell_user
 from elaswave.launch.stop_deadline import StopEstimate
 from elaswave.links.group import Group
+from elaswave.run.event_fields import Error
 from elaswave.run.events import Recorder
 from elaswave.run.run_folder import first_run_folder, utc_stamp
 from elaswave.state.checkpoint import folders
@@ -54,6 +55,7 @@ class Checkpoints(CheckpointWriter):
         origin_step: its step, which its name need not tell; 0 without one.
         script_advice: how to resume, if a framework writes the checkpoints.
         stop_estimate: how long it takes to stop and save.
+        keeps_only_last: checkpoints are off, but the step at which the job ends is saved.
     """
 
     def __init__(self, config: Config, run_folder: Path | None, recorder: Recorder) -> None:
@@ -65,6 +67,7 @@ class Checkpoints(CheckpointWriter):
         self._job_folder = checked_folder(config, run_folder)
         self._training = 0
         self._keeps_older = False
+        self.keeps_only_last = False
         self.format = Format(folders.newest_of_run, folders.prune)
         self.of_script = CheckpointWriter(recorder)
         self.origin: Path | None = None
@@ -77,6 +80,20 @@ class Checkpoints(CheckpointWriter):
     @property
     def are_on(self) -> bool:
         return self._config.every_steps > 0
+
+    @property
+    def saves_at_end(self) -> bool:
+        return self.are_on or self.keeps_only_last
+
+    def keep_last_step(self) -> None:
+        """Follow `checkpoint.save_last`, for a job without a script that could save the model.
+
+        Nobody has asked for this checkpoint. So it stays out of `checkpoint.folder`, where it would replace those of
+        other runs, and the job doesn't fail without it.
+        """
+        if self._config.save_last and not self.are_on and self._run_folder is not None:
+            self.keeps_only_last = True
+            self._job_folder = self._run_folder / folders.LAST_SUBFOLDER
 
     def is_due(self, step: int) -> bool:
         return self.are_on and (step % self._config.every_steps == 0 or step == self.due_step)
@@ -96,15 +113,15 @@ class Checkpoints(CheckpointWriter):
     def is_unsaved(self, step: int, group: Group, timeout_s: float) -> bool:
         """Whether to write the last step; all earlier checkpoints are settled first. Collective."""
         if self.settle_all(group, timeout_s):
-            return self.are_on and step > self.saved_step
-        if self.are_on and step > self.saved_step:
+            return self.saves_at_end and step > self.saved_step
+        if self.saves_at_end and step > self.saved_step:
             self._fail(step, STILL_WRITING, informs_user=group.rank == 0)
         return False
 
     @property
     def why_unsaved(self) -> str:
         """The failure of the last checkpoint of either series; empty if both are complete."""
-        return self.last_failure or self.of_script.last_failure
+        return "" if self.keeps_only_last else self.last_failure or self.of_script.last_failure
 
     def set_training(self, number: int) -> None:
         """Select the checkpoints of the script's training with this index; each training has its own."""
@@ -181,8 +198,15 @@ class Checkpoints(CheckpointWriter):
             text = f"{self.folder} has checkpoints of an earlier run, up to step {step}, which this run will replace"
             log.warning(f"{text}; to resume instead: {self.resume_command(folders.AUTO)}")
 
+    def _tell_failure(self, message: str) -> None:
+        if not self.keeps_only_last:
+            super()._tell_failure(message)
+            return
+        self._recorder.emit(Error, message=message, is_warning=True)
+        tell_user(f"warning: {message}")
+
     def stop_message(self, step: int) -> str:
-        if not self.are_on:
+        if not self.saves_at_end:
             return (
                 "Nothing was saved, as checkpoint.every_steps is 0; with any other number the last step is saved, too."
             )
@@ -214,6 +238,7 @@ class Checkpoints(CheckpointWriter):
     def resume_command(self, checkpoint: Path | str) -> str:
         """Of several trainings in a script, each finds its own checkpoint only with `auto`."""
         finds_it = self._training or (self._config.resume == folders.AUTO and self._config.folder)
+        finds_it = finds_it and not self.keeps_only_last
         value = folders.AUTO if finds_it else short_path(checkpoint)
         return str(Command.of_this_job().resuming(value, self._config.resume))
 

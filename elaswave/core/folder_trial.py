@@ -118,6 +118,19 @@ class FolderTrial:
         if has_other_nodes:
             self._check_sharing(group, node if speaks_for_node else "", findings)
 
+    def is_shared(self, group: Group, folder: Path, timeout_s: float) -> bool:
+        """Tell whether all members see, each in its `folder`, a file that the first one writes. Collective."""
+        mark = gather_json(group, self._leave_mark(folder) if group.rank == 0 else "")[0]
+        if not mark:  # whoever writes there next learns why
+            return True
+        deadline = Deadline(min(timeout_s, SEEN_S))
+        while True:
+            rows = gather_json(group, [os.path.exists(folder / Path(mark).name), deadline.passed()])
+            is_seen, is_late = zip(*rows, strict=True)
+            if all(is_seen) or any(is_late):
+                return all(is_seen)
+            self._closing.wait(storage.POLL_S)
+
     @property
     def _host(self) -> str:
         return f"{os.uname().nodename} (rank {self._member.rank})"
@@ -128,7 +141,8 @@ class FolderTrial:
         if member.checkpoints.are_on and (folder := member.checkpoints.folder) is not None:
             places.append(Place(folder, "checkpoint.folder", is_needed=True, marks=folder))
         if member.run_folder is not None:
-            places.append(Place(member.run_folder, "run.folder"))
+            marks = member.run_folder if member.checkpoints.keeps_only_last else None
+            places.append(Place(member.run_folder, "run.folder", marks=marks))
         return places
 
     def _try_places(self, *, has_writer: bool, leaves_marks: bool) -> list[Finding]:

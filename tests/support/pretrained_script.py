@@ -17,7 +17,7 @@ KINDS = {
     "gemma": HEADS,
     "gemma2": HEADS | {"sliding_window": 4, "final_logit_softcapping": 0.3},
     "gemma3_text": HEADS | {"sliding_window": 4, "layer_types": ["sliding_attention", "full_attention"] * 2},
-    "gpt2": {"attn_pdrop": 0.0, "resid_pdrop": 0.0, "embd_pdrop": 0.0},
+    "gpt2": {"attn_pdrop": 0.0, "resid_pdrop": 0.0, "embd_pdrop": 0.0},  # a plain loop would draw other masks
     "deepseek_v3": EXPERTS | {"n_routed_experts": 5, "n_group": 1, "topk_group": 1, "first_k_dense_replace": 1}
     | {"num_key_value_heads": 4, "q_lora_rank": 8, "kv_lora_rank": 8}
     | {"qk_rope_head_dim": 4, "qk_nope_head_dim": 4, "v_head_dim": 8},

@@ -21,6 +21,11 @@ if TYPE_CHECKING:
     from elaswave.engines.layers.handles import ModelHandle
     from elaswave.state.checkpoint.tensors import CheckpointPart
 
+NO_SHARED_FOLDER = (
+    "the nodes don't share the run folder; put run.folder on shared storage, or set checkpoint.every_steps and "
+    "checkpoint.folder, or checkpoint.save_last = false"
+)
+
 
 class ArrivingShard(NamedTuple):
     """A shard that is still on its way from a device to the host."""
@@ -68,15 +73,25 @@ class ShardSaver:
         `timeout_s`, by default half the longest wait between members, limits the previous write, and again this one.
         """
         member = self._member
-        if not self._checkpoints.are_on:
+        if not self._checkpoints.saves_at_end:
             return
         if timeout_s is None:
             timeout_s = member.config.elasticity.collective_timeout_s / 2
         self.await_arrival()
         if self._checkpoints.is_unsaved(member.step, member.world(), timeout_s):
-            self._save(member.step)
+            if self._lacks_shared_folder(timeout_s / 4):
+                self._checkpoints.note_problem(member.step, NO_SHARED_FOLDER)
+            else:
+                self._save(member.step)
             self.await_arrival()
             self._checkpoints.settle(member.world(), timeout_s)
+
+    def _lacks_shared_folder(self, timeout_s: float) -> bool:
+        """Tell whether the parts would never meet. With checkpoints on, such a job is refused at its start."""
+        member = self._member
+        if not self._checkpoints.keeps_only_last or member.run_folder is None:
+            return False
+        return not member.folder_trial.is_shared(member.world(), member.run_folder, timeout_s)
 
     def save_before_failing(self) -> None:
         """Write this worker's part of the last step before it ends with an error; if all workers do, it is complete."""

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from elaswave.engines.layers.models.transformer import KeyedDropout, LayerSpec, use_keyed_dropouts
+from elaswave.engines.layers.models.transformer import KeyedDropout, LayerSpec, keep_attributes, use_keyed_dropouts
 from elaswave.engines.layers.pipeline.copies import copy_of
 from elaswave.errors import ConfigError
 
@@ -61,6 +61,7 @@ class WithForward(nn.Module):
 
     def __init__(self, inner: nn.Module, forward_fn: Callable[[nn.Module, Any], Any]) -> None:
         super().__init__()
+        keep_attributes(inner, self)
         self._inner = (inner,)  # a tuple, so that it does not count as a part of this module
         self._forward_fn = forward_fn
         self._parameters = inner._parameters

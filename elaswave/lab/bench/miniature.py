@@ -104,7 +104,8 @@ class MiniJob:
         self._suspicion_s = suspicion_s
         folder.mkdir(parents=True, exist_ok=True)
         (folder / "config.toml").write_text(config)
-        configured = ["-m", module, "--config", str(folder / "config.toml"), "--run.progress", "false", *overrides]
+        configured = ["-m", module, "--config", str(folder / "config.toml"), "--run.progress", "false"]
+        configured += ["--checkpoint.save_last", "false", *overrides]
         self._words = script or configured
         self._env = {"ELASWAVE_RUN_FOLDER": str(folder), **(variables or {})}
         if faults:

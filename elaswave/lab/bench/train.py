@@ -41,7 +41,7 @@ def program(word: str, config: "Config", folder: Path, **more: Any) -> tuple[tup
     folder.mkdir(parents=True, exist_ok=True)
     path = folder / "layers.toml"
     path.write_text(config_toml(config.model_dump(mode="json")))
-    return ("elaswave.train", "--config", str(path)), {}
+    return ("elaswave.train", "--config", str(path), "--checkpoint.save_last=false"), {}
 
 
 class Worker:

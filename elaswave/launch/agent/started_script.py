@@ -200,7 +200,7 @@ def _modules_of_trainer(words: Sequence[str]) -> Iterator[str]:
     """Modules that the trainer imports only with some settings. Wrong settings are ignored: the worker reports them."""
     with contextlib.suppress(ConfigError, SystemExit):
         config = load_command(words, TRAINER_MODULE)
-        if config.checkpoint.every_steps:
+        if config.checkpoint.every_steps or config.checkpoint.save_last:
             yield "elaswave.state.checkpoint.tensors"
         if config.training.activation_checkpointing:
             yield COMPILER

@@ -243,6 +243,7 @@ def temporary_folder() -> Iterator[Path]:
 
 
 SUBFOLDER = "checkpoints"  # subfolder of a run folder
+LAST_SUBFOLDER = "last"  # has the last step of a run without checkpoints; `AUTO` doesn't look there
 
 AUTO = "auto"  # value of `checkpoint.resume`: resume from the newest checkpoint of this job, if there is one
 
@@ -369,6 +370,7 @@ def resolve(path: str, run_folder: Path | None = None, damage: DamageCheck = unc
     if (folder / MANIFEST_FILE).is_file():
         return folder
     steps = list_checkpoints(folder) or list_checkpoints(folder / SUBFOLDER) or _in_configured_folder(folder)
+    steps = steps or list_checkpoints(folder / LAST_SUBFOLDER)
     steps = steps or [aside for aside in _replaced_by(folder) if (aside / MANIFEST_FILE).is_file()]
     if (chosen := _newest_whole(reversed(steps), damage)) is not None:
         return chosen

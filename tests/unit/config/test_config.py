@@ -25,7 +25,7 @@ from elaswave.errors import ConfigError
         ),
         ({"data": {"source": "text"}}, "data.path", "needs a path"),
         ({"optimizer": {"lr": 1e-4, "min_lr": 1e-3}}, "optimizer.min_lr", "must not exceed"),
-        ({"training": {"steps": 2}, "optimizer": {"warmup_steps": 5}}, "optimizer.warmup_steps", "must not exceed"),
+        ({"parallelism": {"tp": 2}}, "parallelism.tp", "no tensor parallelism"),
         ({"elasticity": {"heartbeat_s": 2.0}}, "elasticity.heartbeat_s", "half of elasticity.suspicion_s"),
         ({"elasticity": {"suspicion_s": 900.0}}, "elasticity.suspicion_s", "below elasticity.collective_timeout_s"),
         ({"elasticity": {"min_workers": 99}}, "elasticity.min_workers", "raise training.train_batch_size"),
@@ -184,8 +184,8 @@ def test_a_config_may_be_saved_by_any_editor(tmp_path: Path, encoding: str, end:
         (["--training.lr=3"], "did you mean optimizer.lr?"),
         (["--steps=5"], "did you mean training.steps?"),
         (["--zzz.q=5"], "unknown key; known here"),
-        (["--training.precision=BF16"], "should be 'fp32' or 'bf16'"),
-        (["--data.source=TEXT"], "did you mean text?"),
+        (["--training.precision=bfloat16"], "should be 'fp32' or 'bf16'"),
+        (["--data.source=txt"], "did you mean text?"),
         (["--training.steps=5,000"], "unable to parse string as an integer"),
         (["–training.steps=5"], "did you mean training.steps?"),
     ],
@@ -214,3 +214,22 @@ def test_a_path_that_nothing_reads_is_refused_for_jobs_whose_data_the_config_des
     assert load(tmp_path / "a.toml").data.path == "a.txt"  # a script may read it
     with pytest.raises(ConfigError, match=r"data.path = 'a.txt': data.source = 'stdlib' reads no files"):
         load_command(["--config", str(tmp_path / "a.toml")], "x")
+
+
+def test_choices_may_have_any_case_and_other_values_keep_theirs():
+    choices = ["training.numerics=EXACT", "training.device=CPU", "parallelism.schedule=1F1B", "model.name=GPT"]
+    choices += ["optimizer.name=AdamW", "elasticity.on_hang=Warn", "data.source=Digits"]
+    choices += ['data.switches=[{step = 2, source = "Permuted MNIST"}]']
+    assert load(None, [f"--{word}" for word in choices]) == load(None, [f"--{word.lower()}" for word in choices])
+    config = load(None, ["--model.name=my:GPT", "--model.path=GPT", "--run.name=EXACT"])
+    assert (config.model.name, config.model.path, config.run.name) == ("my:GPT", "GPT", "EXACT")
+
+
+def test_a_run_may_end_within_its_warm_up():
+    assert load("configs/train/gpt_tiny.toml", ["--training.steps=2"]).optimizer.warmup_steps == 5
+
+
+def test_an_explicit_zero_turns_the_last_save_off():
+    off = load(None, ["--checkpoint.every_steps=0"])
+    for config, expected in ((load(None), True), (off, False)):
+        assert config.checkpoint.save_last is from_mapping(config.model_dump()).checkpoint.save_last is expected

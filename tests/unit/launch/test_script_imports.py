@@ -20,9 +20,10 @@ def test_installed_modules_in_order(tmp_path: Path):
 @pytest.mark.parametrize(
     ("settings", "found"),
     [
-        ("", ()),
+        ("--checkpoint.save_last=false", ()),
+        ("--checkpoint.keep=2", ("elaswave.state.checkpoint.tensors",)),
         ("--checkpoint.every_steps=5", ("elaswave.state.checkpoint.tensors",)),
-        ("--training.activation_checkpointing=true", ("torch._dynamo",)),
+        ("--training.activation_checkpointing=true --checkpoint.save_last=false", ("torch._dynamo",)),
         ("--wrong.setting=1", ()),
     ],
 )

@@ -22,8 +22,10 @@ from elaswave.engines.layers.data.tokens import (
     describe_size,
     num_samples,
     open_tokens,
+    tokens_of_task,
 )
 from elaswave.engines.layers.data.torch_dataset import as_indexed_dataset
+from elaswave.engines.layers.models.completion import complete
 from elaswave.engines.layers.models.transformer import MASK
 from elaswave.errors import ConfigError
 
@@ -194,6 +196,7 @@ SOURCE_FACTORIES: Mapping[str, Callable[..., Dataset]] = Registry("data.source",
 
 
 def build_dataset(config: Config) -> Dataset:
+    config = complete(config)
     first = _open_task(config, config.data.source, config.data.path, "data", 0)
     if not config.data.switches:
         return first
@@ -212,7 +215,7 @@ def _open_task(config: Config, source: str, path: str, section: str, number: int
     elif source == "masked":
         dataset = _open_masked(config.model)
     else:
-        tokens = open_tokens(source, Path(path), config.data)
+        tokens = tokens_of_task(config, source, path)
         dataset = TokenDataset(tokens, config.model.sequence_length, config.model.vocabulary)
     key, value = (f"{section}.path", path) if source in FILE_SOURCES else (f"{section}.source", source)
     check_size(config, key, value, len(dataset), _describe_size(dataset))

@@ -16,16 +16,18 @@ from typing import Any
 
 import numpy as np
 
+from elaswave.base.bundled import path_or_bundled
 from elaswave.base.clock import Deadline
 from elaswave.base.encoding import detect, is_plain_utf8, read_text
 from elaswave.base.file_lock import locked
 from elaswave.base.files import write_file
 from elaswave.base.spelling import normalized_name
 from elaswave.config import Config, Data
+from elaswave.config.training import BINARY
 from elaswave.engines.layers.data.json_rows import extract_column
+from elaswave.engines.layers.models import hub
 from elaswave.errors import ConfigError
 
-BINARY = "binary"  # value of `data.encoding` for files whose raw bytes are used
 SKIPPED_NAMED_MAX = 5
 SNIFFED_BYTES = 4096  # bytes to read of each file to see whether it is text
 READ_SIZE = 1 << 20  # bytes or characters to read at once
@@ -445,6 +447,24 @@ HELD_BYTES_MAX = 16 << 20  # each process holds texts up to this size; larger on
 SCAN_TOKENS = 1 << 22  # tokens to check before the run; the others are checked when they are used
 
 
+def uses_model_tokenizer(config: Config) -> bool:
+    return config.model.name == "transformers" and config.data.tokenizer == config.model.path
+
+
+def tokens_of_task(config: Config, source: str, path: str) -> np.ndarray:
+    """Open the tokens of one task of a completed config."""
+    data = config.data
+    if uses_model_tokenizer(config):
+        data = data.model_copy(update={"tokenizer": str(hub.tokenizer_of(config.model))})
+        if source == "stdlib":
+            return cached_tokens(data, "text", Path(source), _stdlib_files())
+    return open_tokens(source, path_or_bundled(path), data)
+
+
+def _stdlib_files() -> list[Path]:
+    return sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))
+
+
 def open_tokens(source: str, path: Path, data: Data) -> np.ndarray:
     """The tokens of one task, unsigned integers."""
     try:
@@ -471,7 +491,7 @@ def stdlib_text() -> bytes:
     """Source text of the standard library's top-level modules, in order of name, up to `STDLIB_BYTES_MAX`."""
     parts = []
     bytes_left = STDLIB_BYTES_MAX
-    for file in sorted(Path(sysconfig.get_path("stdlib")).glob("*.py")):
+    for file in _stdlib_files():
         parts.append(file.read_bytes()[:bytes_left])
         bytes_left -= len(parts[-1])
         if not bytes_left:
@@ -501,7 +521,7 @@ def describe_size(num_tokens: int, sequence_length: int) -> str:
 
 def check_tokens(config: Config, key: str, source: str, path: str) -> None:
     """Open the tokens of a task as every worker will, before the run; the cache keeps them for the workers."""
-    tokens = open_tokens(source, Path(path), config.data)
+    tokens = tokens_of_task(config, source, path)
     length = config.model.sequence_length
     check_vocabulary(tokens[:SCAN_TOKENS], config.model.vocabulary)
     check_size(config, key, path, num_samples(len(tokens), length), describe_size(len(tokens), length))

@@ -12,9 +12,9 @@ from torch.nn import functional
 
 from elaswave.base.plugins import Registry, call_factory, import_named
 from elaswave.config import Model
-from elaswave.engines.layers.models.huggingface import from_folder
+from elaswave.engines.layers.models.huggingface import from_path
 from elaswave.engines.layers.models.shape import shape_of
-from elaswave.engines.layers.models.transformer import GPT, Encoder, LayeredModel, LayerSpec
+from elaswave.engines.layers.models.transformer import GPT, Encoder, LayeredModel, LayerSpec, keep_attributes
 from elaswave.errors import ConfigError
 
 # LoRA (https://arxiv.org/abs/2106.09685), and EWC with LoRA as in Language Models Meet World Models
@@ -34,6 +34,7 @@ class LowRank(nn.Module):
             raise ValueError(f"rank = {rank}: use 1 to {rank_max} for a layer of {tuple(base.weight.shape)}")
         if not 0 <= dropout < 1:
             raise ValueError(f"dropout = {dropout}: must be from 0 to below 1")
+        keep_attributes(base, self)
         self.base = base.requires_grad_(False)
         self.scale = alpha / rank
         self.dropout = dropout
@@ -45,6 +46,15 @@ class LowRank(nn.Module):
     def forward(self, x: Tensor) -> Tensor:  # (..., in) -> (..., out)
         thin = functional.dropout(x, self.dropout, self.training) @ self.down.T
         return self.base(x) + self.scale * (thin @ self.up.T)
+
+    @property
+    def weight(self) -> Tensor:
+        """The merged weight, for modules that read it without calling this layer, as `nn.MultiheadAttention` does."""
+        return self.base.weight + self.change()
+
+    @property
+    def bias(self) -> Tensor | None:
+        return self.base.bias
 
     def change(self) -> Tensor:
         """What the adapter adds to the frozen weight."""
@@ -207,7 +217,7 @@ def _as_argument(parts: Sequence[Any]) -> Any:
 
 
 KNOWN: Mapping[str, Callable[[Model], LayeredModel]] = Registry(
-    "model.name", {"encoder": Encoder, "gpt": GPT, "transformers": from_folder}
+    "model.name", {"encoder": Encoder, "gpt": GPT, "transformers": from_path}
 )
 
 

@@ -14,6 +14,7 @@ import torch
 from torch import nn
 from torch.nn import functional
 
+from elaswave.engines.layers.models.transformer import keep_attributes
 from elaswave.errors import ConfigError
 
 IGNORED_LABEL = -100
@@ -87,6 +88,8 @@ def shell_of(model: nn.Module, parts: PartNames, name: str, substitutes: Mapping
     for other in (*parts.dropouts, *parts.blocks, *parts.after_blocks, parts.head):
         if other != name and not (other in parts.dropouts and name == parts.trunk):
             replacements[other] = PassThrough()
+    for path, replacement in replacements.items():
+        keep_attributes(model.get_submodule(path), replacement)
     with torch._C.DisableTorchFunction():  # `SkipInit` would count the copying as a read of parameters
         return copy.deepcopy(model, {id(model.get_submodule(path)): module for path, module in replacements.items()})
 

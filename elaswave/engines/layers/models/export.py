@@ -9,13 +9,13 @@ import torch
 
 from elaswave.base.bundled import path_or_bundled
 from elaswave.base.log import log
-from elaswave.engines.layers.models.huggingface import find_weight_files, import_transformers
+from elaswave.config import Model
+from elaswave.engines.layers.models import hub
+from elaswave.engines.layers.models.huggingface import import_transformers, weight_files_of
 from elaswave.errors import ConfigError
 from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.export import read_parameters
 from elaswave.state.checkpoint.tensors import read_buffers
-
-TOKENIZER_FILES = ("tokenizer_config.json", "tokenizer.json")
 
 
 def export_pretrained(folder: Path, target: Path) -> folders.Manifest:
@@ -25,8 +25,9 @@ def export_pretrained(folder: Path, target: Path) -> folders.Manifest:
         source = manifest.model["source"]
         model, saved = _described_model(manifest.model)
     elif manifest.setting("model", "name") == "transformers":
-        source = str(path_or_bundled(manifest.setting("model", "path")))
-        model = saved = _model_in(Path(source))
+        named = Model(path=manifest.setting("model", "path"), revision=manifest.setting("model", "revision"))
+        model = saved = _named_model(named)
+        source = str(hub.folder_of(named))
     else:
         why = "remove it: the checkpoint is not of a model of transformers that was trained on pipeline stages"
         raise ConfigError("--transformers", str(folder), why)
@@ -39,7 +40,8 @@ def export_pretrained(folder: Path, target: Path) -> folders.Manifest:
         read_buffers(folder, {name: value for name, value in state.items() if id(value) not in trained})
     target.mkdir(parents=True, exist_ok=True)
     saved.save_pretrained(target)
-    tokenizer = _tokenizer(source, "" if manifest.model else manifest.setting("data", "tokenizer"))
+    file = manifest.setting("data", "tokenizer")
+    tokenizer = _tokenizer(source, "" if manifest.model or file == manifest.setting("model", "path") else file)
     if tokenizer is None:
         log.warning(f"no tokenizer was found with the model {source!r}; save yours into {target}")
     else:
@@ -65,12 +67,14 @@ def _described_model(description: Mapping[str, Any]) -> tuple[Any, Any]:
     return model, saved
 
 
-def _model_in(folder: Path) -> Any:
-    """With the folder's weights, if any: checkpoints of such a model lack its buffers."""
+def _named_model(named: Model) -> Any:
+    """Load the model of a config with its initial weights, if any: checkpoints of such a model lack its buffers."""
     transformers = import_transformers()
-    if not (folder / "config.json").is_file():
-        raise ConfigError("model.path", str(folder), "has no config.json; export in the folder where the job started")
-    if find_weight_files(folder):
+    if not named.revision and not (path_or_bundled(named.path) / hub.CONFIG_FILE).is_file():
+        raise ConfigError("model.path", named.path, "has no config.json; export in the folder where the job started")
+    folder = hub.folder_of(named)
+    hub.download_exported_files(named)
+    if weight_files_of(named):
         return transformers.AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32, local_files_only=True)
     return transformers.AutoModelForCausalLM.from_config(transformers.AutoConfig.from_pretrained(folder)).float()
 
@@ -87,7 +91,7 @@ def _tokenizer(source: str, file: str) -> Any:
     transformers = import_transformers()
     if file and Path(file).resolve().parent != Path(source).resolve():
         return transformers.PreTrainedTokenizerFast(tokenizer_file=file) if Path(file).is_file() else None
-    for name in TOKENIZER_FILES if source else ():
+    for name in hub.TOKENIZER_FILES if source else ():
         try:
             transformers.utils.cached_file(source, name)
         except OSError:

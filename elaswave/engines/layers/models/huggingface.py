@@ -10,8 +10,9 @@ import torch
 from safetensors import SafetensorError, safe_open
 from torch import nn
 
-from elaswave.base.bundled import path_or_bundled
 from elaswave.config import Model
+from elaswave.config.training import BYTE_VOCABULARY
+from elaswave.engines.layers.models import hub
 from elaswave.engines.layers.models.cutting import MODEL_ERRORS, ModuleLayer, find_parts, next_token_loss, shell_of
 from elaswave.engines.layers.models.transformer import LayerSpec, use_keyed_dropouts
 from elaswave.errors import ConfigError
@@ -117,22 +118,29 @@ def _file_by_name(model: nn.Module, files: Sequence[Path]) -> dict[str, Path] | 
     return file_of if not files or needed <= file_of.keys() else None
 
 
-def from_folder(config: Model) -> "CausalLM":
-    """The model described by `config.json` in the folder `model.path`, with the weights there, if any."""
-    folder = path_or_bundled(config.path)
-    if not (folder / "config.json").is_file():
-        raise ConfigError("model.path", config.path, "name a folder with the config.json of a transformers model")
+def read_config(config: Model) -> Any:
+    folder = hub.folder_of(config)
+    transformers = import_transformers()
     try:
-        model_config = import_transformers().AutoConfig.from_pretrained(folder, local_files_only=True)
+        return transformers.AutoConfig.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
     except (OSError, ValueError, KeyError) as error:
         raise ConfigError("model.path", config.path, f"cannot be read: {error}") from error
+
+
+def weight_files_of(config: Model) -> list[Path]:
+    return hub.download_weights(config) if hub.is_on_hub(config) else find_weight_files(hub.folder_of(config))
+
+
+def from_path(config: Model, *, has_weights: bool = True) -> "CausalLM":
+    """Make the model that `model.path` names; without `has_weights`, none are read or downloaded."""
+    model_config = read_config(config)
     text = model_config.get_text_config()
-    if text.vocab_size != config.vocabulary:
-        raise ConfigError("model.vocabulary", config.vocabulary, f"{config.path} has {text.vocab_size}: use that")
+    if config.vocabulary not in (BYTE_VOCABULARY, text.vocab_size):
+        raise ConfigError("model.vocabulary", config.vocabulary, f"{config.path} has {text.vocab_size}: leave it out")
     longest = getattr(text, "max_position_embeddings", config.sequence_length)
     if config.sequence_length > longest:
         raise ConfigError("model.sequence_length", config.sequence_length, f"{config.path} goes up to {longest}")
-    return CausalLM(model_config, find_weight_files(folder))
+    return CausalLM(model_config, weight_files_of(config) if has_weights else ())
 
 
 class CausalLM:

@@ -72,6 +72,13 @@ class _Masked(torch.autograd.Function):
         return gradient * mask * ctx.scale, None, None
 
 
+def keep_attributes(module: nn.Module, replacement: nn.Module) -> None:
+    """Give a replacement the module's plain attributes, which its parent may read; no weights, and no methods."""
+    for name, value in vars(module).items():
+        if not (callable(value) or isinstance(value, torch.Tensor) or name.startswith("_")):
+            vars(replacement).setdefault(name, value)
+
+
 def set_streams(model: nn.Module, streams: MaskSource | None) -> None:
     for module in model.modules():
         if isinstance(module, StreamUser):
