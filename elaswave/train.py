@@ -55,7 +55,7 @@ def _train(argv: Sequence[str]) -> None:
 def train(config: "Config", *, recorder: "Recorder | None" = None, probe: "Probe | None" = None) -> float:
     """Join the job, and repeat every step until it is committed; returns the loss of the last one."""
     from elaswave.engines.layers.build import optimizer_maker, schedule_of
-    from elaswave.engines.layers.data.dataset import build_dataset
+    from elaswave.engines.layers.data.dataset import split_data
     from elaswave.engines.layers.models.build import build_model
     from elaswave.engines.layers.models.completion import complete
     from elaswave.job import connect_job
@@ -64,8 +64,9 @@ def train(config: "Config", *, recorder: "Recorder | None" = None, probe: "Probe
     config = complete(config, current_run_folder())
     with connect_job(config, recorder=recorder, probe=probe) as job:
         job.member.checkpoints.keep_last_step()
-        dataset = build_dataset(config)
+        dataset, held_out = split_data(config)
         model = job.pipeline(build_model(config.model, config.training.seed), dataset)
+        model.evaluate_on(held_out)
         model.hands_back = False  # the model isn't used after the loop
         optimizer = job.shard(optimizer_maker(config.optimizer), model, schedule=schedule_of(config))
         for attempt in job.attempts():

@@ -122,6 +122,11 @@ class Data(Section):
     `binary`: train on the raw bytes of the files; only without a tokenizer."""
     switches: tuple[Switch, ...] = ()
     """Later tasks, in order of their first steps; each starts at the beginning of its data."""
+    held_out: Annotated[Count, Field(repr=False)] = 0
+    """Samples of each task that are not trained, but [evaluated](pipeline.md#held-out-data): before the first step, and
+    at the end of each task."""
+    evaluate_every_steps: Annotated[Count, Field(repr=False)] = 0
+    """Steps between further evaluations; 0: none."""
 
     @classmethod
     def _is_choice(cls, key: str, word: str) -> bool:
@@ -137,6 +142,8 @@ class Data(Section):
                 raise ConfigError(f"{key}.source", source, remedy)
             if source in FILE_SOURCES and not path:
                 raise ConfigError(f"{key}.path", "", f"{key}.source = '{source}' needs a path")
+        if self.evaluate_every_steps and not self.held_out:
+            raise ConfigError("data.held_out", 0, "data.evaluate_every_steps needs samples; say how many to hold out")
         steps = [switch.step for switch in self.switches]
         if steps != sorted(set(steps)):
             raise ConfigError("data.switches", steps, "give the first steps of the tasks in ascending order")

@@ -25,6 +25,7 @@ from elaswave.engines.layers.build import (
 from elaswave.engines.layers.data.dataset import Dataset
 from elaswave.engines.layers.data.torch_dataset import Collate, as_indexed_dataset
 from elaswave.engines.layers.engine import LayersEngine
+from elaswave.engines.layers.evaluation import Evaluation
 from elaswave.engines.layers.exchange import choose_transport
 from elaswave.engines.layers.pipeline.counting import LossSum
 from elaswave.engines.layers.pipeline.mirror import ELSEWHERE, TOO_LATE, Replica
@@ -95,7 +96,11 @@ class ModelHandle:
         self._collected: tuple[int, torch.Tensor] | None = None
         self._replica: Replica | None = None
         self._is_dismissed = False
+        self._evaluation: Evaluation | None = None
         engine.model = self
+
+    def evaluate_on(self, sets: Mapping[str, Dataset]) -> None:
+        self._evaluation = Evaluation(self._engine, sets) if sets else None
 
     @property
     def losses(self) -> dict[int, float]:
@@ -118,6 +123,8 @@ class ModelHandle:
             raise ValueError(f"micro-batches {tuple(micro_batches)}: the attempt has {step.micro_batches}")
         self._check_weights()
         self.stage.drop_passes()
+        if self._evaluation is not None and self._evaluation.run_if_due():
+            step.begin(self.stage)  # that time is not the step's
         self.stage.gradients.exponents = step.scales.of(squared=self.stage.sums_squares(member.step + 1))
         step.sends_through_host = choose_transport(engine)
         engine.rechecks.before_step()
@@ -157,6 +164,8 @@ class ModelHandle:
 
     def hand_back(self) -> None:
         """Copy the weights of the last step to the script's modules and this handle; every member must call it."""
+        if self._evaluation is not None:
+            self._evaluation.run_if_due()  # no further step will
         if self.hands_back:
             self.collect()
             if self.stage.layers.listed.modules:

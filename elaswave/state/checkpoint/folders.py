@@ -47,6 +47,7 @@ MUST_MATCH = (("model", None), ("training", "numerics"), ("optimizer", "name"))
 """Settings (a whole section, or one key) that must be the same, as they change the meaning of the tensors."""
 REPORTED = ("data", "training", "optimizer")
 """Sections whose other settings may be changed; the user is told that the bits will differ."""
+WITHOUT_EFFECT = (("data", "evaluate_every_steps"),)  # settings of these sections that change no bit
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -207,6 +208,7 @@ def check_manifest(manifest: Manifest, config: Config, folder: Path) -> tuple[st
         for section in REPORTED
         for name, after in present[section].items()
         if stored[section][name] != after and (section, name, after) not in INHERITING_VALUES
+        if (section, name) not in WITHOUT_EFFECT
     ]
     return (*changed, *(f"{name} is not known to this release, was {value!r}" for name, value in unknown))
 

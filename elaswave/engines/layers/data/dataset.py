@@ -14,6 +14,7 @@ from torch.utils._pytree import tree_leaves
 from elaswave.base.plugins import Registry, call_factory, import_named
 from elaswave.base.splitmix import mix
 from elaswave.config import FILE_SOURCES, SOURCES, Config, Data, Model
+from elaswave.engines.layers.data.held_out import Subset, hold_out
 from elaswave.engines.layers.data.microbatch import SampleIds, permute
 from elaswave.engines.layers.data.tokens import (
     SCAN_TOKENS,
@@ -188,7 +189,8 @@ def _sample_format(data: Dataset) -> tuple[str, object]:
         parts = [x for x in tree_leaves(batch([0])) if isinstance(x, torch.Tensor)]
         return " and ".join(f"{x.dim()} dims of {x.dtype}" for x in parts), "batch"  # sizes may differ
     sample = data.sample(0)
-    return f"{tuple(sample.shape)} {sample.dtype}", getattr(type(data), "inputs_and_targets", None)
+    kind = type(data.whole if isinstance(data, Subset) else data)
+    return f"{tuple(sample.shape)} {sample.dtype}", getattr(kind, "inputs_and_targets", None)
 
 
 SOURCE_FACTORIES: Mapping[str, Callable[..., Dataset]] = Registry("data.source", {})
@@ -196,15 +198,34 @@ SOURCE_FACTORIES: Mapping[str, Callable[..., Dataset]] = Registry("data.source",
 
 
 def build_dataset(config: Config) -> Dataset:
+    """Open the samples that a config trains on."""
+    return split_data(config)[0]
+
+
+def split_data(config: Config) -> tuple[Dataset, dict[str, Dataset]]:
+    """Open a config's data; returns the samples to train on, and the held-out sets by name."""
     config = complete(config)
-    first = _open_task(config, config.data.source, config.data.path, "data", 0)
-    if not config.data.switches:
-        return first
-    later = [
-        (switch.step, _open_task(config, switch.source, switch.path, f"data.switches.{number}", number + 1))
-        for number, switch in enumerate(config.data.switches)
-    ]
-    return TaskSequence([(1, first), *later])
+    data = config.data
+    tasks = [(1, "data", data.source, data.path)]
+    tasks += [(task.step, f"data.switches.{n}", task.source, task.path) for n, task in enumerate(data.switches)]
+    trained: list[tuple[int, Dataset]] = []
+    held_out: dict[str, Dataset] = {}
+    for number, (step, section, source, path) in enumerate(tasks):
+        dataset = _open_task(config, source, path, section, number)
+        if data.held_out:
+            name = Path(path).name or source
+            name = f"task {number + 1} ({name})" if data.switches else name
+            dataset, held_out[name] = _split_task(dataset, data.held_out)
+        trained.append((step, dataset))
+    return TaskSequence(trained) if data.switches else trained[0][1], held_out
+
+
+def _split_task(dataset: Dataset, count: int) -> tuple[Dataset, Dataset]:
+    if getattr(dataset, "in_order", False):
+        why = "nothing can be held out of a stream; give data with __len__ and __getitem__, and without in_order"
+        raise ConfigError("data.held_out", count, why)
+    is_text = isinstance(dataset, TokenDataset | MaskedDataset)  # whose neighbouring samples give each other away
+    return hold_out(dataset, count, is_shuffled=not is_text)
 
 
 def _open_task(config: Config, source: str, path: str, section: str, number: int) -> Dataset:

@@ -513,6 +513,9 @@ def check_size(config: Config, key: str, value: str, samples: int, size: str) ->
     if samples < (needed := config.training.train_batch_size):
         remedy = "use more data or a smaller batch"
         raise ConfigError(key, value, f"has {size}; one step needs training.train_batch_size = {needed}; {remedy}")
+    if config.data.held_out > samples - needed:
+        why = f"{value} has {size}, and one step needs {needed}; hold out at most {samples - needed}"
+        raise ConfigError("data.held_out", config.data.held_out, why)
 
 
 def describe_size(num_tokens: int, sequence_length: int) -> str:

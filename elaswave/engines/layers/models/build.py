@@ -166,7 +166,8 @@ class Adapted(nn.Module):
         *parts, earlier_penalty = (x, None) if self.first else x
         output = self.layer(_as_argument(parts))
         parts = list(output) if isinstance(output, tuple | list) else [output]
-        own_penalty = self._penalty() if self._strength and self._adapters else parts[0].new_zeros(1)
+        has_penalty = self.training and self._strength and self._adapters  # it is no part of a held-out loss
+        own_penalty = self._penalty() if has_penalty else parts[0].new_zeros(1)
         return *parts, own_penalty if earlier_penalty is None else earlier_penalty + own_penalty
 
     def _penalty(self) -> torch.Tensor:

@@ -251,7 +251,7 @@ class Loss:
     def __init__(self, loss_sum: LossSum, targets_per_step: int) -> None:
         self._loss_sum = loss_sum
         self.targets_per_step = targets_per_step
-        self._sum_and_count, is_of_torch = sum_and_count_of(loss_sum)
+        self.sum_and_count, is_of_torch = sum_and_count_of(loss_sum)
         self._mean_checks_left = 0 if is_of_torch else MEAN_CHECKS_MAX
         self.samples_per_step = 1
         self.has_single_samples = False
@@ -262,13 +262,13 @@ class Loss:
 
     def set_device(self, device: torch.device) -> None:
         """Set the device of outputs; targets are on the host."""
-        self._sum_and_count, _ = sum_and_count_of(self._loss_sum, device)
+        self.sum_and_count, _ = sum_and_count_of(self._loss_sum, device)
 
     def part(self, output: Any, targets: Any) -> torch.Tensor:
         """A micro-batch's part of the mean loss of the step, divided by the nominal number of targets."""
         if self._mean_checks_left:
             self._check_not_mean(output, targets)
-        total, self.count = self._sum_and_count(output, targets)
+        total, self.count = self.sum_and_count(output, targets)
         self._output = output
         is_divided_by_own_count = self.has_single_samples and self.count.weight > 0
         self._divisor = self.count.weight * self.samples_per_step if is_divided_by_own_count else self.targets_per_step

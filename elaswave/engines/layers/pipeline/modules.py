@@ -1,7 +1,8 @@
 """Make the modules of a layer compute the same bits for a micro-batch on any worker."""
 
 import hashlib
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Callable, Container, Generator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
@@ -54,6 +55,19 @@ class SeededLayers:
         if saved.changed():
             raise ConfigError("loss", "random", "the loss draws random numbers; draw them in the last layer")
         return output
+
+
+@contextmanager
+def evaluating(layer: nn.Module) -> Generator[None]:
+    """Put a layer into evaluation mode; afterwards each of its modules has its former mode."""
+    modes = {module: module.training for module in layer.modules()}
+    layer.eval()
+    try:
+        yield
+    finally:
+        layer.train(modes[layer])
+        for module, mode in modes.items():
+            module.training = mode
 
 
 Tensors = tuple[torch.Tensor, ...]

@@ -84,6 +84,7 @@ class Stage:
         self.loss = Loss(layers.loss_sum, targets_per_step)
         self.sums_squares: Callable[[int], bool] = lambda step: False  # whether a step sums squared gradients
         self._square_scale = 1.0
+        self._is_evaluating = False
         empty = Buckets(layers.table, ())
         self.held_layers: tuple[int, ...] = ()
         self.meter = Meter(layers.num_layers)
@@ -148,10 +149,13 @@ class Stage:
             move_to_device(module, self.device)
             self._parameters[number] = self._indexed_parameters(number, module)
         if self.layers.norm_limits:
-            indices = dict(self._parameters[number])
-            protect_layer(module, lambda parameter, rows: self.gradients.note_renormalized(indices[parameter], rows))
+            protect_layer(module, partial(self._note_renormalized, dict(self._parameters[number])))
         self._watches[number] = ChangeWatch(self.layers.names[number], module)
         self._modules[number] = module
+
+    def _note_renormalized(self, indices: Mapping[Any, int], parameter: torch.Tensor, rows: torch.Tensor) -> None:
+        if not self._is_evaluating:
+            self.gradients.note_renormalized(indices[parameter], rows)
 
     def _indexed_parameters(self, number: int, module: nn.Module) -> IndexedParameters:
         named = dict(module.named_parameters())
@@ -303,6 +307,23 @@ class Stage:
                 x = layer(x)
             if times_layers:
                 self.meter.note_layer(number, modules.first_with_gradient(x) if number < stop - 1 else None)
+        return x
+
+    @torch.no_grad()
+    def evaluate(self, ids: Sequence[int], start: int, stop: int, x: Any) -> Any:
+        """Compute some layers in evaluation mode, without a trace in the sums, the generators or the measured times."""
+        self.refresh_device_weights()
+        self._streams.select(0, ids)
+        seeded_layers = SeededLayers(self.layers.seed, generators(self.device))
+        x = copy_to_device(x, self.device)
+        x = x if start else cast(x, self._dtype)
+        self._is_evaluating = True
+        try:
+            for number in range(start, stop):
+                with modules.evaluating(self._modules[number]):
+                    x = seeded_layers.call(number, (0, ids), self._modules[number], x)
+        finally:
+            self._is_evaluating = False
         return x
 
     # -- backward ----------------------------------------------------------------------------------------------

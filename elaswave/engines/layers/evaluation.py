@@ -1,0 +1,179 @@
+"""Evaluates a config's held-out samples between two steps, on the stages that have the layers.
+
+Samples go through the pipeline in rounds of one global batch, along the paths of the present plan. An evaluation
+changes no state, so after a failure it just begins again.
+"""
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, fields
+from typing import Any
+
+import torch
+
+from elaswave.base.device import copy_to_device
+from elaswave.config import Config
+from elaswave.core.carrier import gather_json
+from elaswave.engines.layers.build import MicroBatches
+from elaswave.engines.layers.data.dataset import Dataset
+from elaswave.engines.layers.data.microbatch import SampleIds
+from elaswave.engines.layers.engine import LayersEngine
+from elaswave.engines.layers.pipeline.counting import IGNORED
+from elaswave.engines.layers.pipeline.messages import (
+    HEADER_WORDS,
+    allocate_for_header,
+    encode_header,
+    message_tag,
+    pack,
+)
+from elaswave.engines.layers.pipeline.modules import as_argument, as_tuple
+from elaswave.engines.layers.planner.plan import Task
+from elaswave.links.inbox import PendingMessage
+from elaswave.run.event_fields import Error, HeldOut
+from elaswave.run.events import StepPart
+
+
+def is_due(config: Config, step: int) -> bool:
+    """Tell whether to evaluate after a step: at the start, at the end of each task, and at the given interval."""
+    interval = config.data.evaluate_every_steps
+    ends_task = step == config.training.steps or any(switch.step == step + 1 for switch in config.data.switches)
+    return step == 0 or ends_task or (interval > 0 and step % interval == 0)
+
+
+@dataclass(frozen=True, slots=True)
+class Sums:
+    """Sums over the targets of some samples; `weight` divides `loss`, and `classified` divides `correct`."""
+
+    loss: float = 0.0
+    weight: float = 0.0
+    correct: float = 0.0
+    classified: float = 0.0
+
+
+NUM_SUMS = len(fields(Sums))
+
+
+def count_correct(output: Any, targets: Any) -> tuple[torch.Tensor, torch.Tensor]:
+    """Count the targets whose class has the highest score, and all that count; none without class scores."""
+    scores = output[0] if isinstance(output, tuple) else output
+    if not _are_class_scores(scores, targets):
+        return torch.zeros(()), torch.zeros(())
+    is_correct = scores.argmax(-1).flatten() == copy_to_device(targets, scores.device).flatten()
+    return is_correct.sum(), (targets != IGNORED).sum()
+
+
+def _are_class_scores(scores: Any, targets: Any) -> bool:
+    if not (isinstance(scores, torch.Tensor) and isinstance(targets, torch.Tensor)) or targets.is_floating_point():
+        return False
+    rows = scores.shape[:-1]
+    return scores.dim() > 1 and scores.shape[-1] > 1 and targets.shape in (rows, (*rows, 1))
+
+
+class Evaluation:
+    """One worker's part in the evaluations of some sets, by name."""
+
+    def __init__(self, engine: LayersEngine, sets: Mapping[str, Dataset]) -> None:
+        self._engine = engine
+        self._member = engine.member
+        self._sets = sets
+        self._evaluated_step = -1
+        self._sends: list[PendingMessage] = []
+
+    def run_if_due(self) -> bool:
+        """Evaluate the last committed step; returns whether that was due and not yet done. Collective."""
+        member = self._member
+        if not is_due(member.config, member.step):
+            return False
+        if member.step in gather_json(member.world(), self._evaluated_step):  # a new worker doesn't know
+            return False
+        results = {name: self._evaluate(dataset) for name, dataset in self._sets.items()}
+        if member.index == 0:
+            for name, sums in results.items():
+                self._report(name, sums)
+        member.world().barrier()  # until the results are written, a failure repeats the evaluation
+        self._evaluated_step = member.step
+        return True
+
+    def _report(self, name: str, sums: Sums | None) -> None:
+        member = self._member
+        if sums is None:
+            message = f"{name} was not evaluated after step {member.step}, as a worker had to leave"
+            member.recorder.emit(Error, message=message, is_warning=True)
+            return
+        member.recorder.emit(
+            HeldOut,
+            step=member.step,
+            name=name,
+            loss=sums.loss / sums.weight if sums.weight and math.isfinite(sums.loss) else None,
+            accuracy=sums.correct / sums.classified if sums.classified else None,
+            samples=len(self._sets[name]),
+        )
+
+    def _evaluate(self, dataset: Dataset) -> Sums | None:
+        """Return the sums of a set; None if a worker must leave, whose time is needed to hand its state over."""
+        member = self._member
+        training = member.config.training
+        source = MicroBatches(training, dataset)
+        total = torch.zeros(NUM_SUMS, dtype=torch.float64)
+        for first in range(0, len(dataset), training.train_batch_size):
+            if member.step < member.last_step and any(gather_json(member.world(), member.client.is_leaving)):
+                return None
+            samples = range(len(dataset))[first : first + training.train_batch_size]
+            size = training.micro_batch_size
+            batches = [
+                SampleIds(samples[n : n + size], training.seed, samples[n]) for n in range(0, len(samples), size)
+            ]
+            total += self._compute_round(source, batches).sum(0)
+        return Sums(*total.tolist())
+
+    def _compute_round(self, source: MicroBatches, batches: Sequence[SampleIds]) -> torch.Tensor:
+        """Return a row of sums for each micro-batch. One member fills each row, so no bit depends on the plan."""
+        member = self._member
+        tasks = self._engine.plan.tasks[: len(batches)]
+        rows = torch.zeros(len(batches), NUM_SUMS, dtype=torch.float64)
+        self._sends = []
+        # A leg waits only for one with a lower number, so this order can't deadlock.
+        for number in range(max(len(task.legs) for task in tasks)):
+            for task, ids, row in zip(tasks, batches, rows, strict=True):
+                if number < len(task.legs) and task.legs[number].member == member.index:
+                    self._compute_leg(task, number, source, ids, row)
+        member.world().wait(self._sends)
+        self._sends = []
+        member.world().all_reduce(rows)
+        return rows
+
+    @torch.no_grad()
+    def _compute_leg(self, task: Task, number: int, source: MicroBatches, ids: SampleIds, row: torch.Tensor) -> None:
+        member = self._member
+        stage = self._engine.stage
+        leg = task.legs[number]
+        member.liveness.note_point(member.step, StepPart.SNAPSHOT)  # step times don't predict the work after a commit
+        x = self._receive(task, number - 1) if number else source.batch(ids)[0]
+        output = stage.evaluate(ids, leg.start, leg.stop, x)
+        if number + 1 < len(task.legs):
+            self._send(task, number, output)
+        else:
+            targets = source.batch(ids)[1]
+            output = output if isinstance(output, Mapping) else as_argument(as_tuple(output))
+            loss, count = stage.loss.sum_and_count(output, targets)
+            loss, correct, classified = member.mesh.read([loss, *count_correct(output, targets)])
+            row.copy_(row.new_tensor([loss.item(), count.weight, correct.item(), classified.item()]))
+        self._engine.poll()
+
+    def _send(self, task: Task, edge: int, output: Any) -> None:
+        world = self._member.world()
+        peer = task.legs[edge + 1].member
+        tag = message_tag(task.micro_batch, edge, back=False)
+        tensors = self._member.mesh.read([tensor.detach() for tensor in as_tuple(output)])
+        self._sends = [send for send in self._sends if not send.done]
+        self._sends += [world.isend(encode_header(tensors), peer, tag), world.isend(pack(tensors), peer, tag + 1)]
+
+    def _receive(self, task: Task, edge: int) -> Any:
+        world = self._member.world()
+        peer = task.legs[edge].member
+        tag = message_tag(task.micro_batch, edge, back=False)
+        header = torch.empty(HEADER_WORDS, dtype=torch.int64)
+        world.recv(header, peer, tag)
+        payload, tensors, _ = allocate_for_header(header)
+        world.recv(payload, peer, tag + 1)
+        return as_argument(tensors)
