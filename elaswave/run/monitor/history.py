@@ -8,7 +8,7 @@ from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import cached_property, partial
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any
 
@@ -71,7 +71,7 @@ class Note:
     text: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class History:
     """All lists are in order of time."""
 
@@ -103,7 +103,26 @@ class History:
         return as_mapping(self.config.get(section)).get(key)
 
     def view_at(self, epoch: int) -> ViewChange | None:
-        return next((view for view in self.views if view.epoch == epoch), None)
+        return self._views_by_epoch.get(epoch)
+
+    # Without these indexes, each of a long run's thousands of changes would search all the others.
+
+    @cached_property
+    def _views_by_epoch(self) -> Mapping[int, ViewChange]:
+        return {view.epoch: view for view in self.views}
+
+    @cached_property
+    def first_epochs(self) -> Mapping[str, int]:
+        """Give the number of each worker's first view."""
+        return {worker_id: view.epoch for view in reversed(self.views) for worker_id in view.worker_ids()}
+
+    @cached_property
+    def recovered_epochs(self) -> Sequence[int]:
+        return sorted({report.epoch for report in self.recovered})
+
+    @cached_property
+    def dead_workers(self) -> frozenset[str]:
+        return frozenset(member.worker_id for member in self.members if member.lost)
 
 
 def build_history(events: Iterable[RawEvent], config: Mapping[str, Any] | None = None) -> History:

@@ -99,7 +99,6 @@ def _periods(history: History, rates: Mapping[int, Rate]) -> Iterator[Period]:
     for commit in history.commits:
         commits.setdefault(commit.step, []).append(commit)
     setups = _Setups(history)
-    dead = {member.worker_id for member in history.members if member.lost}
     repeated_from = {event.to + 1 for event in history.went_back}
     is_simulated = any(clock.simulated for clock in history.clocks)
     before = None
@@ -112,7 +111,7 @@ def _periods(history: History, rates: Mapping[int, Rate]) -> Iterator[Period]:
             last_step=steps[-1],
             shares=_with_counts(setup.shares, whole_steps),
             slow_ranks=tuple(sorted(setup.shares[worker_id].rank for worker_id in setup.slowdowns)),
-            causes=_causes(before, setup, dead, is_rollback=steps[0] in repeated_from),
+            causes=_causes(before, setup, history.dead_workers, is_rollback=steps[0] in repeated_from),
             first_step_s=rates[steps[0]].seconds if steps[0] in rates else None,
             steps_per_s=median(1 / rate.seconds for rate in timed) if timed else None,
             tokens_per_s=median([rate.tokens_per_s for rate in timed] or [0.0]) or None,
@@ -188,7 +187,7 @@ def _with_counts(shares: Mapping[str, Share], steps: Sequence[Sequence[Commit]])
     return tuple(completed)
 
 
-def _causes(before: _Setup | None, after: _Setup, dead: set[str], *, is_rollback: bool) -> tuple[Cause, ...]:
+def _causes(before: _Setup | None, after: _Setup, dead: frozenset[str], *, is_rollback: bool) -> tuple[Cause, ...]:
     if is_rollback:
         return (Cause(Change.ROLLBACK, "repeated after a rollback"),)
     if before is None:

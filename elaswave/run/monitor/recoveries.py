@@ -140,7 +140,7 @@ def _stall_s(members: Sequence[Recovered], commits_of: Commits) -> float | None:
 
 
 def _was_member(history: History, report: Recovered) -> bool:
-    return any(view.epoch < report.epoch and report.worker_id in view.worker_ids() for view in history.views)
+    return history.first_epochs.get(report.worker_id, report.epoch) < report.epoch
 
 
 def _entries_by_epoch(recovered: Iterable[Recovered]) -> dict[int, list[Recovered]]:
@@ -207,7 +207,7 @@ def _recovery(
     next_t = {
         report.worker_id: _next_commit_t(commits_of.get(report.worker_id, ()), report, fault_t) for report in survivors
     }
-    dead = {member.worker_id for member in history.members if member.lost}
+    dead = history.dead_workers
     awaited = [
         report for report in survivors if next_t[report.worker_id] < _NEVER or report.worker_id not in dead
     ] or survivors
@@ -217,11 +217,9 @@ def _recovery(
     phases_s, redo_s = _split_into_phases(phases[slowest.worker_id], slowest.phases_s, fault_t, committed_t)
     mttr_s = None if committed_t is None or fault_t is None else committed_t - fault_t
     step_s = _healthy_step_s(commits_of.get(slowest.worker_id, ()), fault_t or slowest.t)
-    later = [
-        report.epoch
-        for report in history.recovered
-        if report.lost and report.epoch > epoch and slowest.t < report.t < end_t
-    ]
+    start = bisect_right(history.recovered, slowest.t, key=lambda report: report.t)
+    stop = bisect_left(history.recovered, end_t, key=lambda report: report.t)
+    later = [report.epoch for report in history.recovered[start:stop] if report.lost and report.epoch > epoch]
     return MeasuredRecovery(
         epoch=epoch,
         step=min(report.step for report in survivors),
@@ -247,10 +245,11 @@ def _recovery(
 def _lost_workers(history: History, epoch: int) -> tuple[Membership, ...]:
     """Members that died since the previous recovery, also in views that led to no recovery."""
     new = history.view_at(epoch)
-    previous_epoch = max((report.epoch for report in history.recovered if report.epoch < epoch), default=0)
-    before = frozenset[str]().union(
-        *(view.worker_ids() for view in history.views if previous_epoch <= view.epoch < epoch)
-    )
+    index = bisect_left(history.recovered_epochs, epoch)
+    previous_epoch = history.recovered_epochs[index - 1] if index else 0
+    start = bisect_left(history.views, previous_epoch, key=lambda view: view.epoch)
+    stop = bisect_left(history.views, epoch, key=lambda view: view.epoch)
+    before = frozenset[str]().union(*(view.worker_ids() for view in history.views[start:stop]))
     gone = before - new.worker_ids() if new else frozenset()
     return tuple(member for member in history.members if member.lost and member.worker_id in gone)
 
@@ -283,7 +282,7 @@ def _silence_start_t(history: History, workers: set[str]) -> float | None:
     meanwhile, such as an evaluation: then the longest time that the control plane takes to notice counts.
     """
     for before, view in pairwise(history.views):
-        if workers & (before.worker_ids() - view.worker_ids()) and CUT_OFF in view.reason:
+        if CUT_OFF in view.reason and workers & (before.worker_ids() - view.worker_ids()):
             lease_s = history.setting("elasticity", "suspicion_s") or Elasticity().suspicion_s
             committed_t = [commit.t for commit in history.commits if commit.t < view.t]
             is_minority = 2 * len(before.worker_ids() & view.worker_ids()) < len(before.members)
@@ -331,10 +330,12 @@ def _split_into_phases(
     """
     phases_s = {str(phase): 0.0 for phase in Phase}
     end = committed_t if committed_t is not None else _NEVER
+    # a worker's phases don't overlap, so only the last one that began before the fault can reach beyond it
+    first = max(0, bisect_left(spans, fault_t or 0.0, key=lambda span: span.t0) - 1)
     recovery_spans = [
         span
-        for span in spans
-        if fault_t is not None and span.t1 > fault_t and span.t0 < end and span.name != Phase.DETECT
+        for span in spans[first : bisect_left(spans, end, key=lambda span: span.t0)]
+        if fault_t is not None and span.t1 > fault_t and span.name != Phase.DETECT
     ]
     if fault_t is None or not recovery_spans:
         phases_s.update({name: reported_s[name] for name in phases_s if name in reported_s})

@@ -1,6 +1,7 @@
 """The steps of a run: that no micro-batch was lost or counted twice, and their speed."""
 
 import heapq
+from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -208,9 +209,10 @@ def median_rate_by_epoch(measured: Sequence[Rate]) -> Mapping[int, float]:
     return {epoch: median(values[1:]) for epoch, values in by_epoch.items() if len(values) > 1}
 
 
-def rate_around(measured: Sequence[Rate], epoch: int, name: str = "tokens_per_s") -> tuple[float | None, float | None]:
-    """The median of a rate, by its name, in the last steps before a view and in the first full ones in it."""
-    before = [rate for rate in measured if rate.epoch < epoch]
-    same = [getattr(rate, name) for rate in before if rate.epoch == before[-1].epoch][-RATE_STEPS:]
-    after = [getattr(rate, name) for rate in measured if rate.epoch == epoch][1 : RATE_STEPS + 1]
+def rate_around(measured: Sequence[Rate], epoch: int) -> tuple[float | None, float | None]:
+    """Give the median tokens per second in the last steps before a view and in the first full ones in it."""
+    index = bisect_left(measured, epoch, key=lambda rate: rate.epoch)
+    before = measured[max(0, index - RATE_STEPS) : index]
+    same = [rate.tokens_per_s for rate in before if rate.epoch == before[-1].epoch]
+    after = [rate.tokens_per_s for rate in measured[index + 1 : index + 1 + RATE_STEPS] if rate.epoch == epoch]
     return (median(same) if same else None, median(after) if after else None)
