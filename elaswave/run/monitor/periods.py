@@ -5,14 +5,16 @@ which include those around every change.
 """
 
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass
 from enum import StrEnum
-from itertools import groupby
+from itertools import groupby, zip_longest
 from statistics import median
 
 from elaswave.base.formatting import numbered
+from elaswave.config.layers import Planner
 from elaswave.run.event_fields import Commit, Recovered, Replanned, Slow
+from elaswave.run.event_reading import as_integer
 from elaswave.run.monitor.history import History
 from elaswave.run.monitor.steps import Rate
 from elaswave.run.shares import Share, moved_layers
@@ -91,7 +93,8 @@ class _Setup:
 
 def throughput_of(history: History, rates: Sequence[Rate]) -> Throughput:
     periods = tuple(_periods(history, {rate.step: rate for rate in rates}))
-    return Throughput(periods=periods, rate=_overall_rate(periods), healthy_rate=_healthy_rate(periods))
+    healthy_rate = _healthy_rate(periods, rates, _detection_steps(history))
+    return Throughput(periods=periods, rate=_overall_rate(periods), healthy_rate=healthy_rate)
 
 
 def _periods(history: History, rates: Mapping[int, Rate]) -> Iterator[Period]:
@@ -111,7 +114,9 @@ def _periods(history: History, rates: Mapping[int, Rate]) -> Iterator[Period]:
             last_step=steps[-1],
             shares=_with_counts(setup.shares, whole_steps),
             slow_ranks=tuple(sorted(setup.shares[worker_id].rank for worker_id in setup.slowdowns)),
-            causes=_causes(before, setup, history.dead_workers, is_rollback=steps[0] in repeated_from),
+            causes=_causes(
+                before, setup, history.dead_workers, setups.slowdowns.keys(), is_rollback=steps[0] in repeated_from
+            ),
             first_step_s=rates[steps[0]].seconds if steps[0] in rates else None,
             steps_per_s=median(1 / rate.seconds for rate in timed) if timed else None,
             tokens_per_s=median([rate.tokens_per_s for rate in timed] or [0.0]) or None,
@@ -133,7 +138,7 @@ class _Setups:
         self._pending = deque(sorted(events, key=lambda event: (_in_force_from(event), event.t)))
         self._members = {view.epoch: {rank: worker for rank, worker, _ in view.members} for view in history.views}
         self._shares: dict[str, Share] = {}
-        self._slowdowns: dict[str, float] = {}
+        self.slowdowns: dict[str, float] = {}  # also of workers that have gone
         # A loop's newcomer is a member while it catches up. Workers whose events lie on other disks count at once.
         founders = history.views[0].worker_ids() if history.views else frozenset[str]()
         self._catching_up = set(history.writers - founders)
@@ -150,7 +155,7 @@ class _Setups:
             for rank, worker_id in sorted(members.items())
             if worker_id not in self._catching_up
         }
-        return _Setup(shares, {worker: self._slowdowns[worker] for worker in shares if worker in self._slowdowns})
+        return _Setup(shares, {worker: self.slowdowns[worker] for worker in shares if worker in self.slowdowns})
 
     def _apply(self, event: Recovered | Slow | Replanned) -> None:
         members = self._members.get(event.epoch, {})
@@ -164,9 +169,9 @@ class _Setups:
     def _apply_slow(self, event: Slow, members: Mapping[int, str]) -> None:
         target = members[event.target_rank]
         if event.slow:
-            self._slowdowns[target] = event.factor
+            self.slowdowns[target] = event.factor
         else:
-            self._slowdowns.pop(target, None)
+            self.slowdowns.pop(target, None)
         if event.micro_batches and event.micro_batches[0] != event.micro_batches[-1]:
             # runs of earlier releases have no `replanned` that would tell the others' new shares
             for worker_id in self._shares.keys() & members.values():
@@ -187,7 +192,9 @@ def _with_counts(shares: Mapping[str, Share], steps: Sequence[Sequence[Commit]])
     return tuple(completed)
 
 
-def _causes(before: _Setup | None, after: _Setup, dead: frozenset[str], *, is_rollback: bool) -> tuple[Cause, ...]:
+def _causes(
+    before: _Setup | None, after: _Setup, dead: Set[str], slow: Set[str], *, is_rollback: bool
+) -> tuple[Cause, ...]:
     if is_rollback:
         return (Cause(Change.ROLLBACK, "repeated after a rollback"),)
     if before is None:
@@ -197,7 +204,8 @@ def _causes(before: _Setup | None, after: _Setup, dead: frozenset[str], *, is_ro
     factor = max((after.slowdowns[worker] for worker in slowed), default=1.0)
     changes = (
         (Change.FAILURE, gone & dead, "died"),
-        (Change.LEAVE, gone - dead, "left"),
+        (Change.LEAVE, gone - dead - slow, "left"),
+        (Change.STRAGGLER, (gone - dead) & slow, "left for being slow"),
         (Change.JOIN, after.shares.keys() - before.shares.keys(), "joined"),
         (Change.STRAGGLER, slowed, f"found {'up to ' * (len(slowed) > 1)}{factor:.3g}x slower"),
         (Change.NORMAL_SPEED, before.slowdowns.keys() - after.slowdowns.keys() - gone, "back to normal speed"),
@@ -225,14 +233,25 @@ def _clocks(steps: Sequence[Sequence[Commit]], *, is_simulated: bool) -> PeriodC
     return PeriodClocks(min_mhz=min(clocks), max_mhz=max(clocks), gain=gain, simulated=is_simulated)
 
 
-def _healthy_rate(periods: Sequence[Period]) -> float | None:
-    healthy = [
-        period
-        for period in periods
-        if period.rate and len(period.shares) == len(periods[0].shares) and not period.slow_ranks
-    ]
-    candidates = [period for period in healthy if period.num_steps >= HEALTHY_STEPS_MIN] or healthy
-    return candidates[0].rate if candidates else None
+def _detection_steps(history: History) -> int:
+    """Tell for how many steps a straggler slows the job down before it is found."""
+    every = as_integer(history.setting("planner", "measure_steps")) or Planner().measure_steps
+    reports = as_integer(history.setting("planner", "slow_reports")) or Planner().slow_reports
+    return every * (reports + 1)
+
+
+def _healthy_rate(periods: Sequence[Period], rates: Sequence[Rate], detection_steps: int) -> float | None:
+    healthy = []
+    for period, following in zip_longest(periods, periods[1:]):
+        hides_straggler = following and any(cause.kind is Change.STRAGGLER for cause in following.causes)
+        is_median_spoiled = hides_straggler and period.num_steps <= 2 * detection_steps
+        is_complete = len(period.shares) == len(periods[0].shares)
+        if period.rate and is_complete and not period.slow_ranks and not is_median_spoiled:
+            healthy.append(period)
+    if healthy:
+        return next((period for period in healthy if period.num_steps >= HEALTHY_STEPS_MIN), healthy[0]).rate
+    before_straggler = [rate.per_s for rate in rates if rate.step <= periods[0].last_step - detection_steps]
+    return median(before_straggler) if before_straggler else None
 
 
 def _overall_rate(periods: Sequence[Period]) -> float | None:

@@ -135,6 +135,28 @@ def test_layers_that_move_for_a_straggler_are_no_repair(core):
     assert not report.healings
 
 
+@pytest.mark.parametrize(("healthy_steps", "expected"), [(0, None), (20, 1000), (100, 1000)])
+def test_a_straggler_that_is_not_found_yet_does_not_lower_the_healthy_rate(healthy_steps, expected):
+    job = Pipeline()
+    job.train(healthy_steps, 1.0)
+    job.train(24, 2.0)
+    job.relieve_rank_0()
+    job.train(5, 1.25)
+    assert report_of(job.events).throughput.healthy_rate == expected
+
+
+def test_a_straggler_that_is_replaced_at_once_is_named_as_the_cause():
+    job = Pipeline()
+    job.train(5, 2.0)
+    job.emit("slow", 0, target_rank=1, factor=2.0, slow=True)
+    job.emit("left", 1)
+    del job.workers[1]
+    job.enter(EVEN)
+    job.train(5, 1.0)
+    causes = [["50 %", "start"], ["100 %", "rank 1 left for being slow; rank 1 joined"]]
+    assert [row[-2:] for row in rows_of(report_of(job.events))] == causes
+
+
 def test_a_long_run_keeps_its_periods_and_top_its_present_plan(tmp_path, monkeypatch):
     job = Pipeline()
     job.train(350, 1.0)
