@@ -42,6 +42,8 @@ def micro_batches_text(shares: Sequence[Share]) -> str:
 
 
 def _counts_text(counts: Sequence[int | None]) -> str:
+    # one worker records the batches of its whole model-parallel group, and a 0 would make the others look idle
+    counts = [count for count in counts if count != 0] or counts
     if len(counts) <= COUNTS_SHOWN_MAX:
         return "+".join("?" if count is None else str(count) for count in counts)
     known = [count for count in counts if count is not None]

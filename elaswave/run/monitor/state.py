@@ -389,7 +389,7 @@ class RunState:
         slot.device_busy = None if event.get("device_busy") is None else int(event["device_busy"])
         slot.copied_bytes = int(event.get("copied_bytes") or 0)
         if not slot.layers and "micro_batches" in event:  # only a pipeline has a plan that tells them
-            slot.micro_batches = len(event["micro_batches"])
+            slot.micro_batches = len(event["micro_batches"]) or None
         if slot.step == self.step and slot.step_s is not None:
             self._step_times_s.append(slot.step_s)
 
