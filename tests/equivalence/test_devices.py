@@ -128,3 +128,23 @@ def test_what_make_gpu_checks_holds_there(part):
     found = json.loads(done.stdout)
     assert found["targets"] or found["contenders"]
     assert not [one for one in found["targets"] if not one["met"]], found["notes"]
+
+
+@pytest.mark.slow
+def test_held_out_figures_and_importances_of_tied_weights_are_those_of_the_cpu(there: Starter, tmp_path: Path):
+    options = {"strength": 5, "task_ends": [10], "fisher_steps": 9, "per_sample": "true"}
+    words = ["--optimizer.name=ewc", *(f"--optimizer.options.{key}={value}" for key, value in options.items())]
+    words += ["--model.tied=true", "--training.micro_batch_size=1", "--data.held_out=19"]
+    words += ["--data.evaluate_every_steps=4", "--parallelism.stages=2", "--checkpoint.save_last=true"]
+    results = []
+    for workers, setting in ((1, "--training.device=cpu"), (2, "--elasticity.collectives=nccl")):
+        folder = tmp_path / str(workers)
+        overrides = [*words, setting]
+        with MiniJob(
+            there, folder, workers=workers, steps=12, overrides=overrides, variables={"FAILS_IN_NCCL": "/"}
+        ) as job:
+            history = job.wait()
+        results.append((digests(history), [(result.loss, result.accuracy) for result in history.held_out]))
+    assert results[0] == results[1]
+    assert len(history.held_out) == 4
+    assert any(commit.collectives == "nccl" and commit.step <= 10 for commit in history.commits)

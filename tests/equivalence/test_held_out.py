@@ -27,3 +27,12 @@ def test_kills_in_an_evaluation_and_in_the_last_one(starter, folder, setting):
     of_grid = figures(job.folder)
     assert of_grid.keys() == {0, 2, 4}
     assert {step: of_grid[step] for step in (0, 4)} == figures(folder / "one")
+
+
+def test_a_fast_stage_does_not_flood_the_next_one(starter, folder):
+    words = ("--model.name=support.flooding:Flooding", "--parallelism.stages=2", "--elasticity.transport=tcp")
+    words += ("--training.train_batch_size=64", "--data.held_out=64", "--snapshot.copies=0")
+    with MiniJob(starter, folder, workers=2, steps=1, overrides=words, replace=False) as job:
+        job.wait()
+    assert job.statuses == [0, 0], job.log()
+    assert figures(folder).keys() == {0, 1}

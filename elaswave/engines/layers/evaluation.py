@@ -5,6 +5,7 @@ changes no state, so after a failure it just begins again.
 """
 
 import math
+from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
 from typing import Any
@@ -38,6 +39,11 @@ def is_due(config: Config, step: int) -> bool:
     interval = config.data.evaluate_every_steps
     ends_task = step == config.training.steps or any(switch.step == step + 1 for switch in config.data.switches)
     return step == 0 or ends_task or (interval > 0 and step % interval == 0)
+
+
+def tick_of(task: Task, leg: int) -> int:
+    """Return a leg's place in the order of work. Each waits only for earlier ticks, so nothing can deadlock."""
+    return task.micro_batch + leg
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +83,7 @@ class Evaluation:
         self._member = engine.member
         self._sets = sets
         self._evaluated_step = -1
-        self._sends: list[PendingMessage] = []
+        self._unconfirmed: deque[tuple[int, list[PendingMessage]]] = deque()  # with the tick of their receiver
 
     def run_if_due(self) -> bool:
         """Evaluate the last committed step; returns whether that was due and not yet done. Collective."""
@@ -131,14 +137,11 @@ class Evaluation:
         member = self._member
         tasks = self._engine.plan.tasks[: len(batches)]
         rows = torch.zeros(len(batches), NUM_SUMS, dtype=torch.float64)
-        self._sends = []
-        # A leg waits only for one with a lower number, so this order can't deadlock.
-        for number in range(max(len(task.legs) for task in tasks)):
-            for task, ids, row in zip(tasks, batches, rows, strict=True):
-                if number < len(task.legs) and task.legs[number].member == member.index:
-                    self._compute_leg(task, number, source, ids, row)
-        member.world().wait(self._sends)
-        self._sends = []
+        self._unconfirmed.clear()
+        own_legs = [(task, n) for task in tasks for n, leg in enumerate(task.legs) if leg.member == member.index]
+        for task, number in sorted(own_legs, key=lambda leg: tick_of(*leg)):
+            self._compute_leg(task, number, source, batches[task.micro_batch], rows[task.micro_batch])
+        self._await_receipts(math.inf)
         member.world().all_reduce(rows)
         return rows
 
@@ -165,8 +168,15 @@ class Evaluation:
         peer = task.legs[edge + 1].member
         tag = message_tag(task.micro_batch, edge, back=False)
         tensors = self._member.mesh.read([tensor.detach() for tensor in as_tuple(output)])
-        self._sends = [send for send in self._sends if not send.done]
-        self._sends += [world.isend(encode_header(tensors), peer, tag), world.isend(pack(tensors), peer, tag + 1)]
+        self._await_receipts(tick_of(task, edge))
+        receipt = world.irecv(torch.empty(1), peer, message_tag(task.micro_batch, edge, back=True))
+        sends = [world.isend(encode_header(tensors), peer, tag), world.isend(pack(tensors), peer, tag + 1)]
+        self._unconfirmed.append((tick_of(task, edge + 1), [*sends, receipt]))
+
+    def _await_receipts(self, tick: float) -> None:
+        """Wait for the receivers of earlier ticks. No backward pass keeps a fast stage from flooding the next one."""
+        while self._unconfirmed and self._unconfirmed[0][0] < tick:
+            self._member.world().wait(self._unconfirmed.popleft()[1])
 
     def _receive(self, task: Task, edge: int) -> Any:
         world = self._member.world()
@@ -176,4 +186,5 @@ class Evaluation:
         world.recv(header, peer, tag)
         payload, tensors, _ = allocate_for_header(header)
         world.recv(payload, peer, tag + 1)
+        world.send(torch.zeros(1), peer, message_tag(task.micro_batch, edge, back=True))
         return as_argument(tensors)

@@ -150,6 +150,7 @@ class Executor:
         self._awaiting_host: deque[tuple[torch.Event, Callable[[], None]]] = deque()
         self._sends: list[PendingMessage] = []
         self._gradient_shapes: dict[LegKey, Shapes] = {}  # of what comes back for the activations sent
+        self._expected_gradients: dict[LegKey, tuple[PendingMessage, Received]] = {}
         self._losses: dict[int, tuple[float | torch.Tensor, TargetCount]] = {}
         self._losses_arrived: torch.Event | None = None  # all losses have reached the host
         stage.loss.has_single_samples = stage.sums_squares(step)
@@ -305,11 +306,16 @@ class Executor:
         tag = op.tag(op.leg, back=True)
         if self._device_messages is not None:
             return self._receive_on_device(self._device_messages, tag)[0]
+        handle, views = self._expected_gradients.pop((op.micro_batch, op.start), None) or self._expect(op, peer)
+        self._wait(handle)
+        return views
+
+    def _expect(self, op: Operation, peer: int) -> tuple[PendingMessage, Received]:
+        """Begin to receive the gradients of a leg's outputs."""
         payload, views = allocate_payload(
             self._gradient_shapes.pop((op.micro_batch, op.start)), pinned=self._stage.host_copies is not None
         )
-        self._wait(self._group.irecv(payload, peer, tag))
-        return views
+        return self._group.irecv(payload, peer, op.tag(op.leg, back=True)), views
 
     def _receive_on_device(self, messages: DeviceMessages, tag: int) -> tuple[Received, tuple[bool, ...]]:
         self._between_operations()
@@ -323,7 +329,12 @@ class Executor:
             self._device_messages.send(outputs, peer, tag)
             return
         self._send_tensors(outputs, peer, tag + 1, encode_header(outputs))
-        self._gradient_shapes[op.micro_batch, op.start] = self._stage.gradient_shapes(op.micro_batch, op.start, outputs)
+        key = op.micro_batch, op.start
+        with_gradient = [tensor for tensor in outputs if tensor.requires_grad]
+        tied = self._stage.tied_gradient_shapes(*key)
+        self._gradient_shapes[key] = [*shapes_of(with_gradient), *tied]
+        if tied:  # they may be larger than what the links hold for a receive that isn't posted yet
+            self._expected_gradients[key] = self._expect(op, peer)
 
     def _send_gradient(self, op: Operation, peer: int, gradients: Tensors) -> None:
         send = self._send_tensors if self._device_messages is None else self._device_messages.send

@@ -21,7 +21,7 @@ from elaswave.engines.layers.pipeline.embeddings import protect_layer
 from elaswave.engines.layers.pipeline.experts import Loads, counting_loads
 from elaswave.engines.layers.pipeline.gradients import SquaringSink, StageGradients, SummingSink, SumTarget
 from elaswave.engines.layers.pipeline.layers import Layers
-from elaswave.engines.layers.pipeline.messages import Shapes, shapes_of
+from elaswave.engines.layers.pipeline.messages import Shapes
 from elaswave.engines.layers.pipeline.meter import DeviceMeter, Meter
 from elaswave.engines.layers.pipeline.mirror import Mirror
 from elaswave.engines.layers.pipeline.modules import (
@@ -328,13 +328,12 @@ class Stage:
 
     # -- backward ----------------------------------------------------------------------------------------------
 
-    def gradient_shapes(self, micro_batch: int, start: int, outputs: Tensors) -> Shapes:
-        """Return the shapes of what the next leg will send back for the outputs of a forward pass."""
-        shapes = shapes_of([tensor for tensor in outputs if tensor.requires_grad])
+    def tied_gradient_shapes(self, micro_batch: int, start: int) -> Shapes:
+        """Return the shapes of what the next leg will send back beside the gradients of the outputs."""
         leg = self._passes.get((micro_batch, start))
         if leg is None or leg.ties is None or not leg.ties.received_sizes:
-            return shapes
-        return [*shapes, (torch.float32, (sum(leg.ties.received_sizes.values()),))]
+            return []
+        return [(torch.float32, (sum(leg.ties.received_sizes.values()),))]
 
     def backward_input(
         self,
