@@ -187,7 +187,12 @@ def _report_speed_change(
         index = plan.index_of(worker_id)
         counts.append(len(plan.micro_batches[index]))
         layers.append(len(plan.layers[index]))
-    speed = "is back to normal speed" if slowdown is None else f"computes {slowdown:.3g}x slower than its peers"
+    if slowdown is None:
+        speed = "is back to normal speed"
+    elif slowdown <= 1:  # it is cleared only after several such reports
+        speed = "keeps up with its peers for now"
+    else:
+        speed = f"computes {slowdown:.3g}x slower than its peers"
     effects = [f"{counts[0]} -> {counts[1]} micro-batches"] if counts[0] != counts[1] else []
     effects += [f"{layers[0]} -> {layers[1]} layers"] if layers[0] != layers[1] else []
     if not effects and slowdown is not None:

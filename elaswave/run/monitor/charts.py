@@ -326,7 +326,7 @@ def plan_chart(parts: Sequence[RankPlan]) -> Markup:
     top = 12.0
     layers = max((stop for part in parts for _, stop in (*part.layers, *part.before)), default=1)
     height = top + ROW * len(shown) + BOTTOM
-    x = Axis(0.0, float(layers), LEFT + 40, WIDTH - 205.0)
+    x = Axis(0.0, float(layers), LEFT + 60, WIDTH - 260.0)
     rows = []
     for number, part in enumerate(shown):
         stage = "idle" if part.stage is None else f"stage {part.stage}"

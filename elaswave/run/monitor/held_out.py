@@ -40,7 +40,7 @@ def held_out_summary(series: Sequence[HeldOut]) -> str:
     other = series[0] if best is last else best
     if other is last:
         return text
-    score = loss_text(other) if other.accuracy is None else accuracy_text(other)
+    score = loss_text(other) + ("" if other.accuracy is None else f", {accuracy_text(other)}")
     return f"{text} ({'best: ' * (other is best)}{score} {_when(other)})"
 
 

@@ -245,8 +245,10 @@ def _steps_around(report: RunReport) -> list[Markup]:
         planned = rank_plans(report.history, recovery)
         if shown or planned:
             failure = f"Failure of {numbered('rank', recovery.lost_ranks)} in step {recovery.step + 1}"
-            before, after = (percent(x) if x is not None else "-" for x in report.busy.around(recovery))
-            pieces.append(el("h3", f"{failure}: workers computed {before} of the time before, {after} after"))
+            before, after = report.busy.around(recovery)
+            if before is not None and after is not None:
+                failure += f": workers computed {percent(before)} of the time before, {percent(after)} after"
+            pieces.append(el("h3", failure))
             pieces += map(charts.window_chart, shown)
         if planned:
             pieces += [el("h3", f"The plan from step {recovery.step + 1}: layers by rank"), charts.plan_chart(planned)]

@@ -168,7 +168,7 @@ class _Setups:
 
     def _apply_slow(self, event: Slow, members: Mapping[int, str]) -> None:
         target = members[event.target_rank]
-        if event.slow:
+        if event.slow and event.factor > 1:
             self.slowdowns[target] = event.factor
         else:
             self.slowdowns.pop(target, None)

@@ -217,7 +217,7 @@ def test_a_classifier_counts_samples_and_shows_what_it_has_forgotten():
         job.train(5, 0.1, tokens=16)
     report = report_of([*job.events, *(event for event in job.events if event["kind"] == "held_out")])
     assert report.rate_text() == report.history.run.pace.rate_text() == "160 samples/s"
-    told = "<digits>: loss 0.4000, accuracy 60.0 % after step 10 (best: 90.0 % after step 5)"
+    told = "<digits>: loss 0.4000, accuracy 60.0 % after step 10 (best: 0.1000, 90.0 % after step 5)"
     assert dict(facts(report))["held out"] == told
     assert [result["accuracy"] for result in as_json(report)["held_out"]] == [0.1, 0.9, 0.6]
     assert "&lt;digits&gt;: loss 0.4000" in page(report)
