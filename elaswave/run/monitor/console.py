@@ -59,7 +59,7 @@ class PlainProgress:
             line = self._run.observe(event)
             is_news = line is not None and line.tone is not Tone.DETAIL
             is_printed = event.get("kind") in PRINTED_BY_WORKERS or event.get("reason") == UNSAVED
-            is_only_writer = event.get("kind") == Kind.HELD_OUT
+            is_only_writer = event.get("kind") in (Kind.HELD_OUT, Kind.CHECKPOINT)
             if is_news and (is_logging_worker or is_only_writer) and not is_printed:
                 self._write(f"{line}\n")
         except (OSError, ValueError, TypeError):  # a closed stream or a malformed event: print nothing more

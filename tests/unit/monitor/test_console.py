@@ -163,6 +163,12 @@ def test_a_worker_with_the_lowest_rank_speaks_for_all():
     assert spoken[2] == ""
 
 
+def test_a_checkpoint_is_told_by_whichever_worker_completes_it():
+    out = io.StringIO()
+    PlainProgress(3, out).emit({"t": 1.0, "kind": "checkpoint", "rank": 2, "step": 3, "path": "last"})
+    assert "checkpoint of step 3: last" in out.getvalue()
+
+
 def test_a_closed_stream_does_not_end_the_training():
     out = io.StringIO()
     out.close()
