@@ -71,7 +71,7 @@ def status_of(words: str) -> int:
         ("launch my.toml --workers 2 --agents 3", "--agents = 3: give 1 to 2"),
         ("launch my.toml --workers 2 --port 80000", "--port = 80000: give a number from 1 to 65535"),
         ("launch my.toml --workers 2 --model.base none.safetensors", "model.base = 'none.safetensors': no such file"),
-        ("launch my.toml --workers 2 --model.name GPT", "model.name = 'GPT': did you mean gpt?"),
+        ("launch my.toml --workers 2 --model.name gtp", "model.name = 'gtp': did you mean gpt?"),
         ("launch my.toml --workers 2 --optimizer.name adam", "optimizer.name = 'adam': did you mean adamw?"),
         ("launch my.toml --workers 2 --parallelism.stages 9", "stages = 9: the model has 6 layers; use at most 6"),
         ("launch my.toml --workers 2 --training.device warp", "training.device = 'warp': torch"),
