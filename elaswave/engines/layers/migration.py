@@ -103,6 +103,7 @@ class Migration:
         kept_copies: Placements = frozenset(),
     ) -> None:
         self.weight_bytes = weight_bytes
+        self.bytes_received = sum(remap.bytes_received for remap in (shard_remap, sums_remap) if remap is not None)
         self._new_shards = shards
         self._version = version
         self._scalars = scalars
@@ -122,10 +123,6 @@ class Migration:
         self._to_copy = list[Task]()
         self._prefault_queue = TaskQueue(thread)  # a queue of their own, as the shard doesn't wait for them
         self._to_prefault = shards.prefault_tasks()
-
-    @property
-    def bytes_received(self) -> int:
-        return sum(remap.bytes_received for remap in (self._shard_remap, self._sums_remap) if remap is not None)
 
     def progress(self) -> None:
         """Start the transfer, or handle what has arrived; doesn't wait.
@@ -221,6 +218,7 @@ class Migration:
     def _complete(self) -> None:
         if self._shard_remap is None:
             self.digest = self._new_shards.digest(self._new_shards.index, self._version)
+        self._shard_remap = None  # it would keep the old layout in memory until the next recovery
         self._has_arrived = True
         self._new_shards.pool.start_state(self._new_shards.optimizer.state(), skipped=self._kept_copies)
 

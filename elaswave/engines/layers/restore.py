@@ -363,6 +363,7 @@ def _make_empty_shards(engine: "LayersEngine", number: int) -> LocalShards:
         layout=layout,
         optimizer=make_shard(rule, layout.ranges(index), device),
         pool=Pool(member.world(), layout_epoch=number, holders=holders_of(config, plan), make_copy=make_copy),
+        mode=config.snapshot.mode,
         owners=plan.worker_ids,
     )
 

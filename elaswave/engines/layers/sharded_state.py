@@ -86,6 +86,7 @@ class LocalShards:
 
     Attributes:
         index: of the own shard.
+        mode: how the copies follow their owners.
         owners: the worker id of each shard's owner.
         is_proved: every member has proved that its part of this layout has arrived; before that, recovery can't use it.
         digests: for each recent version the digest of every shard, as its owner announced it.
@@ -96,6 +97,7 @@ class LocalShards:
     layout: Layout
     optimizer: ShardedOptimizer
     pool: Pool
+    mode: SnapshotMode = SnapshotMode.STATE
     owners: Sequence[str] = ()
     is_proved: bool = False
     digests: dict[int, tuple[int, ...]] = field(default_factory=dict)
@@ -132,7 +134,9 @@ class LocalShards:
 
         They overwrite it, so there are none for a layout that is in use already.
         """
-        return [] if self.is_proved else [self.optimizer.prefault, *self.pool.prefault_tasks()]
+        if self.is_proved:
+            return []
+        return [self.optimizer.prefault, *(self.pool.prefault_tasks() if self.mode is SnapshotMode.STATE else ())]
 
     def resume_at(self, version: int, owners: Sequence[str], holders: Sequence[Sequence[int]]) -> None:
         """Continue in this layout with other members, in which this worker keeps the same shards.
@@ -183,11 +187,11 @@ class LocalShards:
             self.pool.start_update(slot.version, slot.scalars, update, scale)
         return slot, old_digest, new_digests
 
-    def renew_copies(self, mode: SnapshotMode) -> None:
+    def renew_copies(self) -> None:
         """After a commit, bring all copies to the new version, so that the next update can follow."""
-        if mode is SnapshotMode.GRADIENT:
+        if self.mode is SnapshotMode.GRADIENT:
             for copy in self.pool.copies.values():
-                copy.catch_up()
+                copy.advance()
         else:
             self.pool.start_state(*self.optimizer.committed_slot())
 

@@ -177,7 +177,7 @@ class LayersStep:
         retain_freed_memory()
         engine.set_tasks(engine.plan.tasks)
         member.reach(StepPart.SNAPSHOT)
-        engine.shards.renew_copies(member.config.snapshot.mode)
+        engine.shards.renew_copies()
         engine.saver.save_if_due(is_anyone_busy=any(report.is_writing for report in self._reports))
         engine.governor.compare_applied([report.mhz for report in self._reports], member.step)
         if engine.stage.layers.listed.modules:

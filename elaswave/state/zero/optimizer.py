@@ -61,7 +61,8 @@ class ShardedOptimizer:
 
     Args:
         ranges: ascending global element ranges of the shard; all flat tensors here are in their order.
-        slots: two to work on, instead of new ones; `select` chooses the version to step from.
+        slots: two to work on, instead of new ones; `select` chooses the version to step from. If both are the same
+            slot, a step overwrites that version.
         allocate: (elements, dtype) -> zeroed memory.
 
     Attributes:
@@ -179,17 +180,18 @@ class ShardedOptimizer:
         target = self._slots[self._other]
         if source.version is None:
             raise ValueError("there is no committed version to step from")
+        version = source.version + 1
         target.version = None
         views = self._views[self._other]
         optimizer = self._bind_optimizer(views, source.scalars)
-        for group, options in zip(optimizer.param_groups, self.rule.options(source.version + 1), strict=True):
+        for group, options in zip(optimizer.param_groups, self.rule.options(version), strict=True):
             group.update(options)
         if isinstance(optimizer, StepsShard):
             self._step_shard(optimizer, gradient, scale, start)
         else:
             self._step_in_place(optimizer, gradient, scale, start)
         target.scalars = self._read_scalars(optimizer)
-        target.version = source.version + 1
+        target.version = version
         return target
 
     def _step_shard(

@@ -35,7 +35,8 @@ class ShardCopy:
 
     An update is the reduced gradient, float32, in one row; and in a second one the weights to start from, if these
     aren't those of the version before. A new version is made in memory that no complete one uses, `building`, so the
-    previous one is available until `accept`.
+    previous one is available until `accept`. Only `advance` overwrites a version, so a copy that follows its owner in
+    that way needs memory for one.
 
     Args:
         rule: of the optimizer; without it, updates can't be applied.
@@ -46,10 +47,10 @@ class ShardCopy:
     ) -> None:
         self.ranges = tuple(ranges)
         self.num_elements = count(ranges)
-        self._complete = ShardSlot(kinds, self.num_elements)
+        self._complete = ShardSlot(kinds, self.num_elements)  # a slot takes memory only once it is written
         self.building = ShardSlot(kinds, self.num_elements)
         self._rule = rule
-        self._optimizer: ShardedOptimizer | None = None
+        self._in_place: ShardedOptimizer | None = None  # steps the complete slot, until the other one is used
         self._update_rows = torch.empty(0, 0)
         self._update: tuple[int, Scalars, float] | None = None  # version and scalars it leads to, gradients' scale
 
@@ -70,10 +71,12 @@ class ShardCopy:
 
     def state_target(self) -> torch.Tensor:
         """Memory to receive a whole version into; `accept` completes it."""
+        self._in_place = None
         self.building.version = None
         return self.building.raw
 
     def accept(self, version: int, scalars: Scalars) -> None:
+        self._in_place = None
         self.building.version = version
         self.building.scalars = dict(scalars)
         self._complete, self.building = self.building, self._complete
@@ -83,6 +86,7 @@ class ShardCopy:
         if self._update is not None and self._update[0] > version:
             self._update = None
         if self._complete.version == version + 1:
+            self._in_place = None
             self._complete, self.building = self.building, self._complete
         if self.building.version == version + 1:
             self.building.version = None
@@ -108,8 +112,22 @@ class ShardCopy:
         """Whether an update has arrived that leads to a version which isn't here."""
         return self._update is not None and self._update[0] not in self.versions
 
+    def advance(self) -> None:
+        """Apply the update of a committed step in place, on the host.
+
+        No failure goes back behind that step: every holder had its update before any member committed it.
+        """
+        assert self._update is not None
+        assert self._rule is not None
+        version, scalars, scale = self._update
+        if self._in_place is None:
+            self.building = ShardSlot(self.building.kinds, self.num_elements)  # frees what a recovery has written
+            self._in_place = ShardedOptimizer(self._rule, self.ranges, (self._complete, self._complete))
+        self._in_place.select(version - 1)
+        self._in_place.step(self._update_rows[0], scale, *self._update_rows[1:]).scalars = dict(scalars)
+
     def catch_up(self) -> None:
-        """Apply the last update; only if `is_behind`."""
+        """Apply the last update, and keep the version before it; only if `is_behind`."""
         assert self._update is not None
         version, scalars, scale = self._update
         if self._update_rows.is_cpu:
@@ -120,10 +138,9 @@ class ShardCopy:
 
     def _step_on_host(self, version: int, scale: float) -> None:
         assert self._rule is not None
-        if self._optimizer is None:
-            self._optimizer = ShardedOptimizer(self._rule, self.ranges, (self._complete, self.building))
-        self._optimizer.select(version)
-        self._optimizer.step(self._update_rows[0], scale, *self._update_rows[1:])
+        optimizer = ShardedOptimizer(self._rule, self.ranges, (self._complete, self.building))
+        optimizer.select(version)
+        optimizer.step(self._update_rows[0], scale, *self._update_rows[1:])
 
     def _step_on_device(self, version: int, scale: float) -> None:
         """The host's kernels may give other bits than the owner's. In blocks, as the device is filled by its shard."""
