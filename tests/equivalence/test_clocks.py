@@ -57,6 +57,8 @@ def test_a_loss_sets_clocks_and_no_bits(starter: Starter, folder: Path, referenc
     assert found is not None
     assert found.simulated
     assert found.joules > 0
+    last = [commit for commit in history.commits if commit.step == STEPS]
+    assert [commit.step_nominal_s > commit.step_s for commit in last] == [True] * 3
 
 
 def test_what_is_refused_is_chosen_around(starter: Starter, folder: Path, reference: dict[int, str]) -> None:

@@ -229,6 +229,7 @@ class LayersEngine(Engine):
     def compute(self, agenda: Agenda, mark_part: MarkPart, computed_passes: Passes | None = None) -> None:
         member = self.member
         messages = device_messages(self, agenda)
+        mark_part = self.governor.throttled(mark_part, self.stage.device)
         executor = Executor(
             self.stage, member.world(), member.step + 1, mark_part, self.poll, computed_passes, messages
         )

@@ -5,21 +5,31 @@ applied another one, all choose again, until all match.
 """
 
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
 from dataclasses import dataclass
 
 import torch
 
 from elaswave.config import Config, DvfsBackend
 from elaswave.engines.layers.dvfs import build
-from elaswave.engines.layers.dvfs.build import Backend, open_backend
-from elaswave.engines.layers.planner.frequency import AvailableClocks, Clocks, choose_again, clocks_of, common_clocks
+from elaswave.engines.layers.dvfs.build import Backend, Simulated, open_backend
+from elaswave.engines.layers.dvfs.throttle import Throttle
+from elaswave.engines.layers.pipeline.executor import MarkPart
+from elaswave.engines.layers.planner.frequency import (
+    AvailableClocks,
+    Clocks,
+    choose_again,
+    clocks_of,
+    common_clocks,
+    nominal_step_s,
+)
 from elaswave.engines.layers.planner.plan import Plan
 from elaswave.errors import ConfigError
 from elaswave.launch.worker.node_client import given_local_rank
 from elaswave.run.event_fields import ClocksApplied, CommitFields
-from elaswave.run.events import Recorder
+from elaswave.run.events import Recorder, StepPart
 
 NOT_YET = 0  # reported in place of a clock by a member that has not applied the last choice yet, or sets no clock
 
@@ -76,12 +86,13 @@ class Governor:
     def __init__(self, config: Config, recorder: Recorder) -> None:
         self.chosen: Clocks | None = None  # the last requested clocks of all members; None where clocks are left alone
         self.is_settled = False  # every device has the requested clock
-        self.clocks_set_speed = config.dvfs.backend is not DvfsBackend.SIMULATED  # measured times follow the clock
         self._config = config
         self._recorder = recorder
         self._backend: Backend | None = None
         self._device = 0
+        self._throttle: Throttle | None = None
         self._member_index = 0
+        self._index_in_chosen = 0  # `chosen` belongs to the old plan until the first commit of a new one
         self._epoch = 0
         self._num_requests = 0  # for the present plan
         self._offer: list[int] = []
@@ -98,6 +109,8 @@ class Governor:
         if (backend := self._backend) is not None:
             self._mhz = backend.get(self._device)
             self._offer = [backend.nominal_mhz(self._device), *backend.range_mhz(self._device)]
+        if isinstance(backend, Simulated):
+            self._throttle = Throttle(backend.profile, backend.range_mhz(self._device)[-1], self._recorder.clock)
         if self._config.dvfs.backend is DvfsBackend.CPUFREQ:
             self._cores = location.cores
             os.sched_setaffinity(0, {self._device})
@@ -132,6 +145,7 @@ class Governor:
         if self.is_settled or self._request is None or NOT_YET in applied:
             return
         self.chosen, self._mhz = self._request.result()
+        self._index_in_chosen = self._member_index
         asked = self.chosen
         self._num_requests += 1
         self.is_settled = tuple(applied) == asked.mhz or self._num_requests > len(applied)
@@ -148,26 +162,37 @@ class Governor:
         if not self.is_settled:
             self._start(lambda: choose_again(asked, applied))
 
-    def energy(self, busy_s: float, step_s: float) -> CommitFields:
-        """The modelled energy of this worker's step; times of a simulated device are those at the nominal clock."""
+    def event_fields(self, busy_s: float, step_s: float) -> CommitFields:
+        """Model the energy of this worker's step, and its time and energy had all clocks been nominal."""
         if self.chosen is None:
             return {}
         profile = self.chosen.request.profile
-        before_s = self.chosen.before[0]
-        step_stretch = self.chosen.step_s / before_s if before_s else 1.0
-        slowdown = profile.slowdown(self._mhz)
-        load_s, nominal_s = (busy_s / slowdown, step_s / step_stretch) if self.clocks_set_speed else (busy_s, step_s)
+        load_s = busy_s / self.slowdown
+        nominal_s = nominal_step_s(self.chosen, self._index_in_chosen, busy_s, step_s)
         return {
             "mhz": self._mhz,
-            "energy_j": profile.energy_j(self._mhz, load_s, nominal_s * step_stretch),
+            "energy_j": profile.energy_j(self._mhz, load_s, step_s),
             "energy_nominal_j": profile.energy_j(profile.nominal_mhz, load_s, nominal_s),
+            "step_nominal_s": nominal_s,
         }
 
     @property
     def slowdown(self) -> float:
-        if self.chosen is None or not self.clocks_set_speed:
-            return 1.0
-        return self.chosen.request.profile.slowdown(self._mhz)
+        """The time that work takes at the present clock, as a multiple of that at the nominal one."""
+        return 1.0 if self.chosen is None else self.chosen.request.profile.slowdown(self._mhz)
+
+    def throttled(self, mark_part: MarkPart, device: torch.device) -> MarkPart:
+        """Make the marked passes take as long as a simulated clock says; a real clock does that by itself."""
+        throttle = self._throttle
+        if throttle is None:
+            return mark_part
+
+        @contextmanager
+        def mark_throttled_part(part: StepPart, **fields: int) -> Iterator[None]:
+            with mark_part(part, **fields), throttle.at(self._mhz, device):
+                yield
+
+        return mark_throttled_part
 
     def close(self) -> None:
         self._thread.shutdown(cancel_futures=True)

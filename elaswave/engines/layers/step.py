@@ -162,7 +162,7 @@ class LayersStep:
             counted=len(accepted.vote.losses),
             step_s=result.seconds,
             copied_bytes=pool.bytes_sent,
-            **engine.governor.energy(engine.open_step.busy_s, result.seconds),
+            **engine.governor.event_fields(engine.open_step.busy_s, result.seconds),
             **engine.rechecks.event_fields(),
             **member.device_usage(),
             **_transport_fields(engine),

@@ -15,9 +15,9 @@ from itertools import pairwise
 from statistics import median
 from typing import Any
 
-from elaswave.config import Config, Schedule, from_mapping, load_command
+from elaswave.config import Config, DvfsBackend, Schedule, from_mapping, load_command
 from elaswave.engines.layers.build import optimizer_maker, schedule_of
-from elaswave.engines.selection import layers_of
+from elaswave.engines.layers.dvfs.build import Simulated
 from elaswave.errors import BenchError
 from elaswave.job import join
 from elaswave.lab.bench import paced
@@ -158,15 +158,15 @@ def settled_step_s(commits: Sequence[LoggedCommit], since: float, workers: int, 
 
 
 def _train(config: Config) -> None:
+    if config.dvfs.backend is DvfsBackend.SIMULATED:  # all contenders' layers take equally long at the nominal clock
+        device = Simulated(config.dvfs)
+        paced.DEVICE.clock_slowdown = device.profile.slowdown(device.range_mhz(0)[-1])
     with join(config) as job:
-        governor = layers_of(job).governor
-        governor.clocks_set_speed = True
         model = job.pipeline(paced.OnDevice(config.model, backward=1), paced.Numbers(config))
         model.stage.backward_weight = _at_pace(model.stage.backward_weight)
         optimizer = job.shard(optimizer_maker(config.optimizer), model, schedule=schedule_of(config))
         for attempt in job.attempts():
             with attempt:
-                paced.DEVICE.clock_slowdown = governor.slowdown
                 model.forward_backward(attempt.micro_batches)
                 optimizer.step()
 

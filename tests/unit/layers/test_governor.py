@@ -4,17 +4,21 @@ import os
 import sys
 import time
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 
 import pytest
 from support.nvml import FakeNvml
 from support.planning import plan_of
 
+from elaswave.base.device import CPU
 from elaswave.config import Config, DvfsBackend, from_mapping
 from elaswave.engines.layers.dvfs.build import Simulated
+from elaswave.engines.layers.dvfs.throttle import Throttle
 from elaswave.engines.layers.governor import NOT_YET, Governor, WorkerLocation, device_of
+from elaswave.engines.layers.planner.frequency import ClockProfile
 from elaswave.engines.layers.planner.plan import Plan
 from elaswave.errors import ConfigError
-from elaswave.run.events import Kind, Recorder
+from elaswave.run.events import Kind, Recorder, StepPart
 
 COSTS = (1.0, 1.0)
 CORES = sorted(os.sched_getaffinity(0))[:1] * 3
@@ -125,18 +129,22 @@ def test_another_plan_begins_anew(plan: Plan, made: list[Workers]) -> None:
 
 def test_energy_is_that_of_the_clock_and_of_the_modelled_time(plan: Plan, made: list[Workers]) -> None:
     made.append(workers := Workers(plan))
-    assert workers.all[1].energy(1.0, 2.0) == {}
+    assert workers.all[1].event_fields(1.0, 2.0) == {}
     workers.begin()
     clocks = workers.commit()
-    profile = workers.all[0].chosen.request.profile  # type: ignore[union-attr]
-    longer = workers.all[0].chosen.step_s / workers.all[0].chosen.before[0]  # type: ignore[union-attr]
-    for governor, mhz in zip(workers.all, clocks, strict=True):
-        found = governor.energy(1.0, 2.0)
-        busy_s = profile.slowdown(mhz)
+    chosen = workers.all[0].chosen
+    profile = chosen.request.profile
+    update_s = 7.0  # no clock changes it
+    step_s, nominal_s = chosen.step_s + update_s, chosen.before[0] + update_s
+    assert step_s < nominal_s
+    for governor, mhz, device in zip(workers.all, clocks, chosen.request.devices, strict=True):
+        busy_s = device.load_s * profile.slowdown(mhz)
+        found = governor.event_fields(busy_s, step_s)
         power_w = profile.dynamic_w * mhz / 1000 * profile.voltage(mhz) ** 2
         assert found["mhz"] == mhz
-        assert found["energy_j"] == pytest.approx(power_w * busy_s + profile.static_w * 2.0 * longer)
-        assert found["energy_nominal_j"] == pytest.approx(300.0 * 1.0 + 100.0 * 2.0)
+        assert found["step_nominal_s"] == pytest.approx(nominal_s)
+        assert found["energy_j"] == pytest.approx(power_w * busy_s + profile.static_w * step_s)
+        assert found["energy_nominal_j"] == pytest.approx(300.0 * device.load_s + 100.0 * nominal_s)
 
 
 def test_clocks_that_are_off_are_left_alone(plan: Plan, made: list[Workers]) -> None:
@@ -145,7 +153,7 @@ def test_clocks_that_are_off_are_left_alone(plan: Plan, made: list[Workers]) -> 
     assert [governor.applied_mhz() for governor in workers.all] == [NOT_YET] * 3
     assert [governor.offer() for governor in workers.all] == [[]] * 3
     workers.commit(told=[NOT_YET] * 3)
-    assert workers.all[0].energy(1.0, 1.0) == {}
+    assert workers.all[0].event_fields(1.0, 1.0) == {}
 
 
 @pytest.mark.parametrize(
@@ -199,22 +207,62 @@ def test_clocks_are_left_alone_by_default(plan: Plan) -> None:
     governor.open(WorkerLocation(rank=0, local_rank=0, cores=CORES))
     assert governor.offer() == []
     governor.choose_for_plan(plan, 0, COSTS)
-    assert governor.energy(1.0, 2.0) == {}
+    assert governor.event_fields(1.0, 2.0) == {}
 
 
-def test_a_clock_that_is_really_set_explains_how_slow_its_worker_is(
-    plan: Plan, made: list[Workers], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("elaswave.engines.layers.governor.open_backend", lambda settings, devices: Simulated(settings))
-    monkeypatch.setattr(os, "sched_setaffinity", lambda pid, cores: None)  # three workers are in this one process
-    made.append(workers := Workers(plan, backend="cpufreq"))
+def test_a_clock_explains_how_slow_its_worker_is(plan: Plan, made: list[Workers]) -> None:
+    made.append(workers := Workers(plan))
     assert [governor.slowdown for governor in workers.all] == [1.0] * 3
     workers.begin()
     clocks = workers.commit()
-    profile = workers.all[0].chosen.request.profile  # type: ignore[union-attr]
+    profile = workers.all[0].chosen.request.profile
     assert [governor.slowdown for governor in workers.all] == [profile.slowdown(mhz) for mhz in clocks]
     assert workers.all[0].slowdown > 1.0 > workers.all[1].slowdown
-    made.append(simulated := Workers(plan))
-    simulated.begin()
-    simulated.commit()
-    assert [governor.slowdown for governor in simulated.all] == [1.0] * 3
+
+
+class VirtualTime:
+    """Each sleep ends `late_s` after its time."""
+
+    def __init__(self, late_s: float = 0.0) -> None:
+        self.now_s, self.late_s = 0.0, late_s
+
+    def monotonic(self) -> float:
+        return self.now_s
+
+    def sleep(self, seconds: float) -> None:
+        self.now_s += seconds + self.late_s
+
+
+@pytest.mark.parametrize("late_s", [0.0, 0.005])
+@pytest.mark.parametrize(("mhz", "expected_s"), [(1200, 0.85), (1000, 1.0), (500, 1.9)])
+def test_passes_take_as_long_as_the_simulated_clock_says(mhz: int, expected_s: float, late_s: float) -> None:
+    clock = VirtualTime(late_s)
+    throttle = Throttle(ClockProfile(nominal_mhz=1000), 1200, clock, clock.sleep)
+    for _ in range(850):
+        with throttle.at(mhz, CPU):
+            clock.now_s += 0.001
+    assert clock.now_s == pytest.approx(expected_s, abs=late_s + 1e-9)
+
+
+def test_each_worker_is_throttled_to_the_clock_that_it_has_applied(plan: Plan, made: list[Workers], monkeypatch):
+    clock = VirtualTime()
+    monkeypatch.setattr(
+        "elaswave.engines.layers.governor.Throttle", lambda profile, top, _: Throttle(profile, top, clock, clock.sleep)
+    )
+    made.append(workers := Workers(plan, simulated_caps="1:1040"))
+    marked_s = []
+
+    @contextmanager
+    def mark_part(part, **fields):
+        began_s = clock.now_s
+        yield
+        marked_s.append(clock.now_s - began_s)
+
+    workers.begin()
+    clocks = workers.commit()
+    for governor in workers.all:
+        with governor.throttled(mark_part, CPU)(StepPart.FORWARD, micro_batch=0):
+            clock.now_s += 0.85
+    assert clocks[1] == 1040
+    assert marked_s == pytest.approx([0.1 + 900 / mhz for mhz in clocks])
+    assert Governor(Config(), Recorder()).throttled(mark_part, CPU) is mark_part

@@ -159,6 +159,18 @@ def choose_again(plan: Clocks, applied: Sequence[int]) -> Clocks:
     return _solve(replace(plan.request, devices=tuple(devices)))
 
 
+def nominal_step_s(clocks: Clocks, member: int, busy_s: float, step_s: float) -> float:
+    """Estimate how long a measured step would have taken at nominal clocks, from the time that a member computed.
+
+    Only the passes through the pipeline follow the clocks; the reduction and the update take as long as they did.
+    """
+    planned_busy_s = clocks.request.busy_s(clocks.request.devices[member], clocks.mhz[member])
+    if not planned_busy_s:
+        return step_s
+    passes_s = min(step_s, clocks.step_s * busy_s / planned_busy_s)
+    return step_s + passes_s * (clocks.before[0] / clocks.step_s - 1)
+
+
 def _solve(request: Request) -> Clocks:
     untouched = [request.nominal_mhz] * len(request.devices)
     untouched_s = request.step_time_s(untouched)
