@@ -1,4 +1,4 @@
-"""`elaswave plan CONFIG --lose RANKS`: shows how a job would continue without some workers; starts nothing."""
+"""`elaswave plan CONFIG --lose RANKS`: shows a job's memory, and how it would continue without some workers."""
 
 import math
 from collections import Counter
@@ -14,20 +14,19 @@ from elaswave.base.formatting import min_to_max, number_ranges, size
 from elaswave.base.topology import View, ViewMember
 from elaswave.cli import estimate
 from elaswave.cli.arguments import Parser
+from elaswave.cli.plan_memory import memory_after_failure, memory_table, runtime_bytes
 from elaswave.config import Config, DvfsBackend, load
 from elaswave.core.profile import Profile
 from elaswave.engines.layers.dvfs.build import Simulated
-from elaswave.engines.layers.models.shape import shape_of
+from elaswave.engines.layers.footprint import footprint_of
 from elaswave.engines.layers.planner.frequency import AvailableClocks, Clocks, clocks_of
+from elaswave.engines.layers.planner.memory import Footprint, WorkerMemory, memory_of, weight_bytes
 from elaswave.engines.layers.planner.plan import Plan
 from elaswave.engines.layers.planner.scheduler import POLICIES
 from elaswave.engines.layers.planner.timetable import plan_timetable
 from elaswave.errors import ConfigError
 from elaswave.state.zero import ring
 from elaswave.state.zero.layout import Layout, cut, diff
-
-STATE_BYTES = 12  # optimizer state per element: master weight and two moments, as in AdamW
-WEIGHT_BYTES = 4  # size of a weight that is sent to a new holder
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,6 +37,9 @@ class Forecast:
     counts: tuple[int, ...]  # per member, the number of micro-batches of which it computes a part
     busy: tuple[float, ...]  # per member, the share of the step in which it computes
     clocks: Clocks | None  # of all members; None where clocks are not changed
+    layout: Layout  # of the optimizer's shards
+    holders: tuple[tuple[int, ...], ...]  # per member, those that keep a snapshot of its shard
+    memory: dict[str, WorkerMemory]  # by worker id
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -45,17 +47,6 @@ class DataToMove:
     state_bytes: int  # of master weights and moments
     weight_bytes: int  # of layers for their new holders
     lost: tuple[int, ...]  # ranks whose state no survivor has: nothing is moved, the job resumes from a checkpoint
-
-
-def profile_of(config: Config) -> Profile:
-    """The model's profile for the planner. For a model that isn't built in, it is created, which needs torch."""
-    shape = shape_of(config.model)
-    if shape is not None:
-        return shape
-    from elaswave.engines.layers.models.build import build_model
-    from elaswave.engines.layers.pipeline.layers import Layers
-
-    return Layers(build_model(config.model, config.training.seed), seed=config.training.seed).profile()
 
 
 def view_of(ranks: Iterable[int], per_node: int, epoch: int) -> View:
@@ -66,8 +57,9 @@ def view_of(ranks: Iterable[int], per_node: int, epoch: int) -> View:
     return View(epoch=epoch, members=members, reason="")
 
 
-def forecast(config: Config, profile: Profile, view: View, previous: View | None = None) -> Forecast:
+def forecast(config: Config, footprint: Footprint, view: View, previous: View | None = None) -> Forecast:
     """Plan for a view, and simulate a step of it; raises ConfigError if the job can't continue with these workers."""
+    profile = footprint.profile
     policy = POLICIES[config.planner.policy]
     config = policy.config(config)
     plan = policy.make_plan(config, previous, view, profile)
@@ -82,15 +74,28 @@ def forecast(config: Config, profile: Profile, view: View, previous: View | None
     slowdowns = [1.0] * len(table.busy) if clocks is None else map(clocks.request.profile.slowdown, clocks.mhz)
     busy = tuple(busy * slowdown / step for busy, slowdown in zip(table.busy, slowdowns, strict=True))
     counts = tuple(map(len, plan.micro_batches))
-    return Forecast(view=view, plan=plan, step=step, counts=counts, busy=busy, clocks=clocks)
+    layout = _layout(config, profile, plan)
+    holders = plan.holders(config.snapshot.copies)
+    memory = dict(zip(plan.worker_ids, memory_of(config, footprint, plan, table, layout, holders), strict=True))
+    return Forecast(
+        view=view,
+        plan=plan,
+        step=step,
+        counts=counts,
+        busy=busy,
+        clocks=clocks,
+        layout=layout,
+        holders=holders,
+        memory=memory,
+    )
 
 
-def data_to_move(config: Config, profile: Profile, before: Forecast, after: Forecast) -> DataToMove:
+def data_to_move(config: Config, footprint: Footprint, before: Forecast, after: Forecast) -> DataToMove:
     """The data that survivors must exchange for the new plan, without new snapshots of shards."""
-    old = _layout(config, profile, before.plan)
-    new = _layout(config, profile, after.plan)
+    old = before.layout
+    new = after.layout
     survivors = set(after.plan.worker_ids)
-    holders = _holders(config, before.plan, survivors)
+    holders = _surviving_holders(before, survivors)
     lost = tuple(
         member.rank
         for member, held_by, shard in zip(before.view.members, holders, old.shards, strict=True)
@@ -99,8 +104,8 @@ def data_to_move(config: Config, profile: Profile, before: Forecast, after: Fore
     if lost:
         return DataToMove(state_bytes=0, weight_bytes=0, lost=lost)
     moved = sum(part.stop - part.start for part in diff(old, new, holders, after.plan.worker_ids))
-    weights = _new_elements(profile, before.plan, after.plan)
-    return DataToMove(state_bytes=moved * STATE_BYTES, weight_bytes=weights * WEIGHT_BYTES, lost=())
+    weights = _new_elements(footprint.profile, before.plan, after.plan)
+    return DataToMove(state_bytes=moved * footprint.state_bytes, weight_bytes=weights * weight_bytes(config), lost=())
 
 
 def _layout(config: Config, profile: Profile, plan: Plan) -> Layout:
@@ -108,13 +113,9 @@ def _layout(config: Config, profile: Profile, plan: Plan) -> Layout:
     return cut(profile.unit_elements, len(plan.worker_ids), config.parallelism.zero_layout, buckets=buckets)
 
 
-def _holders(config: Config, plan: Plan, survivors: Collection[str]) -> list[tuple[str, ...]]:
-    stage_of = plan.stage_of()
-    copies = ring.holders(plan.domains, config.snapshot.copies, [stage_of[i] for i in range(len(plan.worker_ids))])
-    return [
-        tuple(worker for i in (owner, *others) if (worker := plan.worker_ids[i]) in survivors)
-        for owner, others in enumerate(copies)
-    ]
+def _surviving_holders(before: Forecast, survivors: Collection[str]) -> list[tuple[str, ...]]:
+    with_owners = ring.with_owners(before.plan.worker_ids, before.holders)
+    return [tuple(worker for worker in workers if worker in survivors) for workers in with_owners]
 
 
 def _new_elements(profile: Profile, before: Plan, after: Plan) -> int:
@@ -169,14 +170,15 @@ def run(argv: Sequence[str]) -> int:
         return estimate.show(arguments, config, *(_positive(option, value, 8) for option, value in given))
     workers, lost = _workers_and_lost_ranks(config, arguments.workers, arguments.lose)
     per_node = _positive("--per-node", arguments.per_node, config.parallelism.stages)
-    profile = profile_of(config)
-    before = forecast(config, profile, view_of(range(workers), per_node, 1))
+    footprint = footprint_of(config)
+    before = forecast(config, footprint, view_of(range(workers), per_node, 1))
     shown = [LEGEND, *_plan_table("before" if lost else "plan", before, workers, frozenset())]
+    shown += memory_table(config, footprint, [*before.memory.values()], runtime_bytes(config, before.view))
     if lost:
         left = view_of(sorted(set(range(workers)) - lost), per_node, 2)
-        after = forecast(config, profile, left, before.view)
+        after = forecast(config, footprint, left, before.view)
         shown += _plan_table("after", after, workers, lost)
-        shown += _facts(config, before, after, data_to_move(config, profile, before, after))
+        shown += _facts(config, before, after, data_to_move(config, footprint, before, after))
     console = Console()
     for part in shown:
         console.print(part, highlight=False)
@@ -267,6 +269,7 @@ def _facts(config: Config, before: Forecast, after: Forecast, moved: DataToMove)
             f"to move: {size(moved.state_bytes)} of optimizer state, in the background, "
             f"and {size(moved.weight_bytes)} of weights"
         )
+        lines.append(memory_after_failure(before.memory, after.memory, runtime_bytes(config, after.view)))
     if survivors < config.elasticity.min_workers:
         lines.append(f"paused: elasticity.min_workers = {config.elasticity.min_workers}; the job waits for workers")
     return [Text(line) for line in lines]

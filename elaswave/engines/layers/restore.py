@@ -25,7 +25,7 @@ from elaswave.engines.layers.migration import Migration, send_sums_to_owners
 from elaswave.engines.layers.pipeline.layers import Layers
 from elaswave.engines.layers.pipeline.stage import Stage
 from elaswave.engines.layers.salvage import Salvage, salvage
-from elaswave.engines.layers.sharded_state import LocalShards, digest_part, holders_of
+from elaswave.engines.layers.sharded_state import LocalShards, digest_part
 from elaswave.engines.layers.survey import (
     Survey,
     align_buffers,
@@ -327,7 +327,7 @@ def _planned_layout(engine: "LayersEngine") -> Layout:
 def _keeps_layout(engine: "LayersEngine", survey: Survey, origin: Origin) -> bool:
     """Whether only replacements need state, each that of its predecessor; all members come to the same answer."""
     offers = [survey.offers[worker_id] for worker_id in engine.plan.worker_ids]
-    holders = holders_of(engine.member.config, engine.plan)
+    holders = engine.plan.holders(engine.member.config.snapshot.copies)
     return (
         not survey.damaged
         and is_swap(offers, holders, origin.layout_number, origin.version)
@@ -338,7 +338,9 @@ def _keeps_layout(engine: "LayersEngine", survey: Survey, origin: Origin) -> boo
 def _shards_in_kept_layout(engine: "LayersEngine", origin: Origin) -> LocalShards:
     if origin.source is None or not origin.source.is_proved:
         return _make_empty_shards(engine, origin.layout_number)
-    origin.source.resume_at(origin.version, engine.plan.worker_ids, holders_of(engine.member.config, engine.plan))
+    origin.source.resume_at(
+        origin.version, engine.plan.worker_ids, engine.plan.holders(engine.member.config.snapshot.copies)
+    )
     return origin.source
 
 
@@ -362,7 +364,9 @@ def _make_empty_shards(engine: "LayersEngine", number: int) -> LocalShards:
         index=index,
         layout=layout,
         optimizer=make_shard(rule, layout.ranges(index), device),
-        pool=Pool(member.world(), layout_epoch=number, holders=holders_of(config, plan), make_copy=make_copy),
+        pool=Pool(
+            member.world(), layout_epoch=number, holders=plan.holders(config.snapshot.copies), make_copy=make_copy
+        ),
         mode=config.snapshot.mode,
         owners=plan.worker_ids,
     )

@@ -13,10 +13,9 @@ import torch
 
 from elaswave.base.device import Read, Scalars, ShardSlot, fetch_all
 from elaswave.base.ranges import Range
-from elaswave.config import Config, Snapshot, SnapshotMode
+from elaswave.config import Snapshot, SnapshotMode
 from elaswave.engines.layers.migration import Migration
 from elaswave.engines.layers.pipeline.stage import Stage
-from elaswave.engines.layers.planner.plan import Plan
 from elaswave.engines.layers.vote import CommitReport, Vote
 from elaswave.errors import CorruptState, Damaged
 from elaswave.state.numerics.digests import Digests, combine, digest
@@ -211,14 +210,6 @@ class LocalShards:
         self.digests[version] = tuple(digests)
         for old in sorted(self.digests)[:-3]:
             del self.digests[old]
-
-
-def holders_of(config: Config, plan: Plan) -> tuple[tuple[int, ...], ...]:
-    stages = [0] * len(plan.worker_ids)
-    for home, members in enumerate(plan.stages):
-        for member in members:
-            stages[member] = home
-    return ring.holders(plan.domains, config.snapshot.copies, stages)
 
 
 def select_ranges(tensor: torch.Tensor, ranges: Sequence[Range]) -> torch.Tensor:

@@ -11,11 +11,11 @@ from typing import Any
 from rich.console import Console
 
 from elaswave.cli.arguments import Parser
-from elaswave.cli.plan import profile_of
 from elaswave.config import Config, load
 from elaswave.control.detector import Timeouts
 from elaswave.core.profile import Profile
 from elaswave.engines.layers.dvfs.build import NOMINAL_MHZ
+from elaswave.engines.layers.footprint import footprint_of
 from elaswave.engines.layers.planner.frequency import profile_of as clocks_of
 from elaswave.engines.layers.planner.scheduler import check_stages
 from elaswave.errors import ConfigError
@@ -41,7 +41,7 @@ elaswave/lab/simulator/goodput.py. The same seed is the same run."""
 def run(argv: Sequence[str]) -> int:
     arguments, overrides = _parser().parse_with_settings(argv)
     config = load(arguments.config, overrides)
-    profile = profile_of(config)
+    profile = footprint_of(config).profile
     check_stages(config.parallelism, profile.num_layers)
     cluster = _cluster(arguments)
     if cluster.ranks < config.parallelism.stages:

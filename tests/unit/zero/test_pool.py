@@ -75,7 +75,9 @@ class Members:
 
     def renew(self) -> None:
         if self.repeat:
-            self.catch_up()
+            for pool in self.pools:
+                for copy in pool.copies.values():
+                    copy.advance()
         else:
             self.start()
 
@@ -219,7 +221,8 @@ def test_at_every_instant_the_last_committed_step_survives_the_loss_of_any_membe
 def test_a_step_that_is_rolled_back_leaves_nothing_in_the_copies(repeat: bool, instant: int):
     members = Members(repeat=repeat)
     members.establish()
-    parts = [functools.partial(members.update, 1, shortened=True), members.finish, members.commit, members.renew]
+    parts = [functools.partial(members.update, 1, shortened=True), members.finish, members.commit]
+    parts.append(members.catch_up if repeat else members.renew)
     for part in parts[:instant]:
         part()
     members.finish()
@@ -231,6 +234,23 @@ def test_a_step_that_is_rolled_back_leaves_nothing_in_the_copies(repeat: bool, i
         members.step(version)
         members.finish()
         members.check(version)
+
+
+@pytest.mark.parametrize("shortened", [False, True])
+@pytest.mark.parametrize("rule", RULES)
+def test_copies_that_repeat_steps_have_a_second_version_only_in_a_recovery(rule: str, shortened: bool):
+    members = Members(repeat=True, rule=rule)
+    members.establish()
+    renewals = [members.renew, members.catch_up, members.renew, members.establish, members.renew, members.renew]
+    for version, renew in enumerate(renewals, 1):
+        members.update(version, shortened=shortened)
+        members.finish()
+        members.commit()
+        renew()
+        members.check(version)
+        for copy in members.pools[0].copies.values():
+            assert copy.versions == ((version,) if renew == members.renew else (version, version - 1))
+            assert copy.building.raw.any() == (renew != members.renew)
 
 
 def test_a_gradient_is_a_third_of_the_bytes_of_a_state():

@@ -53,7 +53,7 @@ class Layers:
             raise model_error(model, f"layers have the same name {twice[0]!r}; give each a name of its own")
         listed = {number: entry for number, entry in enumerate(self._entries) if isinstance(entry, ListedLayer)}
         self.listed = ListedModules(listed, self.names)
-        skeletons = [self._skeleton(number) for number in range(self.num_layers)]
+        skeletons = [self.skeleton(number) for number in range(self.num_layers)]
         self._matrix_elements = tuple(
             sum(map(_elements_multiplied, self.listed.originals.get(number, [skeleton])))
             for number, skeleton in enumerate(skeletons)
@@ -237,7 +237,7 @@ class Layers:
             why = f"layer {self.names[number]} cannot be copied: {error}; list a LayerSpec that makes it"
             raise model_error(self._model, why) from error
 
-    def _skeleton(self, number: int) -> nn.Module:
+    def skeleton(self, number: int) -> nn.Module:
         """Layer `number` with its shapes, if possible without allocated memory."""
         entry = self._entries[number]
         module = entry.module if isinstance(entry, ListedLayer) else self._build_without_values(number, entry)

@@ -11,6 +11,7 @@ import numpy as np
 
 from elaswave.core.profile import Profile
 from elaswave.errors import ConfigError
+from elaswave.state.zero import ring
 
 BYTES_PER_PARAMETER = 16  # on each worker that holds its layer: two versions of the weight, and the gradient sum
 
@@ -110,6 +111,11 @@ class Plan:
 
     def stage_of(self) -> dict[int, int]:
         return {member: stage for stage, members in enumerate(self.stages) for member in members}
+
+    def holders(self, copies: int) -> tuple[tuple[int, ...], ...]:
+        """Choose for each member's shard the members that keep its snapshots."""
+        stage_of = self.stage_of()
+        return ring.holders(self.domains, copies, [stage_of.get(member, 0) for member in range(len(self.worker_ids))])
 
     @property
     def has_transfers(self) -> bool:

@@ -1,0 +1,66 @@
+"""The part of `elaswave plan CONFIG` that tells how much memory the job needs."""
+
+from collections.abc import Mapping, Sequence
+
+from rich.console import RenderableType
+from rich.table import Table
+from rich.text import Text
+
+from elaswave.base.formatting import size
+from elaswave.base.topology import View
+from elaswave.config import Config, SnapshotMode
+from elaswave.engines.layers.planner.memory import Footprint, WorkerMemory
+
+# Proportional set sizes with torch's build for CPUs. A node has the agent, the fork server and the libraries' code.
+WORKER_BYTES = 200 << 20
+NODE_BYTES = 400 << 20
+PURPOSES = {
+    "weights": "weights",
+    "sums": "gradient sums",
+    "shard": "optimizer shard, two versions",
+    "snapshots": "snapshots",
+    "passes": "activations and gradients",
+    "checkpoint": "copy for a checkpoint",
+}
+
+
+def runtime_bytes(config: Config, view: View) -> int:
+    """Estimate what Python and torch take in all processes of a job."""
+    num_nodes = len({member.node_id for member in view.members})
+    return len(view.members) * WORKER_BYTES + num_nodes * (NODE_BYTES + config.elasticity.spares * WORKER_BYTES)
+
+
+def memory_table(
+    config: Config, footprint: Footprint, workers: Sequence[WorkerMemory], runtime: int
+) -> list[RenderableType]:
+    parameters = sum(footprint.profile.unit_elements)
+    largest = max(workers, key=sum)
+    rows = {
+        purpose: (getattr(largest, name), sum(getattr(worker, name) for worker in workers))
+        for name, purpose in PURPOSES.items()
+    }
+    rows["Python and torch"] = WORKER_BYTES, runtime
+    rows["total"] = sum(largest) + WORKER_BYTES, sum(map(sum, workers)) + runtime
+    title = f"estimated memory on CPUs, for {parameters:,} parameters"
+    table = Table("", title=title, title_justify="left", box=None, pad_edge=False)
+    for heading in ("largest worker", "whole job", "bytes a parameter"):
+        table.add_column(heading, justify="right")
+    for purpose, (of_largest, of_all) in rows.items():
+        if of_all:
+            table.add_row(purpose, size(of_largest), size(of_all), f"{of_all / max(parameters, 1):,.1f}")
+    notes = []
+    if not footprint.has_activations:
+        notes.append("Activations are not included, as those of this model can't be counted without its data.")
+    if config.snapshot.mode is SnapshotMode.STATE and any(worker.snapshots for worker in workers):
+        notes.append("--snapshot.mode=gradient keeps one version of each snapshot in place of two.")
+    return [table, *map(Text, notes), Text()]
+
+
+def memory_after_failure(before: Mapping[str, WorkerMemory], after: Mapping[str, WorkerMemory], runtime: int) -> str:
+    """Describe the survivors' memory; they keep their old shards and snapshots until they have committed a step."""
+    peaks = [sum(memory) + before[worker].shard + before[worker].snapshots for worker, memory in after.items()]
+    settled = sum(map(sum, after.values())) + runtime
+    return (
+        f"memory: {size(sum(peaks) + runtime)} during the recovery, of which one worker has up to "
+        f"{size(max(peaks) + WORKER_BYTES)}; then {size(settled)}"
+    )

@@ -1,0 +1,57 @@
+"""Find the memory that a config's layers and optimizer need, without allocating it.
+
+Built-in models have formulas, so that planning for them doesn't import torch. Others run on torch's fake tensors.
+"""
+
+from elaswave.config import Config
+from elaswave.engines.layers.models.shape import shape_of
+from elaswave.engines.layers.planner.memory import FLOAT_BYTES, Footprint, LayerMemory, weight_bytes
+
+ADAMW_STATE_BYTES = 12  # the master weight and two moments
+BLOCK_ACTIVATIONS = 16  # values that a built-in block saves for each token, in units of its width
+LOSS_GRADIENTS = 2  # tensors of the size of the logits that the backward pass of a cross entropy has at once
+
+
+def footprint_of(config: Config) -> Footprint:
+    profile = shape_of(config.model)
+    if profile is None:
+        from elaswave.engines.layers.models.build import build_model
+        from elaswave.engines.layers.pipeline.layers import Layers
+        from elaswave.engines.layers.pipeline.tracing import traced_layers
+
+        model = Layers(build_model(config.model, config.training.seed), seed=config.training.seed)
+        profile = model.profile()
+        layers = traced_layers(config, [model.skeleton(number) for number in range(model.num_layers)])
+    elif config.model.name in ("gpt", "encoder"):
+        layers = _transformer_layers(config)
+    else:
+        layers = [LayerMemory()] * profile.num_layers
+    return Footprint(profile=profile, layers=_with_loss(config, layers), state_bytes=_state_bytes(config))
+
+
+def _state_bytes(config: Config) -> int:
+    if config.optimizer.name == "adamw" and not config.optimizer.options:
+        return ADAMW_STATE_BYTES
+    from elaswave.engines.layers.build import optimizer_maker
+    from elaswave.state.zero.schema import discover_unfused
+
+    _, schema = discover_unfused(optimizer_maker(config.optimizer), [{}])
+    return sum(dtype.itemsize for dtype in schema.kinds.values())
+
+
+def _with_loss(config: Config, layers: list[LayerMemory]) -> tuple[LayerMemory, ...]:
+    *others, head = layers
+    logits = head.output * FLOAT_BYTES // weight_bytes(config)
+    return *others, head._replace(saved=head.saved + logits, scratch=max(head.scratch, LOSS_GRADIENTS * logits))
+
+
+def _transformer_layers(config: Config) -> list[LayerMemory]:
+    model = config.model
+    tokens = config.training.micro_batch_size * model.sequence_length
+    row = model.width * weight_bytes(config)
+    hidden = tokens * row
+    logits = tokens * model.vocabulary * weight_bytes(config)
+    embedding = LayerMemory(output=hidden, gradients=(model.vocabulary + model.sequence_length) * row)
+    block = LayerMemory(saved=BLOCK_ACTIVATIONS * hidden, output=hidden, scratch=4 * model.width * row)
+    head = LayerMemory(saved=2 * hidden, output=logits, scratch=model.vocabulary * row)
+    return [embedding, *[block] * model.layers, head]

@@ -1,0 +1,111 @@
+"""Estimate the memory that each worker of a plan needs at the peak of a step on CPUs (pure)."""
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cache
+from typing import NamedTuple
+
+from elaswave.config import Config, Numerics, Precision, SnapshotMode
+from elaswave.core.profile import Profile
+from elaswave.engines.layers.planner.plan import Plan
+from elaswave.engines.layers.planner.timetable import Op, Timetable
+from elaswave.state.zero.layout import Layout
+
+FLOAT_BYTES = 4
+EXACT_SUM_BYTES = 8
+
+
+class LayerMemory(NamedTuple):
+    """The bytes that a layer needs beside its trained weights, for one micro-batch."""
+
+    buffers: int = 0  # they include frozen weights
+    saved: int = 0  # from the forward pass to the backward pass
+    output: int = 0
+    gradients: int = 0  # of weights, which autograd returns together; those of linear layers are summed one by one
+    scratch: int = 0  # only while this layer's backward pass runs
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Footprint:
+    """The sizes of a model and its optimizer, which are the same in every plan."""
+
+    profile: Profile
+    layers: tuple[LayerMemory, ...]
+    state_bytes: int  # of a parameter's master weight and optimizer state
+
+    @property
+    def has_activations(self) -> bool:
+        return any(layer.saved for layer in self.layers)
+
+
+class WorkerMemory(NamedTuple):
+    """The bytes of one worker, by purpose."""
+
+    weights: int
+    sums: int
+    shard: int
+    snapshots: int
+    passes: int
+    checkpoint: int
+
+
+def weight_bytes(config: Config) -> int:
+    return FLOAT_BYTES if config.training.precision is Precision.FP32 else FLOAT_BYTES // 2
+
+
+def memory_of(
+    config: Config, footprint: Footprint, plan: Plan, table: Timetable, layout: Layout, holders: Sequence[Sequence[int]]
+) -> list[WorkerMemory]:
+    """Count the bytes of each member; `holders` has the members that keep a snapshot of each shard."""
+    held = Counter[int]()
+    in_master = Counter[int]()  # the only member of a bucket computes with its master weights
+    for bucket in plan.buckets:
+        elements = sum(footprint.profile.unit_elements[unit] for unit in bucket.units)
+        held.update(dict.fromkeys(bucket.members, elements))
+        if len(bucket.members) == 1 and config.training.precision is Precision.FP32:
+            in_master[bucket.members[0]] += elements
+    copied = Counter[int]()
+    for shard, members in enumerate(holders):
+        copied.update(dict.fromkeys(members, layout.size(shard)))
+    state_bytes = footprint.state_bytes
+    snapshot_versions = 1 if config.snapshot.mode is SnapshotMode.GRADIENT else 2
+    sum_bytes = FLOAT_BYTES if config.training.numerics is Numerics.FAST else EXACT_SUM_BYTES
+    saves_meanwhile = 0 < config.checkpoint.every_steps < config.training.steps
+    workers = []
+    for member, layers in enumerate(plan.layers):
+        shard_size = layout.size(member)
+        buffers = sum(footprint.layers[layer].buffers for layer in layers)
+        passes = _peak_of_passes(footprint.layers, table.ops[member], config.training.activation_checkpointing)
+        workers.append(
+            WorkerMemory(
+                weights=(held[member] - in_master[member]) * weight_bytes(config) + buffers,
+                sums=held[member] * sum_bytes,
+                shard=2 * shard_size * state_bytes,
+                snapshots=copied[member] * (snapshot_versions * state_bytes + FLOAT_BYTES),  # and the last gradient
+                passes=max(passes, shard_size * FLOAT_BYTES),  # the reduced gradient follows them
+                checkpoint=shard_size * state_bytes if saves_meanwhile else 0,
+            )
+        )
+    return workers
+
+
+def _peak_of_passes(layers: Sequence[LayerMemory], ops: Sequence[Op], recomputes: bool) -> int:
+    """Follow a worker's operations, and return the most that activations and unsummed gradients take at once."""
+
+    @cache
+    def bytes_of_leg(start: int, stop: int) -> LayerMemory:
+        leg = layers[start:stop]
+        return LayerMemory(
+            saved=sum(layer.output if recomputes else layer.saved for layer in leg),
+            gradients=sum(layer.gradients for layer in leg),
+            scratch=max(layer.scratch + (layer.saved if recomputes else 0) for layer in leg),
+        )
+
+    now = 0
+    peak = 0
+    for op in ops:
+        leg = bytes_of_leg(op.start, op.stop)
+        now += {"F": leg.saved, "I": leg.gradients, "W": -leg.saved - leg.gradients}[op.kind]
+        peak = max(peak, now + leg.scratch)
+    return peak

@@ -1,0 +1,58 @@
+"""What `elaswave plan` expects of layers is what they take when they compute."""
+
+import pytest
+import torch
+import transformers
+from torch import nn
+from torch.autograd.graph import saved_tensors_hooks
+
+from elaswave.config import from_mapping
+from elaswave.engines.layers.footprint import footprint_of
+from elaswave.engines.layers.models.build import build_model
+from elaswave.engines.layers.pipeline.layers import Layers
+from elaswave.engines.layers.pipeline.tracing import traced_layers
+
+SIZES = {"vocab_size": 256, "hidden_size": 64, "num_hidden_layers": 2, "num_attention_heads": 4}
+
+
+def really_saved(config) -> int:
+    layers = Layers(build_model(config.model, 0), seed=0)
+    model = nn.Sequential(*map(layers.build, range(layers.num_layers)))
+    tokens = torch.ones(config.training.micro_batch_size, config.model.sequence_length, dtype=torch.int64)
+    saved = []
+    with saved_tensors_hooks(saved.append, lambda _: None):
+        layers.loss_sum(model(tokens), tokens)
+    storages = {x.untyped_storage() for x in saved} - {x.untyped_storage() for x in model.parameters()}
+    return sum(storage.nbytes() for storage in storages)
+
+
+@pytest.mark.parametrize(("kind", "options"), [("gpt", None), ("gpt2", {}), ("llama", {"intermediate_size": 160})])
+def test_activations_are_those_that_autograd_saves(kind, options, tmp_path):
+    model = {"name": kind, "sequence_length": 64}
+    if options is not None:
+        transformers.AutoConfig.for_model(kind, **SIZES, **options).save_pretrained(tmp_path)
+        model |= {"name": "transformers", "path": str(tmp_path)}
+    config = from_mapping({"model": model, "training": {"micro_batch_size": 2}})
+    expected = sum(layer.saved for layer in footprint_of(config).layers)
+    assert expected == pytest.approx(really_saved(config), rel=0.1)
+
+
+def test_layers_that_take_no_tokens_are_sized_without_activations(capfd):
+    layer = nn.Sequential(nn.Linear(3, 5), nn.LayerNorm(5))
+    layer.register_buffer("frozen", torch.zeros(7))
+    (memory,) = traced_layers(from_mapping({}), [layer])
+    assert (memory.saved, memory.buffers, memory.scratch, memory.gradients) == (0, 28, 60, 60)
+    assert capfd.readouterr().err == ""
+
+
+@pytest.mark.parametrize(
+    ("optimizer", "state_bytes"),
+    [
+        ({}, 12),
+        ({"name": "sgd"}, 4),
+        ({"name": "sgd", "options": {"momentum": 0.9}}, 8),
+        ({"options": {"amsgrad": True}}, 16),
+    ],
+)
+def test_the_state_is_that_of_the_optimizer(optimizer, state_bytes):
+    assert footprint_of(from_mapping({"optimizer": optimizer})).state_bytes == state_bytes
