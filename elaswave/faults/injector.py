@@ -169,7 +169,6 @@ class Injector:
 def roles(job: Member) -> list[RankState]:
     """What every member does; empty while that is being decided."""
     from elaswave.engines.layers.engine import LayersEngine  # few jobs have faults that need it
-    from elaswave.engines.layers.sharded_state import holders_of
     from elaswave.state.zero import ring
 
     view = job.view
@@ -180,7 +179,7 @@ def roles(job: Member) -> list[RankState]:
         holders = ring.holders(failure_domains(view.members), job.config.snapshot.copies, [*stage_of.values()])
     elif job.engine.plan.worker_ids == view.worker_ids():
         stage_of = job.engine.plan.stage_of()
-        holders = holders_of(job.config, job.engine.plan)
+        holders = job.engine.plan.holders(job.config.snapshot.copies)
     else:
         return []
     return [

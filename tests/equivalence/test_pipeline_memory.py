@@ -14,7 +14,7 @@ model = {{ layers = 2, width = 512, vocabulary = 8192, sequence_length = 8, tied
 training = {{ steps = 4, train_batch_size = 2, micro_batch_size = 1 }}
 parallelism = {{ stages = 2 }}
 snapshot = {{ mode = "{mode}" }}
-run = {{ callbacks = "support.memory_log:MemoryLog" }}
+run = {{ callbacks = ["support.memory_log:MemoryLog"] }}
 """
 
 
@@ -28,5 +28,5 @@ def test_workers_take_the_planned_memory_before_and_after_a_failure(starter, fol
         planned = forecast(config, footprint_of(config), view_of(ranks, 4, 1)).memory.values()
         taken = [int(path.read_text()) for path in folder.glob(f"memory-{step}-*")]
         assert len(taken) == len(ranks)
-        print(sum(taken), sum(map(sum, planned)))
         assert sum(taken) == pytest.approx(sum(map(sum, planned)), rel=0.15)
+        assert sum(taken) < sum(map(sum, planned)), "between two steps, workers need less than at the peak"

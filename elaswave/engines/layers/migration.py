@@ -218,7 +218,9 @@ class Migration:
     def _complete(self) -> None:
         if self._shard_remap is None:
             self.digest = self._new_shards.digest(self._new_shards.index, self._version)
-        self._shard_remap = None  # it would keep the old layout in memory until the next recovery
+        # The transfer and its finished tasks would keep the old layout in memory until the next recovery.
+        self._tasks.finish()
+        self._shard_remap = None
         self._has_arrived = True
         self._new_shards.pool.start_state(self._new_shards.optimizer.state(), skipped=self._kept_copies)
 
