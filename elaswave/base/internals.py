@@ -104,8 +104,9 @@ PIPELINE_INTERNALS = Patch(
         "torch.nn.modules.batchnorm:_BatchNorm",
         "torch.nn.utils.parametrizations:_SpectralNorm",
         "torch.autograd.graph:_engine_run_backward",
+        "torch._subclasses:FakeTensorMode",
     ),
-    reason="A pipeline copies layers with their hooks, and runs their backward passes one by one.",
+    reason="A pipeline copies layers with their hooks, and runs their backward passes one by one. `plan` sizes them.",
     tested="torch",
     switch="Only with pipeline parallelism.",
 )

@@ -102,7 +102,7 @@ class Snapshot(Section):
     copies: Count = 2
     """Snapshots of each shard: this many workers may fail at once."""
     mode: SnapshotMode = SnapshotMode.STATE
-    """What updates the snapshots: `state`, or `gradient` (neighbours repeat the optimizer step)."""
+    """What updates the snapshots: `state`, or `gradient` (neighbours repeat the optimizer step, in less memory)."""
     verify: bool = True
     """Compare digests of the state between workers, in every step and before a recovered job resumes."""
     verify_weights: bool = True
@@ -128,7 +128,7 @@ class Dvfs(Section):
     """
 
     backend: DvfsBackend = DvfsBackend.OFF
-    """`off`, `simulated` (sets no clock, models energy), `nvml` or `cpufreq`."""
+    """`off`, `simulated` (slows a worker down as its clock says), `nvml` or `cpufreq`."""
     nominal_mhz: Count = 0
     """Reference clock of all values below; 0: the device's current one (simulated: 1000)."""
     min_mhz: Count = 0

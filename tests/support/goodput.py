@@ -1,4 +1,4 @@
-"""The README's table of goodput, by formula; `python -m support.goodput` in tests/ prints it.
+"""The manual's table of goodput, by formula; `python -m support.goodput` in tests/ prints it.
 
 Failures are a Poisson process (Daly, https://doi.org/10.1016/j.future.2004.11.016), and both launchers have a spare
 machine at hand. The price of a healthy step is read from the played-back figures in docs/benchmarks.md.

@@ -27,8 +27,8 @@ def test_the_loop_of_the_readme_is_that_of_the_tutorial() -> None:
     assert first_script("docs/tutorial.md").endswith(first_script("README.md"))
 
 
-def test_the_goodput_of_the_readme_follows_from_the_benchmarks() -> None:
-    assert goodput.table() in (ROOT / "README.md").read_text(), "run `python -m support.goodput` in tests/"
+def test_the_goodput_of_the_manual_follows_from_the_benchmarks() -> None:
+    assert goodput.table() in (ROOT / "docs/benchmarks.md").read_text(), "run `python -m support.goodput` in tests/"
 
 
 def test_the_readme_is_short() -> None:
