@@ -159,7 +159,12 @@ class ShardSaver:
     def _start_writing(self, part: "CheckpointPart", shard: ShardSlot) -> None:
         from elaswave.state.checkpoint.tensors import write
 
+        if part.manifest.step < self._member.config.training.steps:  # no step overwrites the last one
+            shard = self._copy_of(shard)
+        self._checkpoints.start_writing(part.manifest.step, partial(write, part, shard.tensors))
+
+    def _copy_of(self, shard: ShardSlot) -> ShardSlot:
         if self._copy is None or (self._copy.kinds, self._copy.num_elements) != (shard.kinds, shard.num_elements):
             self._copy = ShardSlot(shard.kinds, shard.num_elements)
         self._copy.raw.copy_(shard.raw)
-        self._checkpoints.start_writing(part.manifest.step, partial(write, part, self._copy.tensors))
+        return self._copy

@@ -16,10 +16,14 @@ def footprint_of(config: Config) -> Footprint:
     profile = shape_of(config.model)
     if profile is None:
         from elaswave.engines.layers.models.build import build_model
+        from elaswave.engines.layers.models.huggingface import from_path
         from elaswave.engines.layers.pipeline.layers import Layers
         from elaswave.engines.layers.pipeline.tracing import traced_layers
 
-        model = Layers(build_model(config.model, config.training.seed), seed=config.training.seed)
+        seed = config.training.seed
+        is_pretrained = config.model.name == "transformers" and not config.model.adapter_rank
+        built = from_path(config.model, has_weights=False) if is_pretrained else build_model(config.model, seed)
+        model = Layers(built, seed=seed)
         profile = model.profile()
         layers = traced_layers(config, [model.skeleton(number) for number in range(model.num_layers)])
     elif config.model.name in ("gpt", "encoder"):
