@@ -42,7 +42,9 @@ def results(job: TrainJob) -> list[str]:
 @pytest.mark.parametrize("kind", ["trainer", slow("accelerate"), slow("zero2")])
 def test_ranks_and_barriers_work_and_rank_0_saves_although_it_is_killed(kind, job: TrainJob):
     before = "Accelerator(cpu=True); dist.barrier()"
-    output = run(job, kind, BEFORE=before, DURING="dist.barrier()", AFTER=MEET.format("after"), SAVING="die_once()")
+    of_framework = MEET.format("parts").replace("dist.barrier", "sys.modules['accelerate'].utils.wait_for_everyone")
+    after = MEET.format("after") + of_framework
+    output = run(job, kind, BEFORE=before, DURING="dist.barrier()", AFTER=after, SAVING="die_once()")
     assert FALLS_BACK not in output
     assert "Traceback" not in output
     assert (job.folder / "died").exists()

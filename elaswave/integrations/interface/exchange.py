@@ -139,6 +139,15 @@ def in_training(loop: Loop, call: str, rank: Callable[[], int], value: Any) -> V
     return dict(pairs)
 
 
+def barrier_in_training(loop: Loop) -> None:
+    """Wait for all workers that have the state. There is no result, so the journal gets no event."""
+    loop.close_left_step()
+    if loop.is_catching_up:
+        return
+    with suppress(PeerLost), loop.replay.unrecorded():  # the step will be offered again
+        loop.workers.run_together(partial(loop.workers.gather, "calls barrier", None))
+
+
 def await_files(run: Path, paths: Collection[Path], call: str) -> None:
     """Before the training: until other workers have written them, or have gone on without."""
     deadline = Deadline(elasticity_of({}, os.environ).start_timeout_s)

@@ -334,6 +334,11 @@ def main_process_first(_: Any, local: bool = True, desc: str = "") -> Iterator[N
         yield
 
 
+def wait_for_everyone(_: Any) -> None:
+    """See `PartialState.wait_for_everyone`."""
+    world.framework_barrier()
+
+
 def replace_roles(kind: Any, roles: tuple[str, ...], **barriers: Any) -> None:
     """Let a framework's class tell a script that this process logs and writes, or not.
 
@@ -354,5 +359,5 @@ replace_roles(
     is_local_main_process=property(lambda _: world.claim_local_task()),
     local_main_process_first=main_process_first,
     main_process_first=lambda state: main_process_first(state, local=False),
-    wait_for_everyone=lambda _: world.pass_barrier(),
+    wait_for_everyone=wait_for_everyone,
 )

@@ -91,6 +91,7 @@ class World:
         self._has_all_batches = False  # the script's variables have all of the last one, and nothing has gathered them
         self._follows_imitation = False  # of an evaluation, since the last batch or share
         self._knows_rank = False  # the script has asked for it since the last batch or collective
+        self._skips_barriers = False
         self._told = set[str]()
         self._imitated: ImitatedRank | None = None
 
@@ -105,6 +106,16 @@ class World:
             yield
         finally:
             self._thread.is_alone = before
+
+    @contextmanager
+    def without_barriers(self) -> Iterator[None]:
+        """Let barriers pass in hooks that the job calls to take or load a state, as one worker may do that alone."""
+        before = self._skips_barriers
+        self._skips_barriers = True
+        try:
+            yield
+        finally:
+            self._skips_barriers = before
 
     @contextmanager
     def as_rank(self, imitated: ImitatedRank) -> Iterator[None]:
@@ -198,8 +209,12 @@ class World:
     @property
     def can_meet_outside(self) -> bool:
         """Whether this is a place before or after a training at which the script may call a collective."""
-        is_with_others = not main_tasks.is_alone and threading.current_thread() is threading.main_thread()
-        return bool(hidden_variables) and self._loop is None and is_with_others and self.place is Place.OUTSIDE
+        return bool(hidden_variables) and self._loop is None and self._is_with_others
+
+    @property
+    def _is_with_others(self) -> bool:
+        is_main_thread = threading.current_thread() is threading.main_thread()
+        return is_main_thread and not main_tasks.is_alone and self.place is Place.OUTSIDE
 
     @property
     def is_in_child(self) -> bool:
@@ -355,13 +370,13 @@ class World:
         return self._before.offer(call, parts, self._role.job)
 
     def barrier(self) -> None:
-        """In a training, workers may have different numbers of batches, so they wait only for the main one."""
+        """Serve `torch.distributed.barrier`. In a batch it waits only for the main worker, as some may have more."""
         loop = self._loop
         if self._imitated is not None:
             self._imitated.gather("barrier", None)
         elif loop is None:
             if (stay := self.stay) is None:
-                self.pass_barrier()
+                self._pass_barrier()
             elif stay.has_state:
                 main_tasks.meetings(stay).barrier()
         elif self._meets_real_ranks():
@@ -369,19 +384,45 @@ class World:
         elif loop.status.is_computing or (loop.is_in_step and loop.script.visible_every):
             self._role.claim_main_task()
             self._role.pass_barrier()
+            self._wait_for_workers()
         else:
             loop.files.on_main(_barrier)
 
-    def pass_barrier(self) -> None:
-        """A framework's. Once a training has begun, workers have waited already where they asked for the main one."""
+    def framework_barrier(self, name: str | None = None) -> None:
+        """Serve a framework's barrier, which waits for all workers if the script calls it outside of batches.
+
+        The framework's own calls guard work that its adapter orders, and a new worker may come to them alone. Those of
+        Lightning's Trainer have a `name`.
+        """
+        if self._skips_barriers:
+            return
+        caller = successor.find_caller(1, _relays_barrier)
+        is_of_script = not name if caller is None else not _is_framework(caller)
+        if name and not is_of_script:
+            self._role.pass_barrier()
+        elif not self._pass_barrier() and is_of_script:
+            self._wait_for_workers()
+
+    def _pass_barrier(self) -> bool:
+        """End the main worker's tasks, and return whether all have met: they do before a training, and as ranks."""
         if self._imitated is not None:
             self._imitated.gather("barrier", None)
-            return
+            return True
         self._role.pass_barrier()
-        self._meets_real_ranks()
         is_before = self._loop is None and self.stay is None
         if is_before and hidden_variables and self.place is Place.OUTSIDE and not main_tasks.is_alone:
             self._before.barrier(self._role.job)
+            return True
+        return self._meets_real_ranks()
+
+    def _wait_for_workers(self) -> None:
+        """Wait for all that have not failed, in or after a training, if they all come to this place."""
+        if not self._is_with_others:
+            return
+        if (loop := self._loop) is not None:
+            exchange.barrier_in_training(loop)
+        elif (stay := self.stay) is not None and stay.has_state:
+            main_tasks.meetings(stay).barrier()
 
     def _meets_real_ranks(self) -> bool:
         """A barrier outside of batches waits for all ranks, and so for a replacement that ends a failed one's work."""
@@ -539,6 +580,10 @@ def calling_frame() -> FrameType | None:
 
 def _is_relay(frame: FrameType) -> bool:
     return successor.package_of(frame) in RELAYS
+
+
+def _relays_barrier(frame: FrameType) -> bool:
+    return _is_relay(frame) and frame.f_code.co_name in ("barrier", "wait_for_everyone")
 
 
 def _stand_in(present: list[Any], rank: int) -> Any:

@@ -95,7 +95,7 @@ class FabricStrategy(InWorld, SingleDeviceFabricStrategy):
         return role.claim_main_task()
 
     def barrier(self, *args: Any, **more: Any) -> None:
-        world.pass_barrier()
+        world.framework_barrier()
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
         return world.broadcast("fabric.broadcast", obj, src)

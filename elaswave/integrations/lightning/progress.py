@@ -8,6 +8,7 @@ from torch.utils._pytree import keystr, tree_flatten_with_path, tree_map
 
 from elaswave.base.log import log
 from elaswave.errors import ConfigError, WorkersDiffer
+from elaswave.integrations.interface.launched import world
 from elaswave.integrations.interface.runtime import Runtime
 from elaswave.job import Job
 from elaswave.state.numerics.digests import digest_of_all, flat
@@ -63,6 +64,7 @@ class Progress:
         if self._is_sharded and self.is_running:  # a recovery may restore the state in the midst of a step
             self.resume()
 
+    @world.without_barriers()
     def _reduced_checkpoint(self) -> dict[str, Any]:
         """A checkpoint of the Trainer, with the hooks of callbacks, module and data module, without what is kept."""
         checkpoint = self._trainer._checkpoint_connector.dump_checkpoint(weights_only=False)
@@ -94,6 +96,7 @@ class Progress:
                 log.warning(f"new workers keep their own value, as {error}")
         return name not in self._unsendable_parts
 
+    @world.without_barriers()
     def _restore_checkpoint(self, checkpoint: Mapping[str, Any]) -> None:
         """Restore module, data module and callbacks from `_reduced_checkpoint` of another Trainer, as from a file."""
         connector = self._trainer._checkpoint_connector

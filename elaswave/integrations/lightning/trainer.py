@@ -308,7 +308,7 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
 
     def barrier(self, name: str | None = None, *args: Any, **more: Any) -> None:
         """Called when all is restored and the Trainer is about to run: enter the job together with the others."""
-        (role if name else world).pass_barrier()  # Lightning's own have names
+        world.framework_barrier(name)
         if name == "run-stage" and self.__is_fitting:
             # Lightning has installed its own handler. With the job's, this worker leaves after the step.
             signal.signal(signal.SIGTERM, self.__sigterm_handler)

@@ -1,0 +1,35 @@
+"""A framework's barrier waits wherever a script calls it outside of batches, and a replacement still joins."""
+
+import re
+
+import pytest
+from support.torchrun_job import ROOT, TrainJob
+
+SCRIPT = str(ROOT / "tests/support/barrier_script.py")
+PLACES = {"trainer": 11, "lightning": 12, "accelerate": 5}
+
+
+def slow(*values):
+    return pytest.param(*values, marks=pytest.mark.slow)
+
+
+@pytest.mark.parametrize(
+    ("kind", "victim"),
+    [
+        slow("trainer", "1"),
+        ("lightning", "1"),
+        slow("accelerate-zero", "1"),
+        slow("trainer-zero", "1"),
+        slow("trainer", "0"),
+        slow("lightning", "0"),
+    ],
+)
+def test_barriers_wait_in_every_hook_and_after_the_training(kind, victim, job: TrainJob):
+    variables = {"ELASWAVE_FORK_SERVER": "1", "ELASWAVE_SPARES": "0"}
+    agent = job.torchrun(2, command=[SCRIPT, kind, victim], environment=variables)
+    assert job.ended(agent, timeout_s=250) == 0, job.output(agent)
+    assert not re.search("as under torchrun|Traceback|not replaced", job.output(agent)), job.output(agent)
+    assert (job.folder / "died").exists()
+    places = {path.name: path.read_text() for path in job.folder.glob("come-*")}
+    assert places == dict.fromkeys(places, "awaited")
+    assert len(places) == PLACES[kind.removesuffix("-zero")], places
