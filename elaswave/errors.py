@@ -1,5 +1,6 @@
 """Every error that elaswave raises on purpose."""
 
+from collections.abc import Callable
 from enum import Enum
 from typing import Self, TypeGuard
 
@@ -41,9 +42,14 @@ class NotElastic(ConfigError):
         super().__init__(key, value, with_remedy(reason, remedy))
         self.reason = reason
         self.remedy = remedy
+        if on_refusal is not None:
+            on_refusal(self)
 
     def __reduce__(self) -> tuple[type[Self], tuple[object, ...], dict[str, object]]:
         return type(self), (self.key, self.value, self.reason, self.remedy), vars(self)
+
+
+on_refusal: Callable[[NotElastic], None] | None = None  # set in the worker of an unedited script
 
 
 class WorkersDiffer(ConfigError):

@@ -6,6 +6,7 @@ import pytest
 from support.launch_job import ToyJob
 
 from elaswave.launch.agent.probation import suspicious_failure
+from elaswave.launch.bootstrap import EXIT_FENCED
 from elaswave.launch.restarts.agent.round_runner import AGAIN, NOT_AGAIN
 from elaswave.launch.worker.exit_report import ExitReport
 
@@ -61,6 +62,9 @@ def run(job, condition, failure=RAISE, options=(), refused=False, **variables):
         slow(1, RAISE, ["--max-restarts=0"], "KeyError: 'unforeseen'"),
         slow(0, RAISE, [], "KeyError: 'unforeseen'"),
         slow(1, "os.abort()", [], "SIGABRT"),
+        (1, "accelerator.backward(model(x).sum()); optimizer.step(); raise SystemExit(3)", [], "exit code 3"),
+        slow(0, "raise SystemExit(3)", [], "exit code 3"),
+        slow(1, "os._exit(3)", [], "exit code 3"),
     ],
 )
 def test_what_fails_only_with_elaswave_runs_without_it(step, failure, options, error, job: ToyJob):
@@ -68,6 +72,28 @@ def test_what_fails_only_with_elaswave_runs_without_it(step, failure, options, e
     assert (status, shown.count(AGAIN), shown.count(STOCK)) == (0, 1, 2), shown
     (kept,) = {path.resolve() for path in job.folder.rglob("first-error.txt")}
     assert error in kept.read_text()
+
+
+def catching_refusal(handler):
+    code = f"try: torch.distributed.reduce(torch.ones(1), 0)\nexcept Exception: {handler}"
+    return f"exec({code!r})"
+
+
+@pytest.mark.parametrize(("step", "chosen_status"), [(1, 1), slow(0, 0)])
+def test_a_script_that_catches_a_refusal_falls_back_and_is_told_why(step, chosen_status, job: ToyJob):
+    status, shown = run(job, f"step == {step}", catching_refusal(f"raise SystemExit({chosen_status})"))
+    assert (status, shown.count("stock: 2")) == (0, 2), shown
+    (line,) = [line for line in shown.splitlines() if AGAIN in line]
+    assert "reduce" in line
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("handler", "fails", "told"), [("raise SystemExit(1)", True, "step 3 is saved"), ("pass", False, "has caught")]
+)
+def test_a_refusal_that_is_caught_later_is_named(handler, fails, told, job: ToyJob):
+    status, shown = run(job, "step == 4", catching_refusal(handler))
+    assert (bool(status), told in shown, "reduce" in shown, AGAIN in shown) == (fails, True, True, False), shown
 
 
 FAILS_ONCE_THEN_REFUSES = (
@@ -114,7 +140,9 @@ def test_an_operator_can_forbid_the_other_fallbacks(refused, text, job: ToyJob):
         (-signal.SIGSEGV, None, "", True),
         (-signal.SIGSEGV, None, "auto", False),
         (-signal.SIGKILL, None, "", False),
-        (2, None, "", False),
+        (2, None, "", True),
+        (2, None, "auto", False),
+        (EXIT_FENCED, None, "", False),
     ],
 )
 def test_only_errors_and_crashes_of_a_new_run_count(exit_code, status, resume, falls_back):

@@ -95,7 +95,9 @@ class LocalWorkers:
 
     def fall_back_on_probation(self) -> bool:
         """The job has failed. True if its script begins again as under torchrun."""
-        return not self.ranks.is_job_finished and self.rounds.fall_back_on_probation()
+        # A script that catches an error and exits leaves its loop first, which finishes the job.
+        has_succeeded = self.ranks.is_job_finished and not self._has_failed_after_loop
+        return not has_succeeded and self.rounds.fall_back_on_probation()
 
     def _check_successor(self) -> None:
         """Tell the job if it waits for a successor of the main worker that this node will not start."""
@@ -313,7 +315,7 @@ class LocalWorkers:
                 if exit_code := rank.process.wait(deadline):
                     report = self.ranks.exit_report(rank)
                     self._show_traceback(rank, report)
-                    if report is not None:  # otherwise it may be a newcomer that was killed above
+                    if report is not None or exit_code > 0:  # otherwise it may be a newcomer that was killed above
                         self.rounds.probation.note_exit(rank.process, exit_code, report)
         self.kill_all()
 

@@ -14,6 +14,7 @@ from elaswave.base.processes import describe_exit
 from elaswave.config.given import given_to_launcher
 from elaswave.launch.agent.local_ranks import LocalRanks
 from elaswave.launch.agent.worker_process import WorkerProcess
+from elaswave.launch.bootstrap import EXIT_FENCED, EXIT_ORPHAN
 from elaswave.launch.launch_settings import CHECKPOINT_VARIABLE_PREFIX
 from elaswave.launch.restarts.agent.rounds import EXTERNAL_SIGNALS
 from elaswave.launch.worker.arrival import first_folder
@@ -32,8 +33,8 @@ def resume_setting() -> str:
 def suspicious_failure(exit_code: int, report: ExitReport | None, resume: str) -> ExitReport | None:
     """The error of a job's first failed worker, if a run without elaswave might succeed and would lose nothing."""
     if report is None:
-        has_crashed = exit_code < 0 and -exit_code not in EXTERNAL_SIGNALS
-        return ExitReport(error=describe_exit(exit_code)) if has_crashed and not resume else None
+        was_ended = -exit_code in EXTERNAL_SIGNALS or exit_code in (EXIT_FENCED, EXIT_ORPHAN)
+        return None if was_ended or resume else ExitReport(error=describe_exit(exit_code))
     may_resume = bool(resume) if report.has_resumed is None else report.has_resumed
     has_trained = report.step >= FALLBACK_STEPS_MAX and (report.steps_trained > 0 or not report.is_accumulating)
     return None if may_resume or has_trained or report.has_finished else report

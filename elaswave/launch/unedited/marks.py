@@ -12,6 +12,7 @@ from pathlib import Path
 from elaswave.base.background_writes import background
 from elaswave.launch import mailbox
 from elaswave.launch.mailbox import Mailbox, Topic
+from elaswave.launch.worker import caught_refusals
 from elaswave.launch.worker.exit_report import this_worker
 from elaswave.run import run_folder
 
@@ -32,6 +33,7 @@ class Mark(StrEnum):
 
 def create() -> None:
     this_worker.is_unedited = True
+    caught_refusals.watch()
     if mailbox.post(Topic.MARK, Mark.PLAIN):
         os.environ[OWN_MARK] = "1"
 

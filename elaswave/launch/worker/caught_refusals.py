@@ -1,0 +1,56 @@
+"""Reports a refusal that an unedited script has caught, as Hydra catches every exception.
+
+Such a script knows nothing of ElasWave, so its handler can't have dealt with the cause. Each refusal is noted where it
+is raised. When the script ends, the traceback tells whether the script has caught it, or ElasWave itself.
+"""
+
+import atexit
+import sys
+from collections import deque
+from typing import NamedTuple
+
+from elaswave import errors
+from elaswave.base.log import worker_log
+from elaswave.launch.worker import exit_report
+from elaswave.launch.worker.exit_report import this_worker
+
+NOTED_MAX = 8  # each keeps the frames of its traceback in memory
+
+
+class Refusal(NamedTuple):
+    error: errors.NotElastic
+    steps_trained: int
+
+
+_noted = deque[Refusal](maxlen=NOTED_MAX)
+
+
+def watch() -> None:
+    """Note the refusals of this process from now on."""
+    errors.on_refusal = _note
+
+
+def _note(error: errors.NotElastic) -> None:
+    _noted.append(Refusal(error, this_worker.steps_trained))
+    atexit.unregister(_report)
+    atexit.register(_report)  # again, to run before the handler that would end the job as a success
+
+
+def is_caught_by_script(error: BaseException) -> bool:
+    """Return whether the handler of an error, at which its traceback begins, lies outside of ElasWave."""
+    trace = error.__traceback__
+    return trace is not None and not trace.tb_frame.f_globals.get("__name__", "").startswith("elaswave.")
+
+
+def _report() -> None:
+    """End the worker as if nobody had caught the refusal, unless its training has gone on or is safely over."""
+    refusal = next((noted for noted in reversed(_noted) if is_caught_by_script(noted.error)), None)
+    has_uncaught_error = getattr(sys, "last_value", None) is not None
+    if refusal is None or has_uncaught_error or not exit_report.is_worker():
+        return
+    is_over = this_worker.has_finished and not this_worker.may_fall_back
+    if refusal.steps_trained == this_worker.steps_trained and not is_over:
+        exit_report.exit_with(refusal.error)
+    else:
+        text = exit_report.text_of(refusal.error)
+        worker_log.warning(f"the script has caught an error that it would not get under torchrun: {text}")
