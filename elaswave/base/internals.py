@@ -182,7 +182,6 @@ ACCELERATOR_INTERNALS = Patch(
     ),
     rewrites={
         "accelerate.accelerator:Accelerator._do_sync": ("9bc80037",),
-        "accelerate.accelerator:Accelerator._prepare_tp": ("88383fb6",),
         "accelerate.accelerator:Accelerator.backward": ("bc66b025",),
         "accelerate.accelerator:Accelerator.prepare_data_loader": ("097d2911",),
         "accelerate.accelerator:Accelerator.prepare_scheduler": ("a2af571e",),
@@ -192,6 +191,14 @@ ACCELERATOR_INTERNALS = Patch(
     reason="The elastic `Accelerator` assigns batches to workers, and accumulates their gradients.",
     tested="accelerate",
     switch="`ELASWAVE_OWN_PROCESSES=1` runs an unedited script as torchrun does.",
+)
+
+ACCELERATOR_TP_INTERNALS = Patch(
+    name="accelerator-tp-internals",
+    rewrites={"accelerate.accelerator:Accelerator._prepare_tp": ("88383fb6",)},
+    reason="Optimizers keep their parameters when a model with tensor parallelism is prepared.",
+    tested="accelerate",
+    switch="Only with an `Accelerator` whose `parallelism_config` has a `tp_size` above 1.",
 )
 
 TRAINER_INTERNALS = Patch(

@@ -32,7 +32,7 @@ CHECKED_FOR = {
     "engines/deepspeed/": "deepspeed",
     "integrations/interface/launched": "accelerate",
     "integrations/interface/single_gpu": "cuda",
-    "integrations/accelerate": "accelerate accelerator datasets",
+    "integrations/accelerate": "accelerate accelerator accelerator-tp datasets",
     "integrations/transformers": "accelerate trainer",
     "integrations/train": "accelerate trainer trl",
     "integrations/trl/": "accelerate trainer trl trl-server",
@@ -171,6 +171,16 @@ def test_a_declaration_is_used_and_fits_the_installed_release(name):
     if name in ("cuda", "automodel", "torchtitan"):  # they need another build, environment or process
         return
     assert patch.problem() is None, {target: source_digest(target) for target in patch.rewrites}
+
+
+def test_only_tensor_parallelism_needs_the_tested_source_of_its_method(monkeypatch):
+    """LLaMA-Factory and axolotl pin releases of Accelerate that differ in nothing else."""
+    adapter = import_module("elaswave.integrations.accelerate")
+    monkeypatch.setattr(patches, "in_use", {})
+    monkeypatch.setattr(patches, "source_digest", lambda name: "" if "_prepare_tp" in name else source_digest(name))
+    assert [INTERNALS[name].problem() for name in ("accelerate", "accelerator", "trainer")] == [None] * 3
+    with pytest.raises(ConfigError, match=r"has an untested .*_prepare_tp"):
+        adapter.Accelerator._prepare_tp(None)
 
 
 LIBRARY = '''

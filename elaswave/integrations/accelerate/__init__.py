@@ -24,7 +24,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import IterableDataset
 from torch.utils.hooks import RemovableHandle
 
-from elaswave.base.internals import ACCELERATOR_INTERNALS
+from elaswave.base.internals import ACCELERATOR_INTERNALS, ACCELERATOR_TP_INTERNALS
 from elaswave.errors import NotElastic
 from elaswave.integrations.accelerate import checkpoints
 from elaswave.integrations.accelerate.shares import share_of
@@ -179,6 +179,7 @@ class Accelerator(accelerate.Accelerator):
 
     def _prepare_tp(self, *args: Any) -> Any:
         """Accelerate would match the parameters of optimizers anew by their addresses, which empty shards share."""
+        ACCELERATOR_TP_INTERNALS.check()
         return args
 
     def register_for_checkpointing(self, *objects: Any) -> None:
