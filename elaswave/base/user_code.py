@@ -28,6 +28,14 @@ def is_user_code(file: str | None) -> bool:
     return not any(file.removeprefix(folder) in _installed_in(folder) for folder in folders if file.startswith(folder))
 
 
+def module_of(kind: type) -> str:
+    """Return the name of a class's module. Its `__module__` may be anything: Cython's functions have a descriptor."""
+    module = getattr(kind, "__module__", None)
+    if type(module) is str:
+        return module
+    return type.__repr__(kind).removeprefix("<class '").rpartition(".")[0]  # a type in C has it in its name
+
+
 def behind_relays(frame: FrameType, is_relay: Callable[[FrameType], bool]) -> FrameType:
     """This frame, or the next above it that does more than pass a call on."""
     while frame.f_back is not None and is_relay(frame):

@@ -1,7 +1,6 @@
 """The state of a Trainer that a new worker needs besides model and optimizer."""
 
 import dataclasses
-import json
 from collections.abc import Container, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -9,6 +8,7 @@ from typing import Any
 import torch
 from transformers.trainer_callback import ExportableState, TrainerControl
 
+from elaswave.integrations.trainer import state_text
 from elaswave.integrations.trainer.metrics import TOKEN_COUNT, metric_lists
 from elaswave.run.run_folder import current_run_folder
 from elaswave.state.numerics.digests import digest_of_all, flat
@@ -61,8 +61,8 @@ class LogChunks:
             self._log = log
             self._complete = []
         while len(log) > (start := len(self._complete) * CHUNK_SIZE) + CHUNK_SIZE:
-            self._complete.append(json.dumps(log[start : start + CHUNK_SIZE]))
-        return [*self._complete, json.dumps(log[start:])]
+            self._complete.append(state_text.dumps(log[start : start + CHUNK_SIZE], "log_history"))
+        return [*self._complete, state_text.dumps(log[start:], "log_history")]
 
 
 class Progress:
@@ -109,14 +109,14 @@ class Progress:
         if not self._is_sharded:  # otherwise a successor repeats the step
             state["update"] = [None if value is None else float(value) for value in self.last_update]
         log = self._log_chunks.of(trainer.state.log_history)
-        return {"trainer": json.dumps(state), "log": log, "others": self._other_modules.state_dict()}
+        return {"trainer": state_text.dumps(state, "trainer"), "log": log, "others": self._other_modules.state_dict()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue from a state. Before the first step the sums wait for `resume`, as the Trainer resets them."""
         trainer = self._trainer
-        saved_state = json.loads(state["trainer"])
+        saved_state = state_text.loads(state["trainer"])
         self._other_modules.load_state_dict(state.get("others", {}))
-        trainer.state.log_history = [entry for chunk in state.get("log", ()) for entry in json.loads(chunk)]
+        trainer.state.log_history = [entry for chunk in state.get("log", ()) for entry in state_text.loads(chunk)]
         vars(trainer.state).update(saved_state["state"])  # older checkpoints have the log here
         for callback, saved in zip(self._callbacks(), saved_state["callbacks"], strict=True):
             for name, value in saved["attributes"].items():

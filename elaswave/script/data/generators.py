@@ -21,7 +21,7 @@ import numpy as np
 import torch
 
 from elaswave.base.patches import Patch
-from elaswave.base.user_code import is_user_code
+from elaswave.base.user_code import is_user_code, module_of
 from elaswave.script.variables.objects import attributes_of, frames_above, is_of_product
 from elaswave.state import rng
 from elaswave.state.rng import GENERATOR_TYPES, GLOBAL_GENERATORS, key_of, restoring, state_text
@@ -147,7 +147,7 @@ def _entries(thing: Any, limit: int) -> list[tuple[str | int, Any]]:
 def _parts(thing: Any) -> Iterator[tuple[str | int, Any]]:
     """What an object refers to, besides its entries: attributes, its class, and what its code uses."""
     kind = type(thing)
-    if kind in (dict, list, tuple) or is_of_product(_module_of(kind)):
+    if kind in (dict, list, tuple) or is_of_product(module_of(kind)):
         return
     if kind is FunctionType:
         yield from _parts_of_function(thing)
@@ -172,7 +172,7 @@ def _parts_of_function(function: FunctionType) -> Iterator[tuple[str | int, Any]
 
 
 def _parts_of_class(kind: type) -> Iterator[tuple[str | int, Any]]:
-    name = _module_of(kind)
+    name = module_of(kind)
     module = getattr(sys.modules.get(name), "__dict__", {})
     is_installed = name != "__main__" and not is_user_code(module.get("__file__"))
     if not is_installed and not is_of_product(name):
@@ -181,10 +181,6 @@ def _parts_of_class(kind: type) -> Iterator[tuple[str | int, Any]]:
         yield from _generators_among(vars(kind))
         yield from _generators_among(module)
     yield "bases", kind.__bases__
-
-
-def _module_of(kind: type) -> str:
-    return str(getattr(kind, "__module__", ""))
 
 
 def _generators_among(namespace: Mapping[str, Any]) -> list[tuple[str, Any]]:

@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from elaswave.base import omissions
 from elaswave.base.clock import Deadline
 from elaswave.base.log import worker_log
 from elaswave.core.checkpoint_writer import describe_failure
@@ -56,10 +57,11 @@ class LateRefusal:
         has_state = loop.status.step_is_abandoned or not loop.is_catching_up
         if folder is None or self._is_done or not (has_state and member.has_committed_step):
             return
+        may_be_ours = this_worker.is_unedited or omissions.is_of_bookkeeping(error)
         try:
             if isinstance(error, ElasWaveError):
                 self._save_after_refusal(folder, error)
-            elif isinstance(error, Exception) and this_worker.is_unedited and member.step >= FALLBACK_STEPS_MAX:
+            elif isinstance(error, Exception) and may_be_ours and member.step >= FALLBACK_STEPS_MAX:
                 self._is_done = True
                 self._save_after_error(folder, error)
         except Exception as failure:  # it must not hide the script's error
@@ -124,7 +126,11 @@ class LateRefusal:
             self._loop.move_to(self._loop.saver.step)
             self._save_checkpoint("")
         elif is_first and engine.has_whole_state:
-            self._save_checkpoint(self.close_open_step())
+            try:
+                self._save_checkpoint(self.close_open_step())
+            finally:
+                if member.checkpoints.saved_step != member.step:
+                    self._save_weights(folder / WEIGHTS_FILE)
         elif is_first:
             self._save_weights(folder / WEIGHTS_FILE)
 
@@ -159,7 +165,7 @@ class LateRefusal:
             worker_log.error(f"step {member.step} is saved{caveat}. {self._remedy}: {command}")
 
     def _save_weights(self, path: Path) -> None:
-        """The optimizer's state is gone, or lies with other workers."""
+        """Save only the weights, as the rest of the state is gone, lies with other workers, or can't be stored."""
         kept = self._loop.kept
         saved = "the sharded state can't be saved after its job has ended"
         if not any(is_sharded(parameter) for module in kept.modules for parameter in module.parameters()):

@@ -6,6 +6,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
+from elaswave.base import omissions
 from elaswave.base.background_writes import background
 from elaswave.config import ENDLESS, LOOP_MODEL_NAME, Numerics
 from elaswave.run.event_fields import Ballot, Commit, CommitFields, Metrics, RecheckFields, SizeFields, SnapshotFields
@@ -17,6 +18,8 @@ if TYPE_CHECKING:
     from elaswave.core.member import Member
     from elaswave.script.loop.step import Step
     from elaswave.script.loop.workers import ActiveWorkers
+
+LACKS_STEPS = "the run's events lack some steps"
 
 
 class Reports:
@@ -51,6 +54,7 @@ class Reports:
             write = partial(write_config, member.run_folder, member.config.model_dump(mode="json"))
             background.write(member.run_folder / CONFIG_FILE, write)
 
+    @omissions.tolerated(LACKS_STEPS)
     def record_ballot(self, step: "Step", own_batches: list[int]) -> None:
         """Record which batches this worker has put into the sums, before they count."""
         self._own_batches = own_batches
@@ -61,6 +65,7 @@ class Reports:
             Ballot, step=step.number, epoch=self._voted_epoch, losses=own_batches, gradients=gradient_spans, **fields
         )
 
+    @omissions.tolerated(LACKS_STEPS)
     def record_commit(
         self,
         step: "Step",
@@ -91,6 +96,7 @@ class Reports:
         )
         logged = {name: value for name, value in step.means.items() if name != "loss" and name[:1] != "_"}
 
+        @omissions.tolerated(LACKS_STEPS)
         def write_events() -> None:
             with suppress(RuntimeError):  # of a device that has failed; its next use raises it again
                 record(

@@ -4,6 +4,7 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
+from elaswave.base import omissions
 from elaswave.base.log import worker_log
 from elaswave.config import Denormals
 from elaswave.core.denormals import choose_denormals
@@ -15,8 +16,9 @@ if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
 
 INHERITED = ("journal", "journal_index", "skipped_paths", "causes", "values", "changes", "next_step")
-INHERITED += ("ranks", "of_first_rank", "framework_ranks")
+INHERITED += ("ranks", "of_first_rank", "framework_ranks", "lacks_variables")
 """What a checkpoint says of the script; older ones lack some. `next_step` is a file of its own, see `verification`."""
+LACKS_VARIABLES = "the checkpoint lacks the script's own variables, so a resumed run has only what its replay makes"
 
 
 def state_of(loop: "Loop") -> dict[str, Any]:
@@ -90,6 +92,12 @@ def load_state(loop: "Loop", state: Mapping[str, Any]) -> None:
 
 def script_state_of(loop: "Loop") -> dict[str, Any]:
     """What checkpoints have beyond `state_of`; new workers get it by a replay."""
+    with omissions.tolerated(LACKS_VARIABLES):
+        return _whole_script_state(loop)
+    return loop.replay.stored(lambda: None) | {"lacks_variables": True}
+
+
+def _whole_script_state(loop: "Loop") -> dict[str, Any]:
     ranks = loop.ranks
     values = loop.script.stored()
     is_ahead = ranks.sharded.is_script_ahead
@@ -123,6 +131,8 @@ def restore_script_state(loop: "Loop") -> None:
     if inherited.get("causes") and loop.is_main and (loop.status.first_index or not loop.replay.has_inherited):
         causes = format_paths(inherited["causes"])
         worker_log.warning(f"the resumed run may lack what the steps that it has not replayed have made of {causes}")
+    if inherited.get("lacks_variables") and loop.is_main:
+        worker_log.warning(LACKS_VARIABLES)
     if values := inherited.get("values"):
         with loop.engine.restoring_variables():
             loop.script.restore(values, tells=loop.is_main)

@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from elaswave.base import omissions
 from elaswave.base.log import worker_log
 from elaswave.config import ScriptState
 from elaswave.errors import Differs
@@ -31,6 +32,7 @@ CAUSES_MAX = 3  # paths that are remembered of one inspection, or named at once
 ALL_CAUSES_MAX = 100
 NEW_CODE = "code that ran for the first time"
 AROUND_NEXT = "the code around next()"
+UNINSPECTED = "variables that can't be inspected"
 Positions = Sequence[counters.Position]  # of the iterators of the loops around a call of `next`
 
 
@@ -52,6 +54,7 @@ class Report(NamedTuple):
     has_other_stacks: bool
     changed: Sequence[int]
     positions: Positions
+    has_failed: bool
 
 
 class SkippedSteps(NamedTuple):
@@ -175,6 +178,7 @@ class Inspector:
             has_other_stacks=AROUND_NEXT in findings.structure,
             changed=[*map(short_digest, findings.values)],
             positions=inspection.positions,
+            has_failed=UNINSPECTED in findings.structure,
         )
         cost_s = waited_s + self._clock.monotonic() - began_s
         reports = [Report(*row) for row in loop.workers.gather("inspects its script", own_report) if row]
@@ -187,10 +191,18 @@ class Inspector:
         self._budget = self._budget.after(began_s, self._clock.monotonic())
 
     def _conclude(
-        self, last: Inspection, inspection: Inspection, findings: Findings, reports: Sequence[Report], present: Values
+        self,
+        last: Inspection,
+        inspection: Inspection,
+        findings: Findings,
+        reports: Sequence[Report],
+        present: Values | None,
     ) -> None:
         num_steps = self._loop.member.step - last.step
         self._num_inspected_steps += num_steps
+        if present is None or any(report.has_failed for report in reports):
+            self._note_causes([UNINSPECTED], num_steps)
+            return
         if all(report.has_other_structure for report in reports):
             self._note_causes(findings.structure, num_steps)
             return
@@ -230,6 +242,8 @@ class Inspector:
         if last is None or last.line == self._loop.replay.journal.position or not self._can_inspect:
             return None
         present, inspection = self._inspect_script()
+        if present is None:
+            return None
         findings = self._compare(last, inspection, present)
         causes = [path for path in findings.structure if path not in self._only_here.structure]
         if causes := causes or ([] if self._counts_alike else [AROUND_NEXT]):
@@ -239,7 +253,14 @@ class Inspector:
 
     # -- what is compared ----------------------------------------------------------------------------------------
 
-    def _inspect_script(self) -> tuple[Values, Inspection]:
+    def _inspect_script(self) -> tuple[Values | None, Inspection]:
+        """Read what the script holds. If that fails, there are no values, and the steps around aren't skipped."""
+        with omissions.tolerated(f"new workers and resumed runs must replay more steps, because of {UNINSPECTED}"):
+            return self._read_script()
+        loop = self._loop
+        return None, Inspection(loop.replay.journal.position, loop.member.step, {UNINSPECTED: True}, {}, [])
+
+    def _read_script(self) -> tuple[Values, Inspection]:
         loop = self._loop
         with loop.replay.unrecorded():
             present = loop.script.small_values(VALUE_MAX)
@@ -249,7 +270,9 @@ class Inspector:
         digests = {path: value.digest for path, value in present.by_path.items()}
         return present, Inspection(loop.replay.journal.position, loop.member.step, structure, digests, positions)
 
-    def _compare(self, last: Inspection, inspection: Inspection, present: Values) -> Findings:
+    def _compare(self, last: Inspection, inspection: Inspection, present: Values | None) -> Findings:
+        if present is None or UNINSPECTED in last.structure:
+            return Findings([UNINSPECTED], set())
         changed_values = self._loop.script.changes.settable_changes(present, last.digests)
         return Findings(differing_paths(last.structure, inspection.structure), changed_values)
 

@@ -14,6 +14,7 @@ import torch
 
 from elaswave.base import device as devices
 from elaswave.base.log import worker_log
+from elaswave.base.user_code import module_of
 from elaswave.errors import ProtocolError
 from elaswave.script.variables import objects
 from elaswave.script.variables.capture.nodes import Node, Scan
@@ -111,7 +112,7 @@ class MainValues:
     def _is_held_by_library(self, thing: Any) -> bool:
         """Such as a callback."""
         kind = type(thing)
-        return is_of_script(str(kind.__module__)) and bool(kind.__weakrefoffset__) and not self._watch.known_node(thing)
+        return is_of_script(module_of(kind)) and bool(kind.__weakrefoffset__) and not self._watch.known_node(thing)
 
     def _scan(self, *, is_limited: bool = True) -> None:
         if not self._watch.has_baseline:
@@ -277,7 +278,7 @@ class MainValues:
 
 def _may_be_callback(thing: Any) -> bool:
     """Of an entry of a library's list."""
-    return is_of_script(str(type(thing).__module__)) and not issubclass(type(thing), torch.nn.Module)
+    return is_of_script(module_of(type(thing))) and not issubclass(type(thing), torch.nn.Module)
 
 
 def _has_kept_keys(node: Node | None) -> bool:

@@ -21,7 +21,7 @@ import numpy as np
 import torch
 
 from elaswave.base.patches import Patch
-from elaswave.base.user_code import is_user_code
+from elaswave.base.user_code import is_user_code, module_of
 from elaswave.state import rng
 from elaswave.state.states import IMMUTABLE_TYPES, is_immutable
 
@@ -61,7 +61,7 @@ def is_of_script(module: str) -> bool:
 
 def class_of_script(thing: Any) -> type | None:
     """Its own or the nearest base, as FSDP derives a class from that of a module."""
-    return next((kind for kind in type(thing).__mro__ if is_of_script(str(kind.__module__))), None)
+    return next((kind for kind in type(thing).__mro__ if is_of_script(module_of(kind))), None)
 
 
 def is_of_product(module: Any) -> bool:
@@ -164,7 +164,7 @@ def attributes_of(thing: Any) -> dict[str, Any]:
         return {"__self__": thing.__self__}
     try:
         attributes = dict(object.__getattribute__(thing, "__dict__"))
-    except (AttributeError, TypeError):
+    except Exception:  # it has none, or a proxy has a property in its place
         attributes = {}
     if names := _results_of(kind):
         return {name: value for name, value in attributes.items() if name in names}
@@ -235,7 +235,7 @@ def _slots(kind: type) -> tuple[tuple[str, Any], ...]:
 @cache
 def is_elaswave_class(kind: type) -> bool:
     """Whether a class is elaswave's alone, and not one of a framework that elaswave has made elastic."""
-    packages = {str(base.__module__).partition(".")[0] for base in kind.__mro__}
+    packages = {module_of(base).partition(".")[0] for base in kind.__mro__}
     return PRODUCT in packages and packages - sys.stdlib_module_names == {PRODUCT}
 
 
@@ -339,9 +339,9 @@ def _can_be_reached(kind: type) -> bool:
     is_closed = issubclass(kind, (types.ModuleType, types.FrameType, Enum, np.generic, *SYSTEM_RESOURCES))
     is_closed |= kind is logging.Manager  # leads from any logger to all of the process
     # Groups, meshes and shards differ by rank, and the engine makes them anew.
-    foreign = next(base for base in kind.__mro__ if not is_of_product(base.__module__))  # which an engine may extend
-    is_of_rank = str(foreign.__module__).startswith("torch.distributed") and not issubclass(kind, torch.nn.Module)
-    is_display = str(kind.__module__).startswith(DISPLAYS)
+    foreign = next(base for base in kind.__mro__ if not is_of_product(module_of(base)))  # which an engine may extend
+    is_of_rank = module_of(foreign).startswith("torch.distributed") and not issubclass(kind, torch.nn.Module)
+    is_display = module_of(kind).startswith(DISPLAYS)
     return not (is_closed or is_of_rank or is_display or (is_elaswave_class(kind) and not _results_of(kind)))
 
 
@@ -352,7 +352,7 @@ def _results_of(kind: type) -> tuple[str, ...]:
 
 
 def _belongs_to_process(reached: Reached) -> bool:
-    if is_of_script(str(type(reached.thing).__module__)):  # such as a trainer of the script's, with a log
+    if is_of_script(module_of(type(reached.thing))):  # such as a trainer of the script's, with a log
         return False
     return any(map(_is_system_resource, set(map(type, reached.attributes.values()))))
 

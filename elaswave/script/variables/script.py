@@ -7,6 +7,7 @@ from typing import Any
 import torch
 
 from elaswave.base.log import worker_log
+from elaswave.base.user_code import module_of
 from elaswave.config import ScriptState
 from elaswave.links.group import Group
 from elaswave.run.events import Recorder
@@ -304,4 +305,4 @@ class Script:
 def _has_more(kept: Any) -> bool:
     """Whether a kept object may hold more than its state, as scripts put their own values there."""
     is_filled = isinstance(kept, FILLED_BY_SCRIPTS) and not isinstance(kept, CONTAINERS)
-    return is_filled or is_of_script(type(kept).__module__)
+    return is_filled or is_of_script(module_of(type(kept)))

@@ -23,6 +23,7 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, Dataset, Sampler
 
+from elaswave.base.user_code import module_of
 from elaswave.script.variables import objects
 from elaswave.script.variables.objects import ARRAYS, CONTAINERS, SIMPLE_TYPES, is_of_product, is_of_script
 from elaswave.script.variables.undo import is_plain
@@ -113,7 +114,9 @@ def structure_of(present: Values, models: Iterable[torch.nn.Module], *, has_fram
             if is_alias and tuple not in (type(thing), type(holder.thing)):
                 structure[path] = "same as", first_paths[id(thing)]
         elif is_immutable(thing):
-            structure[path] = value.digest if isinstance(holder.thing, tuple) else "data"  # an entry that can't be set
+            structure[path] = (
+                value.digest if issubclass(type(holder.thing), tuple) else "data"
+            )  # an entry that can't be set
         elif id(thing) in present.left_out:
             structure[path] = "kept", id(thing), _hooks_of(thing), _beside_state(thing, seen)
         elif first_paths.get(id(thing), path) != path:
@@ -152,7 +155,7 @@ def differing_paths(before: Structure, now: Structure) -> list[str]:
 
 
 def _module_name_of(thing: Any) -> str:
-    return thing.f_globals.get("__name__", "") if type(thing) is types.FrameType else str(type(thing).__module__)
+    return thing.f_globals.get("__name__", "") if type(thing) is types.FrameType else module_of(type(thing))
 
 
 def _is_of_training(thing: Any) -> bool:
@@ -237,7 +240,7 @@ def _attributes_of(thing: Any) -> Any:
     """A copy, made without running code of the object."""
     try:
         return dict(object.__getattribute__(thing, "__dict__"))
-    except (AttributeError, TypeError):
+    except Exception:  # it has none, or a proxy has a property in its place
         return {}
 
 
@@ -282,10 +285,10 @@ def _hooks_of(thing: Any) -> list[int]:
     else:
         tables = [table for name, table in _attributes_of(thing).items() if name.endswith("_hooks")]
     hooks = [entry for table in tables if isinstance(table, dict) for entry in [*table.items()]]
-    return [number for number, hook in hooks if not is_of_product(_module_of(hook))]
+    return [number for number, hook in hooks if not is_of_product(_module_of_function(hook))]
 
 
-def _module_of(function: Any) -> Any:
+def _module_of_function(function: Any) -> Any:
     return getattr(function.func if isinstance(function, partial) else function, "__module__", None)
 
 
@@ -332,7 +335,7 @@ def _fields_and_parts(thing: Any) -> tuple[Any, list[Any]]:
         return None, [*objects.attributes_of(thing).values()]
     with suppress(TypeError, ValueError, BufferError), memoryview(thing) as memory:
         return _checksum_of(np.frombuffer(memory, np.uint8)), []
-    if not any(base.__module__.startswith(READABLE_IN_MEMORY) for base in kind.__mro__[:-1]):
+    if not any(module_of(base).startswith(READABLE_IN_MEMORY) for base in kind.__mro__[:-1]):
         return ("unseen", next(_unique_numbers)), []
     fields = ctypes.string_at(id(thing) + object.__basicsize__, kind.__basicsize__ - object.__basicsize__)
     return fields, gc.get_referents(thing)
@@ -353,8 +356,8 @@ def _is_readable(file: Any) -> bool:
 
 @cache
 def _is_named_in(beginnings: tuple[str, ...], kind: type) -> bool:
-    bases = [base for base in kind.__mro__ if base is kind or base.__module__ != "typing"]  # `Generic` says nothing
-    return any(f"{base.__module__}.{base.__qualname__}".startswith(beginnings) for base in bases)
+    bases = [base for base in kind.__mro__ if base is kind or module_of(base) != "typing"]  # `Generic` says nothing
+    return any(f"{module_of(base)}.{base.__qualname__}".startswith(beginnings) for base in bases)
 
 
 @cache

@@ -15,6 +15,7 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset, Sampler
 
+from elaswave.base.user_code import module_of
 from elaswave.script.variables import objects
 from elaswave.script.variables.iterators import is_iterator_type, position_of
 from elaswave.script.variables.objects import ARRAYS, CONTAINERS, LONG_CONTAINER, Reached, Roots, is_of_script
@@ -33,7 +34,7 @@ def belongs_to_script(thing: Any) -> bool:
         return is_of_script(thing.f_globals.get("__name__", ""))
     if kind is types.FunctionType or issubclass(kind, type):
         return is_of_script(str(thing.__module__))
-    return issubclass(kind, (types.ModuleType, *FILLED_BY_SCRIPTS)) or is_of_script(str(kind.__module__))
+    return issubclass(kind, (types.ModuleType, *FILLED_BY_SCRIPTS)) or is_of_script(module_of(kind))
 
 
 def is_training_state(thing: Any, kept: Collection[int]) -> bool:
@@ -49,7 +50,7 @@ def is_training_state(thing: Any, kept: Collection[int]) -> bool:
 @cache
 def _is_stateful(kind: type) -> bool:
     """Sources of data read ahead, and a framework that has been made elastic restores itself."""
-    if issubclass(kind, Iterable) or any(objects.is_of_product(base.__module__) for base in kind.__mro__):
+    if issubclass(kind, Iterable) or any(objects.is_of_product(module_of(base)) for base in kind.__mro__):
         return False
     return all(any(name in vars(base) for base in kind.__mro__) for name in ("state_dict", "load_state_dict"))
 
@@ -87,8 +88,8 @@ class Undo:
         for reached in objects.walk(roots, PARTS_MAX, left_out, is_entered):
             if type(reached.thing) in (dict, OrderedDict):  # most are, so they come first
                 (self._objects if reached.entries else self._empty_dicts).append(reached)
-            elif isinstance(reached.thing, rng.GENERATOR_TYPES):
-                if not isinstance(reached.thing, random.SystemRandom):  # as W&B holds one; it has no state
+            elif issubclass(type(reached.thing), rng.GENERATOR_TYPES):
+                if not issubclass(type(reached.thing), random.SystemRandom):  # as W&B holds one; it has no state
                     self._copies.append((reached, rng.state_of(reached.thing)))
             elif issubclass(type(reached.thing), ARRAYS):
                 self._copy(reached)
@@ -205,7 +206,7 @@ def _is_other_value(before: Any, now: Any) -> bool:
 
 def _parts_with_other_values(reached: Reached) -> list[str]:
     now = Reached(reached.path, reached.thing, objects.entries_of(reached.thing), objects.attributes_of(reached.thing))
-    is_list = isinstance(reached.entries, list) and not isinstance(reached.thing, tuple | frozenset)
+    is_list = isinstance(reached.entries, list) and not issubclass(type(reached.thing), tuple | frozenset)
     if len(reached.entries or ()) != len(now.entries or ()) or (is_list and _differ(reached.entries, now.entries)):
         return [reached.path]
     values = {path: value for path, _, value in now.parts()}

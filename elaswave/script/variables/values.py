@@ -216,7 +216,7 @@ def digest_of(roots: Roots) -> str:
     """Tells quickly whether some objects have changed in this process; what generators have drawn doesn't count."""
     values = Values(roots, read_max=0).by_path
     digests = [
-        (path, value.digest) for path, value in values.items() if not isinstance(value.thing, rng.GENERATOR_TYPES)
+        (path, value.digest) for path, value in values.items() if not issubclass(type(value.thing), rng.GENERATOR_TYPES)
     ]
     tensors = [value.thing for value in values.values() if type(value.thing) is torch.Tensor]
     return f"{short_digest(repr([digests, [tensor._version for tensor in tensors if not tensor.is_inference()]])):016x}"

@@ -92,7 +92,10 @@ class QuietBranch:
         others: list[tuple[Node, Any]] = []
         for num_objects, num_tables, lengths, mask, identities, picks, kinds, num_holders, nodes in self._levels:
             dicts = things[num_objects:num_tables]
-            tables = [*map(vars, things[:num_objects]), *dicts]
+            try:
+                tables = [*map(vars, things[:num_objects]), *dicts]
+            except Exception:  # `vars` runs the code of a proxy
+                return False
             sequences = things[num_tables:]
             if [*map(len, tables), *map(len, sequences)] != lengths:
                 return False

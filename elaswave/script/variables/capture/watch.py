@@ -16,6 +16,7 @@ import torch
 from torch import nn
 from torch.optim.lr_scheduler import LRScheduler
 
+from elaswave.base.user_code import module_of
 from elaswave.script.variables import objects
 from elaswave.script.variables.capture.holders import ENTRIES_MAX, WORK_MAX, Holder, base_of
 from elaswave.script.variables.capture.leaves import Array, Generator, Members, is_readable
@@ -230,7 +231,7 @@ class Watch:
         self._library_modules[id(module)] = module  # a layer may refer to its model
         answers = [*map(self.is_kept, tensors), *map(self._is_plain_library_module, layers)]
         # A metric has its sums or lists in attributes.
-        is_layer = bool(tensors) or type(module).__module__.startswith("torch.") or not _has_data(attributes)
+        is_layer = bool(tensors) or module_of(type(module)).startswith("torch.") or not _has_data(attributes)
         if not (is_plain := all(answers) and is_layer and not objects.class_of_script(module)):
             del self._library_modules[id(module)]
         return is_plain
@@ -261,7 +262,7 @@ def node_type_of(thing: Any) -> type[Node] | None:
     if node_type is Generator and any(thing is generator for generator in rng.GLOBAL_GENERATORS):
         return None
     if issubclass(type(thing), type):
-        return Holder if is_of_script(str(thing.__module__)) and not issubclass(thing, Enum) else None
+        return Holder if is_of_script(module_of(thing)) and not issubclass(thing, Enum) else None
     return node_type
 
 
@@ -275,4 +276,4 @@ def _node_type_for(kind: type) -> type[Node] | None:
         return Members
     if issubclass(kind, torch.optim.Optimizer) or objects.is_elaswave_class(kind):
         return None
-    return Holder if issubclass(kind, (*CONTAINERS, *NAMESPACES)) or is_of_script(kind.__module__) else None
+    return Holder if issubclass(kind, (*CONTAINERS, *NAMESPACES)) or is_of_script(module_of(kind)) else None

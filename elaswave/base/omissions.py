@@ -1,0 +1,38 @@
+"""Lets a job go on without something that it has failed to inspect, encode or report, and names that once."""
+
+import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from elaswave.base.log import worker_log
+from elaswave.errors import ElasWaveError
+
+TOLD_MAX = 20
+BOOKKEEPING = ("elaswave.script.variables.", "elaswave.script.replay.inspection", "elaswave.script.loop.admission")
+"""Beginnings of the modules whose work only serves a recovery, so that no script would fail there without the job."""
+
+_told = set[str]()
+
+
+def tell(lack: str, error: Exception) -> None:
+    """Warn once of what is lacking because of an error."""
+    if lack not in _told and len(_told) < TOLD_MAX:
+        _told.add(lack)
+        worker_log.warning(f"{lack} ({traceback.format_exception_only(error)[-1].strip()})")
+
+
+@contextmanager
+def tolerated(lack: str) -> Iterator[None]:
+    """Leave the block at an unforeseen error, and tell of it. The block must not communicate with other workers."""
+    try:
+        yield
+    except ElasWaveError:
+        raise
+    except Exception as error:
+        tell(lack, error)
+
+
+def is_of_bookkeeping(error: BaseException) -> bool:
+    """Return whether an error was raised while the job read the script's variables, or admitted a worker."""
+    modules = (str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_tb(error.__traceback__))
+    return any(module.startswith(BOOKKEEPING) for module in modules)
