@@ -8,7 +8,8 @@ from elaswave.base import omissions
 from elaswave.base.log import worker_log
 from elaswave.config import Denormals
 from elaswave.core.denormals import choose_denormals
-from elaswave.script.loop import corrections
+from elaswave.script.loop import corrections, past_faults
+from elaswave.script.loop.past_faults import Trait
 from elaswave.script.variables.changes import format_paths, without_paths
 from elaswave.state.numerics.digests import Digests
 
@@ -69,6 +70,18 @@ def adopt_corrections(loop: "Loop", saved: Mapping[str, Any]) -> None:
     )
     if loop.workers.is_first and (notice := loop.corrections.notice_for(saved, has_zero=loop.has_zero)):
         worker_log.warning(notice)
+    if loop.workers.is_first and (notice := past_faults.notice_for(corrections.revision_of(saved), _traits_of(loop))):
+        worker_log.warning(notice)
+
+
+def _traits_of(loop: "Loop") -> list[Trait]:
+    has_ranks = loop.corrections.workers > 1
+    applies = {
+        Trait.FRAMEWORK: has_ranks,
+        Trait.SCRIPT_LOOP: has_ranks and bool(loop.script.visible_every),
+        Trait.SHARDED: not loop.engine.computes_alone,
+    }
+    return [trait for trait in Trait if applies[trait]]
 
 
 def load_state(loop: "Loop", state: Mapping[str, Any]) -> None:

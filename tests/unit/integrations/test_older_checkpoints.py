@@ -389,7 +389,7 @@ def test_accelerate_tells_only_of_a_rule_that_concerns_the_script(accumulate, is
         accelerator.save_state(tmp_path / "state")
         accelerator.end_training()
     told = capsys.readouterr().err
-    assert told.count(NOTICE) == 1
+    assert told.count(NOTICE) == told.count("next, zip or islice") == 1
     assert "a world size of 2" in told
     assert ("shorter last step" in told) == is_told
 

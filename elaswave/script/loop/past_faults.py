@@ -1,0 +1,47 @@
+"""Tells a resumed run of the corrected faults that may have touched its earlier steps.
+
+`corrections` names the rules that are known to change for a run. Whether it has met one of these faults depends on its
+script's lines or on its failures, of which a checkpoint says nothing. So every run of that kind and age is told.
+"""
+
+from collections.abc import Collection
+from enum import Enum, auto
+from typing import NamedTuple
+
+from elaswave.script.loop.corrections import BARRIERS, SET_EPOCH, VALIDATIONS
+
+
+class Trait(Enum):
+    FRAMEWORK = auto()  # any of them, with several ranks
+    SCRIPT_LOOP = auto()  # the script's own loop with Accelerate or Fabric
+    SHARDED = auto()
+
+
+class Fault(NamedTuple):
+    """No checkpoint of the revision `gone_in`, or of a later one, was written by a build with this fault."""
+
+    subject: str
+    gone_in: int
+    trait: Trait | None
+
+
+FAULTS = (
+    Fault("results that were merged behind a framework's barrier", BARRIERS, Trait.FRAMEWORK),
+    Fault("the number of updates with next, zip or islice", VALIDATIONS, Trait.SCRIPT_LOOP),
+    Fault("a rank's sums and metrics after a failure", VALIDATIONS, Trait.FRAMEWORK),
+    Fault("reduced tensors and norms in the step of a failure", BARRIERS, Trait.SCRIPT_LOOP),
+    Fault("schedulers and second optimizers after a failure", BARRIERS, Trait.SHARDED),
+    Fault("the main worker's own lists and averages after its failure", VALIDATIONS, None),
+    Fault("accumulation without accelerator.accumulate", SET_EPOCH, Trait.SCRIPT_LOOP),
+    Fault("a Trainer's split_batches, ignore_data_skip and get_batch_samples", SET_EPOCH, Trait.FRAMEWORK),
+    Fault("batches that use different blocks", SET_EPOCH, Trait.SHARDED),
+    Fault("changes to a DeepSpeed config before prepare", SET_EPOCH, Trait.SHARDED),
+)
+
+
+def notice_for(revision: int, traits: Collection[Trait]) -> str:
+    """Return the line for a run that resumes a checkpoint of this revision; it is empty if no fault concerns it."""
+    subjects = [fault.subject for fault in FAULTS if revision < fault.gone_in and fault.trait in (None, *traits)]
+    if not subjects:
+        return ""
+    return f"the build that wrote the checkpoint may have got these wrong: {'; '.join(subjects)}. See docs/upgrading.md"

@@ -1,0 +1,46 @@
+"""Every corrected result of the manual is told to a run that resumes an older checkpoint."""
+
+import re
+from pathlib import Path
+
+from elaswave.script.loop import corrections
+from elaswave.script.loop.past_faults import Trait, notice_for
+
+UPGRADING = Path(__file__).parents[3] / "docs/upgrading.md"
+TOLD_AS_FAULT = {
+    "wait_for_everyone": "barrier",
+    "`islice`": "islice",
+    "keeps a sum": "a rank's sums",
+    "a second optimizer": "second optimizers",
+    "a failure had caused": "schedulers",
+    "reduces a tensor": "reduced tensors",
+    "gives the norm": "norms",
+    "only on the main worker": "main worker's own",
+    "accelerator.accumulate": "accelerator.accumulate",
+    "split_batches": "split_batches",
+    "different blocks": "different blocks",
+    "before `prepare`": "before prepare",
+}
+"""Words of a row, and those of the line."""
+TOLD_ELSEWHERE = (
+    *("sums over the ranks", "maximum or minimum", "eval_loss", "collects outputs", "set_epoch", "parallel_mode"),
+    *("by the world size", "gathers or reduces", "shuffle=True", "limit_train_batches", "drop_last"),
+    *("accumulates gradients", "num_items_in_batch", "isn't finite", "own `training_step`"),
+    *("uneven shards", "per_sample=True"),
+)
+"""Words of the rows that are told as changed rules; the last two are told by a hint and by an error."""
+
+
+def test_every_corrected_result_of_the_manual_is_told():
+    tables = re.findall(r"\| your script \| what .*\n.*\n((?:\|.*\n)+)", UPGRADING.read_text())
+    rows = [row.split("|")[1] for table in tables for row in table.splitlines()]
+    known = [*TOLD_AS_FAULT, *TOLD_ELSEWHERE]
+    assert len(rows) == len(known)
+    assert not [row for row in rows if not any(words in row for words in known)]
+    assert not [words for words in TOLD_AS_FAULT.values() if words not in notice_for(0, [*Trait])]
+
+
+def test_a_run_is_told_only_of_the_faults_of_its_kind_and_age():
+    assert not notice_for(corrections.NEWEST, [*Trait])
+    notice = notice_for(corrections.VALIDATIONS, [Trait.SHARDED])
+    assert ("schedulers" in notice, "barrier" in notice, "different blocks" in notice) == (True, False, False)
