@@ -142,7 +142,7 @@ def rechecks_text(history: History) -> str:
     run = history.run
     if not (run.rechecked or history.wrong):
         return ""
-    text = f"{run.rechecked:,} batches compared, {len(history.wrong)} wrong"
+    text = f"{run.rechecked:,} batch{'es' * (run.rechecked != 1)} compared, {len(history.wrong)} wrong"
     causes = dict.fromkeys(f"cause: {event.cause}" for event in history.wrong if event.cause != "processor")
     if findings := [*run.faulty_workers, *causes]:
         text += f": {'; '.join(findings)}"
