@@ -22,7 +22,10 @@ ENOUGH = {"classp": (140, 280), "ewc": (320, 620), "binary": (140, 280)}
 
 def lesson(name: str) -> Config:
     """As the file says, but no longer than it takes to learn both tasks."""
-    return from_mapping(_values(name, *ENOUGH[name]))
+    values = _values(name, *ENOUGH[name])
+    values["optimizer"]["schedule"] = "constant"  # a falling rate would preserve the first task by itself
+    values["data"]["held_out"] = 0  # `learned` judges the trained samples
+    return from_mapping(values)
 
 
 def short(name: str) -> Config:
