@@ -32,6 +32,6 @@ def test_the_first_loss_is_not_waited_for_and_the_second_is(starter: Starter, fo
     events = [event for event in Follower(folder).drain() if event.get("rank") == 0]
     first, second = (event for event in events if event["kind"] == Kind.RECOVERY and event["lost"])
     assert first["choice"] == Choice.SHRINK
-    assert "it is not known when" in first["plan"]
+    assert first["plan"].endswith("continuing with 1 worker")
     assert second["choice"] == Choice.SWAP, "it went on when the place was taken"
-    assert "the place of rank 1 is taken" in second["plan"]
+    assert "rank 1 replaced at once" in second["plan"]
