@@ -1,6 +1,8 @@
 # The environment in .venv is made on first use, and brought up to date when its requirements or the C sources change.
 
-PYTHON ?= $(shell command -v python3.11 || command -v python3)
+ifndef PYTHON
+PYTHON := $(shell command -v python3.11 || command -v python3)
+endif
 TORCH ?= torch==2.13.0
 CUDA_TORCH ?= torch==2.14.1
 TRITON ?= triton==3.9.0
@@ -12,6 +14,8 @@ MARK ?= slow
 MATRIX ?= build/matrix
 CLUSTERS ?= build/clusters
 BIN := .venv/bin
+# Tools call each other by name, as mutmut calls pyrefly.
+export PATH := $(CURDIR)/$(BIN):$(PATH)
 PIP := $(BIN)/python -m pip install -qq --disable-pip-version-check
 PINS = $$($(BIN)/python -c 'import sys; print("-c constraints.txt" * (sys.version_info[:2] == (3, 11)))')
 PYTEST := env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest --dist loadfile --no-loadscope-reorder
