@@ -81,7 +81,7 @@ def test_a_script_that_loses_a_worker_has_the_bits_of_one_process(name, warm, al
             assert len(job.wait().faults) == faults.count("kill")
     shown = (tmp_path / "run" / "workers.log").read_text()
     assert "Traceback" not in shown, shown
-    assert ("trains elastically as it is" in shown) is (name in ("transformers", "accelerate"))
+    assert ("starts as an elastic job" in shown) is (name in ("transformers", "accelerate"))
     assert bits(shown) == 2 * bits(expected), shown  # the newcomer's, too
     assert metrics(shown) == metrics(expected), shown
     assert shown.count("best of") == expected.count("best of")  # one worker prints
@@ -138,7 +138,7 @@ def test_a_script_that_torchrun_has_started_loses_a_worker(alone, job: TrainJob,
     assert job.ended(agent, timeout_s=200) == 0, job.story()
     shown = job.output(agent)
     assert len(job.history().faults) == 1, job.story()
-    assert "accelerate_script.py trains elastically as it is" in shown
+    assert "accelerate_script.py starts as an elastic job" in shown
     assert bits(shown) == 2 * bits(alone("accelerate")[0]), job.story()
     assert sorted(re.findall(r"computes on GPU (\S+)", shown)) == ["0", "1"]  # the second is the spare
 

@@ -110,7 +110,7 @@ def test_a_script_that_torchrun_is_to_run_by_its_path_survives_a_kill(job: Train
     agent = job.torchrun(2, options=["--run-path"], command=script, environment=code)
     assert job.ended(agent) == 0, job.story()
     assert (job.folder / "died").exists()
-    assert "trains elastically as it is" in job.output(agent)
+    assert "starts as an elastic job" in job.output(agent)
 
 
 @pytest.mark.slow
@@ -132,4 +132,4 @@ def test_an_unedited_script_is_elastic_behind_the_program_that_binds_it_to_cores
     agent = job.torchrun(2, launcher=str(job.folder / "wrapping.py"), command=script, environment=code)
     assert job.ended(agent) == 0, job.story()
     assert (job.folder / "died").exists()
-    assert "trains elastically as it is" in job.output(agent)
+    assert "starts as an elastic job" in job.output(agent)

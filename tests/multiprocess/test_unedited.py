@@ -193,7 +193,7 @@ def test_a_refused_script_that_should_resume_does_not_begin_at_its_first_step(jo
 @pytest.mark.parametrize(
     ("parts", "told"),
     [
-        ({}, "trains elastically as it is"),
+        ({}, "starts as an elastic job"),
         ({"rate": "1 / os.getpid()"}, AGAIN),
         ({"before": "__import__('accelerate').PartialState(cpu=True)"}, AGAIN),
         ({"between": "torch.distributed.reduce(torch.ones(1), 0)"}, AGAIN),
@@ -283,7 +283,7 @@ def test_a_script_that_names_elaswave_is_one_job_with_whatever_it_trains(kind, j
     agent = start(job, f"import elaswave, torch{NAMING_SCRIPTS[kind]}")
     assert job.ended(agent, timeout_s=200) == 0, job.story()
     assert job.output(agent).count("steps: 4") == 2, job.story()
-    assert ("trains elastically as it is" in job.output(agent)) is (kind != "a loop of its own")
+    assert ("starts as an elastic job" in job.output(agent)) is (kind != "a loop of its own")
 
 
 @pytest.mark.slow

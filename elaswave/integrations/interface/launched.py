@@ -168,7 +168,7 @@ def join(seed: int | None) -> Job:
         release_job(_held_job)  # the script begins another training, and has not ended this one
     global _is_announced
     if unedited_script and not _is_announced and starts_as_main() and not successor.is_successor():
-        log.info(f"{unedited_script} trains elastically as it is: if a worker fails, the others continue")
+        log.info(f"{unedited_script} starts as an elastic job; `elaswave doctor` tests whether it survives a failure")
     _is_announced = True
     with launcher_variables_restored():
         job = join_job(_with_seed(Config(), seed))
