@@ -152,7 +152,7 @@ def workers_per_agent(workers: int, agents: int) -> tuple[int, ...]:
     return tuple(workers // agents + (n < workers % agents) for n in range(agents))
 
 
-def _torchrun_words(job: JobSpec, index: int) -> list[str]:
+def torchrun_words(job: JobSpec, index: int) -> list[str]:
     return [
         TORCHRUN_MODULE,
         f"--nnodes={job.min_nodes or len(job.workers)}:{MAX_NODES}",
@@ -168,7 +168,7 @@ def _torchrun_words(job: JobSpec, index: int) -> list[str]:
 
 
 def agent_command(job: JobSpec, index: int) -> list[str]:
-    command = [sys.executable, "-m", "elaswave.launch.bootstrap", *_torchrun_words(job, index)]
+    command = [sys.executable, "-m", "elaswave.launch.bootstrap", *torchrun_words(job, index)]
     return command if job.hosts is None else job.hosts.command(index % job.hosts.router.hosts, command)
 
 
@@ -211,7 +211,7 @@ class Agents:
 
     def start(self, index: int) -> subprocess.Popen[bytes]:
         """Start the agent with this index in `JobSpec.workers`."""
-        words = ["-m", *_torchrun_words(self._job, index)]
+        words = ["-m", *torchrun_words(self._job, index)]
         process = None if self._server is None else self._server.fork(words, self._environment, STDOUT, STDERR)
         if process is None:
             process = subprocess.Popen(agent_command(self._job, index), env=self._environment, start_new_session=True)

@@ -6,6 +6,8 @@
 import argparse
 import json
 import os
+import shutil
+import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
 from enum import StrEnum
@@ -316,7 +318,18 @@ def _script_words(args: argparse.Namespace) -> Sequence[str]:
         preflight.check_size(args.workers, None)
     if args.timeout < 1:
         raise ConfigError("--timeout", args.timeout, "give at least 1")
-    return () if args.script is None else script_command(args)
+    if args.script is None:
+        return ()
+    return (program, *args.script_arguments) if (program := _program_of(args)) else script_command(args)
+
+
+def _program_of(args: argparse.Namespace) -> str | None:
+    """Find SCRIPT as a shell with this environment activated would, unless it names a module or a Python file."""
+    if args.module or args.script.lower().endswith((".py", ".toml")):
+        return None
+    name = os.path.abspath(args.script) if os.path.isfile(args.script) else args.script
+    found = shutil.which(name, path=os.pathsep.join([os.path.dirname(sys.executable), *os.get_exec_path()]))
+    return found and os.path.abspath(found)
 
 
 def _try_script(args: argparse.Namespace, words: Sequence[str], findings: Sequence[Finding]) -> int:
@@ -327,7 +340,8 @@ def _try_script(args: argparse.Namespace, words: Sequence[str], findings: Sequen
         _print_findings([finding for finding in findings if finding.level is not Level.OK])
     folder = run_folder.create(Path(args.runs, "doctor"), Path(args.script).stem, option="--runs").resolve()
     trial = Trial(words=words, workers=args.workers or default_workers(), folder=folder, timeout_s=args.timeout)
-    return run_trial(trial, [*map(asdict, findings)], as_json=args.json)
+    is_command = _program_of(args) is not None
+    return run_trial(trial, [*map(asdict, findings)], is_command=is_command, workers=args.workers, as_json=args.json)
 
 
 def run(argv: Sequence[str]) -> int:
@@ -343,10 +357,10 @@ def run(argv: Sequence[str]) -> int:
     )
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     parser.add_integer("--burn-in", "SECONDS", "also test for so long whether all cores and accelerators compute right")
-    parser.add_integer("--workers", "N", "number of workers for SCRIPT (default: as for `elaswave run`)")
+    parser.add_integer("--workers", "N", "number of workers for SCRIPT (default: a toolkit's own, or as for `run`)")
     parser.add_integer("--timeout", "SECONDS", f"for each run of SCRIPT (default {TRIAL_TIMEOUT_S})", TRIAL_TIMEOUT_S)
     parser.add_argument("-m", dest="module", action="store_true", help="SCRIPT is a module, as for python -m")
-    about = "to run under torchrun, under elaswave, and with a worker killed; its files stay untouched"
+    about = "or a toolkit's command, to run under torchrun, under elaswave, and with kills; its files stay untouched"
     parser.add_argument("script", nargs="?", metavar="SCRIPT", help=about)
     parser.add_argument("script_arguments", nargs=argparse.REMAINDER, metavar="...", help="arguments for the script")
     args = parser.parse_args(list(argv))

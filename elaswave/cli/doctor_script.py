@@ -1,10 +1,12 @@
-"""`elaswave doctor SCRIPT`: runs a script's first steps under torchrun, under elaswave, and with a worker killed."""
+"""`elaswave doctor SCRIPT`: runs a script's first steps under torchrun, under elaswave, and with workers killed."""
 
 import json
 import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import asdict
+from functools import partial
 from typing import Any
 
 from torch.utils._pytree import tree_map_only
@@ -13,14 +15,20 @@ from elaswave import __version__
 from elaswave.base.formatting import text_table
 from elaswave.base.log import log
 from elaswave.base.releases import TESTED, installed
+from elaswave.cli import preflight
+from elaswave.cli.trial_command import trial_of_command
 from elaswave.cli.trial_comparison import Row, Trainings, compared_rows, needs_second_stock_run
 from elaswave.cli.trial_runs import Trial, TrialRun
 from elaswave.cli.trial_table import (
+    checkpoint_row,
     conclusion,
     cost_rows,
     describe_failure,
+    early_kill,
+    end_row,
     failure_rows,
-    step_to_kill,
+    kill_of_main,
+    main_worker_row,
     uncompared_rows,
     why_not_elastic,
     world_size_row,
@@ -29,7 +37,7 @@ from elaswave.cli.trial_training import Training
 from elaswave.core.identity import is_secret, redacted
 from elaswave.launch.agent.started_script import StartedScript
 from elaswave.launch.command import short_path
-from elaswave.launch.worker.trial import STEPS
+from elaswave.launch.worker.trial_course import STEPS
 
 REPORT_FILE = "report.json"
 ERROR_LINES = 60  # of a run that has failed
@@ -37,21 +45,32 @@ SECRET_LENGTH_MIN = 6  # shorter values, such as those of switches, would blank 
 CREDENTIALS = re.compile(r"(?<=://)[^/\s@]+(?=@)|\bhf_[A-Za-z0-9]{20,}|(?<=Bearer )\S+")
 
 
-def run_trial(trial: Trial, findings: Sequence[Mapping[str, Any]], *, as_json: bool) -> int:
+def run_trial(
+    typed: Trial, findings: Sequence[Mapping[str, Any]], *, is_command: bool, workers: int | None, as_json: bool
+) -> int:
+    """`workers` is None unless the user has chosen their number."""
     runs: dict[str, TrialRun] = {}
-    rows = [*_examine(trial, runs)]
+    rows: list[Row] = []
+    trial = typed
+    with ExitStack() as stack:
+        if is_command:
+            trial, command_row = stack.enter_context(trial_of_command(typed, workers))
+            rows.append(command_row)
+        preflight.check_torch(trial.words)
+        rows += _examine(trial, runs)
+        cleaned = partial(without_secrets, words=[*typed.words, *trial.words], environment=dict(os.environ))
     is_ok = not any(row.is_problem for row in rows)
     packages = sorted({name.split()[0] for name in TESTED})
     report = {
         "ok": is_ok,
-        "command": redacted(trial.words),
+        "command": redacted(typed.words),
         "workers": trial.workers,
         "table": [*map(asdict, rows)],
         "output": {name: _lines_to_report(run) for name, run in runs.items()},
         "releases": {"elaswave": __version__, **{package: installed(package) for package in packages}},
         "findings": list(findings),
     }
-    report = tree_map_only(str, lambda text: without_secrets(text, trial.words, os.environ), report)
+    report = tree_map_only(str, cleaned, report)
     path = trial.folder / REPORT_FILE
     path.write_text(json.dumps(report, indent=1) + "\n")
     if as_json:
@@ -79,7 +98,14 @@ def _examine(trial: Trial, runs: dict[str, TrialRun]) -> Iterator[Row]:
         else:
             yield world_size_row(stock, trial.workers)
             stock = stock if stock.world_size == trial.workers else None
-    log.info(f"{STEPS} steps under elaswave")
+    log.info(f"{STEPS} steps under elaswave, and on to the script's first checkpoint")
+    with trial.with_server() as warm_trial:
+        yield from _elastic_rows(warm_trial, runs, stock)
+    if not runs["elaswave"].problem:
+        yield end_row(runs["elaswave"])
+
+
+def _elastic_rows(trial: Trial, runs: dict[str, TrialRun], stock: Training | None) -> Iterator[Row]:
     healthy = runs["elaswave"] = trial.under_elaswave()
     if healthy.problem:
         yield Row("runs", "", "no", describe_failure(healthy.problem, healthy.output), is_problem=True)
@@ -102,10 +128,15 @@ def _examine(trial: Trial, runs: dict[str, TrialRun]) -> Iterator[Row]:
     if trial.workers < 2 or len(steps) < 2:
         yield Row("time to recover", "", "-", "a kill needs two workers and two steps")
         return
-    killed_step = step_to_kill(steps)
-    log.info(f"{STEPS} steps, with a worker killed in step {killed_step}")
-    runs["killed"] = trial.with_kill(killed_step, len(steps))
-    yield from failure_rows(healthy, runs["killed"], killed_step)
+    kill = early_kill(healthy, trial.workers - 1)
+    log.info(f"{STEPS} steps, with a worker killed in step {kill.step}")
+    runs["killed"] = trial.with_kill("killed", kill)
+    yield from failure_rows(healthy, runs["killed"], kill.step)
+    kill = kill_of_main(healthy)
+    log.info(f"up to step {kill.last_step}, with the main worker killed in step {kill.step}")
+    runs["main-killed"] = trial.with_kill("main-killed", kill)
+    yield checkpoint_row(healthy)
+    yield main_worker_row(healthy, runs["main-killed"], kill)
 
 
 def _training_rows(

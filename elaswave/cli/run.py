@@ -94,7 +94,7 @@ def _run_script(parser: Parser, arguments: argparse.Namespace) -> int:
         log_dir=str(folder / "logs"),
         started_by=started_by,
         command=command,
-        environment=_environment(folder, arguments.spares, faults) | settings | variables_for_workers(elasticity),
+        environment=job_variables(folder, arguments.spares, faults) | settings | variables_for_workers(elasticity),
     )
     say(f"run folder {short_path(folder)}; starting {counted(workers, 'worker')}")
     if replay is not None:
@@ -197,7 +197,7 @@ def _take_options_from_settings(arguments: argparse.Namespace, settings: Mapping
         setattr(arguments, option, value)
 
 
-def _environment(folder: Path, spares: int | None, faults: str | None) -> dict[str, str]:
+def job_variables(folder: Path, spares: int | None, faults: str | None) -> dict[str, str]:
     variables = {
         run_folder.RUN_FOLDER_VARIABLE: str(folder),
         launch_settings.GRACE_VARIABLE: "0.05",  # a new job has no existing primary

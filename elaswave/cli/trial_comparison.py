@@ -7,7 +7,7 @@ from functools import partial
 from operator import attrgetter
 
 from elaswave.cli.trial_training import Series, Training
-from elaswave.launch.worker.trial import STEPS
+from elaswave.launch.worker.trial_course import STEPS
 from elaswave.launch.worker.trial_observers import Subject
 
 RATE_TOLERANCE = 1e-6

@@ -5,8 +5,8 @@ import json
 import os
 import subprocess
 import sys
-from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 import torch
@@ -14,15 +14,21 @@ import torch
 from elaswave.base.clock import Deadline
 from elaswave.base.process_watch import ProcessWatch
 from elaswave.base.processes import kill_session
-from elaswave.cli.agents import TORCHRUN_MODULE
+from elaswave.cli.agents import TORCHRUN_MODULE, JobSpec, agent_environment, torchrun_words
+from elaswave.cli.run import job_variables
 from elaswave.cli.trial_training import Training, training_of
+from elaswave.config.given import SETTINGS_VARIABLE
 from elaswave.control.protocol.secret import variables_on_one_machine
 from elaswave.launch import bootstrap, seal
 from elaswave.launch.agent import started_script
-from elaswave.launch.agent.worker_process import without_own_settings
+from elaswave.launch.agent.fork_server import ForkServer, can_fork
+from elaswave.launch.agent.worker_process import USES_FORK_SERVER, without_own_settings
+from elaswave.launch.command import Command, program_words
 from elaswave.launch.launch_settings import UNPATCHED, free_port
-from elaswave.launch.worker import trial_observers
-from elaswave.launch.worker.trial import PLAN_VARIABLE, STEPS, Measurement, TrialPlan, read_measurements
+from elaswave.launch.worker import trial_files, trial_observers
+from elaswave.launch.worker.trial import PLAN_VARIABLE, Measurement, read_measurements
+from elaswave.launch.worker.trial_course import STEPS, STOPS, Kill, Milestone, TrialPlan, read_milestones
+from elaswave.run import run_folder
 from elaswave.run.event_files import Follower
 from elaswave.run.monitor.history import History, build_history
 from elaswave.run.monitor.steps import ledger
@@ -37,6 +43,9 @@ OFFLINE_TRACKERS = {
 }
 KILL = '[[fault]]\nwhat = "kill"\nranks = [{rank}]\nstep = {step}\nphase = "forward"\n'
 ACCUMULATION_MAX = 256  # steps of a job for one of its optimizer; bounds a run whose optimizer is never seen
+OWNER_VARIABLE = "ELASWAVE_TRIAL_FOLDER"  # marks the processes of all runs, as forks show their server's variables
+AGENT_MODULES = ("torch.distributed.launcher", "elaswave.launch.agent.local_agent", "elaswave.control.service.node")
+SEARCH_SHARE = 0.1  # of the timeout, for the updates between the compared ones and a checkpoint
 POLL_S = 0.5
 EXIT_S = 60.0  # for the workers of a run, whose GPUs the next run needs
 
@@ -47,6 +56,10 @@ class TrialRun:
     history: History
     output: str
     problem: str  # why it has not come to its last step, or to the script's end
+    has_ended: bool = False  # the script has come to its end
+    milestones: Sequence[Milestone] = ()
+    compared_step: int | None = None  # the job's step that ends the compared updates; None if it had fewer
+    last_step: int = 0  # the job's last one that another update has followed
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -55,30 +68,93 @@ class Trial:
     workers: int
     folder: Path
     timeout_s: float  # of each run
+    earlier_sandboxes: Sequence[Mapping[str, str]] = ()  # each run begins with the files of these
+    server: ForkServer | None = None  # has done the imports of the runs under elaswave
+
+    @contextlib.contextmanager
+    def with_server(self) -> Iterator["Trial"]:
+        """Yield a trial whose agents, and so their workers, are forks of one process."""
+        if os.environ.get(USES_FORK_SERVER) == "0" or not can_fork(self.words):
+            yield self
+            return
+        folder = self.folder / "imports"
+        with self.sandbox(folder) as sandbox, (folder / "output.log").open("w") as output:
+            environment = {"OMP_NUM_THREADS": "1"} | self.environment() | sandbox
+            server = ForkServer(started_script.StartedScript(self.words), AGENT_MODULES, environment, output.fileno())
+            try:
+                is_ready = False
+                with contextlib.suppress(OSError):  # an import has ended it, which the runs will show
+                    is_ready = server.wait_for_imports()
+                yield replace(self, server=server, earlier_sandboxes=[sandbox]) if is_ready else self
+            finally:
+                server.stop()
+                _end_processes_with(f"{OWNER_VARIABLE}={self.folder}")
+
+    @contextlib.contextmanager
+    def sandbox(self, folder: Path) -> Iterator[dict[str, str]]:
+        """Create a run's folder, and yield the variables of a sandbox in which that is writable."""
+        folder.mkdir()
+        with seal.for_whole_job([f"{folder}/", _datasets_cache()]) as sandbox:
+            for earlier in self.earlier_sandboxes:
+                trial_files.copy_files(earlier, sandbox)
+            yield sandbox | {"MLFLOW_TRACKING_URI": f"sqlite:///{folder}/mlflow.db"}
+
+    def environment(self) -> dict[str, str]:
+        return {**self._variables_for_cpus(), **os.environ, **self._own_variables()}
+
+    def end_processes(self, launcher: subprocess.Popen[bytes]) -> None:
+        _end_processes_with(f"{OWNER_VARIABLE}={self.folder}", None if self.server is None else self.server.pid)
+        launcher.kill()
+        launcher.wait()
 
     def under_torchrun(self, name: str = "torchrun") -> TrialRun:
+        """Run it with new interpreters, which shows a script that trains differently in a fork."""
         options = [f"--nproc-per-node={self.workers}", "--master-addr=127.0.0.1", f"--master-port={free_port()}"]
         options.append("--rdzv-backend=static")  # whatever PET_RDZV_BACKEND says
         command = [TORCHRUN_MODULE, *options, "-m", "--", started_script.__name__, *self.words]
-        environment = without_own_settings(os.environ) | {UNPATCHED: "1"}
-        return self._run(name, command, environment)
+        with self.sandbox(self.folder / name) as sandbox:
+            environment = without_own_settings(self.environment()) | sandbox | {UNPATCHED: "1"}
+            return self._run(self._plan(name), command, environment, None)
 
     def with_fast_numerics(self) -> TrialRun:
-        command = self._elaswave_run("fast", "--spares=0", "--training.numerics=fast")
-        return self._run("fast", command, os.environ)
+        settings = f"{os.environ.get(SETTINGS_VARIABLE, '')} --training.numerics=fast"
+        return self._run_job(self._plan("fast"), {SETTINGS_VARIABLE: settings})
 
     def under_elaswave(self) -> TrialRun:
-        return self._run("elaswave", self._elaswave_run("elaswave", "--spares=0"), os.environ)
+        return self._run_job(replace(self._plan("elaswave"), seeks_checkpoint=True), {})
 
-    def with_kill(self, step: int, healthy_steps: int) -> TrialRun:
-        """Both numbers count the steps of the job."""
-        faults = self.folder / "kill.toml"
-        faults.write_text(KILL.format(rank=self.workers - 1, step=step))
-        command = self._elaswave_run("killed", f"--faults={faults}")
-        return self._run("killed", command, os.environ, healthy_steps=healthy_steps)
+    def with_kill(self, name: str, kill: Kill) -> TrialRun:
+        return self._run_job(replace(self._plan(name), kill=kill), {})
 
-    def _elaswave_run(self, name: str, *options: str) -> list[str]:
-        return ["elaswave", "run", f"--workers={self.workers}", f"--runs={self.folder / name}", *options, *self.words]
+    def _plan(self, name: str) -> TrialPlan:
+        return TrialPlan(folder=str(self.folder / name), timeout_s=self.timeout_s)
+
+    def _run_job(self, plan: TrialPlan, settings: Mapping[str, str]) -> TrialRun:
+        """Start the agent that `elaswave run` would start."""
+        with self.sandbox(Path(plan.folder)) as sandbox:
+            folder = run_folder.create(Path(plan.folder), "trial", option="--runs")
+            variables = job_variables(folder, spares=0, faults=None)
+            if plan.kill is not None:
+                faults = Path(plan.folder, "kill.toml")
+                faults.write_text(KILL.format(rank=plan.kill.rank, step=plan.kill.step))
+                variables = job_variables(folder, spares=None, faults=str(faults))
+            program = [*program_words("elaswave", "elaswave"), "run", f"--workers={self.workers}"]
+            job = JobSpec(
+                run_id=folder.name,
+                workers=(self.workers,),
+                port=free_port(),
+                log_dir=str(folder / "logs"),
+                started_by=replace(Command.of(program, self.words, os.environ), is_elaswave=True),
+                command=tuple(self.words),
+                environment={**self._own_variables(), **variables, **settings, **sandbox},
+            )
+            environment = self._variables_for_cpus() | agent_environment(job)
+            return self._run(plan, torchrun_words(job, 0), environment, self.server)
+
+    def _own_variables(self) -> dict[str, str]:
+        variables = {OWNER_VARIABLE: str(self.folder), bootstrap.PARENT_PID: str(os.getpid())}
+        # The sandbox would take a new folder for the user's secret for a temporary one, and remove it under other jobs.
+        return variables | OFFLINE_TRACKERS | variables_on_one_machine()
 
     def _variables_for_cpus(self) -> dict[str, str]:
         """Unless they are told, frameworks leave each process on a CPU alone. So they do after a fallback."""
@@ -87,74 +163,75 @@ class Trial:
         return {"ACCELERATE_USE_CPU": "1", "PL_TRAINER_DEVICES": str(self.workers)}
 
     def _run(
-        self, name: str, command: Sequence[str], environment: Mapping[str, str], *, healthy_steps: int | None = None
+        self, plan: TrialPlan, command: Sequence[str], environment: Mapping[str, str], server: ForkServer | None
     ) -> TrialRun:
-        """`healthy_steps`: for the run with a kill, those that the job without one has committed."""
-        has_kill = healthy_steps is not None
-        folder = self.folder / name
-        folder.mkdir()
-        plan = TrialPlan(folder=str(folder), has_kill=has_kill, timeout_s=self.timeout_s)
-        variables = {PLAN_VARIABLE: json.dumps(asdict(plan)), bootstrap.PARENT_PID: str(os.getpid())}
-        variables |= OFFLINE_TRACKERS | {"MLFLOW_TRACKING_URI": f"sqlite:///{folder}/mlflow.db"}
-        # The sandbox would take a new folder for the user's secret for a temporary one, and remove it under other jobs.
-        variables |= variables_on_one_machine()
-        environment = {**self._variables_for_cpus(), **environment}
+        folder = Path(plan.folder)
         log = folder / "output.log"
-        with seal.for_whole_job([f"{folder}/", _datasets_cache()]) as sandbox, log.open("w") as output:
-            launcher = subprocess.Popen(
-                [sys.executable, "-m", bootstrap.__name__, *command],
-                env={**environment, **variables, **sandbox},
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=subprocess.STDOUT,
-                start_new_session=True,
-            )
-            try:
-                problem = self._wait(launcher, folder, self.workers - has_kill, healthy_steps)
-                has_ended = launcher.returncode == 0
-            finally:
-                _end_processes_with(f"{PLAN_VARIABLE}={variables[PLAN_VARIABLE]}")
-                launcher.kill()
-                launcher.wait()
-        observations = trial_observers.read_observations(folder)
+        launcher = _start(command, {**environment, PLAN_VARIABLE: json.dumps(asdict(plan))}, log, server)
+        try:
+            problem = self._wait(launcher, plan)
+            has_ended = launcher.returncode == 0
+        finally:
+            self.end_processes(launcher)
+        measurements = read_measurements(folder)
         return TrialRun(
-            training=training_of(read_measurements(folder), observations, has_ended=has_ended),
+            training=training_of(measurements, trial_observers.read_observations(folder), has_ended=has_ended),
             history=_history(folder),
             output=log.read_text(errors="replace"),
             problem=problem,
+            has_ended=has_ended,
+            milestones=read_milestones(folder),
+            compared_step=min((entry.job_step for entry in measurements if entry.step == STEPS), default=None),
+            last_step=max((entry.job_step for entry in measurements), default=0),
         )
 
-    def _wait(self, launcher: subprocess.Popen[bytes], folder: Path, survivors: int, healthy_steps: int | None) -> str:
+    def _wait(self, launcher: subprocess.Popen[bytes], plan: TrialPlan) -> str:
+        folder = Path(plan.folder)
         deadline = Deadline(self.timeout_s)
-        while not deadline.passed():
+        search: Deadline | None = None
+        while search is not None or not deadline.passed():
             with contextlib.suppress(subprocess.TimeoutExpired):
                 return f"has ended with status {status}" if (status := launcher.wait(POLL_S)) else ""
-            if has_done_its_steps(
-                read_measurements(folder),
+            has_stopped = any(milestone.what in STOPS for milestone in read_milestones(folder))
+            if plan.kill is not None:
+                if has_stopped or any(commit.step > plan.kill.last_step for commit in _history(folder).commits):
+                    return ""
+            elif search is not None or len(_past_compared_updates(read_measurements(folder))) >= self.workers:
+                search = search or Deadline(SEARCH_SHARE * self.timeout_s)
+                if has_stopped or search.passed():
+                    return ""
+            elif lacks_updates(
                 committed=len(ledger(_history(folder)).steps),
-                survivors=survivors,
+                measurements=read_measurements(folder),
                 has_framework=any(folder.glob(trial_observers.FILES)),
-                healthy_steps=healthy_steps,
             ):
                 return ""
-        return f"has not done {STEPS} steps within --timeout {self.timeout_s:g}"
+        return f"has not done its steps within --timeout {self.timeout_s:g}"
 
 
-def has_done_its_steps(
-    measurements: Sequence[Measurement],
-    *,
-    committed: int,
-    survivors: int,
-    has_framework: bool,
-    healthy_steps: int | None,
-) -> bool:
-    """The optimizer's steps count. Those of the job only end a run in which that isn't seen, or is made anew.
+def _start(
+    command: Sequence[str], environment: Mapping[str, str], log: Path, server: ForkServer | None
+) -> subprocess.Popen[bytes]:
+    with log.open("w") as file, open(os.devnull) as nothing:
+        output = file.fileno()
+        if server is not None and (
+            forked := server.fork(["-m", *command], environment, output, output, nothing.fileno())
+        ):
+            return forked
+        words = [sys.executable, "-m", bootstrap.__name__, *command]
+        return subprocess.Popen(words, env=environment, stdin=nothing, stdout=file, stderr=file, start_new_session=True)
+
+
+def _past_compared_updates(measurements: Sequence[Measurement]) -> set[int]:
+    return {measurement.pid for measurement in measurements if measurement.step >= STEPS}
+
+
+def lacks_updates(*, committed: int, measurements: Sequence[Measurement], has_framework: bool) -> bool:
+    """Tell whether the job's steps must end a run, as its optimizer isn't seen, or is made anew.
 
     A framework's script may step its optimizer every n batches, while the job commits each batch.
     """
-    waiting = {measurement.pid for measurement in measurements if measurement.step >= STEPS}
-    committed_max = healthy_steps or STEPS * (ACCUMULATION_MAX if has_framework else 1)
-    return len(waiting) >= survivors or committed > committed_max
+    return not _past_compared_updates(measurements) and committed > STEPS * (ACCUMULATION_MAX if has_framework else 1)
 
 
 def _history(folder: Path) -> History:
@@ -167,13 +244,14 @@ def _datasets_cache() -> str:
     return os.environ.get("HF_DATASETS_CACHE") or f"{os.environ.get('HF_HOME') or f'{caches}/huggingface'}/datasets"
 
 
-def _end_processes_with(variable: str) -> None:
+def _end_processes_with(variable: str, spared_group: int | None = None) -> None:
     """All that a run has started, in whichever session: a process that outlived the sandbox would write real files."""
     deadline = Deadline(EXIT_S)
     processes = {}
     for path in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):
             is_of_run = os.fsencode(variable) in (path / "environ").read_bytes().split(b"\0")
+            is_of_run = is_of_run and os.getpgid(int(path.name)) != spared_group
             if is_of_run and (process := ProcessWatch.open(int(path.name))) is not None:
                 processes[process] = os.getpgid(int(path.name))
     for group in processes.values():

@@ -2,16 +2,20 @@
 
 import re
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
 from elaswave.base.formatting import duration, size
 from elaswave.cli.trial_comparison import Row
 from elaswave.cli.trial_runs import TrialRun
 from elaswave.cli.trial_training import Training
+from elaswave.launch.command import short_path
 from elaswave.launch.restarts.agent.round_runner import AGAIN
-from elaswave.launch.worker.trial import KILLED_STEP, STEPS
+from elaswave.launch.worker.trial_course import STEPS, Kill, Milestone, Reached
 from elaswave.run.monitor.comparison import compare
 from elaswave.run.monitor.recoveries import recoveries
 
+KILLED_STEP = 4
+GIVEN_UP = "is not replaced any more"
 FALLBACK_SIGNS = (AGAIN, "not elastic", " processes: ")  # in the lines with which a job says why it isn't elastic
 
 
@@ -19,9 +23,12 @@ def why_not_elastic(run: TrialRun) -> str:
     """The events decide; the output only has the words for the reason."""
     if run.history.commits and run.history.run.script is None:
         return ""
+    return _line_with(run, FALLBACK_SIGNS) or "no worker has trained in a job; see docs/unedited.md"
+
+
+def _line_with(run: TrialRun, signs: Sequence[str]) -> str:
     lines = (line.partition("elaswave: ")[2] for line in run.output.splitlines())
-    reason = next((line for line in lines if any(sign in line for sign in FALLBACK_SIGNS)), "")
-    return reason or "no worker has trained in a job; see docs/unedited.md"
+    return next((line for line in lines if any(sign in line for sign in signs)), "")
 
 
 def describe_failure(problem: str, output: str) -> str:
@@ -71,6 +78,102 @@ def step_to_kill(committed: Sequence[int]) -> int:
     return committed[: max(KILLED_STEP, len(committed) * KILLED_STEP // STEPS)][-1]
 
 
+def early_kill(healthy: TrialRun, rank: int) -> Kill:
+    """Plan a kill within the compared updates."""
+    steps = sorted({commit.step for commit in healthy.history.commits})
+    last_step = steps[-1] if healthy.compared_step is None else max(healthy.compared_step, steps[1])
+    step = step_to_kill([step for step in steps if step <= last_step])
+    return Kill(rank=rank, step=step, guarded_from=healthy.compared_step, last_step=last_step)
+
+
+def checkpoint_to_follow(healthy: TrialRun) -> Milestone | None:
+    """Choose the newest checkpoint that leaves a new worker some steps, or else the first that any step follows."""
+    saved = [
+        entry for entry in healthy.milestones if entry.what == Reached.CHECKPOINT and entry.step < healthy.last_step
+    ]
+    early = [entry for entry in saved if entry.step + KILLED_STEP <= healthy.last_step]
+    return early[-1] if early else next(iter(saved), None)
+
+
+def kill_of_main(healthy: TrialRun) -> Kill:
+    kill = early_kill(healthy, 0)
+    if (checkpoint := checkpoint_to_follow(healthy)) is None:
+        return kill
+    step = min(checkpoint.step + 2, healthy.last_step)  # the file may be from the midst of the next step
+    return replace(kill, step=step, last_step=max(kill.last_step, healthy.last_step))
+
+
+def checkpoint_row(healthy: TrialRun) -> Row:
+    what = "kill after a checkpoint"
+    if (checkpoint := checkpoint_to_follow(healthy)) is not None:
+        return Row(
+            what, "", "yes", f"the script has written {short_path(checkpoint.text)} after step {checkpoint.step}"
+        )
+    remark = f"the script has written none before step {_last_commit(healthy)}; let it save earlier"
+    return Row(what, "", "no", remark, is_compared=False)
+
+
+def main_worker_row(healthy: TrialRun, killed: TrialRun, kill: Kill) -> Row:
+    what = "main worker replaced"
+    when = f"after a kill in step {kill.step}"
+    if problem := _problem_after(kill, healthy, killed):
+        return Row(what, "", "no", f"{when}, {problem}", is_problem=True)
+    if not killed.history.faults:
+        return Row(what, "", "-", f"the run has stopped before the kill in step {kill.step}", is_compared=False)
+    if not _is_replaced(healthy, killed):
+        return Row(what, "", "-", f"{when}, no replacement has come by step {_last_commit(killed)}", is_compared=False)
+    bits = _bits_row(healthy, killed, kill.step)
+    remark = f"bitwise identical {bits.remark}" if bits.ours == "yes" else f"the result: {bits.remark}"
+    return replace(bits, what=what, ours="yes", remark=f"{when}; {remark}")
+
+
+def _problem_after(kill: Kill, healthy: TrialRun, killed: TrialRun) -> str:
+    if line := _line_with(killed, [GIVEN_UP]):
+        return line
+    if killed.problem:
+        return describe_failure(killed.problem, killed.output)
+    if why := why_not_elastic(killed):
+        return why
+    if healthy.has_ended and _last_commit(killed) > _last_commit(healthy):
+        return f"the training goes on; without the kill it ends after step {_last_commit(healthy)}"
+    ends = [entry.step for entry in killed.milestones if entry.what == Reached.END_OF_LOOP]
+    if (end := min(ends, default=_last_commit(killed) if killed.has_ended else kill.last_step)) < kill.last_step:
+        return f"the training has ended after step {end}; without the kill it comes to step {_last_commit(healthy)}"
+    commits = killed.history.commits
+    last_step = _last_commit(killed)
+    first_workers = {commit.worker_id for commit in commits if commit.step < kill.step}
+    if first_workers.isdisjoint(commit.worker_id for commit in commits if commit.step >= last_step - 1):
+        return "all workers have restarted"
+    return ""
+
+
+def end_row(healthy: TrialRun) -> Row:
+    """Say which part of the script no run has reached."""
+    what = "end of the script"
+    if healthy.has_ended and healthy.compared_step is None:
+        return Row(what, "", "reached")
+    texts = {entry.what: entry.text for entry in healthy.milestones}
+    lines = ", ".join(
+        short_path(place).rpartition("-packages/")[2] for place in texts.get(Reached.LINES, "").splitlines()
+    )
+    ahead = "what follows the training" + (f" ({lines})" if lines else "")
+    if Reached.END_OF_LOOP not in texts:
+        ahead = f"all after step {STEPS if why_not_elastic(healthy) else _last_commit(healthy)}, and {ahead}"
+    if Reached.NETWORK in texts:
+        ahead = f"a connection to {texts[Reached.NETWORK]}, {ahead}"
+    remark = f"not tried: {ahead}; a script with at most {STEPS} updates runs to its end"
+    return Row(what, "", "not reached", remark, is_compared=False)
+
+
+def _last_commit(run: TrialRun) -> int:
+    return max((commit.step for commit in run.history.commits), default=0)
+
+
+def _is_replaced(healthy: TrialRun, killed: TrialRun) -> bool:
+    first_workers = len({commit.worker_id for commit in healthy.history.commits})
+    return len({commit.worker_id for commit in killed.history.commits}) > first_workers
+
+
 def conclusion(rows: Sequence[Row], logs: str) -> str:
     if any(row.is_problem for row in rows):
         return f"there are problems; the logs are in {logs}"
@@ -85,19 +188,24 @@ def failure_rows(healthy: TrialRun, killed: TrialRun, killed_step: int) -> Itera
         why = describe_failure(killed.problem, killed.output) if killed.problem else why
         yield Row("time to recover", "", "-", why, is_problem=True)
         return
-    first_workers = len({commit.worker_id for commit in healthy.history.commits})
-    is_replaced = len({commit.worker_id for commit in killed.history.commits}) > first_workers
+    if line := _line_with(killed, [GIVEN_UP]):
+        yield Row("time to recover", "", duration(recovered[0].mttr_s), line, is_problem=True)
+        return
+    is_replaced = _is_replaced(healthy, killed)
     replacement = "a replacement has trained" if is_replaced else "no replacement has come in these steps"
     yield Row("time to recover", "", duration(recovered[0].mttr_s), f"until the next step was done; {replacement}")
+    yield _bits_row(healthy, killed, killed_step)
+
+
+def _bits_row(healthy: TrialRun, killed: TrialRun, killed_step: int) -> Row:
     comparison = compare(healthy.history, killed.history)
     mismatch = comparison.first_mismatch_step
     if mismatch is None and comparison.digests_compared:
-        yield Row("bitwise identical", "", "yes", f"in {comparison.common_steps} steps, with and without the kill")
-    elif mismatch is None or not comparison.digests_compared:
-        yield Row("bitwise identical", "", "-", "not promised with these numerics")
-    elif mismatch < killed_step:
+        return Row("bitwise identical", "", "yes", f"in {comparison.common_steps} steps, with and without the kill")
+    if mismatch is None or not comparison.digests_compared:
+        return Row("bitwise identical", "", "-", "not promised with these numerics")
+    if mismatch < killed_step:
         why = "the script draws without a seed, or a kernel is not deterministic"
         remark = f"not comparable: step {mismatch} differs before the kill, so {why}"
-        yield Row("bitwise identical", "", "-", remark, is_compared=False)
-    else:
-        yield Row("bitwise identical", "", "no", f"DIFFERS from step {mismatch} on", is_problem=True)
+        return Row("bitwise identical", "", "-", remark, is_compared=False)
+    return Row("bitwise identical", "", "no", f"DIFFERS from step {mismatch} on", is_problem=True)

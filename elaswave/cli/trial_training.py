@@ -7,7 +7,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import median
 
-from elaswave.launch.worker.trial import STEPS, Measurement
+from elaswave.launch.worker.trial import Measurement
+from elaswave.launch.worker.trial_course import STEPS
 from elaswave.launch.worker.trial_observers import Observation, Subject
 
 Series = Mapping[int, float]
@@ -35,6 +36,7 @@ def training_of(
     measurements: Sequence[Measurement], observations: Sequence[Observation], *, has_ended: bool
 ) -> Training | None:
     """After a fallback, that of the second start. Optimizers that only try a few steps don't count."""
+    measurements, observations = _of_compared_updates(measurements, observations)
     lengths = Counter((entry.pid, entry.series) for entry in measurements)
     lasting = [entry for entry in measurements if 2 * lengths[entry.pid, entry.series] > max(lengths.values())]
     counted = [entry for entry in lasting if not entry.is_elastic] or lasting
@@ -57,11 +59,26 @@ def training_of(
         world_size=min(entry.world_size for entry in counted),
         draws=has_no_seed or 2 * sum(entry.has_drawn for entry in counted) > len(counted),  # each epoch draws a seed
         first_weights=frozenset(entry.weights_digest for entry in by_step[1]),
-        final_updates=max(by_step) + 1 if has_ended else None,  # a step is measured when the next one begins
+        # a step is measured when the next one begins
+        final_updates=max(by_step) + 1 if has_ended and STEPS not in by_step else None,
         plans=_plans(of_first_rank),
         losses=_series_by_name(_without_repeats([entry for entry in observed if entry.subject == Subject.LOSS])),
         evaluations=_series_by_name([entry for entry in of_first_rank if entry.subject == Subject.EVALUATION]),
         logs_samples=any(entry.is_sample for entry in observed),
+    )
+
+
+def _of_compared_updates(
+    measurements: Sequence[Measurement], observations: Sequence[Observation]
+) -> tuple[list[Measurement], list[Observation]]:
+    """Leave out what a process has done on its way to a checkpoint, beyond the place where other runs stop."""
+    ends_s = defaultdict[int, float](lambda: math.inf)
+    for entry in measurements:
+        if entry.step == STEPS:
+            ends_s[entry.pid] = min(ends_s[entry.pid], entry.began_s + entry.seconds)
+    return (
+        [entry for entry in measurements if entry.began_s + entry.seconds <= ends_s[entry.pid]],
+        [entry for entry in observations if entry.time_s <= ends_s[entry.pid]],
     )
 
 

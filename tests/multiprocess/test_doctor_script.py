@@ -1,20 +1,27 @@
 """`elaswave doctor SCRIPT` notices a script that trains differently, and leaves its files alone."""
 
 import json
+import os
 import subprocess
 import sys
+import venv
+from contextlib import suppress
+from pathlib import Path
 
 import pytest
 from support import warm
 
 from elaswave.cli.doctor_script import without_secrets
+from elaswave.cli.trial_command import trial_of_command
+from elaswave.cli.trial_runs import Trial
+from elaswave.errors import ConfigError
 
-TIMEOUT_S = 600  # for up to five runs
+TIMEOUT_S = 600  # for up to seven runs
 pytestmark = pytest.mark.timeout(TIMEOUT_S + 20)
 COMMON = """
 import os, shutil, sys, torch
 from torch.utils.data import DataLoader
-habits = sys.argv[1].split(",")
+habits = (open(os.environ["HABITS"]).read() if "HABITS" in os.environ else sys.argv[1]).split(",")
 is_stock = "ELASWAVE_NODE_SOCKET" not in os.environ
 scale = 2 if "wrong" in habits and is_stock else 1
 draws = "draws" in habits
@@ -31,6 +38,7 @@ model, optimizer = accelerator.prepare(net, torch.optim.SGD(net.parameters(), lr
 train, held_out = accelerator.prepare(train, held_out)
 every = 3 if "every-third" in habits else 1
 assert os.environ["WANDB_MODE"] == "disabled"
+print("is forked:", b"ELASWAVE_TRIAL=" not in open("/proc/self/environ", "rb").read())
 print("elaswave: as if it had quoted", sys.argv)
 shutil.rmtree("old", ignore_errors=True)
 for index, x in enumerate(train, 1):
@@ -38,13 +46,17 @@ for index, x in enumerate(train, 1):
     if index % every == 0:
         optimizer.step()
         optimizer.zero_grad()
-    torch.save(model.state_dict(), "new.pt")
-    save_file(model.state_dict(), "weights")
+    if index % 14 == 0 and accelerator.is_main_process:
+        torch.save(model.state_dict(), "new.pt")
+        save_file(model.state_dict(), "weights")
     if index == 8 and "blind" not in habits:
         model.eval()
         for x in held_out:
             accelerator.gather_for_metrics(scale * model(x).detach().square().mean(1))
         model.train()
+    if index == 20 and "every-third" not in habits:
+        break
+os.system("echo has published")
 """
 FABRIC = """
 fabric = Fabric(accelerator="cpu", devices=2)
@@ -68,7 +80,7 @@ class Model(torch.nn.Module):
     def forward(self, x, labels):
         return {"loss": scale * (self.net(x) - labels).square().mean()}
 rows = [{"x": x, "labels": x[:1]} for x in train.dataset]
-arguments = TrainingArguments("out", use_cpu=True, learning_rate=1e-3, lr_scheduler_type="constant")
+arguments = TrainingArguments("out", use_cpu=True, save_steps=15, learning_rate=1e-3, lr_scheduler_type="constant")
 Trainer(Model(), arguments, train_dataset=rows, eval_dataset=rows[:64]).train()
 """
 LIGHTNING = """
@@ -94,25 +106,55 @@ SCRIPTS = {
     "lightning": f"import lightning as L{COMMON}{LIGHTNING}",
     "pytorch_lightning": f"import pytorch_lightning as L{COMMON}{LIGHTNING}",
 }
+TOOLKIT = f"""#!{sys.executable}
+import os, subprocess, sys
+with open("habits.txt", "w") as file:
+    file.write(sys.argv[2])
+command = ["torchrun", "--nproc_per_node=2", "train.py", *sys.argv[3:]]
+subprocess.run(command, env=os.environ | dict(HABITS="habits.txt"))
+print("has published", flush=True)
+"""
+END = "end of the script"
+AFTER_CHECKPOINT = "kill after a checkpoint"
+MAIN = "main worker replaced"
 NUMBERS = {"number of updates", "logged losses", "evaluation"}
+
+
+def processes_in(folder):
+    found = []
+    for process in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):
+            found += [process.name] * ((process / "cwd").readlink() == folder and process.name != str(os.getpid()))
+    return found
+
+
+def runs_that_print(folder, text):
+    return {log.parent.name for log in folder.glob("runs/doctor/latest/*/output.log") if text in log.read_text()}
+
+
+def install_command(path, text, monkeypatch):
+    path.write_text(text)
+    path.chmod(0o755)
+    monkeypatch.setenv("PATH", str(path.parent), prepend=os.pathsep)
 
 
 def doctor(folder, *words):
     """Its status, and its table by rows."""
-    command = [sys.executable, "-m", "elaswave", "doctor", "--workers=2", "--timeout=200", *words]
+    command = [sys.executable, "-m", "elaswave", "doctor", "--workers=2", "--timeout=500", *words]
     environment = warm.inherited() | {"PYTHONPATH": warm.ENVIRONMENT["PYTHONPATH"]}
     done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=TIMEOUT_S)
     assert "to attach to a bug report" in done.stdout, done.stdout + done.stderr
     report = (folder / done.stdout.split()[-1]).read_text()
     assert "open-sesame" not in report
     sys.stderr.write(done.stdout)
+    assert not processes_in(folder)
     return done.returncode, {row["what"]: row for row in json.loads(report)["table"]}
 
 
-def try_script(folder, framework, habits):
+def try_script(folder, framework, habits, command=("train.py",)):
     """The table by rows, and the names of those with problems and of those that were not compared."""
     (folder / "train.py").write_text(SCRIPTS[framework])
-    status, rows = doctor(folder, "train.py", habits, "--hub_token", "open-sesame")
+    status, rows = doctor(folder, *command, habits, "--hub_token", "open-sesame")
     problems = {what for what, row in rows.items() if row["is_problem"]}
     assert status == bool(problems)
     assert rows["world size"]["stock"] == "2"
@@ -128,8 +170,10 @@ def test_a_script_is_compared_with_torchrun_and_with_a_kill(tmp_path, tmp_path_f
     (tmp_path / "old").mkdir()
     for name, text in files.items():
         (tmp_path / name).write_text(text)
-    rows, problems, left_open = try_script(tmp_path, "accelerate", "wrong")
-    assert (problems, left_open) == ({*NUMBERS, "size of an update"}, set())
+    install_command(new_home / "toolkit", TOOLKIT, monkeypatch)
+    rows, problems, left_open = try_script(tmp_path, "accelerate", "wrong", ("toolkit", "train"))
+    assert rows["command"]["remark"] == "toolkit calls torchrun with train.py"
+    assert (problems, left_open) == ({*NUMBERS, "size of an update"}, {END})
     assert (rows["number of updates"]["stock"], rows["number of updates"]["ours"]) == ("32", "64")
     assert rows["learning rate"]["remark"] == "agrees in 12 steps"
     assert rows["logged losses"]["remark"].endswith("DIFFERS in step 1")
@@ -137,6 +181,12 @@ def test_a_script_is_compared_with_torchrun_and_with_a_kill(tmp_path, tmp_path_f
     assert rows["the same with fast numerics"]["remark"].endswith(" x")
     assert rows["elastic"]["ours"] == rows["bitwise identical"]["ours"] == "yes"
     assert "a replacement has trained" in rows["time to recover"]["remark"]
+    assert rows[AFTER_CHECKPOINT]["remark"] == "the script has written new.pt after step 14"
+    assert rows[MAIN]["remark"].startswith("after a kill in step 16; bitwise identical")
+    assert f"what follows the training (train.py:{len(SCRIPTS['accelerate'].splitlines())})" in rows[END]["remark"]
+    assert not runs_that_print(tmp_path, "has published")
+    assert runs_that_print(tmp_path, "is forked: True") == {"elaswave", "fast", "killed", "main-killed"}
+    assert runs_that_print(tmp_path, "is forked: False") == {"torchrun", "torchrun-again"}
     assert {name: (tmp_path / name).read_text() for name in files} == files
     assert {path.name for path in tmp_path.iterdir()} == {"train.py", "weights", "old", "runs"}
     assert (new_home / ".config/elaswave/secret").is_file(), "a job that has started meanwhile relies on it"
@@ -155,7 +205,8 @@ def test_a_script_is_compared_with_torchrun_and_with_a_kill(tmp_path, tmp_path_f
 )
 def test_a_script_that_trains_the_same_passes(framework, habits, updates, tmp_path):
     rows, problems, left_open = try_script(tmp_path, framework, habits)
-    assert (problems, left_open) == (set(), set())
+    assert (problems, left_open) == (set(), {END, AFTER_CHECKPOINT} if framework == "fabric" else {END})
+    assert rows[MAIN]["ours"] == "yes"
     assert rows["number of updates"]["ours"] == updates
     assert rows["bitwise identical"]["ours"] == "yes"
     assert "12 steps" in rows["logged losses"]["remark"]
@@ -179,6 +230,67 @@ def test_what_a_script_without_a_seed_and_an_evaluation_leaves_open_is_said(tmp_
     _, problems, left_open = try_script(tmp_path, "accelerate", "unseeded,blind")
     assert not problems
     assert left_open >= {"first weights", "evaluation"}
+
+
+@pytest.mark.slow
+def test_a_command_that_is_the_worker_fails_in_its_last_line_after_a_new_main_worker(tmp_path, monkeypatch):
+    end = """
+if accelerator.is_main_process:
+    assert "ELASWAVE_SUCCESSOR" not in os.environ, "only the first one can"
+"""
+    script = SCRIPTS["accelerate"].replace("shutil.rmtree", "if accelerator.is_main_process: shutil.rmtree")
+    install_command(tmp_path / "fit", f"#!{sys.executable}\n{script}{end}", monkeypatch)
+    status, rows = doctor(tmp_path, "fit", "short")
+    assert rows["command"]["remark"] == "fit has not called torchrun, so each worker runs it"
+    assert (status, [what for what, row in rows.items() if row["is_problem"]]) == (1, [MAIN])
+    assert "only the first one can" in rows[MAIN]["remark"]
+    assert rows[END]["ours"] == "reached"
+
+
+STEP = "import torch; torch.ones(1, requires_grad=True).backward(); print('has published')"
+
+
+@pytest.mark.parametrize(
+    ("line", "told"),
+    [
+        ("echo no recipe; exit 3", "before it ended with status 3: no recipe"),
+        ("other/bin/python step.py", "other/bin/python; install elaswave in that environment"),
+        pytest.param("LOCAL_RANK=0 python step.py", "starts its workers without torchrun", marks=pytest.mark.slow),
+        pytest.param("torchrun --no-python true", "no Python script or module", marks=pytest.mark.slow),
+    ],
+)
+def test_a_command_without_a_script_to_try_is_refused(line, told, tmp_path, monkeypatch):
+    with pytest.raises(ConfigError, match=told), trial_of_line(line, tmp_path, monkeypatch):
+        pass
+    assert "has published" not in (tmp_path / "command/output.log").read_text()
+    assert not processes_in(tmp_path)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("launcher", "workers", "told"),
+    [
+        ("python -u", 2, "starts -m step without torchrun; each worker runs that"),
+        ("python -m torch.distributed.run --standalone --nproc-per-node 3", 3, "calls torchrun with -m step"),
+        ("torchrun --rdzv-backend c10d", 1, "PET_RDZV_BACKEND=elaswave is not enough"),
+    ],
+)
+def test_a_script_gets_what_its_command_gives_it(launcher, workers, told, tmp_path, monkeypatch):
+    monkeypatch.delenv("PYTHONPATH", raising=False)
+    line = f"cd other; PYTHONPATH=$PYTHONPATH:.. {launcher} -m step 'a b'"
+    with trial_of_line(line, tmp_path, monkeypatch) as (trial, row):
+        assert (trial.words, trial.workers) == (["-m", "step", "a b"], workers)
+        assert (Path.cwd().name, os.environ["PYTHONPATH"]) == ("other", "..")
+        assert row.remark.endswith(told)
+    assert not list(tmp_path.glob("command/*.json")), "it has the user's variables"
+
+
+def trial_of_line(line, folder, monkeypatch):
+    monkeypatch.chdir(folder)
+    venv.create(folder / "other", symlinks=True)
+    (folder / "step.py").write_text(STEP)
+    install_command(folder / "start", f"#!/bin/sh\n{line}\necho has published\n", monkeypatch)
+    return trial_of_command(Trial(words=[str(folder / "start")], workers=2, folder=folder, timeout_s=200), None)
 
 
 def test_a_report_has_no_secrets():

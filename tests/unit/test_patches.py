@@ -28,6 +28,7 @@ PARTS = {
     "base/plugins.py": "finds only elaswave's own modules, under their old names",
     "integrations/interface/loops/batch_route.py": "script-loop",
     "launch/worker/import_hooks.py": "its callers declare what they do with it",
+    "launch/worker/trial_site.py": "trial-start",
     "launch/seal/descriptors.py": "write-sandbox",
     "launch/restarts/worker/safe_restarts.py": "atomic-save",
     "script/loop/main_tasks.py": "main-worker-questions",

@@ -168,6 +168,10 @@ def imports_would_differ(first: Mapping[str, str], second: Mapping[str, str], va
     return any(affects_imports(name, variables_read) for name in changed_names)
 
 
+def can_fork(words: Sequence[str]) -> bool:
+    return words[0] == "-m" or words[0].lower().endswith(".py")
+
+
 def environment_at_start() -> dict[str, str]:
     words = Path("/proc/self/environ").read_bytes().split(b"\0")
     return dict(os.fsdecode(word).split("=", 1) for word in words if b"=" in word)
@@ -256,7 +260,7 @@ class ForkServerLoop:
         keep_unions_as_written()
         self._variables_read = import_early(setup["script_modules"])
         self._is_usable = (
-            (is_script or words[0] == "-m")
+            can_fork(words)
             and not sys.flags.safe_path
             and threading.active_count() == 1
             and not has_used_accelerator()
@@ -399,11 +403,17 @@ class ForkServer:
         script: what the workers run.
         extra_modules: to import besides those of the script, whatever variables they read or threads they start.
         environment: of the workers, as far as it is known yet.
+        output: a descriptor for what the imports print, in place of this process's streams.
     """
 
     def __init__(
-        self, script: StartedScript, extra_modules: Sequence[str] = (), environment: Mapping[str, str] = os.environ
+        self,
+        script: StartedScript,
+        extra_modules: Sequence[str] = (),
+        environment: Mapping[str, str] = os.environ,
+        output: int | None = None,
     ) -> None:
+        self._output = output
         self._setup = {
             "words": list(script.words),
             "script_modules": list(script.imports.modules),
@@ -426,7 +436,7 @@ class ForkServer:
         agent = os.getpid()
         environment = {**self._environment, **bootstrap.worker_variables(self._environment)}
         with adopting():
-            if _can_serve(environment):
+            if self._output is None and _can_serve(environment):
                 pid = os.fork()
                 if pid == 0:
                     self._socket.close()
@@ -439,11 +449,17 @@ class ForkServer:
                     env=environment,
                     cwd=self._folder,
                     stdin=subprocess.DEVNULL,
+                    stdout=self._output,
+                    stderr=self._output,
                     pass_fds=[server_end.fileno()],
                     start_new_session=True,
                 )
         server_end.close()
         send_message(self._socket, self._setup)
+
+    @property
+    def pid(self) -> int:
+        return self._process.pid
 
     def wait_for_imports(self) -> bool:
         """Whether the server can fork now; only the first call waits for that."""
@@ -454,7 +470,7 @@ class ForkServer:
         return self._is_ready
 
     def fork(
-        self, words: Sequence[str], environment: Mapping[str, str], stdout: int, stderr: int
+        self, words: Sequence[str], environment: Mapping[str, str], stdout: int, stderr: int, stdin: int = 0
     ) -> AdoptedProcess | None:
         """Start a worker; None if the caller has to. The first call waits until the server has done its imports."""
         if self._start_count > STARTS_MAX:
@@ -464,7 +480,7 @@ class ForkServer:
                 return None
             request = {"words": list(words), "environment": dict(environment), "folder": os.getcwd()}
             with adopting():
-                send_message(self._socket, request, [0, stdout, stderr])
+                send_message(self._socket, request, [stdin, stdout, stderr])
                 pid = receive_message(self._socket)[0]["pid"]
         except (OSError, ValueError, KeyError):
             self.stop()
@@ -500,4 +516,7 @@ def adopting() -> Iterator[None]:
 
 
 if __name__ == "__main__":
-    serve(socket.socket(fileno=int(sys.argv[1])), int(sys.argv[2]))
+    # Under the module's own name, a fork that serves in turn finds the variables that these imports have read.
+    importlib.import_module("elaswave.launch.agent.fork_server").serve(
+        socket.socket(fileno=int(sys.argv[1])), int(sys.argv[2])
+    )

@@ -1,4 +1,4 @@
-"""A worker's side of `elaswave doctor SCRIPT`: it measures its optimizers' steps, and waits after the last one.
+"""A worker's side of `elaswave doctor SCRIPT`: it measures its optimizers' steps.
 
 The same code runs under stock torchrun. An update is the change of the weights from one call of `step()` to the next,
 so it is seen however a framework shards or wraps them. What a framework tells is left to `trial_observers`.
@@ -12,20 +12,21 @@ import os
 import random
 import resource
 import sys
-import time
 import weakref
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from elaswave.base.clock import SYSTEM, Deadline
+from elaswave.base.clock import SYSTEM
 from elaswave.base.heap import live_instances
 from elaswave.base.patches import Patch
 from elaswave.launch import seal
-from elaswave.launch.worker import trial_observers
+from elaswave.launch.worker import trial_files, trial_observers
 from elaswave.launch.worker.exit_report import this_worker
 from elaswave.launch.worker.import_hooks import AfterImport
+from elaswave.launch.worker.trial_course import Course, Kill, TrialPlan
 
 TRIAL_PROBE = Patch(
     name="trial-probe",
@@ -36,20 +37,8 @@ TRIAL_PROBE = Patch(
 )
 
 PLAN_VARIABLE = "ELASWAVE_TRIAL"
-STEPS = 12
-KILLED_STEP = 4
+AGENT = ("-m", "torch.distributed.run")
 SAMPLES_MAX = 1 << 20  # weights of one optimizer
-FIRST_PAUSE_S = 0.5  # survivors wait for a replacement so long, and twice as long in each further step
-PAUSE_MAX_S = 8.0  # a longer one would count as a hang
-POLL_S = 0.05
-REPLACED_MARK = "replaced"
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class TrialPlan:
-    folder: str  # for the measurements
-    has_kill: bool
-    timeout_s: float
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,6 +48,7 @@ class Measurement:
     pid: int
     series: int  # tells the optimizers of a process apart
     step: int
+    job_step: int  # the last one that is committed when the next update begins
     rate: float  # the largest of its groups
     update_squares: float
     elements: int
@@ -88,7 +78,8 @@ class _Call:
 
 
 class Probe:
-    def __init__(self, plan: TrialPlan, torch: Any) -> None:
+    def __init__(self, plan: TrialPlan, course: Course, torch: Any) -> None:
+        self._course = course
         self._plan = plan
         self._torch = torch
         self._series_count = 0
@@ -113,7 +104,7 @@ class Probe:
             self._series_count += 1
         else:
             self._record(last, weights, elements)
-            self._pause_after(last.step)
+        self._course.before_update(last.step if last else 0)
         calls[id(parameters[0])] = _Call(
             series=last.series if last else self._series_count,
             step=last.step + 1 if last else 1,
@@ -135,6 +126,7 @@ class Probe:
             pid=os.getpid(),
             series=call.series,
             step=call.step,
+            job_step=this_worker.step,
             rate=call.rate,
             update_squares=float((weights - call.weights).square().mean()) * elements if is_comparable else 0.0,
             elements=elements if is_comparable else 0,
@@ -163,31 +155,25 @@ class Probe:
         samplers = live_instances(data.Sampler)
         return any(isinstance(sampler, drawing) or getattr(sampler, "shuffle", False) for sampler in samplers)
 
-    def _pause_after(self, step: int) -> None:
-        """The script must not come to its end, where it may publish its model."""
-        replaced = Path(self._plan.folder, REPLACED_MARK)
-        if step >= STEPS:
-            time.sleep(self._plan.timeout_s)  # `doctor` ends this process
-        elif this_worker.has_joined_late:
-            replaced.touch()
-        elif self._plan.has_kill and step > KILLED_STEP:
-            deadline = Deadline(min(PAUSE_MAX_S, FIRST_PAUSE_S * 2 ** (step - KILLED_STEP - 1)))
-            while not (replaced.exists() or deadline.passed()):
-                time.sleep(POLL_S)
 
-
-def install() -> None:
+def install(words: Sequence[str]) -> None:
     """Call this before the script's first line; it does nothing outside of a trial."""
     if PLAN_VARIABLE not in os.environ:
         return
+    if tuple(words[:2]) == AGENT:
+        trial_files.enter_sandbox()
+        return
     TRIAL_PROBE.check()
     seal.watch_safetensors()
-    plan = TrialPlan(**json.loads(os.environ[PLAN_VARIABLE]))
+    fields = json.loads(os.environ[PLAN_VARIABLE])
+    kill = fields.pop("kill")
+    plan = TrialPlan(**fields, kill=Kill(**kill) if kill else None)
+    course = Course(plan)
     trial_observers.install(plan.folder)
 
     def add_hook(name: str) -> None:
         from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-        register_optimizer_step_pre_hook(Probe(plan, sys.modules[name]).before_step)
+        register_optimizer_step_pre_hook(Probe(plan, course, sys.modules[name]).before_step)
 
     AfterImport(["torch"], add_hook).begin()

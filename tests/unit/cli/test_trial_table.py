@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from elaswave.cli.trial_comparison import Row, Trainings, compared_rows, needs_second_stock_run
-from elaswave.cli.trial_runs import has_done_its_steps
+from elaswave.cli.trial_runs import lacks_updates
 from elaswave.cli.trial_table import conclusion, describe_failure, step_to_kill, world_size_row
 from elaswave.cli.trial_training import Training, training_of
 from elaswave.launch.worker.trial import Measurement
@@ -169,7 +169,7 @@ def test_the_loss_of_one_batch_only_estimates_that_of_its_step():
 def measured(pid, steps, *, is_elastic=True, series=1):
     """Step n begins at the time 10 n."""
     same = {"rate": 0.1, "update_squares": 1.0, "elements": 1, "weights_digest": "a", "seconds": 10.0, "peak_bytes": 1}
-    same |= {"device": "host", "is_elastic": is_elastic, "world_size": 1, "has_drawn": False, "seed": 0}
+    same |= {"job_step": 0, "device": "host", "is_elastic": is_elastic, "world_size": 1, "has_drawn": False, "seed": 0}
     return [Measurement(pid=pid, series=series, step=step, began_s=10.0 * step, **same) for step in range(1, steps + 1)]
 
 
@@ -200,20 +200,18 @@ def test_after_a_fallback_only_the_second_start_counts():
 
 
 @pytest.mark.parametrize(
-    ("updates", "committed", "has_framework", "healthy_steps", "is_done"),
-    [
-        (0, 13, True, None, False),
-        (11, 12 * 32, True, None, False),
-        (12, 12, True, None, True),
-        (0, 13, False, None, True),
-        (5, 39, True, 39, False),
-        (5, 40, True, 39, True),
-    ],
+    ("updates", "committed", "has_framework", "is_ended"),
+    [(0, 13, True, False), (11, 12 * 32, True, False), (0, 13, False, True), (13, 13, False, False)],
 )
-def test_a_trial_waits_for_the_steps_of_the_optimizer(updates, committed, has_framework, healthy_steps, is_done):
+def test_a_trial_waits_for_the_steps_of_the_optimizer(updates, committed, has_framework, is_ended):
     measurements = measured(0, updates) + measured(1, updates)
-    facts = {"committed": committed, "has_framework": has_framework, "healthy_steps": healthy_steps}
-    assert has_done_its_steps(measurements, survivors=2, **facts) == is_done
+    assert lacks_updates(committed=committed, measurements=measurements, has_framework=has_framework) == is_ended
+
+
+def test_the_way_to_a_checkpoint_is_not_compared():
+    plans = [observed(0, Subject.PLANNED_UPDATES, 0, 50), observed(0, Subject.PLANNED_UPDATES, 200, 9)]
+    short = training_of(measured(0, 12), plans[:1], has_ended=False)
+    assert training_of(measured(0, 40), plans, has_ended=True) == short
 
 
 @pytest.mark.parametrize(("committed", "killed"), [(2, 2), (6, 4), (12, 4), (13, 4), (103, 34)])

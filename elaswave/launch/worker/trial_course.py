@@ -1,0 +1,172 @@
+"""Decides how far a worker goes in a trial of `elaswave doctor SCRIPT`, and holds it there.
+
+Beyond the updates that are compared, a script must not come to its end, where it may publish its model.
+"""
+
+import json
+import os
+import sys
+import threading
+import time
+from dataclasses import asdict, dataclass
+from enum import StrEnum
+from pathlib import Path
+from typing import Any
+
+from elaswave.base.clock import Deadline
+from elaswave.base.patches import Patch
+from elaswave.base.topology import is_loopback
+from elaswave.launch.worker import trial_place
+from elaswave.launch.worker.exit_report import this_worker
+from elaswave.launch.worker.trial_files import CheckpointWatch
+from elaswave.launch.worker.trial_observers import read_lines
+
+TRIAL_GUARD = Patch(
+    name="trial-guard",
+    reads=("sys:addaudithook",),
+    reason=(
+        "A trial that trains on to a checkpoint stops the script when it connects to another host, or when it opens "
+        "a file or starts a program after its training loop."
+    ),
+    tested="python",
+    switch="Only with `elaswave doctor SCRIPT`.",
+)
+
+STEPS = 12  # updates that are compared
+SEARCHED_STEPS_MAX = 2000  # updates within which a checkpoint must come
+PAUSES_S = (0.5, 1.0, 2.0, 4.0, 8.0, 8.0, 8.0)  # for a replacement, one in each update; longer ones count as hangs
+POLL_S = 0.05
+REPLACED_MARK = "replaced"
+EFFECTS = ("open", "socket.", "http.client.", "subprocess.", "os.system", "os.exec", "os.posix_spawn", "os.fork")
+"""Beginnings of the names of audit events, one of which precedes an upload."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Kill:
+    """A run with a kill follows the healthy one by the job's steps, as a new worker has not counted the updates."""
+
+    rank: int
+    step: int
+    guarded_from: int | None  # the step after which the compared updates are over; None if the script ends before
+    last_step: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TrialPlan:
+    folder: str  # for the measurements
+    timeout_s: float
+    seeks_checkpoint: bool = False
+    kill: Kill | None = None
+
+
+class Reached(StrEnum):
+    CHECKPOINT = "checkpoint"
+    LINES = "lines"  # the text names those that are still ahead
+    LAST_STEP = "last step"  # a worker stops at this one and the following
+    END_OF_LOOP = "end of the loop"
+    NETWORK = "network"
+
+
+STOPS = (Reached.LAST_STEP, Reached.END_OF_LOOP, Reached.NETWORK)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Milestone:
+    what: str
+    step: int  # the job's last committed one
+    text: str = ""
+
+
+def read_milestones(folder: Path) -> list[Milestone]:
+    milestones = (Milestone(**fields) for fields in read_lines(folder, "milestones-*.jsonl"))
+    return sorted(milestones, key=lambda milestone: milestone.step)
+
+
+def other_host(event: str, arguments: tuple[Any, ...]) -> str:
+    """Return the host that an audit event is about to reach, unless that is this machine."""
+    host = arguments[0].host if event == "http.client.send" else ""
+    if event == "socket.connect" and isinstance(arguments[1], tuple):
+        host = arguments[1][0]
+    return host if isinstance(host, str) and not is_loopback(host) else ""
+
+
+class Course:
+    """Create it before the script's first line: an elastic framework hides the rank later."""
+
+    def __init__(self, plan: TrialPlan) -> None:
+        self._plan = plan
+        self._is_reporter = plan.seeks_checkpoint and os.environ.get("RANK") == "0"
+        self._watch: CheckpointWatch | None = None
+        self._first_saved: int | None = None  # updates before the first checkpoint
+        self._pauses_s = iter(PAUSES_S)
+        self._paused_step = 0
+        self._is_guarded = False
+        self._stopping = threading.local()
+
+    def _observe(self, updates: int) -> None:
+        if self._watch is None:
+            self._watch = CheckpointWatch(os.environ)
+            trial_place.mark_calls()
+        elif path := self._watch.new_file():
+            self._first_saved = self._first_saved or updates
+            self._record(Reached.CHECKPOINT, path)
+        if updates == STEPS:
+            self._record(Reached.LINES, "\n".join(trial_place.lines_ahead()))
+
+    def before_update(self, updates: int) -> None:
+        """Return when the next update may begin, if ever; the optimizer has done so many."""
+        if self._is_reporter:
+            self._observe(updates)
+        if self._plan.kill is not None and this_worker.epoch >= 0:
+            self._follow_healthy_run(self._plan.kill)
+        elif updates >= STEPS:
+            last_update = SEARCHED_STEPS_MAX if self._first_saved is None else self._first_saved + STEPS
+            is_seeking = self._plan.seeks_checkpoint and this_worker.epoch >= 0
+            if not is_seeking or (self._is_reporter and updates >= last_update):
+                self._stop(Reached.LAST_STEP)
+            self._guard()
+
+    def _follow_healthy_run(self, kill: Kill) -> None:
+        if kill.guarded_from is not None and this_worker.step >= kill.guarded_from:
+            if this_worker.step >= kill.last_step:
+                self._stop(Reached.LAST_STEP)
+            self._guard()
+        replaced = Path(self._plan.folder, REPLACED_MARK)
+        if this_worker.has_joined_late:
+            replaced.touch()
+        elif this_worker.step > max(kill.step, self._paused_step):
+            self._paused_step = this_worker.step
+            deadline = Deadline(next(self._pauses_s, 0.0))
+            while not (replaced.exists() or deadline.passed()):
+                time.sleep(POLL_S)
+
+    def _guard(self) -> None:
+        if self._is_guarded:
+            return
+        self._is_guarded = True
+        loop = trial_place.outermost_loop()
+        if loop is None:  # nothing would tell that the training is over
+            self._stop(Reached.LAST_STEP)
+            return
+        training_thread = threading.get_native_id()  # no thread of a fork has this id
+
+        def on_event(event: str, arguments: tuple[Any, ...]) -> None:
+            if not event.startswith(EFFECTS) or vars(self._stopping):
+                return
+            if threading.get_native_id() == training_thread and (this_worker.has_finished or not loop.is_running()):
+                self._stop(Reached.END_OF_LOOP)
+            elif host := other_host(event, arguments):
+                self._stop(Reached.NETWORK, host)
+
+        TRIAL_GUARD.check()
+        sys.addaudithook(on_event)
+
+    def _stop(self, where: Reached, text: str = "") -> None:
+        self._stopping.at = where  # to record it is an audit event, too
+        self._record(where, text)
+        time.sleep(self._plan.timeout_s)  # `doctor` ends this process
+        os._exit(1)
+
+    def _record(self, what: Reached, text: str) -> None:
+        with Path(self._plan.folder, f"milestones-{os.getpid()}.jsonl").open("a") as file:
+            file.write(json.dumps(asdict(Milestone(what=what, step=this_worker.step, text=text))) + "\n")
