@@ -43,7 +43,7 @@ def expected_of(case: dict) -> dict:
         {"metric": sum(seen)} if case["framework"] == "lightning" else {}
     )
     of_epochs = {f"{key} {epoch}": value for epoch in range(1, EPOCHS + 1) for key, value in of_epoch.items()}
-    return of_epochs | {"total": EPOCHS * sum(seen)}
+    return of_epochs | dict.fromkeys(("total", "meter"), EPOCHS * sum(seen))
 
 
 def run(case: dict, folder: Path, **variables: str) -> str:

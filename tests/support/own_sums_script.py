@@ -12,6 +12,7 @@ from types import SimpleNamespace
 
 import torch
 import torch.distributed as dist
+from support.library import Meter
 from torch.utils.data import DataLoader
 
 CASE = SimpleNamespace(**json.loads(os.environ["CASE"]))
@@ -50,10 +51,11 @@ class Net(torch.nn.Module):
 
 
 class Counts:
-    """`samples` is the same on all ranks of a healthy job, and only `total` outlasts an epoch."""
+    """`samples` is the same on all ranks of a healthy job, and only `total` and `meter` outlast an epoch."""
 
     def __init__(self):
         self.total = torch.zeros(())
+        self.meter = Meter()
         self.reset()
 
     def reset(self):
@@ -63,6 +65,7 @@ class Counts:
     def add(self, x):
         x = x.cpu()
         self.total += x.sum()
+        self.meter.update(x.sum().item())
         self.samples += len(x)
         self.seen += x.flatten().int().tolist()
 
@@ -75,9 +78,10 @@ class Counts:
         self.reset()
 
     def end_training(self):
-        total = self.total.clone()
+        total = torch.tensor([self.total, self.meter.sum])
         dist.all_reduce(total)
-        show("total", int(total))
+        show("total", int(total[0]))
+        show("meter", int(total[1]))
 
 
 def samples():

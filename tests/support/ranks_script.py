@@ -16,6 +16,7 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 from accelerate import Accelerator
+from support.library import Meter
 from torch import nn
 from torch.utils.data import DataLoader
 
@@ -65,6 +66,7 @@ def train_on(x):
         await_members(accelerator.job, accelerator.num_processes + 1)
     own_sum += x.sum()
     losses.append(loss.item())
+    meter.update(losses[-1])
 
 
 if os.environ.get("STAYS_AWAY") and any(Path().glob("died*")):
@@ -79,6 +81,7 @@ model, optimizer, loader, validation = accelerator.prepare(model, optimizer, *lo
 bodies = 0
 own_sum = torch.zeros((), device=device)
 losses = []
+meter = Meter()
 for epoch in range(EPOCHS):
     model.train()
     if os.environ.get("FORM") == "next":
@@ -99,6 +102,7 @@ with accelerator.split_between_processes([*range(6)]) as part:
     say("parts", accelerator.gather(torch.tensor(part[0])).tolist())
 say("bodies", accelerator.gather(torch.tensor(bodies)).tolist())
 say("sums", accelerator.gather(own_sum).tolist())
+say("meters", accelerator.gather(torch.tensor([meter.count, meter.sum])).tolist())
 say("losses", accelerator.gather(torch.tensor(losses)).tolist())
 weights = b"".join(part.cpu().numpy().tobytes() for part in model.state_dict().values())
 say("digest", hashlib.sha256(weights).hexdigest())

@@ -14,6 +14,7 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 from accelerate import Accelerator, DeepSpeedPlugin, FullyShardedDataParallelPlugin
+from support.library import Meter
 from torch import nn
 from torch.distributed.fsdp.wrap import ModuleWrapPolicy
 from torch.utils.data import DataLoader
@@ -53,12 +54,14 @@ model, optimizer, loader = accelerator.prepare(model, optimizer, DataLoader(torc
 bodies = 0
 updates = 0
 losses = []
+meter = Meter()
 shifts = itertools.count()
 for epoch in range(2):
     total = torch.zeros(1)
     die("epoch")
     for x in by_next(iter(loader)) if FORM == "next" else loader:
         bodies += 1
+        meter.update(x.sum().item())
         print("BODY;", flush=True)  # noqa: T201
         shift = 0.1 * next(shifts) if FORM == "shifts" else 0.0
         with accelerator.accumulate(model):
@@ -77,6 +80,7 @@ for epoch in range(2):
     if os.environ.get("USES_TORCH"):
         dist.all_gather_object([None] * accelerator.num_processes, bodies)
 say("bodies", torch.tensor([bodies]))
+say("meters", torch.tensor([meter.count, meter.sum]))
 say("losses", torch.tensor(losses))
 weights = [getattr(weight, "full_tensor", weight.detach)().flatten() for weight in model.parameters()]
 accelerator.print(f"RESULT weights = {torch.cat(weights).tolist()};", flush=True)

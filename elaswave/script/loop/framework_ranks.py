@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from elaswave.base.device import PendingRead, finish_reads
 from elaswave.base.log import worker_log
 from elaswave.script.loop.neighbour_notes import Neighbours, Row, joined, neighbours_in, parts_of, row_for
-from elaswave.script.loop.rank_snapshots import as_bytes, as_tensor
+from elaswave.script.loop.rank_snapshots import COMPARED_IN_PART, NOT_SET, as_bytes, as_tensor
 from elaswave.script.variables.changes import format_paths
 from elaswave.script.variables.history import (
     UNDONE_MAX,
@@ -342,6 +342,10 @@ class FrameworkRanks:
                     worker_log.warning(INHERITS.format(rank=rank, paths=format_paths(whole), step=failed.step))
         if lacking:
             worker_log.warning(LACKS.format(rank=rank, paths=format_paths(_outermost(lacking))))
+        if failed is not None and (uncopied := sorted({*failed.values.uncopied} - lacking)):
+            worker_log.warning(NOT_SET.format(rank=rank, paths=format_paths(uncopied)))
+        if overlooked := loop.script.overlooked_library_objects():
+            worker_log.warning(COMPARED_IN_PART.format(rank=rank, paths=format_paths(overlooked)))
 
     def _share(self, origins: Sequence[str]) -> None:
         """From here on, the neighbours get only changes."""

@@ -115,7 +115,8 @@ def _whole_script_state(loop: "Loop") -> dict[str, Any]:
     values = loop.script.stored()
     is_ahead = ranks.sharded.is_script_ahead
     if (ranks.is_waiting or is_ahead) and values is not None:  # the script has gone beyond the safe point
-        values = without_paths(values, {*ranks.snapshots.stored_paths(), *ranks.snapshots.capture().paths})
+        of_ranks = {*ranks.snapshots.stored_paths(), *ranks.snapshots.capture().paths}
+        values = without_paths(values, of_ranks, but_for=loop.script.own_values.too_large)
     return loop.replay.stored((lambda: None) if is_ahead else loop.inspector.skip_to_here) | {
         "skipped_paths": sorted(loop.script.changes.skipped_paths),
         "causes": dict(loop.inspector.causes),

@@ -6,6 +6,7 @@ sent. All else is each worker's own, such as a time or the sum of its own losses
 """
 
 import sys
+from collections import deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from types import FunctionType
 from typing import Any, NamedTuple
@@ -67,9 +68,13 @@ def differing_columns(survivors: Sequence[Sequence[int]], newcomers: Sequence[Se
     ]
 
 
-def without_paths(changes: Sequence[Any], paths: Collection[str]) -> list[Any]:
+def without_paths(changes: Sequence[Any], paths: Collection[str], but_for: Collection[str] = ()) -> list[Any]:
     """Without the changes of these paths and their parts. A change begins with its path."""
-    return [change for change in changes if not any(holder in paths for holder in holders_of(change[0]))]
+
+    def is_left_out(path: str) -> bool:
+        return path in paths or (path not in but_for and any(holder in paths for holder in holders_of(path)))
+
+    return [change for change in changes if not is_left_out(change[0])]
 
 
 def holders_of(path: str) -> list[str]:
@@ -90,6 +95,8 @@ class Changes:
         skipped_paths: those that have changed in steps which a replay skips. They are always sent and stored: one that
             has returned to its first value, such as a patience of 0, is another after the replay of the first step.
         changed_elsewhere: those that have changed in the workers, or the run, from which this one has got its values.
+            An object in which a number, an array or a list has changed is among them.
+        resumed_arrays: paths of those that a checkpoint has given, until a step can show which are too large.
     """
 
     def __init__(self, setting: ScriptState) -> None:
@@ -97,6 +104,7 @@ class Changes:
         self._baseline: Baseline | None = None
         self.skipped_paths = set[str]()
         self.changed_elsewhere = set[str]()
+        self.resumed_arrays = set[str]()
 
     def begin(self, roots: Roots, kept: Collection[int]) -> None:
         """A loop begins; `kept`: ids of the objects whose contents new workers get with the state."""
@@ -113,8 +121,9 @@ class Changes:
         device: torch.device,
         recorder: Recorder,
         own_paths: Collection[str] = (),
+        too_large: Collection[str] = (),
     ) -> None:
-        """Give new workers what differs, but for their `own_paths`.
+        """Give new workers what differs, but for their `own_paths`; within those, what is `too_large` to be a rank's.
 
         Every member of a group calls this; the lists have numbers in it.
         """
@@ -132,16 +141,25 @@ class Changes:
         if group.rank == survivors[0]:
             columns = differing_columns([table[rank] for rank in survivors], [table[rank] for rank in newcomers])
             differing = {paths[numbers[column]] for column in columns}
-            message = [_changes_of(present, differing | self._skipped_in(present)), sorted(self.skipped_paths)]
-        changes, skipped_paths = states.broadcast(group, message, survivors[0], device)
+            message = [
+                _changes_of(present, differing | self._skipped_in(present)),
+                sorted(self.skipped_paths),
+                [*too_large, *self.resumed_arrays],
+            ]
+        changes, skipped_paths, too_large = states.broadcast(group, message, survivors[0], device)
         if group.rank in newcomers:
             self.skipped_paths.update(skipped_paths)
             of_survivors = {number for rank in survivors for number in changed[rank]}
-            self.changed_elsewhere = {paths[number] for number in of_survivors & paths.keys()}
-            shared = [Change(*change) for change in without_paths(changes, own_paths)]
+            self._note_changed_elsewhere({paths[number] for number in of_survivors & paths.keys()}, present)
+            shared = [Change(*change) for change in without_paths(changes, own_paths, but_for={*too_large})]
             if own_paths:  # the others may be further in the script, where a model is in another mode
                 shared = [change for change in shared if type(change.value) is not bool or change.path in skipped_paths]
             self._apply(present, shared, "a new worker", recorder, len(survivors))
+
+    def _note_changed_elsewhere(self, paths: set[str], present: Values) -> None:
+        kinds = {path: type(present.by_path[path].thing) for path in paths & present.by_path.keys()}
+        counted = [path for path, kind in kinds.items() if kind in (int, list, deque) or issubclass(kind, COMPUTED)]
+        self.changed_elsewhere = paths.union(*map(holders_of, counted))
 
     def stored(self, roots: Roots, kept: Collection[int], *, is_in_step: bool = False) -> list[Any] | None:
         """For a checkpoint: all that has changed, as nobody knows what a replay will come to.
@@ -169,7 +187,8 @@ class Changes:
         """Go on with what `stored` has returned, after the replay of a resumed run; one worker has a `recorder`."""
         if stored and self._baseline is not None:
             present = Values(roots, kept, self._baseline)
-            self.changed_elsewhere = {change[0] for change in stored}
+            self._note_changed_elsewhere({change[0] for change in stored}, present)
+            self.resumed_arrays = {change[0] for change in stored if isinstance(Change(*change).value, ARRAYS)}
             self._apply(present, [Change(*change) for change in stored], "the resumed run", recorder, witnesses=1)
 
     def take_over(self, stored: Sequence[Any] | None, roots: Roots, kept: Collection[int], recorder: Recorder) -> None:

@@ -97,12 +97,10 @@ class MainValues:
             if self._is_held_by_library(reached.thing):
                 numbers[name := type(reached.thing).__name__] += 1
                 self._held[f"{name}#{numbers[name]}"] = reached.thing
-            elif (
-                type(reached.entries) is list
-                and self._is_entered(reached)
-                and not self._watch.known_node(reached.thing)
-            ):
-                callbacks += filter(_may_be_callback, reached.entries)
+            elif type(reached.entries) is list and self._is_entered(reached):
+                node = self._watch.known_node(reached.thing)
+                if node is None or node.library_object:
+                    callbacks += filter(_may_be_callback, reached.entries)
         self._on_device.add(copy_on_devices(self._watch.scan(self._roots(), old_roots=self._held)))
         self._callbacks = tuple(f"{node.address}," for node in map(self._watch.known_node, callbacks) if node)
 

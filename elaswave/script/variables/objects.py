@@ -111,6 +111,11 @@ def roots_of_script() -> dict[str, Any]:
 # -- what an object holds --------------------------------------------------------------------------------------------
 
 
+@cache
+def base_of(kind: type) -> type | None:
+    return next((base for base in CONTAINERS if issubclass(kind, base)), None)
+
+
 def entries_of(thing: Any) -> dict[Any, Any] | list[Any] | None:
     """A copy of the entries of a container; None for other objects.
 

@@ -64,8 +64,12 @@ class OwnValues:
         return self._watch.compared_in_part()
 
     def arrays_compared_in_part(self) -> list[str]:
-        """The same for changes that no tensor's version tells of."""
-        return self._watch.arrays_compared_in_part()
+        """The same for changes that no tensor's version tells of, and for those in objects of libraries."""
+        return [*self._watch.arrays_compared_in_part(), *self.library_objects_compared_in_part()]
+
+    def library_objects_compared_in_part(self) -> list[str]:
+        """Only the latter."""
+        return self._watch.library_objects_compared_in_part()
 
     def capture(self, *, is_limited: bool = True) -> Capture:
         """Never waits for a device. The result may be dropped, or encoded much later; see `Scan` for `is_limited`."""

@@ -30,6 +30,8 @@ from elaswave.script.variables.undo import FILLED_BY_SCRIPTS, Undo, objects_of_s
 from elaswave.script.variables.values import Values
 from elaswave.state import states
 
+NOT_PUT_BACK = "the repeated step changes {paths} a second time, which can't be put back; see docs/ranks.md"
+
 
 class Script:
     """Attributes:
@@ -146,6 +148,7 @@ class Script:
     def begin_pass(self, row_size: int) -> None:
         """`row_size`: of so many batches in a row, which share the results of collectives, the script sees one."""
         self.main_values.begin_step()
+        self.changes.resumed_arrays.clear()
         self._show_anew(row_size)
 
     def _show_anew(self, row_size: int) -> None:
@@ -221,6 +224,8 @@ class Script:
                 worker_log.warning(
                     f"the repeated step changes {format_paths(paths)} a second time: give such large ones to job.keep"
                 )
+            if paths := undo.changed_library_objects():
+                worker_log.warning(NOT_PUT_BACK.format(paths=format_paths(paths)))
 
     @property
     def undo_of_step(self) -> Undo | None:
@@ -280,12 +285,27 @@ class Script:
     ) -> None:
         """`own_paths`: a new worker keeps what it has there."""
         roots = self._roots()
-        self.changes.compare(group, survivors, newcomers, roots, self._kept_ids(), device, self._recorder, own_paths)
+        self.changes.compare(
+            group,
+            survivors,
+            newcomers,
+            roots,
+            self._kept_ids(),
+            device,
+            self._recorder,
+            own_paths,
+            self.own_values.too_large,
+        )
         of_main = states.broadcast(
             group, self.main_values.state() if group.rank == survivors[0] else None, survivors[0]
         )
         if group.rank in newcomers:
             self.main_values.load(of_main)
+
+    def overlooked_library_objects(self) -> list[str]:
+        """Paths of those that have changed in other workers, and in which this rank's changes may have been missed."""
+        paths = self.own_values.library_objects_compared_in_part()
+        return [path for path in paths if path in self.changes.changed_elsewhere]
 
     def stored(self, *, is_in_step: bool = False) -> Any:
         return self.changes.stored(self._roots(), self._kept_ids(), is_in_step=is_in_step)

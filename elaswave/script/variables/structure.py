@@ -25,6 +25,7 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 
 from elaswave.base.user_code import module_of
 from elaswave.script.variables import objects
+from elaswave.script.variables.kinds import FRAMEWORKS, INERT, OF_PROCESS, has_native_state, is_named_in
 from elaswave.script.variables.objects import ARRAYS, CONTAINERS, SIMPLE_TYPES, is_of_product, is_of_script
 from elaswave.script.variables.undo import is_plain
 from elaswave.script.variables.values import UNKNOWN, Value, Values, has_state
@@ -35,35 +36,6 @@ Structure = dict[str, Any]  # by path; the entries are only compared for equalit
 Seen = dict[int, tuple[Any, int]]  # by id, the objects that were read, and how deep; so no id is used again
 
 DATA_CONTAINERS = frozenset({list, tuple, dict, OrderedDict, deque, set, frozenset, Counter, defaultdict})
-TRANSPARENT = (*CONTAINERS, *ARRAYS, *rng.GENERATOR_TYPES, type, partial, types.SimpleNamespace, str, int, float)
-"""Types in C of which the walk sees all that they hold."""
-OF_PROCESS = (
-    *("_thread.", "threading.", "_multiprocessing.", "multiprocessing.synchronize", "multiprocessing.context"),
-    *("torch.distributed", "torch._C._distributed"),  # the engine makes them anew when the members change
-    *("logging.", "tqdm.", "rich.", "torch.utils.tensorboard", "tensorboard", "wandb.", "mlflow."),  # they only write
-    *("torch.cuda.streams", "torch.Stream", "torch.Event", "torch.profiler", "torch._C._profiler"),
-    *("pandas._libs.internals.BlockValuesRefs", "pandas._libs.index."),  # caches, which reading changes
-)
-"""Beginnings of the names of types of which one object serves a training as well as another."""
-INERT = (
-    *OF_PROCESS,
-    # parts of the interpreter
-    *("builtins.builtin_function_or_method", "builtins.method", "builtins.function", "builtins.code"),
-    *("builtins.property", "builtins.ellipsis", "builtins.NotImplementedType", "builtins.mappingproxy"),
-    *("builtins.staticmethod", "builtins.classmethod", "builtins.wrapper_descriptor", "builtins.getset_descriptor"),
-    *("builtins.frame", "weakref.", "re.", "types.", "typing.", "_abc.", "functools._lru_cache_wrapper", "operator."),
-    *("decimal.", "zoneinfo.", "datetime.", "_json.", "_struct.", "_regex."),
-    "_cython_",
-    *("builtins.PyCapsule", "pybind11_builtins.pybind11_detail_function_record"),  # what a function in C is bound to
-    # data, and functions of data
-    *("tokenizers.", "sentencepiece.", "pyarrow.", "PIL.", "builtins.ImagingCore", "numpy.dtype", "numpy.ufunc"),
-    *("numpy._ArrayFunctionDispatcher", "torch.layout", "torch.memory_format", "torch.finfo", "torch.iinfo"),
-    *("builtins.CoreBPE", "builtins.safe_open", "h5py."),
-)
-"""The same for types on whose inner state a training doesn't depend: it only counts which object it is."""
-FRAMEWORKS = ("transformers.trainer", "accelerate.", "elaswave.integrations.", "tqdm.")
-FRAMEWORKS += ("lightning.", "pytorch_lightning.", "lightning_fabric.")
-"""Beginnings of the modules whose objects a framework's integration restores from the state that it keeps."""
 READABLE_IN_MEMORY = ("builtins", "itertools", "_collections", "collections", "_io", "pandas._libs")
 """Beginnings of the modules whose types in C have all their state in their fields, or in what they refer to."""
 LOADING = (DataLoader, Sampler)
@@ -103,7 +75,7 @@ def structure_of(present: Values, models: Iterable[torch.nn.Module], *, has_fram
         is_in_loader = holder is not None and holder.path in of_library and issubclass(type(holder.thing), LOADING)
         if is_in_loader and first_paths.get(id(thing), path) != path:
             continue  # a framework makes a loader for each evaluation, of a data set that counts elsewhere
-        if _is_named_in(OF_PROCESS, type(thing)) and not _is_of_training(thing):
+        if is_named_in(OF_PROCESS, type(thing)) and not _is_of_training(thing):
             of_library.add(path)
         kinds.add(type(thing))
         if holder is None:
@@ -199,10 +171,10 @@ def _form_of(value: Value, seen: Seen) -> Any:
         return None
     if (form := _form_of_code(thing, seen)) is not NotImplemented:
         return form
-    if _is_named_in(INERT, kind) or issubclass(kind, IOBase):
+    if is_named_in(INERT, kind) or issubclass(kind, IOBase):
         return _inner_state(thing, seen)
     is_left_out = value.digest == UNKNOWN and not issubclass(kind, CONTAINERS)  # by the walk, as it holds a lock
-    if is_left_out or _has_native_state(kind):
+    if is_left_out or has_native_state(kind):
         return _inner_state(thing, seen)
     entries = objects.entries_of(thing) or ()  # not by its own methods: those of a lazy mapping import all its values
     if len(entries) > objects.LONG_CONTAINER:  # the walk may not reach all
@@ -301,9 +273,9 @@ def _inner_state(thing: Any, seen: Seen, depth: int = INNER_DEPTH) -> Any:
         return thing.shape, _checksum_of(thing)
     if issubclass(kind, torch.Tensor):
         return id(thing), 0 if thing.is_inference() else thing._version
-    if _is_named_in(OF_PROCESS, kind) or objects.is_elaswave_class(kind):
+    if is_named_in(OF_PROCESS, kind) or objects.is_elaswave_class(kind):
         return None
-    if not depth or issubclass(kind, (type, types.ModuleType)) or _is_named_in(INERT, kind):
+    if not depth or issubclass(kind, (type, types.ModuleType)) or is_named_in(INERT, kind):
         return id(thing)
     if issubclass(kind, rng.GENERATOR_TYPES):
         return rng.state_text(thing) if has_state(thing) else None
@@ -331,7 +303,7 @@ def _fields_and_parts(thing: Any) -> tuple[Any, list[Any]]:
         return None, [*entries.values()] if isinstance(entries, dict) else entries
     if kind is ContextVar:
         return None, [thing.get(None)]
-    if not _has_native_state(kind):
+    if not has_native_state(kind):
         return None, [*objects.attributes_of(thing).values()]
     with suppress(TypeError, ValueError, BufferError), memoryview(thing) as memory:
         return _checksum_of(np.frombuffer(memory, np.uint8)), []
@@ -352,23 +324,6 @@ def _is_readable(file: Any) -> bool:
         return file.readable()
     except (ValueError, OSError):  # it is closed
         return False
-
-
-@cache
-def _is_named_in(beginnings: tuple[str, ...], kind: type) -> bool:
-    bases = [base for base in kind.__mro__ if base is kind or module_of(base) != "typing"]  # `Generic` says nothing
-    return any(f"{module_of(base)}.{base.__qualname__}".startswith(beginnings) for base in bases)
-
-
-@cache
-def _has_native_state(kind: type) -> bool:
-    """Whether its objects have fields in C, besides attributes."""
-    if issubclass(kind, TRANSPARENT):
-        return False
-    members = (member for base in kind.__mro__ if "__slots__" in vars(base) for member in vars(base).values())
-    num_slots = sum(type(member) is types.MemberDescriptorType for member in members)
-    num_known = num_slots + (kind.__weakrefoffset__ > 0) + (kind.__dictoffset__ > 0)
-    return kind.__basicsize__ > object.__basicsize__ + num_known * ctypes.sizeof(ctypes.c_void_p)
 
 
 def _process_state() -> Structure:

@@ -18,6 +18,7 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 from elaswave.base.user_code import module_of
 from elaswave.script.variables import objects
 from elaswave.script.variables.iterators import is_iterator_type, position_of
+from elaswave.script.variables.library_objects import Outline, Role, Verdict, role_of, verdict_on
 from elaswave.script.variables.objects import ARRAYS, CONTAINERS, LONG_CONTAINER, Reached, Roots, is_of_script
 from elaswave.state import rng
 from elaswave.state.mapped_tensors import have_same_bytes
@@ -25,7 +26,7 @@ from elaswave.state.mapped_tensors import have_same_bytes
 PARTS_MAX = 20_000
 COPIED_MAX = 16 << 20  # size of the tensors and arrays that are copied at most
 FILLED_BY_SCRIPTS = (*CONTAINERS, nn.Module, Dataset, Sampler, DataLoader, types.SimpleNamespace, Namespace)
-"""The code of most other objects of libraries is in the middle of its work, and relies on what it has set."""
+"""For the other objects of libraries, see `library_objects`."""
 
 
 def belongs_to_script(thing: Any) -> bool:
@@ -71,30 +72,67 @@ class Undo:
         *,
         has_training_state: bool = False,
     ) -> None:
-        def is_state(thing: Any) -> bool:
-            return has_training_state and is_training_state(thing, left_out)
-
-        def is_entered(reached: Reached) -> bool:
-            is_short = len(reached.entries or ()) <= LONG_CONTAINER
-            return is_short and (belongs_to_script(reached.thing) or is_state(reached.thing))
-
         self.roots = roots
+        self._left_out = left_out
+        self._has_training_state = has_training_state
         self._objects: list[Reached] = []
         self._empty_dicts: list[Reached] = []  # every module has a dozen of them
         self._copies: list[tuple[Reached, Any]] = []
         self._versions: list[tuple[Reached, int]] = []  # of tensors that are too large to be copied
         self._iterators: list[tuple[str, Any, Any]] = []  # each with its path and its position
         self._bytes_left = copied_max
-        for reached in objects.walk(roots, PARTS_MAX, left_out, is_entered):
-            if type(reached.thing) in (dict, OrderedDict):  # most are, so they come first
+        self._library_objects: list[Reached] = []  # the outermost plain ones
+        self._outlines: list[tuple[Reached, Outline]] = []  # of those that aren't plain
+        self._inner = set[int]()  # ids of the plain ones, and of the objects in them
+        seen = {*left_out}
+        while roots:  # the objects of libraries come last, so that they take no room from the script's own
+            roots = self._plain_among(self._note_all(roots, seen))
+            seen.difference_update(map(id, roots.values()))
+
+    def _note_all(self, roots: Roots, seen: set[int]) -> list[Reached]:
+        """Returns the objects of libraries at which the walk has stopped."""
+        of_libraries = list[Reached]()
+        for reached in objects.walk(roots, PARTS_MAX, seen, self._is_entered):
+            kind = type(reached.thing)
+            seen.add(id(reached.thing))
+            if kind in (dict, OrderedDict):  # most are, so they come first
                 (self._objects if reached.entries else self._empty_dicts).append(reached)
-            elif issubclass(type(reached.thing), rng.GENERATOR_TYPES):
-                if not issubclass(type(reached.thing), random.SystemRandom):  # as W&B holds one; it has no state
+            elif issubclass(kind, rng.GENERATOR_TYPES):
+                if not issubclass(kind, random.SystemRandom):  # as W&B holds one; it has no state
                     self._copies.append((reached, rng.state_of(reached.thing)))
-            elif issubclass(type(reached.thing), ARRAYS):
+            elif issubclass(kind, ARRAYS):
                 self._copy(reached)
-            elif belongs_to_script(reached.thing) or is_state(reached.thing):
+            elif belongs_to_script(reached.thing) or self._is_state(reached.thing):
                 self._objects.append(reached)
+            elif role_of(kind) is Role.OBJECT and not _is_stateful(kind):
+                of_libraries.append(reached)
+        return of_libraries
+
+    def _is_state(self, thing: Any) -> bool:
+        if id(thing) in self._inner and not _is_stateful(type(thing)):
+            return True
+        return self._has_training_state and is_training_state(thing, self._left_out)
+
+    def _is_entered(self, reached: Reached) -> bool:
+        is_short = len(reached.entries or ()) <= LONG_CONTAINER
+        return is_short and (belongs_to_script(reached.thing) or self._is_state(reached.thing))
+
+    def _plain_among(self, of_libraries: Iterable[Reached]) -> Roots:
+        plain = dict[str, Any]()
+        for reached in of_libraries:
+            inner = dict[int, Any]()
+            verdict = verdict_on(reached.thing, self._left_out, inner)
+            if verdict is Verdict.PLAIN:
+                plain[reached.path] = reached.thing
+                self._library_objects.append(reached)
+                self._inner.update(inner)
+            elif verdict is not Verdict.OF_PROCESS:
+                self._outlines.append((reached, Outline(reached.thing)))
+        return plain
+
+    def _no_longer_plain(self, *verdicts: Verdict) -> list[str]:
+        """Paths of such objects of libraries, as of one that has opened its file since."""
+        return [path for path, thing, *_ in self._library_objects if verdict_on(thing, self._left_out) in verdicts]
 
     def _copy(self, reached: Reached) -> None:
         array = reached.thing
@@ -112,8 +150,12 @@ class Undo:
 
     def put_back(self) -> list[str]:
         """Set everything to what it held; returns the paths of what held something else."""
-        changed = [path for reached in self._candidates() for path in _put_back_parts(reached)]
+        spared = tuple(f"{path}." for path in self._no_longer_plain(Verdict.OPAQUE, Verdict.OF_PROCESS))
+        candidates = [reached for reached in self._candidates() if not f"{reached.path}.".startswith(spared)]
+        changed = [path for reached in candidates for path in _put_back_parts(reached)]
         for (path, thing, *_), before in self._copies:
+            if path.startswith(spared):
+                continue
             if isinstance(thing, rng.GENERATOR_TYPES):
                 now = rng.state_text(thing)
                 rng.set_state(thing, before)
@@ -144,6 +186,11 @@ class Undo:
         """By id, the paths of those that have advanced, and that `put_back` leaves as they are."""
         moved = [(path, iterator) for path, iterator, before in self._iterators if position_of(iterator) != before]
         return {id(iterator): objects.readable(path) for path, iterator in reversed(moved)}
+
+    def changed_library_objects(self) -> list[str]:
+        """Paths of those that have changed, and that `put_back` leaves as they are."""
+        changed = [reached.path for reached, outline in self._outlines if outline.differs_from(reached.thing)]
+        return [*changed, *self._no_longer_plain(Verdict.OPAQUE)]
 
     def too_large(self) -> list[str]:
         """Paths of tensors that have changed, and that `put_back` leaves as they are."""

@@ -17,7 +17,7 @@ from elaswave.script.variables.capture.lists import begins_with_ids
 from elaswave.script.variables.capture.nodes import BASELINE, MISSING, Node, Scan, name_of_class
 from elaswave.script.variables.capture.quiet import QuietBranch
 from elaswave.script.variables.capture.records import PART, VALUE_BYTES_MAX, Change, text_of, texts_of
-from elaswave.script.variables.objects import CONTAINERS, LONG_CONTAINER, SIMPLE_TYPES
+from elaswave.script.variables.objects import CONTAINERS, LONG_CONTAINER, SIMPLE_TYPES, base_of
 from elaswave.state.states import is_immutable
 
 COMPARED_MAX = 1_024  # entries that each scan compares; of a longer container, its end and a moving window
@@ -79,7 +79,7 @@ class Holder(Node):
         self.simple_values: dict[str, Any] = {}
         self._clear_entries()
         if self.base is None and self.born != BASELINE:
-            self._report_object(scan)
+            self._report_object(thing, scan)
         if self.kind not in CONTAINERS:
             self._compare_attributes(thing, scan, is_first=True)
         if self.base is not None:
@@ -162,6 +162,7 @@ class Holder(Node):
     def drop(self, scan: Scan) -> None:
         self._drop_parts(scan)
         self.branch = None
+        self.is_given_up = True  # parts that wait for a node get none
         super().drop(scan)
 
     def _drop_parts(self, scan: Scan) -> None:
@@ -183,9 +184,12 @@ class Holder(Node):
 
     # -- attributes ----------------------------------------------------------------------------------------------
 
-    def _report_object(self, scan: Scan) -> None:
+    def _report_object(self, thing: Any, scan: Scan) -> None:
+        """The record of a library's object lists its attributes, so that none is made that lacks one."""
         if self.parent is not None:
-            self.report(scan, Change(self.address, self.is_lasting, _head_of_object(self.kind)))
+            names = filter(self._is_watched, _attributes_of(thing)) if self.library_object else None
+            head = _head_of_object(self.kind, names and tuple(sorted(names)))
+            self.report(scan, Change(self.address, self.is_lasting, head))
 
     def _compare_attributes(self, thing: Any, scan: Scan, *, is_first: bool) -> None:
         attributes = _attributes_of(thing)
@@ -205,7 +209,10 @@ class Holder(Node):
                 if not (is_first or self.is_lasting):
                     self.is_lasting = True
                     if self.base is None:
-                        self._report_object(scan)
+                        self._report_object(thing, scan)
+            lists_names = self.library_object and self.base is None and self.born != BASELINE
+            if lists_names and not is_first and names != self.names:
+                self._report_object(thing, scan)
             self.names = names
             self.identities = identities
             self.kinds = kinds
@@ -491,8 +498,8 @@ def _attributes_of(thing: Any) -> Mapping[str, Any]:
 
 
 @lru_cache(maxsize=256)
-def _head_of_object(kind: type) -> str:
-    return json.dumps(["object", *name_of_class(kind)])
+def _head_of_object(kind: type, names: tuple[str, ...] | None) -> str:
+    return json.dumps(["object", *name_of_class(kind), *([] if names is None else [names])])
 
 
 def _head_of_container(container: Any) -> str:
@@ -504,11 +511,6 @@ def _head_of_container(container: Any) -> str:
 @lru_cache(maxsize=256)
 def _head_with_option(kind: type, option: Any) -> str:
     return json.dumps(["container", *name_of_class(kind), option])
-
-
-@cache
-def base_of(kind: type) -> type | None:
-    return next((base for base in CONTAINERS if issubclass(kind, base)), None)
 
 
 @cache

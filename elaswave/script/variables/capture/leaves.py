@@ -1,4 +1,4 @@
-"""Nodes for the objects that are one value: tensors, arrays, generators and sets."""
+"""Nodes for the objects that are one value: tensors, arrays, generators, sets, and what can't be copied."""
 
 import array
 import ctypes
@@ -14,6 +14,8 @@ from torch import nn
 
 from elaswave.script.variables.capture.nodes import BASELINE, Node, Scan, name_of_class
 from elaswave.script.variables.capture.records import (
+    CONTENTS,
+    UNKNOWN,
     VALUE_BYTES_MAX,
     Change,
     Staged,
@@ -21,6 +23,7 @@ from elaswave.script.variables.capture.records import (
     data_of,
     texts_of,
 )
+from elaswave.script.variables.library_objects import Outline
 from elaswave.script.variables.undo import is_plain
 from elaswave.state import rng
 from elaswave.state.states import is_immutable
@@ -249,6 +252,36 @@ def _comparable_state(generator: Any) -> Any:
     if isinstance(generator, torch.Generator):
         return data_of(generator.get_state())
     return generator.getstate() if isinstance(generator, random.Random) else rng.state_text(generator)
+
+
+class Uncopied(Node):
+    """A library's object that isn't plain. A change gives it a record that can't be restored, and so is named.
+
+    The object's own path has no record, so a new worker still gets what is the same in it on all others.
+    """
+
+    __slots__ = ("outline",)
+
+    @property
+    def is_compared_in_part(self) -> bool:
+        return self.outline is not None
+
+    def begin(self, thing: Any, scan: Scan) -> None:
+        self.outline = Outline(thing) if self.born == BASELINE else None
+        if self.outline is None:
+            self._report(scan)
+
+    def check(self, thing: Any, scan: Scan) -> None:
+        if self.outline is not None and self.outline.differs_from(thing):
+            self.outline = None
+            self._report(scan)
+
+    def drop(self, scan: Scan) -> None:
+        scan.set(f"{self.path}.{CONTENTS}", None)
+        super().drop(scan)
+
+    def _report(self, scan: Scan) -> None:
+        scan.set(f"{self.path}.{CONTENTS}", Change(f'{self.address},"{CONTENTS}"', False, f'["value",{UNKNOWN}]'))
 
 
 class Members(Node):

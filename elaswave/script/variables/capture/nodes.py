@@ -97,11 +97,12 @@ class Node:
         is_lasting: the object was there at the baseline, or has changed in place.
         is_far: it lies in a long container, as a sample of a data set does.
         is_given_up: it is too large, and is not looked at any more.
+        library_object: the node of the outermost object of a library that it is, or is an inner part of.
     """
 
     __slots__ = (
         *("address", "aliases", "born", "depth", "identity", "is_far", "is_given_up", "is_lasting", "kind", "parent"),
-        *("path", "refusals", "step"),
+        *("library_object", "path", "refusals", "step"),
     )
 
     def __init__(self, place: Place, thing: Any, born: int) -> None:
@@ -113,6 +114,7 @@ class Node:
         self.born = born
         self.is_lasting = born == BASELINE
         self.is_given_up = False
+        self.library_object: Node | None = None
         self.refusals = 0
         self.aliases: dict[Alias, None] | None = None
 
@@ -171,6 +173,7 @@ class Node:
         if self.aliases:
             scan.orphans += self.aliases
         self.aliases = None
+        self.library_object = None
         self.parent = None
 
 

@@ -26,6 +26,7 @@ LEFT_OUT_MAX = 1_000
 PATH_BYTES_MAX = 1_000  # by which a path is longer than its address at most
 PAGE = 256  # entries with one digest
 UNKNOWN = '["unknown"]'  # the text of a value that can't be restored
+CONTENTS = "*"  # in place of an attribute's name: all that an object holds, if that has changed and isn't copied
 PART = ""  # in place of an entry's text: it is an object, with a record of its own if it has changed
 
 _ENCODER = json.JSONEncoder(separators=(",", ":"), check_circular=False)
@@ -316,6 +317,11 @@ class RankValues:
     def left_out(self) -> Collection[str]:
         """Paths of what has changed, but is too large."""
         return self._left_out
+
+    @property
+    def uncopied(self) -> list[str]:
+        """Paths that stand for the contents of changed objects which can't be copied."""
+        return [path for path in self.records if path.endswith(f".{CONTENTS}")]
 
     def apply(self, data: bytes) -> set[str]:
         """Take what `Capture.encode` or `RankValues.encode` has returned; a refused message changes nothing.

@@ -16,12 +16,12 @@ from torch import nn
 
 from elaswave.errors import ElasWaveError
 from elaswave.script.variables import objects
-from elaswave.script.variables.capture.holders import base_of
 from elaswave.script.variables.capture.leaves import Array
 from elaswave.script.variables.capture.nodes import BASELINE, MISSING, name_of_class
-from elaswave.script.variables.capture.records import PART, RankValues, Record, value_of
-from elaswave.script.variables.capture.watch import Watch, node_type_of
-from elaswave.script.variables.objects import Roots
+from elaswave.script.variables.capture.records import PART, RankValues, Record, text_of, value_of
+from elaswave.script.variables.capture.watch import Watch, is_of_library, node_type_of
+from elaswave.script.variables.library_objects import Verdict, verdict_on
+from elaswave.script.variables.objects import Roots, base_of
 from elaswave.state import rng, states
 
 IS_HEAP_TYPE = 1 << 9  # among the flags of a class
@@ -54,6 +54,7 @@ class Restoration:
         self._claimed = set[int]()  # ids of the objects that a path has taken for its own
         self._done = set[str]()
         self._incomplete = set[str]()  # dicts that lack some keys
+        self._attribute_names = dict[Address, list[str]]()  # of the objects of libraries
 
     def run(self, values: RankValues, paths: Collection[str]) -> list[str]:
         """Returns the paths that couldn't be set."""
@@ -113,7 +114,20 @@ class Restoration:
         is_kept = len(address) > 1 and id(thing) in self._watch.kept
         if thing is not MISSING and not is_kept and address in self._steps:
             self._restore_parts(address, thing, has_entries=record is None)
+        if address in self._attribute_names and thing is not present:
+            thing = self._results[address] = self._new_or_present(address, thing, present)
         return thing
+
+    def _new_or_present(self, address: Address, new: Any, present: Any) -> Any:
+        """Choose between two objects of a library: it can't use an incomplete one, and may refer to the present one."""
+        path, record = self._records[address]
+        if not objects.attributes_of(new).keys() >= {*self._attribute_names[address]}:
+            self._done.discard(path)
+            return present
+        if _has_same_parts(new, present) and self._is_free(present, record):
+            self._claimed.add(id(present))
+            return present
+        return new
 
     def _restore_parts(self, address: Address, holder: Any, *, has_entries: bool) -> None:
         for step in self._steps[address]:
@@ -153,7 +167,9 @@ class Restoration:
             case "set":
                 thing = _set(details, record.entries, present, is_reused=is_reusable and is_same_class)
             case "object":
-                thing = self._object(details, record, present)
+                thing = self._object(details[:2], record, present)
+                if details[2:]:
+                    self._attribute_names[address] = [*map(str, details[2])]
             case _:
                 thing = self._container(address, details, record, present, is_reused=is_reusable and is_same_class)
         self._claimed.add(id(thing))
@@ -174,13 +190,18 @@ class Restoration:
         if [*name_of_class(type(present))] != details:
             return _new_object(_class(*details))
         attributes = objects.attributes_of(present)
-        is_data = all(states.is_immutable(part) or node_type_of(part) for part in attributes.values())
+        is_data = all(map(self._is_copied, attributes.values()))
         if self._is_free(present, record) and (record.is_lasting or not is_data or isinstance(present, nn.Module)):
             return present
         thing = _new_object(type(present))  # the present one may be a sample of a data set
         for name, part in attributes.items() if not isinstance(present, nn.Module) else ():
             objects.set_attribute(thing, name, part)
         return thing
+
+    def _is_copied(self, part: Any) -> bool:
+        if is_of_library(type(part)):
+            return verdict_on(part, self._watch.kept) is Verdict.PLAIN
+        return states.is_immutable(part) or node_type_of(part) is not None
 
     def _container(self, address: Address, details: list[Any], record: Record, present: Any, *, is_reused: bool) -> Any:
         kind = _class(details[0], details[1], present)
@@ -218,6 +239,14 @@ class Restoration:
             return base.__new__(kind, entries)
         objects.set_entries(container, entries)
         return container
+
+
+def _has_same_parts(new: Any, present: Any) -> bool:
+    def parts_of(thing: Any) -> dict[str, Any]:
+        parts = objects.attributes_of(thing).items()
+        return {name: text_of(part) if states.is_immutable(part) else id(part) for name, part in parts}
+
+    return type(new) is type(present) and parts_of(new) == parts_of(present)
 
 
 def _is_view(thing: Any) -> bool:

@@ -5,7 +5,7 @@ import random
 import weakref
 from argparse import Namespace
 from collections import UserDict, UserList, deque
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from enum import Enum
 from functools import cache
 from types import FrameType, ModuleType, SimpleNamespace
@@ -18,17 +18,19 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from elaswave.base.user_code import module_of
 from elaswave.script.variables import objects
-from elaswave.script.variables.capture.holders import ENTRIES_MAX, WORK_MAX, Holder, base_of
-from elaswave.script.variables.capture.leaves import Array, Generator, Members, is_readable
+from elaswave.script.variables.capture.holders import ENTRIES_MAX, WORK_MAX, Holder
+from elaswave.script.variables.capture.leaves import Array, Generator, Members, Uncopied, is_readable
 from elaswave.script.variables.capture.nodes import BASELINE, MISSING, Alias, NewPart, Node, Place, Scan, Work
 from elaswave.script.variables.capture.records import Record
-from elaswave.script.variables.objects import CONTAINERS, Roots, is_of_script
+from elaswave.script.variables.library_objects import Role, Verdict, role_of, verdict_on
+from elaswave.script.variables.objects import CONTAINERS, Roots, base_of, is_of_script
 from elaswave.state import rng
 
 DEPTH_MAX = 64
 WORK_PER_NODE = 16
 BASELINE_NODES_MAX = 50_000  # the nearest ones
 NAMESPACES = (SimpleNamespace, Namespace, UserDict, UserList, nn.Module, LRScheduler)
+NODE_TYPES = {Verdict.PLAIN: Holder, Verdict.LARGE: Uncopied, Verdict.OPAQUE: Uncopied, Verdict.OF_PROCESS: None}
 
 
 def variables_among(roots: Roots) -> dict[str, Any]:
@@ -101,21 +103,17 @@ class Watch:
         return owner if owner is not None and owner.watches(thing) else None
 
     def compared_in_part(self) -> list[str]:
-        """The outermost paths within which a limited scan may miss a change."""
-        paths: list[str] = []
-        nodes: deque[Node] = deque(self._roots.values())
-        while nodes:
-            node = nodes.popleft()
-            if node.is_given_up:
-                continue
-            if node.is_compared_in_part:
-                paths.append(node.path)
-            elif isinstance(node, Holder):
-                nodes += node.children.values()
-        return [*paths, *self._beyond_limits]
+        """The outermost paths within which a limited scan may miss a change, but for those of the next two methods."""
+        nodes = _outermost(self._roots.values(), lambda node: _is_made_by_library(node) or node.is_compared_in_part)
+        return [*(node.path for node in nodes if not _is_made_by_library(node)), *self._beyond_limits]
 
     def arrays_compared_in_part(self) -> list[str]:
         return [node.path for node in self.owners.values() if isinstance(node, Array) and node.may_hide_changes]
+
+    def library_objects_compared_in_part(self) -> list[str]:
+        """Most are only read, so they are worth a line only if they are known to change."""
+        nodes = _outermost(self._roots.values(), _is_made_by_library)
+        return [node.path for node in nodes if _outermost([node], lambda part: part.is_compared_in_part)]
 
     def take_charge_of(self, records: Mapping[str, Record]) -> set[str]:
         """Of another process's records, returns the paths that fit this tree; they then end with its nodes."""
@@ -144,17 +142,25 @@ class Watch:
         return thing if node.watches(thing) else MISSING
 
     def _adopt_new_parts(self, scan: Scan) -> None:
-        """After all known paths, so that an object keeps its own. Tensors come last, as some are views of kept ones."""
+        """After all known paths, so that an object keeps its own.
+
+        Tensors come late, as some are views of kept ones. Objects of libraries come last, so that what the script
+        shares with them is known by the script's path.
+        """
         arrays: deque[NewPart] = deque()
+        of_libraries: deque[NewPart] = deque()
         costs: list[tuple[NewPart, Work]] = []
-        while scan.orphans or scan.new_parts or arrays:
+        while scan.orphans or scan.new_parts or arrays or of_libraries:
             if scan.orphans:
                 self._release(scan.orphans.pop(), scan)
                 continue
-            is_array_due = not scan.new_parts
-            part = (arrays if is_array_due else scan.new_parts).popleft()
-            if not is_array_due and issubclass(type(part.thing), torch.Tensor) and id(part.thing) not in self.kept:
+            may_wait = bool(scan.new_parts)
+            part = (scan.new_parts or arrays or of_libraries).popleft()
+            if may_wait and issubclass(type(part.thing), torch.Tensor) and id(part.thing) not in self.kept:
                 arrays.append(part)
+                continue
+            if may_wait and is_of_library(type(part.thing)):
+                of_libraries.append(part)
                 continue
             scan.work = part.work or Work()
             if part.work is None:
@@ -193,7 +199,12 @@ class Watch:
             alias = holder.children[step] = Alias(Place(holder, step, *holder.locate(step)), thing, born)
             alias.follow(owner, scan)
             return
-        node_type = node_type_of(thing)
+        role = role_of(type(thing))
+        if holder.library_object and role in (Role.NATIVE, Role.RESOURCE):
+            self._stop_copying(holder.library_object, born, scan, is_named=role is Role.NATIVE)
+            return
+        is_outermost = holder.library_object is None and is_of_library(type(thing))
+        node_type = NODE_TYPES[verdict_on(thing, self.kept)] if is_outermost else node_type_of(thing)
         is_inner_watched = not (issubclass(type(thing), nn.Module) and self._is_plain_library_module(thing))
         if node_type is None or (not is_inner_watched and holder.step == "_modules"):
             return
@@ -205,10 +216,23 @@ class Watch:
             return
         node = holder.children[step] = self.owners[id(thing)] = node_type(place, thing, born)
         node.is_lasting |= scan.dropped_lasting.get(node.path) == id(thing) and node_type is not Array
+        if role is not Role.OTHER:
+            node.library_object = node if is_outermost else holder.library_object
         if isinstance(node, Holder):
             node.begin(thing, scan, is_inner_watched=is_inner_watched)
         else:
             node.begin(thing, scan)
+
+    def _stop_copying(self, node: Node, born: int, scan: Scan, *, is_named: bool) -> None:
+        """A library's object turns out not to be plain, as when it opens its file at the first use."""
+        holder = node.parent
+        thing = self._thing_of(node, scan)
+        holder.drop_part(node.step, scan)
+        holder.wake()
+        place = Place(holder, node.step, node.path, node.address)
+        successor = holder.children[node.step] = (Uncopied if is_named else Node)(place, thing, born)
+        successor.library_object = self.owners[id(thing)] = successor
+        successor.begin(thing, scan)
 
     def is_kept(self, thing: Any) -> bool:
         """Also of a view of a kept tensor that a scan has met."""
@@ -235,6 +259,32 @@ class Watch:
         if not (is_plain := all(answers) and is_layer and not objects.class_of_script(module)):
             del self._library_modules[id(module)]
         return is_plain
+
+
+def _outermost(roots: Iterable[Node], is_wanted: Callable[[Node], bool]) -> list[Node]:
+    found: list[Node] = []
+    nodes = deque(roots)
+    while nodes:
+        node = nodes.popleft()
+        if node.is_given_up:
+            continue
+        if is_wanted(node):
+            found.append(node)
+        elif isinstance(node, Holder):
+            nodes += node.children.values()
+    return found
+
+
+def _is_made_by_library(node: Node) -> bool:
+    """Whether it is a library's object of the baseline, or an unchanged long container of such."""
+    if isinstance(node, Holder) and node.is_long and node.children and not node.is_recorded:
+        return all(map(_is_made_by_library, node.children.values()))
+    return node.library_object is node and node.born == BASELINE
+
+
+@cache
+def is_of_library(kind: type) -> bool:
+    return role_of(kind) is Role.OBJECT and not issubclass(kind, NAMESPACES)
 
 
 def _has_data(attributes: dict[str, Any]) -> bool:
@@ -276,4 +326,5 @@ def _node_type_for(kind: type) -> type[Node] | None:
         return Members
     if issubclass(kind, torch.optim.Optimizer) or objects.is_elaswave_class(kind):
         return None
-    return Holder if issubclass(kind, (*CONTAINERS, *NAMESPACES)) or is_of_script(module_of(kind)) else None
+    is_filled_by_script = issubclass(kind, (*CONTAINERS, *NAMESPACES)) or is_of_script(module_of(kind))
+    return Holder if is_filled_by_script or is_of_library(kind) else None

@@ -1,0 +1,56 @@
+"""What is known of the types of libraries: which hold nothing of a training, and which have state in C."""
+
+import ctypes
+import types
+from functools import cache, partial
+
+from elaswave.base.user_code import module_of
+from elaswave.script.variables.objects import ARRAYS, CONTAINERS
+from elaswave.state import rng
+
+TRANSPARENT = (*CONTAINERS, *ARRAYS, *rng.GENERATOR_TYPES, type, partial, types.SimpleNamespace, str, int, float)
+"""Types in C of which the walk sees all that they hold."""
+OF_PROCESS = (
+    *("_thread.", "threading.", "_multiprocessing.", "multiprocessing.synchronize", "multiprocessing.context"),
+    *("torch.distributed", "torch._C._distributed"),  # the engine makes them anew when the members change
+    *("logging.", "tqdm.", "rich.", "torch.utils.tensorboard", "tensorboard", "wandb.", "mlflow."),  # they only write
+    *("torch.cuda.streams", "torch.Stream", "torch.Event", "torch.profiler", "torch._C._profiler"),
+    *("pandas._libs.internals.BlockValuesRefs", "pandas._libs.index."),  # caches, which reading changes
+)
+"""Beginnings of the names of types of which one object serves a training as well as another."""
+INERT = (
+    *OF_PROCESS,
+    # parts of the interpreter
+    *("builtins.builtin_function_or_method", "builtins.method", "builtins.function", "builtins.code"),
+    *("builtins.property", "builtins.ellipsis", "builtins.NotImplementedType", "builtins.mappingproxy"),
+    *("builtins.staticmethod", "builtins.classmethod", "builtins.wrapper_descriptor", "builtins.getset_descriptor"),
+    *("builtins.frame", "weakref.", "re.", "types.", "typing.", "_abc.", "functools._lru_cache_wrapper", "operator."),
+    *("decimal.", "zoneinfo.", "datetime.", "_json.", "_struct.", "_regex."),
+    "_cython_",
+    *("builtins.PyCapsule", "pybind11_builtins.pybind11_detail_function_record"),  # what a function in C is bound to
+    # data, and functions of data
+    *("tokenizers.", "sentencepiece.", "pyarrow.", "PIL.", "builtins.ImagingCore", "numpy.dtype", "numpy.ufunc"),
+    *("numpy._ArrayFunctionDispatcher", "torch.layout", "torch.memory_format", "torch.finfo", "torch.iinfo"),
+    *("builtins.CoreBPE", "builtins.safe_open", "h5py."),
+)
+"""The same for types on whose inner state a training doesn't depend: it only counts which object it is."""
+FRAMEWORKS = ("transformers.trainer", "accelerate.", "elaswave.integrations.", "tqdm.")
+FRAMEWORKS += ("lightning.", "pytorch_lightning.", "lightning_fabric.")
+"""Beginnings of the modules whose objects a framework's integration restores from the state that it keeps."""
+
+
+@cache
+def is_named_in(beginnings: tuple[str, ...], kind: type) -> bool:
+    bases = [base for base in kind.__mro__ if base is kind or module_of(base) != "typing"]  # `Generic` says nothing
+    return any(f"{module_of(base)}.{base.__qualname__}".startswith(beginnings) for base in bases)
+
+
+@cache
+def has_native_state(kind: type) -> bool:
+    """Whether its objects have fields in C, besides attributes."""
+    if issubclass(kind, TRANSPARENT):
+        return False
+    members = (member for base in kind.__mro__ if "__slots__" in vars(base) for member in vars(base).values())
+    num_slots = sum(type(member) is types.MemberDescriptorType for member in members)
+    num_known = num_slots + (kind.__weakrefoffset__ > 0) + (kind.__dictoffset__ > 0)
+    return kind.__basicsize__ > object.__basicsize__ + num_known * ctypes.sizeof(ctypes.c_void_p)

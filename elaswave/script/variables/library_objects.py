@@ -1,0 +1,136 @@
+"""Decides which objects of libraries are variables like the script's own, such as a meter.
+
+A library relies on what it has set, so its object is copied and put back with its inner objects, or not at all.
+"""
+
+from collections import deque
+from collections.abc import Collection
+from enum import Enum, auto
+from functools import cache
+from types import ModuleType, SimpleNamespace
+from typing import Any
+
+from elaswave.base.user_code import module_of
+from elaswave.script.variables import objects
+from elaswave.script.variables.iterators import is_iterator_type
+from elaswave.script.variables.kinds import FRAMEWORKS, INERT, TRANSPARENT, has_native_state, is_named_in
+from elaswave.script.variables.objects import CONTAINERS, LONG_CONTAINER, SYSTEM_RESOURCES
+from elaswave.state.states import IMMUTABLE_TYPES
+
+OBJECTS_MAX = 256  # inner objects and containers; more would slow down every step
+KEYS_MAX = 8_192  # of a dict or set; a longer one is a table, such as a vocabulary
+MACHINERY = (
+    *INERT,
+    # The job and its adapters restore these.
+    *FRAMEWORKS,
+    *(objects.PRODUCT_PREFIX, "torch.", "transformers.", "deepspeed.", "torchtitan.", "nemo_automodel."),
+    # A replay makes these, and they fill caches when they are read.
+    *("datasets.", "fsspec.", "omegaconf.", "argparse.", "pathlib.", "matplotlib."),
+    *("contextlib._", "warnings.", "_weakrefset.", "_frozen_importlib", "__future__."),
+)
+"""Beginnings of the names of types that hold nothing of a rank's own."""
+VALUES = ("torch.distributions.", "decimal.")
+"""Exceptions from `MACHINERY`."""
+RESOURCES = ("multiprocessing.", "asyncio.", "concurrent.", "tempfile.", "mmap.", "sqlite3.", "_queue.")
+
+
+class Role(Enum):
+    """What the objects of a type are to a library's object that holds one."""
+
+    OBJECT = auto()  # a library's, with all its state in attributes
+    CONTAINER = auto()
+    NATIVE = auto()  # its state can't be read or set
+    RESOURCE = auto()  # of the operating system
+    OTHER = auto()  # it has rules of its own, as a tensor or a model has, or it is only referred to, as a logger is
+
+
+class Verdict(Enum):
+    PLAIN = auto()
+    LARGE = auto()
+    OPAQUE = auto()
+    OF_PROCESS = auto()
+
+
+@cache
+def role_of(kind: type) -> Role:
+    if issubclass(kind, SYSTEM_RESOURCES) or is_named_in(RESOURCES, kind):
+        return Role.RESOURCE
+    if issubclass(kind, (*CONTAINERS, SimpleNamespace)):
+        return Role.CONTAINER
+    if issubclass(kind, (*TRANSPARENT, *IMMUTABLE_TYPES, ModuleType, Enum)) or objects.is_of_script(module_of(kind)):
+        return Role.OTHER
+    if kind is object or (is_named_in(MACHINERY, kind) and not is_named_in(VALUES, kind)):
+        return Role.OTHER
+    members = {name for base in kind.__mro__ for name in vars(base)}
+    if is_iterator_type(kind) or has_native_state(kind):
+        return Role.OTHER if "__call__" in members else Role.NATIVE
+    if "__del__" in members:  # it has something to release, perhaps by a descriptor's number
+        return Role.RESOURCE
+    is_source_of_data = "__iter__" in members and members.isdisjoint(("__contains__", "__getitem__"))
+    return Role.OTHER if is_source_of_data else Role.OBJECT  # the job reads ahead from a source
+
+
+def verdict_on(thing: Any, kept: Collection[int], seen: dict[int, Any] | None = None) -> Verdict:
+    """Judge a library's object by all that it holds, but for the `kept` ids. No code of the objects runs.
+
+    `seen` is filled with the object, and with its inner objects and containers, by id.
+    """
+    verdict = Verdict.PLAIN
+    seen = {} if seen is None else seen
+    seen[id(thing)] = thing
+    waiting = deque([thing])
+    is_large = False
+    while waiting:
+        holder = waiting.popleft()
+        is_large |= issubclass(type(holder), dict | set) and _length_of(holder) > KEYS_MAX
+        for part in _parts_of(holder):
+            role = role_of(type(part))
+            if role is Role.OTHER or id(part) in seen or id(part) in kept:
+                continue
+            if role is Role.RESOURCE:
+                return Verdict.OF_PROCESS
+            if role is Role.NATIVE:
+                verdict = Verdict.OPAQUE
+            elif len(seen) > OBJECTS_MAX:
+                is_large = True
+            else:
+                seen[id(part)] = part
+                waiting.append(part)
+    return Verdict.LARGE if is_large and verdict is Verdict.PLAIN else verdict
+
+
+def _parts_of(holder: Any) -> list[Any]:
+    entries = objects.entries_of(holder) if 0 < _length_of(holder) <= LONG_CONTAINER else None
+    return [*objects.attributes_of(holder).values(), *(entries.values() if type(entries) is dict else entries or ())]
+
+
+def _length_of(thing: Any) -> int:
+    base: Any = objects.base_of(type(thing))
+    return base.__len__(thing) if base else 0
+
+
+class Outline:
+    """The attributes of an object that isn't copied, to tell cheaply that it has changed. It keeps no object alive.
+
+    New attributes and the entries of short dicts don't count, as reading an object may fill such caches.
+    """
+
+    __slots__ = ("_marks",)
+
+    def __init__(self, thing: Any) -> None:
+        self._marks = _marks_of(thing)
+
+    def differs_from(self, thing: Any) -> bool:
+        return not self._marks.items() <= _marks_of(thing).items()
+
+
+def _marks_of(thing: Any) -> dict[str, Any]:
+    marks = dict[str, Any]()
+    for name, part in objects.attributes_of(thing).items():
+        if type(part) in objects.SIMPLE_TYPES:
+            marks[name] = part
+        elif issubclass(type(part), CONTAINERS):
+            marks[name] = id(part), max(_length_of(part), LONG_CONTAINER if issubclass(type(part), dict) else 0)
+        else:
+            marks[name] = id(part)
+    return marks

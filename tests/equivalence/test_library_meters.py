@@ -1,0 +1,23 @@
+"""A rank keeps its objects of libraries through a kill and a resume, and lines name only those that it may not."""
+
+import re
+
+import pytest
+from support.torchrun_job import ROOT
+from test_real_ranks import results_in, run
+
+SCRIPT = str(ROOT / "tests/support/library_script.py")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+def test_a_replacement_and_a_resumed_run_have_them(tmp_path):
+    healthy = results_in(run(tmp_path, script=SCRIPT, ELASWAVE_SETTINGS="--checkpoint.every_steps=8"))
+    assert healthy["statistics"].startswith("[48.0, ")
+    (checkpoint,) = tmp_path.glob("runs/latest/checkpoints/step-*8")
+    killed = run(tmp_path / "killed", script=SCRIPT, DIE="9")
+    resumed = run(tmp_path / "resumed", script=SCRIPT, ELASWAVE_SETTINGS=f"--checkpoint.resume={checkpoint}")
+    for output in killed, resumed:
+        assert results_in(output) == healthy, output
+        assert {*re.findall(r"without its earlier (.*), which", output)} == {"opaque.*"}, output
+        assert {*re.findall(r"a recent change within (.*): ", output)} == {"buffer"}, output

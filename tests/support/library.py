@@ -1,0 +1,56 @@
+"""Classes that count as those of an installed library."""
+
+from collections import defaultdict, deque
+
+__file__ = "/site-packages/library.py"
+
+
+class Meter:
+    def __init__(self, **attributes):
+        self.count = 0
+        self.sum = 0.0
+        vars(self).update(attributes)
+
+    def update(self, value):
+        self.count += 1
+        self.sum += value
+
+
+class Window:
+    __slots__ = ("count", "values")
+
+    def __init__(self):
+        self.count = 0
+        self.values = deque(maxlen=3)
+
+    def update(self, value):
+        self.count += 1
+        self.values.append(value)
+
+
+class Meters:
+    def __init__(self):
+        self.by_name = defaultdict(Window)
+
+    def update(self, value):
+        self.by_name["loss"].update(value)
+
+
+class Average:
+    """It is too large to be copied in each step."""
+
+    def __init__(self, zeros):
+        self.shadow = {"weight": zeros(70_000)}
+
+    def update(self, value):
+        self.shadow["weight"] = 0.9 * self.shadow["weight"] + value
+
+
+class Stream(Meter):
+    def __iter__(self):
+        yield self.count
+
+
+class Handle(Meter):
+    def __del__(self):
+        self.count = -1
