@@ -76,13 +76,33 @@ def test_kills_change_no_bit_of_the_weights_or_of_a_ranks_own_sums(kills, health
     ],
 )
 def test_a_replacement_reduces_its_own_values_and_gets_the_true_norm(framework, workers, tmp_path):
-    options = {"script": REDUCES, "workers": workers, "FRAMEWORK": framework}
+    options = {"script": REDUCES, "workers": workers, "FRAMEWORK": framework, "COPIES": "none"}
     killed = run(tmp_path / "killed", DIE="norm:2,count:4,alarm:6,late:9", **options)
     assert len([*tmp_path.glob("killed/died*")]) == 4
     assert results_in(killed) == results_in(run(tmp_path / "healthy", **options)) != {}, killed
     assert {*re.findall(r"takes the survivor's (.*) in step", killed)} == ({"largest"} if workers == 2 else set())
     named = {int(step): paths for paths, step in re.findall(r"has computed another (.*) in step (\d+)", killed)}
     assert named == {2: "largest", 4: "largest", 6: "alarm, largest", 9: "clipped"}, killed
+    assert re.findall(r"behind backward in step (\d+) with the survivors' newer", killed) == ["2", "4", "6", "9"]
+
+
+@pytest.mark.parametrize(
+    ("framework", "workers", "copies", "kills"),
+    [
+        ("accelerate", 2, "large", "norm:4,late:9"),
+        pytest.param("accelerate", 3, "", "late:1,count:4,alarm:6", marks=pytest.mark.slow),
+        pytest.param("fabric", 2, "", "norm:1,late:10", marks=pytest.mark.slow),
+    ],
+)
+def test_a_replacement_finds_the_gradients_and_weights_that_the_failed_worker_had(
+    framework, workers, copies, kills, tmp_path
+):
+    options = {"script": REDUCES, "workers": workers, "FRAMEWORK": framework, "COPIES": copies}
+    killed = run(tmp_path / "killed", DIE=kills, **options)
+    assert len([*tmp_path.glob("killed/died*")]) == len(kills.split(","))
+    assert "scores" in results_in(killed)
+    assert results_in(killed) == results_in(run(tmp_path / "healthy", **options)), killed
+    assert "newer gradients" not in killed
 
 
 @pytest.mark.slow

@@ -1,10 +1,12 @@
 """An unedited Accelerate script whose variables are equal between two steps, but not behind the backward pass.
 
 DIE=place:step,... kills rank 0 once at each of these. FRAMEWORK=fabric uses Fabric instead.
+COPIES=large treats the model as large, and COPIES=none as too large, for a copy of its gradients and weights.
 """
 
 import os
 import signal
+from importlib import import_module
 from pathlib import Path
 
 import torch
@@ -35,6 +37,11 @@ def largest_gradient():
     return max(parameter.grad.max() for parameter in model.parameters())
 
 
+def score_of(x):
+    weight = next(model.parameters())
+    return (x @ (weight.detach() + weight.grad).T).sum().item()
+
+
 torch.manual_seed(0)
 model = nn.Linear(8, 4)
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
@@ -53,10 +60,16 @@ else:
 
     framework = accelerator = Accelerator(cpu=True)
     model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
+copies = os.environ.get("COPIES")
+if copies:
+    limits = {"SMALL_BYTES": 0} | ({"HOST_BYTES_MAX": 0} if copies == "none" else {})
+    vars(import_module("elaswave.script.loop.step_copies")).update(limits)
+scores = []
 for step, x in enumerate(loader, 1):
     loss = model(x).square().mean()
     framework.backward(loss)
     largest = largest_gradient().item()
+    scores.append(score_of(x))
     norm = clip()
     count = torch.tensor(len(x))
     total = torch.stack([loss.detach(), norm])
@@ -71,12 +84,15 @@ for step, x in enumerate(loader, 1):
     die("alarm")
     dist.all_reduce(alarm)
     optimizer.step()
-    clipped = largest_gradient().item()  # no replacement can compute it, once the survivors have dropped the gradients
+    clipped = largest_gradient().item()
+    scores.append(score_of(x))
     optimizer.zero_grad()
     die("late")
     late = fabric.all_reduce(late) if is_fabric else accelerator.reduce(late)
     results = [largest, norm.item(), count.item(), total.tolist(), alarm.item(), late.item(), printed]
     framework.print(f"RESULT step {step} = {results};", flush=True)
     printed = None
+if copies != "none":
+    framework.print(f"RESULT scores = {scores};", flush=True)
 if not is_fabric:
     accelerator.end_training()

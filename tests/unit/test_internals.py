@@ -48,6 +48,7 @@ OWN_NAMES = {"_next_batch", "_has_begun", "_begin_anew", "_journal_entry", "_tak
 OWN_NAMES |= {"_before_backward"}
 """Of elaswave's objects, and unlike any of a library."""
 NOT_RELIED_ON = {
+    "script/uses/callees.py": "_csv _io",  # under other names, writing to a file would only count as an escape
     # of elaswave's own objects
     "control/service/node.py": "_index _has_left",
     "engines/layers/pipeline/weights.py": "_memory _allocate _aligns _units",

@@ -27,6 +27,7 @@ PARTS = {
     "base/heap.py": "its callers declare what they do with it",
     "base/plugins.py": "finds only elaswave's own modules, under their old names",
     "integrations/interface/loops/batch_route.py": "script-loop",
+    "script/uses/taint.py": "script-variables",
     "launch/worker/import_hooks.py": "its callers declare what they do with it",
     "launch/worker/trial_site.py": "trial-start",
     "launch/seal/descriptors.py": "write-sandbox",

@@ -84,6 +84,7 @@ class Distributed:
     ) -> Callable[..., Any]:
         group_index = answer.__code__.co_varnames.index("group") - 1
         has_values = plain.__name__ not in ("barrier", "destroy_process_group")
+        combines_values = plain.__name__.startswith(("all_", "gather"))
 
         @wraps(plain, assigned=("__name__", "__qualname__", "__doc__"))
         def claim(*arguments: Any, **options: Any) -> Any:  # by this name, see `PASSING_ON`
@@ -95,6 +96,8 @@ class Distributed:
             is_of_ranks |= plain.__name__ == "barrier" and self._world.can_meet_outside  # that group wouldn't wait yet
             has_ranks = self._world.place is Place.BATCH or (is_of_ranks and not only_in_batches)
             if (has_group and not is_script_calling()) or ((has_group or only_in_batches) and not has_ranks):
+                if has_group and combines_values and is_script_calling():
+                    self._world.review_call_of_workers(f"dist.{plain.__name__}")
                 return plain(*arguments, **options)
             return answer(*arguments, **options)
 

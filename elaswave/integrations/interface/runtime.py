@@ -22,6 +22,7 @@ from elaswave.script.loop.loop import Loop
 from elaswave.script.loop.older_runs import planned_steps
 from elaswave.script.loop.once import Once
 from elaswave.script.loop.position import Position, go_on, position_for_framework
+from elaswave.script.loop.steering import Steering
 from elaswave.script.loop.step import Step
 from elaswave.script.loop.trackers import Trackers
 from elaswave.script.replay.replay import ReplayKind
@@ -90,6 +91,10 @@ class Runtime:
         loop.inspector.follow_framework(structure)
         loop.optimizer_hooks.steps_by_closure |= steps_by_closure
         loop.replayed.needs_batches &= replays_batches
+
+    @property
+    def steering(self) -> Steering:
+        return self._loop.ranks.steering
 
     @property
     def trackers(self) -> Trackers:

@@ -11,7 +11,7 @@ evaluation in rounds. Where ranks are imitated, the rest depends on where the sc
 import copy
 import os
 import threading
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from enum import Enum, auto
 from functools import partial
@@ -48,6 +48,8 @@ REDUCTIONS: dict[str, Callable[[torch.Tensor], torch.Tensor]] = {
     "max": lambda stacked: stacked.amax(0),
     "min": lambda stacked: stacked.amin(0),
 }
+METRICS = ("torchmetrics", "contextlib")  # a metric's `compute` gathers within a context, and returns the result
+OUTPUTS = {"dist.gather": 2, "dist.nn": 0, "dist.": 1, "broadcast": 1}  # arguments that collectives so named overwrite
 BETWEEN_BATCHES = "{call} comes between two batches while a rank has no worker, so it repeats this worker's value"
 HAS_ALL = "{call} follows an evaluation of which every worker has seen all batches, so it returns this worker's value"
 MAY_REPEAT = (
@@ -92,6 +94,7 @@ class World:
         self._follows_imitation = False  # of an evaluation, since the last batch or share
         self._knows_rank = False  # the script has asked for it since the last batch or collective
         self._skips_barriers = False
+        self._is_in_share = False
         self._told = set[str]()
         self._imitated: ImitatedRank | None = None
 
@@ -174,9 +177,19 @@ class World:
         elif self._loop is None:
             self._before.begin_share()
 
+    @contextmanager
+    def in_share(self) -> Iterator[None]:
+        """The script loops over its share. A smaller job sees all batches there, and needs no other rank's value."""
+        self._is_in_share = True
+        try:
+            yield
+        finally:
+            self._is_in_share = False
+
     def begin_batch(self) -> None:
         """Of a training. An iterator over an evaluation's batches may have been left open."""
         self.has_shares = False
+        self._is_in_share = False
         self._evaluations.clear()
         self._follows_imitation = False
         self._has_all_batches = False
@@ -445,7 +458,7 @@ class World:
         if self._imitated is not None:
             return self._imitated.gather(name, value)
         caller = calling_frame()
-        call = name if caller is None else f"{name} at {os.path.basename(caller.f_code.co_filename)}:{caller.f_lineno}"
+        call = _describe_call(name, caller)
         if place is Place.BATCH:
             return self._in_batch(call, value, is_of_script=caller is None or not _is_framework(caller))
         rank = self.rank
@@ -453,6 +466,9 @@ class World:
         if source is not None and (source in values or not values):
             is_following = (loop := self._loop) is not None and loop.is_catching_up
             return [value if source == rank and not is_following else values.get(source, value)]
+        if values:
+            is_true = all(other in values for other in range(self.size))
+            self._review(call, () if self._has_all_batches and not is_true else [*values.values()], is_true=is_true)
         if self._has_all_batches and source is None and (not values or exchange.are_equal(values.values())):
             self.tell(HAS_ALL.format(call=call))
             return [value]
@@ -469,13 +485,40 @@ class World:
                 loop.collectives.note_script_call()
             if is_of_script and loop.collectives.were_imitated:
                 self.tell(corrections.REAL_COLLECTIVES)
-            if (values := self._from_all_ranks(loop, call, value)) is not None:
+            values = self._from_all_ranks(loop, call, value)
+            if loop.collectives.is_between_batches and not loop.script.will_put_back:
+                self._review(call, values or [value], is_true=values is not None)
+            if values is not None:
                 return values
             if is_of_script and not loop.script.will_put_back:
                 self.tell(BETWEEN_BATCHES.format(call=call))
         other = tree_map(_detached, value)
         own_rank = self.rank
         return [value if rank == own_rank else other for rank in range(self.size)]
+
+    def review_call_of_workers(self, name: str) -> None:
+        """Do as `_review` for a collective in a sharded model's own group, which has only the remaining workers."""
+        loop = self._loop
+        if loop is None or len(loop.workers.ids) >= self.job_size or loop.status.step_is_abandoned:
+            return
+        if (loop.ranks.sharded.size or loop.ranks.framework.is_on) and self._is_with_others:
+            self._review(_describe_call(name, calling_frame()), (), is_true=False)
+
+    def _review(self, call: str, values: Sequence[Any], *, is_true: bool) -> None:
+        """Raise NotElastic if the script must not get a result that lacks a rank; see `Steering`."""
+        loop = self._loop
+        caller = calling_frame()
+        if loop is None or loop.is_catching_up or self._is_in_share or (caller is not None and _is_framework(caller)):
+            return
+        frame = successor.find_caller(1, lambda frame: _is_relay(frame) or successor.package_of(frame) in METRICS)
+        is_of_metric = frame is not caller
+        num_outputs = 0 if is_of_metric else next((n for name, n in OUTPUTS.items() if call.startswith(name)), 0)
+        steering = loop.ranks.steering
+        site = steering.site_of(call, frame, num_outputs=num_outputs, is_of_metric=is_of_metric)
+        if is_true:
+            steering.note_true_values(site, values)
+        elif warning := steering.review_stand_in(site, frame, values):
+            self.tell(warning)
 
     def _from_all_ranks(self, loop: Loop, call: str, value: Any) -> list[Any] | None:
         if isinstance(value, torch.Tensor) and value.requires_grad and torch.is_grad_enabled():
@@ -498,7 +541,7 @@ class World:
         return self._before.exchange(call, value, self._role.job, source=source)
 
     def _for_all_ranks(self, call: str, values: exchange.Values) -> list[Any]:
-        """Workers that hold the same value stand in for a missing one. A training goes on even if they don't."""
+        """Return the values of all ranks. Those that are there stand in for the missing ones."""
         ranks = range(self.size)
         present = [values[rank] for rank in sorted(values)]
         knew_rank = self._knows_rank
@@ -576,6 +619,10 @@ def calling_frame() -> FrameType | None:
     """Where the script has called its framework; None if no frame may be read."""
     caller = successor.find_caller(1, _is_relay)
     return None if caller is None or _is_relay(caller) else caller
+
+
+def _describe_call(name: str, caller: FrameType | None) -> str:
+    return name if caller is None else f"{name} at {os.path.basename(caller.f_code.co_filename)}:{caller.f_lineno}"
 
 
 def _is_relay(frame: FrameType) -> bool:

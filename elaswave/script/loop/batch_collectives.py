@@ -146,6 +146,11 @@ class BatchCollectives:
 
     # -- a call ------------------------------------------------------------------------------------------------
 
+    @property
+    def is_between_batches(self) -> bool:
+        """Whether the script has ended the work of a batch, and not begun that of the next."""
+        return self._batch is None or not self._batch.has_begun
+
     def note_script_call(self) -> None:
         self._has_script_called = True
 

@@ -228,13 +228,15 @@ class Boundaries:
             snapshots is not None and loop.ranks.has_evaluated,
             loop.status.main_id == workers.own_id and changed_values,
             loop.ranks.framework.must_settle,
+            loop.ranks.steering.finding,
         ]
         reports = exchange_reports(self._member, workers.group, own_report, partial(workers.exchange, activity)).rows
-        hurried, ready, due, awaiting, lacking, notes, of_sharded, evaluated, values, unsettled = zip(
+        hurried, ready, due, awaiting, lacking, notes, of_sharded, evaluated, values, unsettled, findings = zip(
             *reports, strict=True
         )
         is_safe_point = snapshots is not None and snapshots.settle_meeting(notes)
         self._awaits_main = any(awaiting)
+        loop.ranks.steering.learn(findings)
         values_of_main = values[workers.ids.index(loop.status.main_id)]
         loop.script.main_values.learn(values_of_main)
         if any(lacking):
@@ -296,15 +298,15 @@ class Boundaries:
     def _awaits_ranks(self) -> bool:
         """Collective."""
         loop = self._loop
-        client = self._member.client
         if reason := self._why_ranks_are_needed():
-            is_coming = len(client.newest_view.members) > len(self._workers.ids) or bool(client.coming_ranks)
-            review = loop.waiting.review(reason, is_coming=is_coming)
+            review = loop.waiting.review(reason, is_coming=self.is_replacement_coming)
             if not review.why_over or review.is_stopped:  # the next exchange lets all leave, without a further step
                 return True
+            ranks = ", ".join(map(str, self._missing_ranks()))
+            if obstacle := loop.ranks.steering.obstacle:
+                loop.ranks.end_without(f"the job lacks rank {ranks}, as {review.why_over}, and {obstacle}")
             goes_on = loop.ranks.sharded.are_awaited and loop.ranks.obstacle is None
             if (goes_on or loop.ranks.framework.are_needed) and self._workers.is_first:
-                ranks = ", ".join(map(str, self._missing_ranks()))
                 worker_log.warning(SUMS_LACK.format(ranks=ranks, why=review.why_over))
             loop.ranks.framework.give_up()
         loop.waiting.end()
@@ -313,7 +315,7 @@ class Boundaries:
     def _why_ranks_are_needed(self) -> str:
         """A framework's survivors take over at once; but the script may count on all ranks after its last step."""
         loop = self._loop
-        if not self._lacks_ranks:
+        if not self.lacks_ranks:
             return ""
         if self.is_between_steps and loop.ranks.sharded.are_awaited:
             return "the script's loop needs all ranks"
@@ -321,11 +323,17 @@ class Boundaries:
             return ""
         if loop.inspector.follows_framework and self._member.step + 1 == loop.epochs.last_step:
             return "the training is to end with all ranks"
-        is_needed = self._member.step < loop.epochs.last_step and loop.ranks.framework.are_needed
+        is_steered = loop.ranks.framework.is_on and loop.ranks.steering.obstacle
+        is_needed = self._member.step < loop.epochs.last_step and (loop.ranks.framework.are_needed or is_steered)
         return "the script may sum the variables of all ranks next" if is_needed else ""
 
     @property
-    def _lacks_ranks(self) -> bool:
+    def is_replacement_coming(self) -> bool:
+        client = self._member.client
+        return len(client.newest_view.members) > len(self._workers.ids) or bool(client.coming_ranks)
+
+    @property
+    def lacks_ranks(self) -> bool:
         """Of the script's world size, unless the job was started with fewer workers."""
         return len(self._workers.ids) < self._loop.corrections.workers <= launched_workers()
 
@@ -346,7 +354,7 @@ class Boundaries:
             self._until_agreed("has ended its training", self._save_last)
         except Dismissed:
             pass  # the others have finished and left already
-        if self._lacks_ranks and self._workers.is_first and self._loop.corrections.loader is not None:
+        if self.lacks_ranks and self._workers.is_first and self._loop.corrections.loader is not None:
             worker_log.warning(ENDS_WITHOUT.format(ranks=", ".join(map(str, self._missing_ranks()))))
         if isinstance(member.client, NodeClient):
             self.stay_for_next_training()

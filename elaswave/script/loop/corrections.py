@@ -25,7 +25,8 @@ COLLECTIVES = 7  # the one in which those in a batch have the values of all rank
 PARALLEL_MODE = 8  # the one in which the arguments of a Trainer say that it is distributed
 VALIDATIONS = 9  # the one in which each rank of Lightning runs its own validation, and has its say in callbacks
 BARRIERS = 10  # the one in which a framework's barrier waits wherever the script calls it outside of batches
-NEWEST = BARRIERS
+STAND_INS = 11  # the one in which a job ends rather than train by a collective that lacks a rank
+NEWEST = STAND_INS
 UNKNOWN_SIZE = (
     "the checkpoint is of a release that showed scripts a world size of 1, and its batch size {doubt}. The run goes "
     "on with {size}. If the script divides a batch size by the world size, samples may be repeated or lost: stop, "

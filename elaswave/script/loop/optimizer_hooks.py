@@ -66,6 +66,7 @@ class OptimizerHooks:
                 loop.ranks.snapshots.note_update()
         elif self._is_kept(optimizer):
             loop.replayed.before_optimizer(optimizer)
+            loop.ranks.step_copies.update(weight for group in optimizer.param_groups for weight in group["params"])
         loop.engine.before_optimizer(optimizer)
 
     def _after_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:

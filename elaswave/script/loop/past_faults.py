@@ -8,7 +8,7 @@ from collections.abc import Collection
 from enum import Enum, auto
 from typing import NamedTuple
 
-from elaswave.script.loop.corrections import BARRIERS, SET_EPOCH, VALIDATIONS
+from elaswave.script.loop.corrections import BARRIERS, SET_EPOCH, STAND_INS, VALIDATIONS
 
 
 class Trait(Enum):
@@ -26,6 +26,9 @@ class Fault(NamedTuple):
 
 
 FAULTS = (
+    Fault("decisions by a collective while a rank had no worker", STAND_INS, Trait.FRAMEWORK),
+    Fault("values read from gradients or weights in the step of a failure", STAND_INS, Trait.SCRIPT_LOOP),
+    Fault("a library's meters after a failure", STAND_INS, Trait.FRAMEWORK),
     Fault("results that were merged behind a framework's barrier", BARRIERS, Trait.FRAMEWORK),
     Fault("the number of updates with next, zip or islice", VALIDATIONS, Trait.SCRIPT_LOOP),
     Fault("a rank's sums and metrics after a failure", VALIDATIONS, Trait.FRAMEWORK),

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 RESULTS_BYTES_MAX = 256 << 20
 RESULT_BYTES = 64  # what a small value counts as
 NOT_SET = "rank {rank} goes on without its earlier {paths}, which can't be set"
+LOST_CHANGES = ", and may lack what a rank has changed of {paths} behind that step's backward"
 TOO_LARGE = (
     "{paths}: too large to be copied in every step. If that differs between the ranks, a rank's replacement and a "
     "resumed run lack its own; if it is the same on all, nothing is lost. See docs/ranks.md"
@@ -223,6 +224,7 @@ class RankSnapshots:
         """The gradients and the old weights are about to be gone: keep what the script has made of them."""
         if self._before_update is None:
             self._before_update = self.capture()
+            self._loop.ranks.step_copies.are_wanted |= not self.differing.isdisjoint(self._before_update.paths)
             self.sample_at("the update")
 
     def sample_at(self, place: str) -> None:
@@ -249,6 +251,26 @@ class RankSnapshots:
     def _encoded(self) -> dict[int, bytes]:
         held = {rank: values.encode() for rank, values in self._held.items()}
         return held | {self._loop.ranks.own: self._own.committed.encode()}
+
+    @property
+    def _is_behind_backward(self) -> bool:
+        return self.point is not None and self.point.meeting == Meeting.REDUCTION
+
+    def _encoded_after_step(self) -> dict[int, bytes]:
+        """A missing rank has not ended the step, so it gets this rank's changes of what they have always had alike."""
+        present = self._present_values(self.capture())
+        alike = {path: present.records[path] for path in self.changed_paths() - self.differing}
+        held = {rank: values_of(values.encode()) for rank, values in self._held.items()}
+        for values in held.values():
+            values.records |= alike
+        return {rank: values.encode() for rank, values in (held | {self._loop.ranks.own: present}).items()}
+
+    def describe_lost_changes(self) -> str:
+        """Return what a checkpoint that is written without a rank lacks of the end of its step, as a clause."""
+        paths = self.changed_paths() if self._is_behind_backward else set[str]()
+        if self._loop.present_step is None:
+            paths &= self.differing
+        return LOST_CHANGES.format(paths=format_paths(sorted(paths))) if paths else ""
 
     def _present_values(self, capture: Capture) -> RankValues:
         with self._loop.replay.unrecorded():
@@ -324,7 +346,8 @@ class RankSnapshots:
         loop = self._loop
         workers = loop.workers
         missing = loop.ranks.missing
-        known = self._encoded()
+        is_step_ended = at_safe_point and self._is_behind_backward and loop.present_step is None
+        known = self._encoded_after_step() if is_step_ended else self._encoded()
         own_data = (
             known[loop.ranks.own] if at_safe_point else self._present_values(self.capture(is_limited=False)).encode()
         )

@@ -22,6 +22,8 @@ from elaswave.script.loop.framework_ranks import FrameworkRanks
 from elaswave.script.loop.main_tasks import main_tasks
 from elaswave.script.loop.rank_snapshots import RankSnapshots
 from elaswave.script.loop.sharded_ranks import ShardedRanks
+from elaswave.script.loop.steering import Steering
+from elaswave.script.loop.step_copies import StepCopies
 from elaswave.script.loop.succession import leader, wait_a_moment
 from elaswave.script.replay.rank_catch_up import RankCatchUp
 from elaswave.state import states
@@ -65,6 +67,8 @@ class Ranks:
         self.catch_up = RankCatchUp(loop)
         self.sharded = ShardedRanks(loop)
         self.framework = FrameworkRanks(loop)
+        self.steering = Steering(loop)
+        self.step_copies = StepCopies(loop)
         self.size = 0
         self.mode = Mode()
         self.obstacle: ConfigError | None = None
@@ -73,6 +77,7 @@ class Ranks:
         self.is_waiting = False
         self.is_pass_void = False
         self._why_imitated = ""
+        self._lost_changes = ""
         self._stands_in = False  # for the main worker, whose replacement is late
         self._has_left_task = False  # to that replacement
 
@@ -137,7 +142,8 @@ class Ranks:
         with_state = self._loop.workers.ids
         if self.sharded.size and self.obstacle:
             return sorted(worker_ids, key=lambda worker_id: worker_id not in with_state)[: self.sharded.size]
-        if not (self.are_real and (self.is_waiting or self.obstacle or self._loop.collectives.size)):
+        needs_ranks = self.obstacle or self.steering.obstacle or self._loop.collectives.size
+        if not (self.are_real and (self.is_waiting or needs_ranks)):
             return [*worker_ids]
         wanted = {*range(self.size)} - {*map(self.rank_of, with_state)}
         return [worker_id for worker_id in worker_ids if worker_id in with_state or self.rank_of(worker_id) in wanted]
@@ -226,6 +232,7 @@ class Ranks:
         if self._why_imitated and not self.are_real and self.obstacle is not None:
             self._save_and_end(f"{self._why_imitated}, and {self.obstacle}")
         self.sharded.begin_step()
+        self.steering.begin_step()
         self.has_evaluated = False
         self.snapshots.for_checkpoint = {}
 
@@ -345,10 +352,13 @@ class Ranks:
         loop = self._loop
         lacking = f"the job lacks {ranks}, as {why}"
         own_obstacle = str(self.obstacle or "") if loop.status.is_computing else ""
+        if loop.status.is_computing or not (is_stopped or loop.status.is_ending):
+            own_obstacle = own_obstacle or self.steering.finding
         obstacles = loop.workers.gather(
             "gives up ranks", DIVIDED if is_in_collective and self.has_evaluated else own_obstacle
         )
         self.snapshots.collect(at_safe_point=True)
+        self._lost_changes = self.snapshots.describe_lost_changes()
         if self._has_left_task:
             worker_log.warning(LEFT_OUT.format(step=loop.member.step + loop.is_in_step))
         if is_stopped and loop.status.is_computing and (any(obstacles) or loop.collectives.size):
@@ -360,6 +370,13 @@ class Ranks:
             worker_log.warning(IMITATED.format(ranks=ranks, why=why))
         self._switch(None)
 
+    def end_without(self, why: str) -> NoReturn:
+        """Save and end between two steps of a sharded model or of a framework's loop; all survivors call this."""
+        self.framework.collect()
+        if not self._loop.engine.computes_alone:
+            self._loop.engine.end_at_snapshot(why)
+        self._save_and_end(why)
+
     def _stop(self) -> NoReturn:
         """Within a pass that can't be finished, so the job stops after the step before."""
         loop = self._loop
@@ -370,8 +387,8 @@ class Ranks:
 
     def _save_and_end(self, why: str) -> NoReturn:
         loop = self._loop
-        caveat = loop.late_refusal.close_open_step()
-        self.is_waiting = True  # so that the checkpoint has the values of the safe point
+        caveat = loop.late_refusal.close_open_step() or self._lost_changes
+        self.is_waiting = bool(self.size)  # so that the checkpoint has the values of the safe point
         if loop.workers.is_first and loop.engine.has_whole_state and loop.member.step:
             loop.late_refusal.write_checkpoint()
         with suppress(PeerLost):

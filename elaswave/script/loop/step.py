@@ -609,6 +609,8 @@ def _side_reports(loop: "Loop") -> list[SideReport]:
         side_reports.append(SideReport(loop.kernels.report, loop.kernels.learn))
     if loop.ranks.framework.is_on:
         side_reports.append(SideReport(loop.ranks.framework.report, loop.ranks.framework.learn))
+    if loop.ranks.size > 1:
+        side_reports.append(SideReport(lambda: loop.ranks.step_copies.are_wanted, loop.ranks.step_copies.learn))
     if stream := loop.batches.stream:
         side_reports.append(SideReport(lambda: stream.report(is_first=loop.workers.is_first), stream.learn))
     return side_reports

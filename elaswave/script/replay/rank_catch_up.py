@@ -87,10 +87,16 @@ class RankCatchUp:
             "log": loop.collectives.log() if loop.status.is_computing else [],
             "buffers": loop.buffers.start_values() if loop.status.is_computing else None,
             "gradients": [parameter.grad for parameter in loop.kept.parameters()] if is_in_tail else None,
+            "copies": loop.ranks.step_copies.of_safe_point(),
             "trackers": loop.trackers.run_ids,
         }
 
     # -- the side of the replacement ---------------------------------------------------------------------------
+
+    @property
+    def _step(self) -> int:
+        step = self._loop.present_step
+        return self._loop.member.step + 1 if step is None else step.number
 
     def note_announcement(self, point: Sequence[Any] | None, events: str) -> None:
         if not self.is_announced:
@@ -105,6 +111,7 @@ class RankCatchUp:
         self.is_for_real = False
         self.wants_values = False
         self._point = None
+        self._loop.ranks.step_copies.end_use()
 
     def pass_meeting(self, meeting: Meeting) -> None:
         """The script is at a meeting that the others have passed, and that may be the safe point."""
@@ -173,6 +180,7 @@ class RankCatchUp:
         loop = self._loop
         self.wants_values = False
         if self.is_for_real:
+            loop.ranks.step_copies.set_weights_back()
             return
         self._package = package
         self._results = deque(package["results"])
@@ -188,6 +196,8 @@ class RankCatchUp:
         if loop.ranks.own == 0 and successor.is_successor():
             seal.move_to_ends()
         loop.trackers.resume(place["trackers"], logs=loop.ranks.own == 0)
+        if self._point is not None and self._point.meeting == Meeting.REDUCTION:
+            loop.ranks.step_copies.take(place["copies"], self._step)
 
     def _take_values(self, package: Mapping[str, Any]) -> None:
         loop = self._loop
@@ -198,9 +208,7 @@ class RankCatchUp:
             values = values_of(as_bytes(stored))
             snapshots.restore(values)
             if values.left_out and self._point is not None and self._point.meeting != Meeting.BETWEEN_STEPS:
-                worker_log.warning(
-                    LEFT_OUT.format(rank=rank, step=loop.member.step + 1, paths=format_paths(values.left_out))
-                )
+                worker_log.warning(LEFT_OUT.format(rank=rank, step=self._step, paths=format_paths(values.left_out)))
         elif self._point is not None:
             values = values_of(as_bytes(package["of_survivor"]))
             snapshots.restore(values, {*values.paths} - {*package["differing"]})
@@ -220,6 +228,8 @@ class RankCatchUp:
         if not self.is_for_real or self._has_passed_update or not loop.is_in_step:
             return
         self._has_passed_update = True
+        if loop.ranks.step_copies.are_in_use and not self._package["is_shared_proven"]:
+            return
         values = values_of(as_bytes(self._package["before_update"]))
         # A restored variable is another object, so it would miss what a collective is about to write in place.
         shared = {*self._package["shared"]} - self._paths_of_operand()
@@ -229,7 +239,7 @@ class RankCatchUp:
         loop.ranks.snapshots.restore(values, paths | aliases)
         if not self._package["is_shared_proven"]:
             names = format_paths(sorted(paths))
-            worker_log.warning(UNPROVEN.format(rank=loop.ranks.own, paths=names, step=loop.member.step + 1))
+            worker_log.warning(UNPROVEN.format(rank=loop.ranks.own, paths=names, step=self._step))
 
     def _paths_of_operand(self) -> set[str]:
         addresses = {*map(_address_of, tree_leaves(self._operand))} - {0}

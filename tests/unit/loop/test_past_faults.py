@@ -8,6 +8,9 @@ from elaswave.script.loop.past_faults import Trait, notice_for
 
 UPGRADING = Path(__file__).parents[3] / "docs/upgrading.md"
 TOLD_AS_FAULT = {
+    "steers its training": "decisions by a collective",
+    "reads gradients": "read from gradients",
+    "a library's object": "meters",
     "wait_for_everyone": "barrier",
     "`islice`": "islice",
     "keeps a sum": "a rank's sums",

@@ -490,6 +490,7 @@ class BatchwiseTraining:
         if self._next_batch is NO_BATCH:
             self._is_behind_batches = True
             loop.carried_gradients.add()
+            loop.ranks.step_copies.after_backward()
 
     def _learning_rates(self) -> list[Any]:
         return [group.get("lr") for optimizer in loop_of(self.job).kept.optimizers for group in optimizer.param_groups]

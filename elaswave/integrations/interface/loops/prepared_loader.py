@@ -235,7 +235,7 @@ class Loader:
         shares.begin(stage, training)
         share = self._share_of(shares.rank_in(stage, training))
         batches = share.batches(training.loader_epochs.epoch_of(self._number))
-        with loop.engine.needing_ranks(launched.initial_workers()):
+        with loop.engine.needing_ranks(launched.initial_workers()), world.in_share():
             for batch in islice(batches, self._skipped, None):
                 role.pass_barrier()
                 yield self._to_device(batch)

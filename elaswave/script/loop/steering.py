@@ -1,0 +1,143 @@
+"""Keeps a collective that lacks a rank from steering the training, as through a scheduler or an early stop.
+
+A value can stand in for the missing one if the script only logs the result, or if the ranks have never differed there.
+Otherwise the job needs all its ranks, and saves and ends if it can't have them.
+"""
+
+import sys
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass
+from types import FrameType
+from typing import TYPE_CHECKING, Any
+
+from elaswave.base import omissions
+from elaswave.errors import NotElastic
+from elaswave.script.uses.scopes import scope_of
+from elaswave.script.uses.taint import IsMonitored, first_escape
+from elaswave.state import states
+
+if TYPE_CHECKING:
+    from elaswave.script.loop.loop import Loop
+
+SITES_MAX = 1000
+MAY_STEER = "the result of {call} may steer the training at {escape}"
+TAKEN_AS_ALIKE = "{steers}. A rank has no worker, and gets the value of the others, as none was seen to differ there"
+WEIGHTS_MAY_DIFFER = "{steers}, but lacks a rank. So the weights may differ from those of a run with all workers"
+LACKS_RANK = "lacks a rank, and may steer the training at {escape}"
+RESUME_WITH_ALL = (
+    "resume with {size} workers. Sums that the script keeps for each rank may lack batches after step {step}; if the "
+    "collective reads those, resume from no later step"
+)
+
+
+@dataclass(slots=True)
+class Site:
+    """A place at which the script calls a collective outside of the work of a batch.
+
+    Attributes:
+        escape: where the script does more with the result than to log it; empty if it doesn't.
+        visits: with all ranks.
+    """
+
+    call: str
+    escape: str
+    visits: int = 0
+    has_differed: bool = False
+
+    def __str__(self) -> str:
+        return MAY_STEER.format(call=self.call, escape=self.escape)
+
+
+class Steering:
+    """Attributes:
+    obstacle: why the training must not go on without a rank, as all workers have learned between two steps.
+    finding: the same, as this worker has found it.
+    is_monitored: whether the framework acts on a metric that the script has logged.
+    monitors_metric_object: it acts on one that gathers its own states, as those of torchmetrics do.
+    """
+
+    def __init__(self, loop: "Loop") -> None:
+        self._loop = loop
+        self.obstacle = ""
+        self.finding = ""
+        self.is_monitored: IsMonitored = lambda _: True
+        self.monitors_metric_object = False
+        self._sites = dict[object, Site]()  # by call stack
+        self._last_complete_step = 0
+        self._behind_training: Site | None = None
+
+    def site_of(self, call: str, frame: FrameType | None, *, num_outputs: int, is_of_metric: bool) -> Site:
+        """Return the site of the call that runs in a frame; see `first_escape`."""
+        is_monitored = is_of_metric and self.monitors_metric_object
+        key = call, is_monitored, *((id(caller.f_code), caller.f_lasti) for caller in _stack(frame))
+        if key in self._sites:
+            return self._sites[key]
+        site = Site(call, "a monitor of Lightning" if is_monitored else "a line that can't be read")
+        if len(self._sites) >= SITES_MAX:
+            return self._sites.setdefault(call, site)
+        if frame is not None and not is_monitored:
+            with omissions.tolerated(f"the result of {call} counts as steering the training"):
+                site.escape = first_escape(frame, num_outputs=num_outputs, is_monitored=self.is_monitored)
+        return self._sites.setdefault(key, site)
+
+    def note_true_values(self, site: Site, values: Collection[Any]) -> None:
+        """Compare those of all ranks at the 1st, 2nd, 4th and so on visit, as that waits for a device."""
+        site.visits += 1
+        if site.escape and not site.has_differed and site.visits.bit_count() == 1 and not self._are_alike(values):
+            site.has_differed = True
+            self.finding = self.finding or str(site)
+
+    def review_stand_in(self, site: Site, frame: FrameType | None, present: Collection[Any]) -> str:
+        """Return a warning, if one is due for a result that is made from these values; or raise NotElastic."""
+        loop = self._loop
+        if not site.escape:
+            return ""
+        if not site.has_differed and (site.visits or len(present) > 1) and self._are_alike(present):
+            return TAKEN_AS_ALIKE.format(steers=site)
+        if not self._may_train_on(frame):
+            self._behind_training = site
+            return ""
+        self.finding = self.finding or str(site)
+        cannot_wait = loop.ranks.framework.is_on and loop.boundaries.is_replacement_coming
+        if loop.boundaries.lacks_ranks and not cannot_wait:
+            raise self._refusal(site)
+        return WEIGHTS_MAY_DIFFER.format(steers=site)
+
+    def learn(self, findings: Collection[str]) -> None:
+        self.obstacle = max(findings)
+        self.finding = self.obstacle
+
+    def begin_step(self) -> None:
+        """Raise NotElastic if a further training loop follows a result that has lacked a rank."""
+        if not self._loop.boundaries.lacks_ranks:
+            self._last_complete_step = self._loop.member.step
+        elif self._behind_training is not None:
+            raise self._refusal(self._behind_training)
+
+    def _refusal(self, site: Site) -> NotElastic:
+        remedy = RESUME_WITH_ALL.format(size=self._loop.corrections.workers, step=self._last_complete_step)
+        return NotElastic("a collective", site.call, LACKS_RANK.format(escape=site.escape), remedy)
+
+    def _may_train_on(self, frame: FrameType | None) -> bool:
+        """Return whether the script is within its training loop, or within a loop around that."""
+        loop = self._loop
+        if loop.is_in_step or frame is None:
+            return True
+        if not (loop.ranks.size or loop.ranks.sharded.size):
+            return loop.member.step < loop.epochs.last_step and not loop.status.is_left
+        for caller in _stack(frame):
+            if (scope := scope_of(caller.f_code)) is not None and scope.loops_around(caller.f_lineno):
+                return True
+            if caller.f_code.co_name == "<module>":
+                break
+        return False
+
+    def _are_alike(self, values: Collection[Any]) -> bool:
+        with self._loop.replay.unrecorded():
+            return len({states.as_text(value, sys.maxsize) for value in values}) <= 1
+
+
+def _stack(frame: FrameType | None) -> Iterator[FrameType]:
+    while frame is not None:
+        yield frame
+        frame = frame.f_back

@@ -1,0 +1,134 @@
+"""Copies of a step's gradients and weights, for a replacement that repeats the lines behind `backward`.
+
+The survivors may have clipped and dropped the gradients by then, and updated the weights. Large copies cost memory, so
+they are made only once a rank has computed a value of its own between `backward` and the update.
+"""
+
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import torch
+
+from elaswave.base.device import CPU, never_used_memory
+from elaswave.base.log import worker_log
+
+if TYPE_CHECKING:
+    from elaswave.script.loop.loop import Loop
+
+SMALL_BYTES = 16 << 20
+HOST_BYTES_MAX = 2 << 30
+DEVICE_SHARE = 0.25  # of the memory that the training has never needed; a recovery holds the copies twice
+NEWER_STATE = (
+    "the new rank {rank} repeats the lines behind backward in step {step} with the survivors' newer gradients and "
+    "weights. What the script itself reads from those may be wrong in that step; see docs/ranks.md"
+)
+
+
+class Copies(NamedTuple):
+    """`indices`: of the kept parameters that had gradients; `tensors`: their weights, and then their gradients."""
+
+    serial: Sequence[int] = ()
+    indices: Sequence[int] = ()
+    tensors: Sequence[torch.Tensor] = ()
+
+
+class StepCopies:
+    """Attributes:
+    are_wanted: also if they are large.
+    are_in_use: by this replacement, which has not joined yet.
+    """
+
+    def __init__(self, loop: "Loop") -> None:
+        self._loop = loop
+        self.are_wanted = False
+        self.are_in_use = False
+        self._copies = Copies()
+        self._granted_bytes: int | None = None
+        self._is_at_safe_point = False
+        self._updated = dict[torch.Tensor, torch.Tensor]()  # the survivors' weights, until the script's update
+
+    def learn(self, are_wanted: Sequence[bool]) -> None:
+        """Take what all ranks have reported in a step."""
+        self.are_wanted = any(are_wanted)
+        if self.are_wanted and self._granted_bytes is None:
+            device = self._loop.member.device
+            self._granted_bytes = HOST_BYTES_MAX if device == CPU else int(DEVICE_SHARE * never_used_memory(device))
+
+    def after_backward(self) -> None:
+        """The script gets the gradients of all ranks: copy them, or put those of the failed worker in their place."""
+        loop = self._loop
+        if self._is_at_safe_point:
+            self._is_at_safe_point = False
+            self._put_in_place()
+        elif loop.ranks.are_several and not loop.replay.is_on and (point := loop.ranks.snapshots.point) is not None:
+            self._copy(point.serial)
+
+    @torch.no_grad()
+    def _copy(self, serial: Sequence[int]) -> None:
+        indices = list[int]()
+        weights = list[torch.Tensor]()
+        gradients = list[torch.Tensor]()
+        bytes_left = max(SMALL_BYTES, self._granted_bytes or 0)
+        for index, parameter in enumerate(self._loop.kept.parameters()):
+            if (gradient := parameter.grad) is None:
+                continue
+            bytes_left -= 2 * parameter.nbytes
+            if bytes_left < 0 or gradient.is_sparse:
+                return
+            indices.append(index)
+            weights.append(parameter)
+            gradients.append(gradient)
+        originals = weights + gradients
+        tensors = [*self._copies.tensors]
+        if [*map(_form_of, tensors)] != [*map(_form_of, originals)]:
+            tensors = [*map(torch.empty_like, originals)]
+        if tensors:
+            torch._foreach_copy_(tensors, originals)
+        self._copies = Copies([*serial], indices, tensors)
+
+    def of_safe_point(self) -> list[Any] | None:
+        point = self._loop.ranks.snapshots.point
+        return [*self._copies] if point is not None and [*point.serial] == self._copies.serial else None
+
+    # -- in a replacement --------------------------------------------------------------------------------------
+
+    def take(self, copies: Sequence[Any] | None, step: int) -> None:
+        """Take what a survivor's `of_safe_point` has returned, within the script's `backward`."""
+        self.are_in_use = copies is not None
+        self._is_at_safe_point = self.are_in_use
+        self._copies = Copies(*copies or ())
+        if copies is None:
+            worker_log.warning(NEWER_STATE.format(rank=self._loop.ranks.own, step=step))
+
+    def _put_in_place(self) -> None:
+        _, indices, tensors = self._copies
+        gradients = dict(zip(indices, tensors[len(indices) :], strict=True))
+        for index, parameter in enumerate(self._loop.kept.parameters()):
+            parameter.grad = gradients[index].to(parameter.device, copy=True) if index in gradients else None
+            if index in gradients:
+                self._updated[parameter] = parameter.detach().clone()
+        self.set_weights_back()
+
+    @torch.no_grad()
+    def set_weights_back(self) -> None:
+        """Restore those that the script has still to update."""
+        parameters = self._loop.kept.parameters()
+        for index, weight in zip(self._copies.indices, self._copies.tensors, strict=False):
+            if parameters[index] in self._updated:
+                parameters[index].copy_(weight)
+
+    @torch.no_grad()
+    def update(self, parameters: Iterable[torch.Tensor]) -> None:
+        """Give parameters the survivors' weights, in place of an optimizer's step."""
+        for parameter in parameters:
+            if parameter in self._updated:
+                parameter.copy_(self._updated.pop(parameter))
+
+    def end_use(self) -> None:
+        self.are_in_use = False
+        self._is_at_safe_point = False
+        self._updated = {}
+
+
+def _form_of(tensor: torch.Tensor) -> tuple[object, ...]:
+    return tensor.shape, tensor.dtype, tensor.device

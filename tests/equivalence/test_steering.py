@@ -1,0 +1,84 @@
+"""Without a replacement, a job shrinks if it only logs the result of a collective, and otherwise saves and ends."""
+
+import re
+from contextlib import closing
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+from support import warm
+from support.torchrun_job import ROOT, TrainJob
+from support.training import digests
+
+SCRIPT = str(ROOT / "tests/support/steered_script.py")
+SLOW = pytest.mark.slow
+
+
+class Ending(NamedTuple):
+    output: str
+    digests: dict[int, str]
+    resuming: str
+
+    @property
+    def totals(self) -> set[str]:
+        return {*re.findall(r"TOTAL (\S+);", self.output)}
+
+
+def run(folder: Path, framework: str, use: str, *, fails: bool = False, workers: int = 3, **variables: str) -> Ending:
+    variables |= {"ELASWAVE_FORK_SERVER": "1", "ELASWAVE_SPARES": "0", "FRAMEWORK": framework, "USE": use}
+    with closing(TrainJob(folder)) as job:
+        launcher = warm.TORCHRUN_FRAMEWORKS
+        agent = job.torchrun(workers, command=[SCRIPT], launcher=launcher, restarts=0, environment=variables)
+        assert bool(job.ended(agent, 180)) is fails, job.story()
+        output = job.output(agent)
+        assert "as under torchrun" not in output, output
+        checkpoint = re.search(r"--checkpoint.resume=([^\s']+)", output)
+        return Ending(
+            output, digests(job.history()), f"--checkpoint.resume={folder / checkpoint[1]}" if checkpoint else ""
+        )
+
+
+@pytest.mark.parametrize(
+    "framework", ["accelerate", "lightning", pytest.param("sharded", marks=SLOW), pytest.param("trainer", marks=SLOW)]
+)
+def test_a_job_whose_scheduler_follows_a_collective_saves_and_resumes_with_the_same_bits(framework, tmp_path):
+    healthy = run(tmp_path / "healthy", framework, "plateau")
+    ended = run(tmp_path / "ended", framework, "plateau", fails=True, DIE="batch:6")
+    assert "may steer the training at steered_script.py:" in ended.output, ended.output
+    resumed = run(tmp_path / "resumed", framework, "plateau", ELASWAVE_SETTINGS=ended.resuming)
+    assert min(resumed.digests) in (6, 7)
+    assert ended.totals | resumed.totals == healthy.totals, resumed.output
+    assert resumed.digests[16] == healthy.digests[16]
+
+
+@pytest.mark.parametrize(
+    "framework", ["accelerate", *(pytest.param(name, marks=SLOW) for name in ("sharded", "trainer", "lightning"))]
+)
+def test_a_job_that_only_logs_it_shrinks(framework, tmp_path):
+    shrunk = run(tmp_path / "shrunk", framework, "log", DIE="batch:6")
+    assert "goes on without rank 1" in shrunk.output
+    assert "may steer" not in shrunk.output
+    assert shrunk.digests[16] == run(tmp_path / "healthy", framework, "log").digests[16]
+
+
+@pytest.mark.parametrize(
+    "framework", ["accelerate", *(pytest.param(name, marks=SLOW) for name in ("sharded", "trainer", "lightning"))]
+)
+def test_a_job_that_has_shrunk_before_the_first_such_collective_ends_there(framework, tmp_path):
+    ended = run(tmp_path, framework, "plateau", fails=True, DIE="batch:2")
+    assert "may lack batches after step 1" in ended.output, ended.output
+    assert not ended.totals
+    assert ended.resuming, ended.output
+
+
+def test_a_rank_that_has_not_ended_its_step_keeps_its_counters_and_names_its_sums(tmp_path):
+    ended = run(tmp_path / "ended", "accelerate", "plateau", fails=True, DIE="tail:6")
+    assert re.search(r"may lack what a rank has changed of \S*total behind", ended.output), ended.output
+    resumed = run(tmp_path / "resumed", "accelerate", "plateau", ELASWAVE_SETTINGS=ended.resuming)
+    assert re.findall(r"STEPS (\d+);", resumed.output) == ["16"] * 3, resumed.output
+
+
+@SLOW
+def test_a_job_that_is_started_with_fewer_workers_goes_on_and_warns(tmp_path):
+    smaller = run(tmp_path, "accelerate", "plateau", workers=2, ELASWAVE_WORKERS="3")
+    assert "the weights may differ" in smaller.output
