@@ -16,6 +16,7 @@ from elaswave.core.carrier import gather_json
 from elaswave.core.checkpoint_writer import STILL_WRITING, CheckpointWriter
 from elaswave.core.identity import versions
 from elaswave.errors import ConfigError, WorkersDiffer
+from elaswave.launch import seal
 from elaswave.launch.command import Command, short_path, tell_user
 from elaswave.launch.stop_deadline import StopEstimate
 from elaswave.links.group import Group
@@ -32,6 +33,9 @@ if TYPE_CHECKING:
 
 MACHINE_OPTIONS = ("capturable", "differentiable", "foreach", "fused")
 """Optimizer options that select an implementation, and may differ between machines."""
+
+OWN_NAMES = ("step-", "training-", ".")
+"""Beginnings of what the job writes to its folder, where the script may save, too. Restarted workers must find it."""
 
 NOT_SHARED = "workers find different checkpoints; put checkpoint.folder on storage that all hosts share"
 
@@ -65,6 +69,8 @@ class Checkpoints(CheckpointWriter):
         now_s = SYSTEM.wall()
         self.run = run_folder.name if run_folder else f"{utc_stamp(now_s)}-{now_s:.6f}"
         self._job_folder = checked_folder(config, run_folder)
+        if self._config.folder and self._job_folder is not None and not folders.is_remote(self._job_folder):
+            seal.file_history.leave_out([f"{self._job_folder}/{start}" for start in OWN_NAMES])
         self._training = 0
         self._keeps_older = False
         self.keeps_only_last = False

@@ -152,6 +152,8 @@ class Restart:
             self.ask(replace(request, needs_all=needs_all))
         except OSError:
             raise error from None
+        if origin is None:
+            seal.file_history.forget_training(training)
         if is_first:
             where = f"the checkpoint of step {step}" if step else "its beginning, as it has written no checkpoint"
             who = f"training {training + 1}" if training else "the job"

@@ -40,6 +40,7 @@ def offer_steps(member: Member, make_attempt: Callable[[], Attempt]) -> Iterator
         member.engine.prepare()
         take_rank(member)
         seal.end()
+        seal.file_history.begin_training(member.training_index)
         if successor.is_successor():
             successor.request_successor()
         member.engine.begin()

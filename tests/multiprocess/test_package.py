@@ -54,9 +54,9 @@ def test_the_wheel_has_every_file_of_the_package_and_no_other(sources, wheel):
     } | {"elaswave_torchrun.py"}
     packed = {name for name in zipfile.ZipFile(wheel).namelist() if ".dist-info/" not in name}
     compiled = {name for name in packed if name.endswith(".so")}
-    programs_in_c = {name for name in wanted if name.endswith(".c")}
+    programs_in_c = {name for name in wanted if name.endswith((".c", ".h"))}
     assert packed - compiled - programs_in_c == wanted - programs_in_c
-    assert len(compiled) == len(programs_in_c)
+    assert len(compiled) == (sources / "pyproject.toml").read_text().count("[[tool.setuptools.ext-modules]]")
 
 
 def test_demo_and_report_work_from_the_installed_wheel_with_the_python_of_conda(wheel, tmp_path):

@@ -64,6 +64,16 @@ SEAL = Library(
     },
 )
 
+FILE_HISTORY = Library(
+    name=SEAL.name,
+    version=1,
+    version_function="elaswave_history_version",
+    signatures={
+        "elaswave_history": (None, [ctypes.c_char_p, ctypes.c_char_p, _FLAG, _FLAG, _FLAG, _FLAG]),
+        "elaswave_history_filter": (_POINTER, []),
+    },
+)
+
 BACKSTOP = Library(
     name="elaswave.base.kernels._backstop",
     version=1,

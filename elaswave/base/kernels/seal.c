@@ -3,8 +3,10 @@
  * It stands between a process and libc's functions for files. While the sandbox is on, nothing that exists is changed,
  * removed or renamed: what would be written goes to a stand-in, from which the process also reads it back.
  *
- * A worker loads this library when it needs it, and `elaswave_seal` binds the process's calls to it. The programs that
- * it starts get it by LD_PRELOAD. They share one folder, $ELASWAVE_SEAL, and are free once that is gone:
+ * While it is off, the calls of a worker pass unchanged, and file_history.c takes note of them.
+ *
+ * `bind_calls` binds a running process to this library. The programs that a sealed process starts get it by
+ * LD_PRELOAD. They share one folder, $ELASWAVE_SEAL, and are free once that is gone:
  *
  *   stand-ins/<path>   what was written to <path>
  *   writable           beginnings of paths that are not sandboxed, each followed by a zero byte
@@ -14,38 +16,23 @@
  *   began              a link to a file that appears when the other workers have created what they will
  *   grown              a stand-in was made since the worker last removed this mark
  */
-#define _GNU_SOURCE
-#undef _FILE_OFFSET_BITS
-#undef _FORTIFY_SOURCE
-#include <dirent.h>
+#include "seal.h"
+
 #include <dlfcn.h>
-#include <errno.h>
-#include <fcntl.h>
 #include <ftw.h>
-#include <limits.h>
 #include <link.h>
 #include <stdarg.h>
-#include <stdbool.h>
-#include <stdio.h>
-#include <stdlib.h>
-#include <string.h>
 #include <sys/auxv.h>
 #include <sys/mman.h>
 #include <sys/sendfile.h>
-#include <sys/stat.h>
-#include <sys/syscall.h>
-#include <unistd.h>
 
-#define CWD AT_FDCWD
 #define COPIED_BYTES_MAX (256 << 20) /* a larger file that is opened for update, such as a mapped data set, is real */
 #define POLLS_PER_SECOND 20
 #define IS_DATABASE S_ISVTX /* in the mode of a stand-in */
 
-typedef char Path[2 * PATH_MAX + 32];
-
 static char folder[PATH_MAX];
 static pid_t worker; /* it stays in the sandbox even if something removes the folder */
-static __thread bool is_exempt;
+__thread bool is_exempt;
 
 int elaswave_seal_version(void) { return 1; }
 
@@ -59,18 +46,18 @@ __attribute__((constructor)) static void inherit_folder(void) {
 
 /* -- the real file system, by system calls: libc's functions may be the ones below ------------------------------- */
 
-static bool find(const char *path, struct stat *status, int flags) {
+bool find(const char *path, struct stat *status, int flags) {
     return !syscall(SYS_newfstatat, CWD, path, status, flags);
 }
 
-static bool exists(const char *path) {
+bool exists(const char *path) {
     struct stat status;
     return find(path, &status, AT_SYMLINK_NOFOLLOW);
 }
 
-static int open_real(const char *path, int flags) { return syscall(SYS_openat, CWD, path, flags | O_CLOEXEC, 0600); }
+int open_real(const char *path, int flags) { return syscall(SYS_openat, CWD, path, flags | O_CLOEXEC, 0600); }
 
-static void remove_real(const char *path) {
+void remove_real(const char *path) {
     if (syscall(SYS_unlinkat, CWD, path, 0)) syscall(SYS_unlinkat, CWD, path, AT_REMOVEDIR);
 }
 
@@ -89,7 +76,7 @@ static size_t read_start(const char *path, char *content, size_t size) {
 }
 
 /* Creates the target; it stays empty without a source. */
-static bool copy_file(const char *source, const char *target, mode_t mode) {
+bool copy_file(const char *source, const char *target, mode_t mode) {
     int output = syscall(SYS_openat, CWD, target, O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC, mode);
     if (output < 0) return false;
     int input = source ? open_real(source, O_RDONLY) : -1;
@@ -100,14 +87,14 @@ static bool copy_file(const char *source, const char *target, mode_t mode) {
     return copied == 0;
 }
 
-static void make_parents(char *path, mode_t mode) {
+void make_parents(char *path, mode_t mode) {
     for (char *cut = path + 1; (cut = strchr(cut, '/')); *cut++ = '/') {
         *cut = 0;
         syscall(SYS_mkdirat, CWD, path, mode);
     }
 }
 
-static bool has_parent(char *path) {
+bool has_parent(char *path) {
     char *cut = strrchr(path, '/');
     *cut = 0;
     bool is_there = cut == path || exists(path);
@@ -117,7 +104,7 @@ static bool has_parent(char *path) {
 
 /* -- which paths are sandboxed ---------------------------------------------------------------------------------- */
 
-static bool starts_with(const char *text, const char *start) { return !strncmp(text, start, strlen(start)); }
+bool starts_with(const char *text, const char *start) { return !strncmp(text, start, strlen(start)); }
 
 static char *in_folder(Path out, const char *name, const char *rest) {
     if (snprintf(out, sizeof(Path), "%s/%s%s", folder, name, rest) >= (int)sizeof(Path)) out[0] = 0;
@@ -132,10 +119,14 @@ static const char *original_of(const char *path) {
     return starts_with(path, stand_in(root, "/")) ? path + strlen(root) - 1 : NULL;
 }
 
-static char *mark_of(Path out, const char *kind, const char *full, size_t length) {
+unsigned long long hash_of(const char *text, size_t length) {
     unsigned long long hash = 14695981039346656037ull; /* FNV-1a */
-    for (size_t index = 0; index < length; index++) hash = (hash ^ (unsigned char)full[index]) * 1099511628211ull;
-    snprintf(out, sizeof(Path), "%s/%s/%llx", folder, kind, hash);
+    for (size_t index = 0; index < length; index++) hash = (hash ^ (unsigned char)text[index]) * 1099511628211ull;
+    return hash;
+}
+
+static char *mark_of(Path out, const char *kind, const char *full, size_t length) {
+    snprintf(out, sizeof(Path), "%s/%s/%llx", folder, kind, hash_of(full, length));
     return out;
 }
 
@@ -156,11 +147,10 @@ static void disown(const char *full) {
     remove_real(mark_of(mark, "private", full, strlen(full)));
 }
 
-/* Sets `full` to the absolute path without symbolic links in its folders; false if the sandbox is off. */
-static bool resolve(int base, const char *path, Path full) {
+/* Sets `full` to the absolute path without symbolic links in its folders. */
+bool make_absolute(int base, const char *path, Path full) {
     Path given;
-    if (!folder[0] || is_exempt || !path || !path[0] || strlen(path) >= PATH_MAX) return false;
-    if (getpid() != worker && !exists(folder)) return false;
+    if (!path || !path[0] || strlen(path) >= PATH_MAX) return false;
     if (path[0] == '/') strcpy(given, path);
     else if (base == CWD) sprintf(given, "./%s", path);
     else sprintf(given, "/proc/self/fd/%d/%s", base, path);
@@ -174,6 +164,13 @@ static bool resolve(int base, const char *path, Path full) {
         if (is_resolved) return strcpy(full + (full[1] ? strlen(full) : 0), cut);
     }
     return false;
+}
+
+bool is_sandboxed(void) { return folder[0] && (getpid() == worker || exists(folder)); }
+
+/* False if the sandbox is off. */
+static bool resolve(int base, const char *path, Path full) {
+    return !is_exempt && is_sandboxed() && make_absolute(base, path, full);
 }
 
 static bool is_listed_writable(const char *full) {
@@ -235,19 +232,39 @@ static bool claim(char *full, bool is_private) {
 static char *new_stand_in(Path out, const char *full) {
     copy_file(NULL, in_folder(out, "grown", ""), 0600);
     make_parents(stand_in(out, full), 0700);
+    note_stand_in(out, full);
     return out;
 }
 
-/* The path to read in place of one. A folder that exists is always the real one. */
-static const char *route_read(int base, const char *path, Path out) {
+static bool is_visible(const char *full) {
+    Path out;
+    return exists(full) && past_of(CWD, full, false, out) != MISSING;
+}
+
+/* A folder that exists is always the real one. */
+static bool find_stand_in(int base, const char *path, Path out) {
     Path full;
     struct stat status;
+    bool is_there = exists(stand_in(out, "")) && resolve(base, path, full) && find(stand_in(out, full), &status, 0);
+    return is_there && !(S_ISDIR(status.st_mode) && is_visible(full));
+}
+
+static bool find_earlier(int base, const char *path, bool follows, Path out) {
+    Path full;
+    enum past past = past_of(base, path, follows, out);
+    if (past == KEPT_FOLDER) syscall(SYS_mkdirat, CWD, new_stand_in(out, strcpy(full, out)), 0700);
+    return past != AS_NOW;
+}
+
+/* The path to read in place of one; `flags` as for fstatat. */
+static const char *route_read(int base, const char *path, int flags, Path out) {
+    note_lookup(path);
     if (!folder[0]) return path;
     int error = errno;
-    bool has_stand_in = exists(stand_in(out, "")) && resolve(base, path, full) && find(stand_in(out, full), &status, 0);
-    has_stand_in = has_stand_in && (!S_ISDIR(status.st_mode) || !exists(full));
+    bool is_routed = find_stand_in(base, path, out) ? is_visible(out)
+                                                    : find_earlier(base, path, !(flags & AT_SYMLINK_NOFOLLOW), out);
     errno = error;
-    return has_stand_in ? out : path;
+    return is_routed ? out : path;
 }
 
 /* With a rollback journal; https://www.sqlite.org/fileformat.html */
@@ -261,9 +278,12 @@ static bool is_sqlite_database(const char *full) {
 static const char *route_open(int base, const char *path, int flags, mode_t mode, Path out) {
     Path full;
     struct stat status;
-    if (!(flags & (O_WRONLY | O_RDWR | O_CREAT | O_TRUNC))) return route_read(base, path, out);
+    note_open(base, path, flags);
+    if (!(flags & (O_WRONLY | O_RDWR | O_CREAT | O_TRUNC)))
+        return route_read(base, path, flags & O_NOFOLLOW ? AT_SYMLINK_NOFOLLOW : 0, out);
     if (!is_protected(base, path, full)) return path;
-    if (!(flags & O_EXCL) && route_read(base, path, out) == out) return out;
+    if (!(flags & O_EXCL) && find_stand_in(base, path, out)) return out;
+    if (!(flags & O_CREAT) && past_of(base, path, true, out) == MISSING) return out;
 
     bool is_there = find(full, &status, 0);
     if (is_there ? !S_ISREG(status.st_mode) : !(flags & O_CREAT)) return path;
@@ -295,7 +315,7 @@ static int flags_of(const char *mode) {
 static const char *original_of_descriptor(int descriptor, Path target) {
     char link[32];
     sprintf(link, "/proc/self/fd/%d", descriptor);
-    ssize_t length = readlink(link, target, sizeof(Path) - 1);
+    ssize_t length = syscall(SYS_readlinkat, CWD, link, target, sizeof(Path) - 1);
     target[length < 0 ? 0 : length] = 0;
     return original_of(target);
 }
@@ -341,23 +361,26 @@ static bool skips_change(int base, const char *path) {
 
 static bool skips_link(int base, const char *path) {
     Path full;
+    note_creation(base, path);
     return is_protected(base, path, full) && !claim(full, false);
 }
 
 static bool skips_mkdir(int base, const char *path, mode_t mode) {
     Path full, out;
+    note_creation(base, path);
     if (!resolve(base, path, full)) return false;
     if (is_writable(full)) {
         if (has_parent(stand_in(out, full))) make_parents(full, 0777); /* such as ~/.cache, for a compiler's cache */
         return false;
     }
     if (claim(full, mode == 0700)) return false; /* as mkdtemp does it */
-    if (!exists(full)) syscall(SYS_mkdirat, CWD, new_stand_in(out, full), 0700);
+    if (!is_visible(full)) syscall(SYS_mkdirat, CWD, new_stand_in(out, full), 0700);
     return true;
 }
 
 static bool skips_removal(int base, const char *path) {
     Path full, out;
+    note_removal(base, path);
     if (!resolve(base, path, full)) return false;
     if (is_writable(full)) {
         disown(full);
@@ -377,6 +400,7 @@ static void move(const char *source, const char *target) {
 
 static bool skips_rename(int source_base, const char *source, int target_base, const char *target) {
     Path full_source, full_target, old, new;
+    note_rename(source_base, source, target_base, target);
     if (!resolve(source_base, source, full_source) || !resolve(target_base, target, full_target)) return false;
     bool is_source_real = is_writable(full_source);
     if (!is_source_real && exists(full_source)) set_mark("removed", full_source);
@@ -431,16 +455,16 @@ static void *real_function(struct hook *hook) {
         path = route_open(base, path, flags, mode, out);       \
         return path ? REAL(name)(__VA_ARGS__) : -1;            \
     }
-#define READS(type, name, parameters, base, ...) \
-    HOOK(type, name, parameters) {               \
-        Path out;                                \
-        path = route_read(base, path, out);      \
-        return REAL(name)(__VA_ARGS__);          \
+#define READS(type, name, parameters, base, at_flags, ...) \
+    HOOK(type, name, parameters) {                         \
+        Path out;                                          \
+        path = route_read(base, path, at_flags, out);      \
+        return REAL(name)(__VA_ARGS__);                    \
     }
-#define STATS(name, parameters, base, ...)                                 \
+#define STATS(name, parameters, base, at_flags, ...)                       \
     HOOK(int, name, parameters) {                                          \
         Path out;                                                          \
-        path = route_read(base, path, out);                                \
+        path = route_read(base, path, at_flags, out);                      \
         return show_real_inode(REAL(name)(__VA_ARGS__), status, path, -1); \
     }
 #define STATS_OPEN_FILE(name, parameters, ...) \
@@ -457,47 +481,66 @@ static void *real_function(struct hook *hook) {
 typedef const char *Text;
 
 /* These have a second name for large files; with 64 bits both are the same. */
-#define WITH_SUFFIX(_64)                                                                                              \
-    OPENS_WITH_MODE(open##_64, (Text path, int flags, ...), CWD, path, flags, mode)                                   \
-    OPENS_WITH_MODE(openat##_64, (int base, Text path, int flags, ...), base, base, path, flags, mode)                \
-    OPENS(int, -1, __open##_64##_2, (Text path, int flags), CWD, flags, 0, path, flags)                               \
-    OPENS(int, -1, __openat##_64##_2, (int base, Text path, int flags), base, flags, 0, base, path, flags)            \
-    OPENS(int, -1, creat##_64, (Text path, mode_t mode), CWD, O_WRONLY | O_CREAT | O_TRUNC, mode, path, mode)         \
-    OPENS(FILE *, NULL, fopen##_64, (Text path, Text mode), CWD, flags_of(mode), 0666, path, mode)                    \
-    HOOK(FILE *, freopen##_64, (Text path, Text mode, FILE *file)) {                                                  \
-        Path out;                                                                                                     \
-        Text routed = route_open(CWD, path, flags_of(mode), 0666, out);                                               \
-        return routed || !path ? REAL(freopen##_64)(routed, mode, file) : NULL;                                       \
-    }                                                                                                                 \
-    STATS(stat##_64, (Text path, struct stat *status), CWD, path, status)                                             \
-    STATS(lstat##_64, (Text path, struct stat *status), CWD, path, status)                                            \
-    STATS(fstatat##_64, (int base, Text path, struct stat *status, int flags), base, base, path, status, flags)       \
-    STATS(__xstat##_64, (int abi, Text path, struct stat *status), CWD, abi, path, status)                            \
-    STATS(__lxstat##_64, (int abi, Text path, struct stat *status), CWD, abi, path, status)                           \
-    STATS(__fxstatat##_64, (int abi, int base, Text path, struct stat *status, int flags), base, abi, base, path,     \
-          status, flags)                                                                                              \
-    STATS_OPEN_FILE(fstat##_64, (int file, struct stat *status), file, status)                                        \
-    STATS_OPEN_FILE(__fxstat##_64, (int abi, int file, struct stat *status), abi, file, status)                       \
-    MAKES_TEMPORARY(int, -1, mkstemp##_64, (char *path), path)                                                        \
-    MAKES_TEMPORARY(int, -1, mkostemp##_64, (char *path, int flags), path, flags)                                     \
-    MAKES_TEMPORARY(int, -1, mkstemps##_64, (char *path, int suffix), path, suffix)                                   \
-    MAKES_TEMPORARY(int, -1, mkostemps##_64, (char *path, int suffix, int flags), path, suffix, flags)                \
-    HOOK(int, truncate##_64, (Text path, off_t size)) {                                                               \
-        Path out;                                                                                                     \
-        path = route_open(CWD, path, O_WRONLY, 0, out);                                                               \
-        return path ? REAL(truncate##_64)(path, size) : -1;                                                           \
+#define WITH_SUFFIX(_64)                                                                                               \
+    OPENS_WITH_MODE(open##_64, (Text path, int flags, ...), CWD, path, flags, mode)                                    \
+    OPENS_WITH_MODE(openat##_64, (int base, Text path, int flags, ...), base, base, path, flags, mode)                 \
+    OPENS(int, -1, __open##_64##_2, (Text path, int flags), CWD, flags, 0, path, flags)                                \
+    OPENS(int, -1, __openat##_64##_2, (int base, Text path, int flags), base, flags, 0, base, path, flags)             \
+    OPENS(int, -1, creat##_64, (Text path, mode_t mode), CWD, O_WRONLY | O_CREAT | O_TRUNC, mode, path, mode)          \
+    OPENS(FILE *, NULL, fopen##_64, (Text path, Text mode), CWD, flags_of(mode), 0666, path, mode)                     \
+    HOOK(FILE *, freopen##_64, (Text path, Text mode, FILE *file)) {                                                   \
+        Path out;                                                                                                      \
+        Text routed = route_open(CWD, path, flags_of(mode), 0666, out);                                                \
+        return routed || !path ? REAL(freopen##_64)(routed, mode, file) : NULL;                                        \
+    }                                                                                                                  \
+    STATS(stat##_64, (Text path, struct stat *status), CWD, 0, path, status)                                           \
+    STATS(lstat##_64, (Text path, struct stat *status), CWD, AT_SYMLINK_NOFOLLOW, path, status)                        \
+    STATS(fstatat##_64, (int base, Text path, struct stat *status, int flags), base, flags, base, path, status, flags) \
+    STATS(__xstat##_64, (int abi, Text path, struct stat *status), CWD, 0, abi, path, status)                          \
+    STATS(__lxstat##_64, (int abi, Text path, struct stat *status), CWD, AT_SYMLINK_NOFOLLOW, abi, path, status)       \
+    STATS(__fxstatat##_64, (int abi, int base, Text path, struct stat *status, int flags), base, flags, abi, base,     \
+          path, status, flags)                                                                                         \
+    STATS_OPEN_FILE(fstat##_64, (int file, struct stat *status), file, status)                                         \
+    STATS_OPEN_FILE(__fxstat##_64, (int abi, int file, struct stat *status), abi, file, status)                        \
+    MAKES_TEMPORARY(int, -1, mkstemp##_64, (char *path), path)                                                         \
+    MAKES_TEMPORARY(int, -1, mkostemp##_64, (char *path, int flags), path, flags)                                      \
+    MAKES_TEMPORARY(int, -1, mkstemps##_64, (char *path, int suffix), path, suffix)                                    \
+    MAKES_TEMPORARY(int, -1, mkostemps##_64, (char *path, int suffix, int flags), path, suffix, flags)                 \
+    HOOK(struct dirent *, readdir##_64, (DIR *stream)) { return next_entry(stream, REAL(readdir##_64)); }              \
+    HOOK(int, truncate##_64, (Text path, off_t size)) {                                                                \
+        Path out;                                                                                                      \
+        path = route_open(CWD, path, O_WRONLY, 0, out);                                                                \
+        return path ? REAL(truncate##_64)(path, size) : -1;                                                            \
     }
 
 WITH_SUFFIX()
 WITH_SUFFIX(64)
 
-READS(DIR *, opendir, (Text path), CWD, path)
-READS(int, access, (Text path, int mode), CWD, path, mode)
-READS(int, eaccess, (Text path, int mode), CWD, path, mode)
-READS(int, euidaccess, (Text path, int mode), CWD, path, mode)
-READS(int, faccessat, (int base, Text path, int mode, int flags), base, base, path, mode, flags)
-READS(int, statx, (int base, Text path, int flags, unsigned mask, void *status), base, base, path, flags, mask, status)
-READS(ssize_t, listxattr, (Text path, char *names, size_t size), CWD, path, names, size)
+HOOK(DIR *, opendir, (Text path)) {
+    Path out;
+    return begin_listing(REAL(opendir)(route_read(CWD, path, 0, out)), CWD, path);
+}
+
+HOOK(DIR *, fdopendir, (int file)) { return begin_listing(REAL(fdopendir)(file), file, "."); }
+
+HOOK(void, rewinddir, (DIR *stream)) {
+    rewind_listing(stream);
+    REAL(rewinddir)(stream);
+}
+
+HOOK(int, closedir, (DIR *stream)) {
+    end_listing(stream);
+    return REAL(closedir)(stream);
+}
+
+READS(ssize_t, readlink, (Text path, char *target, size_t size), CWD, AT_SYMLINK_NOFOLLOW, path, target, size)
+READS(int, access, (Text path, int mode), CWD, 0, path, mode)
+READS(int, eaccess, (Text path, int mode), CWD, 0, path, mode)
+READS(int, euidaccess, (Text path, int mode), CWD, 0, path, mode)
+READS(int, faccessat, (int base, Text path, int mode, int flags), base, flags, base, path, mode, flags)
+READS(int, statx, (int base, Text path, int flags, unsigned mask, void *status), base, flags, base, path, flags, mask,
+      status)
+READS(ssize_t, listxattr, (Text path, char *names, size_t size), CWD, 0, path, names, size)
 
 MAKES_TEMPORARY(char *, NULL, mkdtemp, (char *path), path)
 
@@ -546,19 +589,21 @@ struct pass {
 };
 
 static struct pass last_pass;
+static bool is_bound;
+static pid_t bound_process;
 static void bind_objects(void);
 
 /* Code of a library that was loaded since is reached through dlsym. The tail call keeps the caller, for RTLD_NEXT. */
 __attribute__((optimize("O2"))) static void *bind_and_dlsym(void *handle, const char *name) {
-    if (folder[0]) bind_objects();
+    if (folder[0] || (is_bound && getpid() == bound_process)) bind_objects();
     return dlsym(handle, name);
 }
 
 static void *function_for(const char *name) {
     if (name[0] == '_' && name[1] == 'Z') return NULL; /* of C++, as most are */
-    if (!strcmp(name, "dlsym")) return folder[0] ? bind_and_dlsym : dlsym;
+    if (!strcmp(name, "dlsym")) return is_bound ? bind_and_dlsym : dlsym;
     for (struct hook *const *hook = __start_elaswave_hooks; hook < __stop_elaswave_hooks; hook++)
-        if (!strcmp(name, (*hook)->name)) return folder[0] ? (*hook)->function : (*hook)->real;
+        if (!strcmp(name, (*hook)->name)) return is_bound ? (*hook)->function : (*hook)->real;
     return NULL;
 }
 
@@ -639,13 +684,21 @@ static void find_real_functions(void) {
     }
 }
 
-/* Turns the sandbox of this process on, with this folder, or off, with an empty text. */
-void elaswave_seal(const char *new_folder) {
+/* Or unbinds them, if neither the sandbox nor the history needs them. */
+void bind_calls(void) {
     bool is_preloaded = dlsym(dlopen(NULL, RTLD_LAZY), "elaswave_seal") != NULL;
-    worker = getpid();
-    snprintf(folder, sizeof folder, "%s", new_folder);
+    bool is_needed = folder[0] || has_history();
     if (is_preloaded) return;
     find_real_functions();
-    last_pass.count = 0;
+    if (is_needed != is_bound) last_pass.count = 0;
+    is_bound = is_needed;
+    bound_process = getpid();
     bind_objects();
+}
+
+/* Turns the sandbox of this process on, with this folder, or off, with an empty text. */
+void elaswave_seal(const char *new_folder) {
+    worker = getpid();
+    snprintf(folder, sizeof folder, "%s", new_folder);
+    bind_calls();
 }

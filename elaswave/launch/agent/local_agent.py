@@ -26,7 +26,7 @@ from elaswave.base.log import agent_log
 from elaswave.base.patches import Patch
 from elaswave.base.topology import View
 from elaswave.errors import Fenced, LaunchError
-from elaswave.launch import spot
+from elaswave.launch import seal, spot
 from elaswave.launch.agent.failure_lines import FailureLines
 from elaswave.launch.agent.join_lines import join_line
 from elaswave.launch.agent.local_ranks import Rank
@@ -101,6 +101,17 @@ class ElasticAgent(LocalElasticAgent):
             finally:
                 for line in self._failure_lines.finish():
                     agent_log.warning("%s", line)
+                self._remove_file_history()
+
+    def _remove_file_history(self) -> None:
+        """Unless the job goes on without this node."""
+        folder = current_run_folder()
+        if folder is None or not isinstance(self._pcontext, PerRankContext):
+            return
+        service = self._pcontext.workers.ranks.service
+        view = service.view
+        if view is not None and (view.finished or all(member.node_id == service.node_id for member in view.members)):
+            seal.remove_history(folder)
 
     def _start_workers(self, worker_group: WorkerGroup) -> dict[int, Any]:
         # torch's context starts each worker with this function

@@ -17,6 +17,7 @@ from elaswave.base import outages
 from elaswave.base.clock import SYSTEM
 from elaswave.base.log import agent_log
 from elaswave.base.processes import describe_exit
+from elaswave.launch import seal
 from elaswave.launch.agent.output import ErrorPrinter, OutputPaths, WorkerLogs, last_line
 from elaswave.launch.agent.worker_process import Program, WorkerProcess
 from elaswave.launch.mailbox import Mailbox
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
     from elaswave.control.service.node import NodeService
 
 RETRY_START_S = 1.0
+SETUPS_WITH_HIDDEN_FILES = 2  # that may fail, before one process finds what the job has written
 
 
 @dataclass(slots=True, eq=False)
@@ -42,6 +44,7 @@ class Rank:
     restart_count: int = 0  # spares that have taken it over don't count
     restart_at_s: float | None = None  # when to start its next process; None while it has one
     successor_variables: dict[str, str] = field(default_factory=dict)  # if its process is to be the main worker
+    failed_setups: int = 0  # new processes in a row whose script has failed before its first step
     history: RestartHistory = field(default_factory=RestartHistory)
 
 
@@ -116,8 +119,10 @@ class LocalRanks:
         rank.restart_count += 1
         rank.environment["TORCHELASTIC_RESTART_COUNT"] = str(rank.restart_count)
         destination = self.logs.for_restart(rank.local_rank, rank.restart_count)
+        # A script may refuse a folder that has the files of its setup, and no checkpoint.
+        files = {seal.PRESENT_VARIABLE: "1"} if rank.failed_setups == SETUPS_WITH_HIDDEN_FILES else {}
         try:
-            process = self.start_process(rank, rank.successor_variables, destination)
+            process = self.start_process(rank, rank.successor_variables | files, destination)
         except OSError as error:
             agent_log.warning("cannot start a worker for local rank %d: %s", rank.local_rank, error)
             rank.restart_at_s = SYSTEM.monotonic() + RETRY_START_S

@@ -186,6 +186,7 @@ class LocalWorkers:
         worker_end = self._worker_end_of(rank, exit_code, report)
         decision = decide(worker_end, rank.history, self._max_restarts)
         rank.history = decision.history
+        rank.failed_setups = rank.failed_setups + 1 if _has_failed_in_setup(rank, exit_code, report) else 0
         self._show_traceback(rank, report)
         if report is not None and report.trace:
             self._script_errors.add(rank, report)
@@ -337,6 +338,11 @@ class LocalWorkers:
         self.ranks.logs.stop()
         self._program.close()
         seal.remove_abandoned_folders()
+
+
+def _has_failed_in_setup(rank: Rank, exit_code: int, report: ExitReport | None) -> bool:
+    is_of_script = exit_code > 0 and exit_code not in (EXIT_FENCED, EXIT_ORPHAN)
+    return is_of_script and rank.is_replacement and not rank.has_joined and not (report and report.is_replaying)
 
 
 def _has_asked_to_go_back(rank: Rank) -> bool:

@@ -9,6 +9,7 @@ Imports no torch, as a script may set variables before it does so.
 
 from elaswave.launch.seal.descriptors import move_to_ends, open_descriptors, replace_descriptor
 from elaswave.launch.seal.folder import original_of, outside_of_sandbox, remove_abandoned_folders, shared_folder
+from elaswave.launch.seal.history import PRESENT_VARIABLE, file_history, remove_history
 from elaswave.launch.seal.process import (
     UNAVAILABLE,
     begin,
@@ -24,10 +25,12 @@ from elaswave.launch.seal.process import (
 )
 
 __all__ = [
+    "PRESENT_VARIABLE",
     "UNAVAILABLE",
     "begin",
     "begin_copy",
     "end",
+    "file_history",
     "for_whole_job",
     "has_temporary_files",
     "is_available",
@@ -37,6 +40,7 @@ __all__ = [
     "original_of",
     "outside_of_sandbox",
     "remove_abandoned_folders",
+    "remove_history",
     "replace_descriptor",
     "shared_folder",
     "show_output",

@@ -31,7 +31,7 @@ WRITE_SANDBOX = Patch(
 SANDBOXED_SAFETENSORS = Patch(
     name="sandboxed-safetensors",
     replaces=("safetensors:serialize_file",),
-    reason="It renames its file by a system call of its own, which the write sandbox doesn't see.",
+    reason="It renames its file by a system call of its own, which the sandbox and the file history miss.",
     tested="safetensors",
     switch="None: without the write sandbox, processes that repeat code would overwrite the script's files.",
 )
@@ -45,6 +45,8 @@ UNAVAILABLE = (
     "remove every file that the script writes, such as logs and saved models. Install gcc, then run "
     "`pip install .` in ElasWave's clone again"
 )
+
+on_change: Callable[[], None] = lambda: None  # noqa: E731 (called when this process is sealed, or takes part)
 
 _folder = SandboxFolder.after_exec(os.environ.get(FOLDER_VARIABLE, ""))
 _is_sealed = _folder is not None  # also without the library, and so without a folder
@@ -85,6 +87,7 @@ def begin(job_paths: Sequence[str], began_file: Path | None = None, timeout_s: f
         watch_safetensors()
     elif is_available() or "ELASWAVE_NODE_SOCKET" not in os.environ:  # otherwise the agent has said so
         worker_log.warning(UNAVAILABLE)
+    on_change()
     _hide_output()
 
 
@@ -123,6 +126,7 @@ def end() -> None:
                 f"the replay has written {path} with untrained weights; if training reads it, use job.keep"
             )
         folder.remove()
+    on_change()
     show_output()
 
 

@@ -62,6 +62,17 @@ def seal_if_successor() -> None:
     """Before it is told that it is the main worker: a supervisor or a shell script starts it without a seal."""
     if successor.is_successor() and _arrived_pid != os.getpid():
         seal_if_late()
+    else:
+        _watch_files()
+
+
+def _watch_files() -> None:
+    if is_worker() and not _starts_anew() and (folder := first_folder()) is not None:
+        seal.file_history.watch(folder, job_paths())
+
+
+def _starts_anew() -> bool:
+    return bool(os.environ.get(OWN_PROCESSES) or os.environ.get(ALL_RESTART))
 
 
 def job_paths() -> list[str]:
@@ -76,8 +87,8 @@ def seal_if_late() -> None:
     global _arrived_pid
     _arrived_pid = os.getpid()
     successor.begin_setup(0)
-    starts_anew = os.environ.get(OWN_PROCESSES) or os.environ.get(ALL_RESTART)
-    if is_worker() and not starts_anew and is_late():
+    _watch_files()
+    if is_worker() and not _starts_anew() and is_late():
         folder = first_folder()
         seal.begin(job_paths(), folder and folder / BEGAN_FILE, _first_step_timeout_s())
 

@@ -46,6 +46,10 @@ class Newcomer:
         return self._member.step
 
     @property
+    def training_index(self) -> int:
+        return self._member.training_index
+
+    @property
     def device(self) -> torch.device:
         return self._member.device
 

@@ -75,6 +75,9 @@ class Follower(Protocol):
     def steps(self) -> int: ...
 
     @property
+    def training_index(self) -> int: ...
+
+    @property
     def device(self) -> torch.device: ...
 
     @property
@@ -129,12 +132,14 @@ class Replay:
         self._is_ending = False
         self._is_unrecorded = False
         self._lenient_until = 0  # lines up to this one were made by a script that may have been another
+        self._training_index = 0
         self._first_line = 0
         self._stored_until = 0
 
     def begin_training(self, workers: ActiveWorkers, newcomer: Follower, *, is_later: bool) -> None:
         self._workers = workers
         self._newcomer = newcomer
+        self._training_index = newcomer.training_index
         self._is_ending = False
         self.is_skipping = False
         self.was_resumed = False
@@ -153,6 +158,7 @@ class Replay:
         """`is_last`: no other training can follow in this job."""
         self._workers = None
         self.__dict__.pop("_newcomer", None)  # both would keep the training in memory
+        seal.file_history.end_training()
         if is_last:
             self.pause()
             numbers.activate(None)
@@ -196,6 +202,7 @@ class Replay:
         assert self._workers is not None
         self.has_replayed = True
         this_worker.is_replaying = not self._workers.has_state
+        seal.file_history.begin_training(self._training_index)
         if not self._as_successor.has_taken_over:  # from then on its loggers' threads write for real
             seal.tighten(arrival.job_paths(), may_create=successor.setup.is_running and successor.setup.is_of_main)
 
@@ -206,6 +213,7 @@ class Replay:
         this_worker.is_replaying = False
         self.numbers.give(None)
         seal.end()
+        seal.file_history.begin_training(self._training_index)
 
     @contextmanager
     def unrecorded(self) -> Iterator[None]:

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from elaswave.base.clock import Deadline
 from elaswave.base.files import is_supported
-from elaswave.launch import seal
+from elaswave.launch.seal.process import is_sealed
 from elaswave.state.checkpoint import remote
 
 TRIAL_PREFIX = ".elaswave-trial-"
@@ -101,7 +101,7 @@ def renames(folder: Path) -> bool:
     """Whether folders in this one can be renamed; raises OSError if nothing can be written there."""
     if remote.is_remote(folder):
         return False
-    return (_renames if seal.is_sealed() else _remembered_renames)(folder.absolute())  # the sandbox is another disk
+    return (_renames if is_sealed() else _remembered_renames)(folder.absolute())  # the sandbox is another disk
 
 
 def _renames(folder: Path) -> bool:

@@ -1,0 +1,135 @@
+"""Lets the setup of a new worker find the files as the first workers have left them in theirs.
+
+A script that resumes by itself looks for its newest file. A new worker that found one of this very job would begin at
+another epoch than the others have, and could not replay their steps. So workers record what they create, overwrite and
+remove from the start of a training, and a sealed process sees none of that until its script has begun that training.
+From then on it needs those files, as scripts load what the main worker has saved. See `base/kernels/file_history.c`.
+"""
+
+import ctypes
+import hashlib
+import os
+import shutil
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+
+from elaswave.base import outages
+from elaswave.base.background_writes import background
+from elaswave.base.files import write_file
+from elaswave.base.kernels import library
+from elaswave.base.log import worker_log
+from elaswave.base.patches import Patch
+from elaswave.launch.seal import process
+from elaswave.launch.seal.folder import compiler_caches
+
+FILE_HISTORY = Patch(
+    name="file-history",
+    reason=(
+        "A worker's calls of libc's functions for files pass through a library of ElasWave, which changes none. It "
+        "notes what the training creates, and keeps a file that the setup has read before that is replaced."
+    ),
+    tested="python",
+    switch="None: a new worker of a script that resumes by itself would load the job's own files.",
+)
+
+FOLDER = ".file_history"  # in the first run folder
+PAST_VARIABLE = "ELASWAVE_SEAL_PAST"  # for child programs: the number of begun trainings, and that folder
+PRESENT_VARIABLE = "ELASWAVE_SEAL_PRESENT"  # processes before this one have failed in their setup
+FILTER_BYTES = 128 << 10
+SEES_PRESENT = (
+    "a new worker finds the files that this job has written, as {why}. If the script resumes from them, it may begin "
+    "at another place than the others have; see docs/new_workers.md#scripts-that-resume-by-themselves"
+)
+
+
+class FileHistory:
+    """This process's part; it does nothing until `watch`."""
+
+    def __init__(self) -> None:
+        self._folder: Path | None = None
+        self._unnoted = list[str]()
+        self._num_begun = 0
+        self._is_in_setup = True
+        self._has_past = True
+
+    @property
+    def is_on(self) -> bool:
+        return self._folder is not None
+
+    def watch(self, run_folder: Path, job_paths: Sequence[str]) -> None:
+        """Begin before the script's first line. `job_paths`: beginnings of the paths that elaswave itself writes."""
+        if self.is_on or library.load(library.FILE_HISTORY) is None:
+            return
+        FILE_HISTORY.check()
+        self._folder = run_folder.resolve() / FOLDER
+        why = outages.attempt(partial(_why_incomplete, self._folder), "")
+        if os.environ.pop(PRESENT_VARIABLE, ""):
+            why = "others have failed without them"
+        if why and os.path.isdir(self._folder):
+            self._has_past = False
+            worker_log.warning(SEES_PRESENT.format(why=why))
+        self.leave_out(job_paths)
+        process.on_change = self._apply
+        process.watch_safetensors()
+
+    def leave_out(self, starts: Sequence[str]) -> None:
+        """Let every process see the paths with these beginnings as they are."""
+        if self.is_on:
+            resolved = (
+                os.path.join(Path(os.path.dirname(start)).resolve(), os.path.basename(start)) for start in starts
+            )
+            self._unnoted = [*dict.fromkeys([*self._unnoted, *resolved])]
+            self._apply()
+
+    def begin_training(self, index: int) -> None:
+        """End the setup of a training, as the script comes to its steps, or to their replay."""
+        compiled = library.load(library.FILE_HISTORY) if self.is_on and index >= self._num_begun else None
+        if compiled is None or self._folder is None:
+            return
+        self._num_begun = index + 1
+        self._is_in_setup = False
+        self.leave_out(compiler_caches(os.environ))
+        reads = ctypes.string_at(compiled.elaswave_history_filter(), FILTER_BYTES)
+        background.write((FOLDER, index), partial(_publish, self._folder / str(index) / "read", reads), retries=True)
+
+    def end_training(self) -> None:
+        """What follows may be the setup of another one."""
+        self._is_in_setup = True
+        self._apply()
+
+    def forget_training(self, index: int) -> None:
+        """Let the next processes find what a training has written, as the job has no other state of it."""
+        if self._folder is not None:
+            shutil.rmtree(self._folder / str(index), ignore_errors=True)
+
+    def _apply(self) -> None:
+        if self._folder is None or (compiled := library.load(library.FILE_HISTORY)) is None:
+            return
+        sees_past = process.is_sealed() and self._has_past
+        if sees_past:
+            os.environ[PAST_VARIABLE] = f"{self._num_begun}{self._folder}"
+        else:
+            os.environ.pop(PAST_VARIABLE, None)
+        starts = b"".join(os.fsencode(start) + b"\0" for start in self._unnoted)
+        compiled.elaswave_history(
+            bytes(self._folder), starts, len(starts), self._num_begun, self._is_in_setup, sees_past
+        )
+
+
+def _why_incomplete(folder: Path) -> str:
+    lost = [link.readlink() for record in folder.iterdir() if (link := record / "lost").is_symlink()]
+    return f"the run folder had no room for the earlier {lost[0]}" if lost else ""
+
+
+def _publish(folder: Path, reads: bytes) -> None:
+    folder.mkdir(parents=True, exist_ok=True)
+    write_file(folder / hashlib.sha256(reads).hexdigest()[:16], lambda path: path.write_bytes(reads))
+
+
+def remove_history(run_folder: Path) -> None:
+    """Free the space of the kept files, when the job has ended."""
+    shutil.rmtree(run_folder / FOLDER, ignore_errors=True)
+
+
+file_history = FileHistory()

@@ -1,0 +1,72 @@
+"""A script that resumes from its own files ends as a healthy job does, whatever it has written before a failure."""
+
+import shutil
+from contextlib import closing
+from functools import cache
+from pathlib import Path
+
+import pytest
+from support.torchrun_job import TrainJob
+from support.training import ROOT, fault
+
+from elaswave.launch.seal import history
+
+SCRIPT = str(ROOT / "tests/support/self_resuming_script.py")
+slow = pytest.mark.slow
+
+
+def train(folder: Path, kind: str, *words: str, epochs: int = 4, faults: str = "", spares: int = 0, **options) -> str:
+    """Returns what the job has printed."""
+    (folder / "out").mkdir(parents=True, exist_ok=True)
+    variables = {"ACCELERATE_USE_CPU": "1", "ELASWAVE_SPARES": str(spares)}
+    if faults:
+        (folder / "faults.toml").write_text(faults)
+        variables["ELASWAVE_FAULTS"] = str(folder / "faults.toml")
+    with closing(TrainJob(folder / "job", variables)) as job:
+        agent = job.torchrun(2, command=[SCRIPT, kind, str(folder / "out"), str(epochs), *words], **options)
+        assert job.ended(agent, 300) == 0, job.story()
+        assert not (job.folder / "runs/latest" / history.FOLDER).exists()
+        printed = job.output(agent)
+    assert printed.count("died: SIGKILL") == faults.count("[[fault]]"), printed
+    assert "is not replaced any more" not in printed, printed
+    return printed
+
+
+def result_in(folder: Path) -> str:
+    return (folder / "out/result").read_text()
+
+
+@pytest.fixture(scope="module")
+def healthy(tmp_path_factory):
+    @cache
+    def result_of(kind: str) -> str:
+        train(folder := tmp_path_factory.mktemp(kind), kind)
+        assert result_in(folder).startswith("16 ")
+        return result_in(folder)
+
+    return result_of
+
+
+@pytest.mark.parametrize("kind", ["accelerate", pytest.param("trainer", marks=slow)])
+def test_new_workers_of_any_rank_miss_what_the_job_has_saved(kind, healthy, tmp_path):
+    printed = train(tmp_path, kind, faults=fault([0], "forward", 6) + fault([1], "forward", 14))
+    assert result_in(tmp_path) == healthy(kind), printed
+    assert "goes back" not in printed
+
+
+@slow
+@pytest.mark.parametrize("kind", ["accelerate", "trainer"])
+def test_they_find_the_checkpoint_that_was_overwritten_or_rotated_away(kind, tmp_path):
+    train(tmp_path / "first", kind, epochs=1)
+    for name, faults in {"healthy": "", "killed": fault([0], "forward", 10) + fault([1], "forward", 11)}.items():
+        shutil.copytree(tmp_path / "first/out", tmp_path / name / "out")
+        printed = train(tmp_path / name, kind, faults=faults, spares=1)
+        assert "goes back" not in printed
+    assert result_in(tmp_path / "killed") == result_in(tmp_path / "healthy"), printed
+
+
+@slow
+def test_a_setup_that_fails_without_the_checkpoints_gets_them(healthy, tmp_path):
+    printed = train(tmp_path, "trainer", "strict", faults=fault([0], "forward", 10))
+    assert result_in(tmp_path) == healthy("trainer"), printed
+    assert "finds the files that this job has written, as others have failed without them" in printed
