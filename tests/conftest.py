@@ -20,7 +20,7 @@ os.environ["OMP_NUM_THREADS"] = "1"
 
 import pytest
 from hypothesis import settings
-from support import tiers
+from support import ledger, tiers
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # as in a job that a shell runs in the background
     signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -32,11 +32,13 @@ OF_PYTEST = (pytest.FixtureRequest, pytest.Item, pytest.Collector, pytest.Config
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--part", default="1/1", help="run a share of the tests, such as 3/8")
+    ledger.pytest_addoption(parser)
 
 
 def pytest_configure(config: pytest.Config) -> None:
     for topic in tiers.TOPICS:
         config.addinivalue_line("markers", f"{topic}: tests of this adapter or engine")
+    ledger.pytest_configure(config)
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
