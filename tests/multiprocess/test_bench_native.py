@@ -12,8 +12,8 @@ def bench(capsys: pytest.CaptureFixture[str], words: str) -> dict:
     return json.loads(capsys.readouterr().out.splitlines()[-1])
 
 
-def figures(result: dict, contender: str) -> dict[str, float]:
-    return {name: values["median"] for name, values in result["contenders"][contender].items()}
+def figures(result: dict, contender: str, among: str = "contenders") -> dict[str, float]:
+    return {name: values["median"] for name, values in result[among][contender].items()}
 
 
 @pytest.mark.parametrize(("per_node", "remote_copies"), [(1, 2), pytest.param(4, 0, marks=pytest.mark.slow)])
@@ -34,7 +34,8 @@ def test_a_sharded_model_is_recorded_down_to_its_exchanges(per_node, remote_copi
     assert (plain["agreements"], exact["agreements"]) == (0, 5)
     assert exact["launches"] - plain["launches"] <= 400 + 200 * remote_copies
     assert exact["python_calls"] > plain["python_calls"] > plain["launches"]
-    ratios = figures(result, "tiny on 4, times FSDP2: exact")
+    assert all(row.keys() == plain.keys() for row in result["contenders"].values())
+    ratios = figures(result, "tiny on 4, times FSDP2: exact", "ratios_by_condition")
     assert result["ratios"]["tiny on 4: exact / FSDP2"] == ratios["whole price"] > 1
     assert any("Modelled" in note for note in result["notes"])
 
@@ -80,7 +81,9 @@ def test_a_layout_that_cannot_be_played_is_refused(words, said, capsys: pytest.C
 @pytest.mark.slow
 def test_only_a_bitwise_job_pays_for_deterministic_attention_also_under_the_trainer(capsys: pytest.CaptureFixture[str]):
     result = bench(capsys, "--model tiny --workers 4 --trainer --deterministic-flops 1T --numerics exact fast")
-    exact, fast = (figures(result, f"tiny on 4, Trainer, times FSDP2: {name}") for name in ("exact", "fast"))
+    exact, fast = (
+        figures(result, f"tiny on 4, Trainer, times FSDP2: {name}", "ratios_by_condition") for name in ("exact", "fast")
+    )
     assert exact["whole price"] > 2 * exact["equal attention"]
     assert fast["whole price"] == fast["equal attention"]
 

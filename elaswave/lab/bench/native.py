@@ -262,7 +262,7 @@ def add_played(result: Result, setup: Setup, played: Mapping[str, Mapping[str, P
         if contender == PLAIN:
             continue
         ratios = {condition: step.step_s / plain[condition].step_s for condition, step in steps.items()}
-        result.contenders |= summary({f"{title}, times {baseline}: {contender}": ratios})
+        result.ratios_by_condition |= summary({f"{title}, times {baseline}: {contender}": ratios})
         name = f"{title}: {contender} / {baseline}"
         result.ratios[name] = spread(ratios[WHOLE_PRICE])
         if (goal := goal_of(setup, contender, plain[WHOLE_PRICE].step_s)) is not None:

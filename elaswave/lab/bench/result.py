@@ -110,6 +110,7 @@ class Result:
     config: dict[str, Any]
     contenders: dict[str, Metrics] = field(default_factory=dict)  # name -> metric, with its unit as a suffix -> spread
     ratios: dict[str, Spread] = field(default_factory=dict)
+    ratios_by_condition: dict[str, Metrics] = field(default_factory=dict)  # name -> assumed condition -> spread
     targets: list[Target] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)  # what a reader must know to judge the figures
     compact: bool = False  # people see only medians, because there are many
@@ -143,13 +144,16 @@ def as_json(result: Result, on: Mapping[str, Any]) -> str:
     medians = {name: values.median for name, values in result.ratios.items()}
     values |= {"machine": on, "ratios": medians, "ratio_spreads": values["ratios"]}
     del values["compact"]  # which is about tables
+    if not result.ratios_by_condition:
+        del values["ratios_by_condition"]
     return json.dumps(for_json(values), allow_nan=False)
 
 
 def as_table(result: Result) -> RenderableType:
     parts: list[RenderableType] = []
     if result.contenders:
-        parts += _medians(result) if result.compact else [_figures(result)]
+        parts += _medians(result.bench, result.contenders) if result.compact else [_figures(result)]
+    parts += _medians(result.bench, result.ratios_by_condition)
     if result.ratios:
         rows = [(name, str(values)) for name, values in result.ratios.items()]
         parts.append(_table("ratios of paired repetitions", ("ratio", "value"), rows))
@@ -183,7 +187,7 @@ def _figures(result: Result) -> Table:
     return table
 
 
-def _medians(result: Result) -> list[RenderableType]:
+def _medians(bench: str, rows: Mapping[str, Metrics]) -> list[RenderableType]:
     """A table for each run of contenders that have the same metrics, and the same word before a colon if any."""
 
     def kind(item: tuple[str, Metrics]) -> tuple[str, tuple[str, ...]]:
@@ -191,11 +195,11 @@ def _medians(result: Result) -> list[RenderableType]:
 
     return [
         _table(
-            f"{group or result.bench}: medians",
+            f"{group or bench}: medians",
             ("contender", *(metric.replace("_", " ") for metric in metrics)),
             [(name.rpartition(": ")[2], *(_digits(of[metric].median) for metric in metrics)) for name, of in members],
         )
-        for (group, metrics), members in groupby(result.contenders.items(), kind)
+        for (group, metrics), members in groupby(rows.items(), kind)
     ]
 
 
