@@ -5,9 +5,12 @@ from collections.abc import Mapping
 from contextlib import ExitStack
 from multiprocessing.connection import Connection
 
+import pytest
+
 from elaswave.base.clock import Deadline
 from elaswave.control.detector import Timeouts
-from elaswave.lab.bench.forked import FORK, Child
+from elaswave.errors import BenchError
+from elaswave.lab.bench.forked import FORK, Child, run_ranks
 from elaswave.lab.bench.miniature import local_node
 from elaswave.launch.worker.node_client import NodeClient
 
@@ -55,3 +58,15 @@ def test_workers_join_complain_and_leave():
         assert told(first) == told(second) == ["connections to rank 1 broke", (0, 1)]
         assert [told(second), told(second)] == [(True, True), "closed"]
         assert [told(first), told(first)] == [(0,), "closed"]
+
+
+def test_a_worker_that_joins_a_failed_job_is_told_why_it_has_failed():
+    def join(_):
+        os.environ.update(environment)
+        client = NodeClient.connect(deadline=Deadline(WAIT_S))
+        client.join(address={}, config_digest="c", versions={}, deadline=Deadline(WAIT_S))
+
+    with local_node("late", 2, Timeouts(wait_for_workers_s=0.1, suspicion_s=WAIT_S)) as environment:
+        for _ in range(2):  # the second one surely comes after the failure
+            with pytest.raises(BenchError, match=r"LaunchError: the job has waited 0\.1 s for workers"):
+                run_ranks(1, join, 3 * WAIT_S)

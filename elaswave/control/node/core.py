@@ -323,7 +323,7 @@ class NodeCore:
         self.coordinator = None
         self.failover.searching = False
         turn = next((turn for turn, kind in msg.ERRORS.items() if isinstance(error, kind)), msg.Turn.ENDED)
-        self.workers.turn_away(now, msg.Turned(turn=turn, reason=str(error)))
+        self.workers.end_with(now, msg.Turned(turn=turn, reason=str(error)))
         self._pass_on_worker_actions(now)
         self.actions.append(primary.RecordEvent(Error, message=str(error), ended=True))
 

@@ -96,6 +96,7 @@ class NodeWorkers:
     _last_members: dict[int, str] = field(default_factory=dict)  # by local rank
     _reported_num_starting: int = 0
     _node_as_member: msg.WorkerRecord | None = None  # see `announce`
+    _end: msg.Turned | None = None  # see `end_with`
     _view: View | None = None
     _first_epochs: dict[str, int] = field(default_factory=dict)  # in which this node has seen each member of that view
     _main: str = ""  # see `msg.Report` for these two
@@ -238,6 +239,8 @@ class NodeWorkers:
     def _on_ready(self, now: float, worker: Worker) -> None:
         if self.finished or self.leaving:
             self._dismiss(now, worker)
+        elif self._end is not None:
+            self.turn_away(now, replace(self._end, worker_id=worker.worker_id))
         elif worker.spare:
             self.actions.append(
                 RecordEvent(Spare, what="ready", pid=worker.pid, worker_id=worker.worker_id, local_rank=None)
@@ -476,6 +479,11 @@ class NodeWorkers:
             self.actions.append(MarkInterrupted(range(first_epoch, view.epoch)))
         known = self._first_epochs
         self._first_epochs = {worker_id: known.get(worker_id, view.epoch) for worker_id in view.worker_ids()}
+
+    def end_with(self, now: float, turned: msg.Turned) -> None:
+        """The job has ended for this node: turn away its workers, and each one that asks to join later."""
+        self._end = turned
+        self.turn_away(now, turned)
 
     def turn_away(self, now: float, turned: msg.Turned) -> None:
         """Ask a worker, or every worker, to stop for good; one that is fenced is killed if it doesn't."""
