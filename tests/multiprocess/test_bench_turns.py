@@ -2,15 +2,20 @@
 
 import argparse
 import os
+import signal
 import time
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from itertools import pairwise
+from unittest.mock import Mock
 
 import pytest
 
 from elaswave.errors import BenchError
 from elaswave.lab.bench import overhead
+from elaswave.lab.bench.forked import START_TIMEOUT_S, run_ranks
 from elaswave.lab.bench.overhead import BARE, DDP, EXACT, FAST, ONE_F_ONE_B, ZERO
+from elaswave.lab.bench.result import PROGRESS
+from elaswave.lab.bench.standstill import Usage, failing_at_standstill, has_moved
 from elaswave.lab.bench.turns import Contender, take_turns
 
 REPETITIONS = 3
@@ -57,6 +62,37 @@ def test_a_contender_that_fails_is_named():
     with pytest.raises(BenchError, match=r"b failed") as raised:
         take_turns({"a": contender(Stamping), "b": contender(Failing)}, workers=2, steps=1, repetitions=1)
     assert "no such luck" in str(raised.value)
+
+
+def test_a_contender_that_stands_still_is_named():
+    def bench(_):  # in a fork, as pytest has an alarm of its own
+        with ExitStack() as stack:
+
+            def write(line):
+                if line.endswith("starting b\n"):
+                    stack.enter_context(failing_at_standstill(PROGRESS, look_s=0.05))
+
+            PROGRESS.begin(Mock(write=write))
+            contenders = {"a": contender(Stamping), "b": contender(lambda _: signal.pause())}
+            take_turns(contenders, workers=2, steps=1, repetitions=1)
+
+    with pytest.raises(BenchError, match=r"nothing has moved for 0\.6 s; the bench was at: starting b"):
+        run_ranks(1, bench, 200)
+
+
+def test_work_is_a_movement_and_heartbeats_are_none():
+    before = dict.fromkeys(range(60), Usage(0.0, 0))
+    assert not has_moved(before, dict.fromkeys(before, Usage(0.03, 9000)))
+    assert has_moved(before, dict.fromkeys(before, Usage(0.3, 0))), "many share few cores"
+    for change in {0: Usage(1.0, 0)}, {0: Usage(0.0, 1 << 22)}, {60: Usage(0.0, 0)}:
+        assert has_moved(before, before | change)
+
+
+def test_a_node_waits_for_a_contender_that_starts_late(monkeypatch):
+    node = Mock(return_value=nullcontext({}))
+    monkeypatch.setattr(overhead.trainers, "local_node", node)
+    with overhead.contender(EXACT, overhead.workload(None), 2, in_parts=False).service():
+        assert node.call_args.args[2].wait_for_workers_s > len(overhead.CONTENDERS) * START_TIMEOUT_S
 
 
 def measured(tmp_path, *words):

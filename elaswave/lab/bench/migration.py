@@ -109,7 +109,7 @@ def run(arguments: argparse.Namespace) -> Result:
     )
     PROGRESS.so_far = lambda: result
     for width in arguments.widths:
-        PROGRESS.tell(f"width {width}: starting the jobs")
+        PROGRESS.tell(f"width {width}: starting the jobs with {' and '.join(ZeroLayout)} shards")
         ranks = measure(arguments, width)
         compare(ranks)
         moves = {name: [rank["moves"][name] for rank in ranks if name in rank["moves"]] for name in CONTENDERS}

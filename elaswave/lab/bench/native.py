@@ -140,7 +140,7 @@ def run(arguments: argparse.Namespace) -> Result:
         _compare_with_published(result)
         return result
     for setup in setups:
-        PROGRESS.tell(f"recording {_title(setup)}")
+        PROGRESS.tell(f"recording {_title(setup)}: {', '.join([PLAIN, *arguments.numerics])}")
         add_played(result, setup, record(setup, conditions_of(speeds), [PLAIN, *arguments.numerics]))
     assumed = " ".join(f"{_option(name)} {value:g}" for name, value in asdict(speeds).items())
     result.notes += [*METHOD, f"Assumed: {assumed}"]

@@ -223,6 +223,8 @@ class Progress:
         self._clock = clock
         self._out: TextIO | None = None
         self._begun_s = self._paid_s = 0.0
+        self.latest = ""  # also if it wasn't printed
+        self.num_told = 0
         self.so_far: Callable[[], Result] | None = None
 
     def begin(self, out: TextIO) -> None:
@@ -234,13 +236,15 @@ class Progress:
     def end(self) -> None:
         self._out = self.so_far = None
 
-    def tell(self, what: str) -> None:
+    def tell(self, what: str, *, always: bool = False) -> None:
         """Print what is done next, unless there have been too many lines lately."""
+        self.latest = what
+        self.num_told += 1
         now = self._clock.monotonic()
         paid_s = max(self._paid_s, now - LINES * EVERY_S) + EVERY_S
-        if self._out is None or paid_s > now:
+        if self._out is None or (paid_s > now and not always):
             return
-        self._paid_s = paid_s
+        self._paid_s = min(paid_s, now)
         self._out.write(f"[{now - self._begun_s:6.0f} s] {what}\n")
         self._out.flush()
 

@@ -6,6 +6,8 @@ import tempfile
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
+from datetime import timedelta
 from functools import partial
 from itertools import count
 from typing import Any
@@ -47,9 +49,11 @@ from elaswave.state.numerics.threads import pin_threads
 def node_service(name: str, config: Config, workers: int) -> Iterator[Mapping[str, str]]:
     """A job's node and a folder for its events; yields the workers' environment. Call it before there are threads."""
     run_id = "bench-" + "".join(letter if letter.isalnum() else "-" for letter in name)
+    # Its workers come only when all earlier contenders have started, for which the bench has its own deadline.
+    timeouts = replace(Timeouts.from_settings(config.elasticity), wait_for_workers_s=timedelta(days=1).total_seconds())
     with (
         tempfile.TemporaryDirectory(prefix="elaswave-bench-") as folder,
-        local_node(run_id, workers, Timeouts.from_settings(config.elasticity)) as environment,
+        local_node(run_id, workers, timeouts) as environment,
     ):
         yield {**environment, RUN_FOLDER_VARIABLE: folder, FOLLOWED_VARIABLE: "1"}
 

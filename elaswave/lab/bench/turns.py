@@ -11,7 +11,7 @@ from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass
 from functools import partial
 from statistics import fmean
-from typing import Protocol
+from typing import Any, Protocol
 
 from elaswave.errors import BenchError
 from elaswave.lab.bench.forked import START_TIMEOUT_S, Rank, run_ranks
@@ -19,6 +19,8 @@ from elaswave.lab.bench.result import PROGRESS, Measured, Result, complete
 
 WARM_UP_STEPS = 1
 BLOCK_TIMEOUT_S = 60.0
+STARTS = "starts"
+COMPUTES = "computes"
 
 Lap = dict[str, float | None]
 Service = Callable[[], AbstractContextManager[Mapping[str, str]]]
@@ -59,16 +61,20 @@ def take_turns(
     timeout_s = len(names) * (START_TIMEOUT_S + repetitions * BLOCK_TIMEOUT_S)
     measured: dict[str, dict[str, list[float]]] = {name: {} for name in names}
 
-    def heard(values: list[Lap | None]) -> None:
-        if block := {rank: lap for rank, lap in enumerate(values) if lap is not None}:
-            metrics = measured[names[min(block) // workers]]
-            for metric, value in merged(list(block.values())).items():
-                metrics.setdefault(metric, []).append(value)
+    def heard(values: list[Any]) -> None:
+        """Only the workers of one contender tell something: what they are about to do, or their laps."""
+        told = {rank: value for rank, value in enumerate(values) if value is not None}
+        name = names[min(told) // workers]
+        if STARTS in values:
+            PROGRESS.tell(f"starting {name}", always=True)
+        elif COMPUTES in values:
             done = sum(len(of["step_ms"]) for of in measured.values() if of)
-            PROGRESS.tell(f"{done} of {repetitions * len(names)} blocks of steps")
+            PROGRESS.tell(f"block {done + 1} of {repetitions * len(names)}: {name}")
+        else:
+            for metric, value in merged(list(told.values())).items():
+                measured[name].setdefault(metric, []).append(value)
 
     PROGRESS.so_far = None if result is None else partial(_so_far, result, measured)
-    PROGRESS.tell(f"starting {', '.join(names)}")
     with ExitStack() as services:
         environments = [services.enter_context(contender.service()) for contender in contenders.values()]
 
@@ -92,15 +98,16 @@ def _so_far(result: Callable[[Measured], Result], measured: Measured) -> Result:
 
 
 def _compute(me: Rank, start: Callable[[], TurnTaker], turn: int, turns: int, steps: int, repetitions: int) -> None:
-    for _ in range(2 * turn + 1):  # one job starts after the other
+    for _ in range(turn):  # one job starts after the other
         me.meet()
+    me.exchange(STARTS)
     trainer = start()
     trainer.steps(1)
-    for _ in range(2 * (turns - turn) - 1):
+    for _ in range(turns - turn - 1):
         me.meet()
     for repetition in range(repetitions):
         for number in random.Random(repetition).sample(range(turns), turns):
-            me.meet()
+            me.exchange(COMPUTES if number == turn else None)
             me.exchange(_block(trainer, steps) if number == turn else None)
 
 

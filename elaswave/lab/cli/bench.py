@@ -58,6 +58,7 @@ def run(argv: Sequence[str]) -> int:
     from rich.console import Console
 
     from elaswave.lab.bench.result import PROGRESS, as_json, as_table, machine
+    from elaswave.lab.bench.standstill import failing_at_standstill
 
     bench = importlib.import_module(f"elaswave.lab.bench.{args.bench}")
     options = _options(args.bench, bench.add_arguments, args.rest)
@@ -69,7 +70,8 @@ def run(argv: Sequence[str]) -> int:
     PROGRESS.tell(f"this takes about {time_left(bench.duration_s(options))} on two idle cores")
     before = {number: signal.signal(number, _stop) for number in STOPPING}
     try:
-        result = bench.run(options)
+        with failing_at_standstill(PROGRESS):
+            result = bench.run(options)
     except Stopped as stopped:  # by now the bench has ended what it had started
         stopped_by = signal.Signals(stopped.args[0])
         result = _so_far(PROGRESS.so_far, stopped_by.name)
