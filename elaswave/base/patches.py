@@ -6,6 +6,7 @@ declared in `internals.py`.
 """
 
 import ast
+import sys
 from collections.abc import Container, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -91,7 +92,8 @@ class Patch:
 
     def check(self) -> None:
         """Raise ConfigError if the installed release doesn't fit; from now on the patch counts as in use."""
-        if in_use.get(self.name) is self:
+        # An interpreter that shuts down still closes generators, but imports nothing, so every target seems missing.
+        if in_use.get(self.name) is self or sys.is_finalizing():
             return
         if problem := self.problem():
             raise self.error(problem)

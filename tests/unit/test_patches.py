@@ -108,6 +108,25 @@ def test_a_missing_target_is_one_error_with_the_release_to_install(target, monke
     assert (f"has no {target.replace(':', '.')}" in missing.found, untested.found) == (True, "torch 9.0 is not tested")
 
 
+def test_a_patch_that_is_first_used_at_shutdown_refuses_no_release():
+    code = """
+import os
+from elaswave.base.patches import Patch
+
+def batches(patch, write=os.write):
+    try:
+        yield
+    finally:
+        patch.check()
+        write(1, b"closed")
+
+unfinished = batches(Patch(name="late", reads=("types:FrameType.f_lasti",), reason="", tested="python", switch=""))
+next(unfinished)
+"""
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=120)
+    assert (done.stdout, done.stderr) == ("closed", "")
+
+
 def test_doctor_does_not_call_a_tested_torch_untested_because_it_lacks_fully_shard(monkeypatch):
     monkeypatch.setattr(doctor, "installed", lambda package: package == "torch" and "2.7.0")
     assert [finding.level for finding in doctor.patch_findings()] == ["ok"]
