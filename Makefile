@@ -12,6 +12,7 @@ ONLY ?= *
 PART ?= 1/1
 MARK ?= slow
 MATRIX ?= build/matrix
+TOOLKITS ?= build/toolkits
 CLUSTERS ?= build/clusters
 BIN := .venv/bin
 # Tools call each other by name, as mutmut calls pyrefly.
@@ -25,7 +26,7 @@ ANY_OF_ONLY = $$(echo '$(filter-out *,$(ONLY))' | sed -E 's/[, ]+/ or /g')
 COMPILE = $(BIN)/python -W ignore -m compileall -qq -j 0 -x /tests/ elaswave .venv/lib || true
 
 .DEFAULT_GOAL := help
-.PHONY: help demo check test test-jobs test-slow constraints lint docs mutants matrix clusters automodel cuda bench gpu clean
+.PHONY: help demo check test test-jobs test-slow constraints lint docs mutants matrix toolkits clusters automodel cuda bench gpu clean
 
 help:  ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1	/p' $(MAKEFILE_LIST)
@@ -60,6 +61,9 @@ mutants: .venv/.stamp-mutation  ## see whether tests notice wrong decisions; SEE
 
 matrix: .venv/.stamp-run  ## kill a worker with every engine and framework, on old and new releases; ONLY picks some
 	@PYTHONPATH=tests $(BIN)/python -m support.matrix --folder '$(MATRIX)' '$(ONLY)'
+
+toolkits: .venv/.stamp-run  ## kill the main worker of each toolkit that the manual lists, with its own pins; ONLY picks some
+	@PYTHONPATH=tests $(BIN)/python -m toolkits --folder '$(TOOLKITS)' '$(ONLY)'
 
 clusters: .venv/.stamp-dev  ## run the recipes under a real Slurm, S3 server, kube-apiserver and FUSE mounts, as root; ONLY picks some
 	@PYTHONPATH=tests $(BIN)/python -m support.clusters --folder '$(CLUSTERS)' '$(ONLY)'

@@ -10,6 +10,7 @@ import torch
 from packaging.specifiers import SpecifierSet
 from support.matrix.environments import ENVIRONMENTS, ROOT
 from support.matrix.jobs import JOBS
+from toolkits.catalog import TOOLKITS
 from torch.distributed.fsdp import fully_shard
 
 import elaswave as ew
@@ -55,6 +56,12 @@ def test_the_matrix_has_every_python_and_the_manual_every_cell():
     for job in JOBS:
         cells = ("refused" if job in environment.refuses else "passed" for environment in ENVIRONMENTS)
         assert f"| job: {job} | {' | '.join(cells)} |" in manual
+
+
+def test_the_manual_lists_exactly_the_toolkits_and_releases_that_are_run():
+    table = (ROOT / "docs/starting.md").read_text().partition("\n| toolkit | release |")[2].partition("\n\n")[0]
+    listed = re.findall(r"^\| (.+?) \| (.+?) \|", table, re.MULTILINE)
+    assert listed == [(toolkit.name, toolkit.release) for toolkit in TOOLKITS]
 
 
 @pytest.mark.parametrize("version", ["2.7.0", "2.12.1+cu130", "2.17.0a0+git1234", "3.0.0"])

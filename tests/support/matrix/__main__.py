@@ -2,11 +2,11 @@
 
 # ruff: noqa: T201
 
-import argparse
 import shutil
 import sys
 from pathlib import Path
 
+from support.matrix.arguments import read_arguments
 from support.matrix.environments import ENVIRONMENTS, Environment, SetupError, install, releases
 from support.matrix.jobs import JOBS, JobFailure
 
@@ -38,14 +38,7 @@ def table(columns: dict[str, dict[str, str]]) -> str:
 
 def main() -> int:
     known = [*(environment.name for environment in ENVIRONMENTS), *JOBS]
-    parser = argparse.ArgumentParser(prog="make matrix", description=__doc__)
-    parser.add_argument("--folder", type=Path, required=True, help="of the environments, which are used again")
-    parser.add_argument("only", nargs="*", help=f"environments and jobs, by default all: {' '.join(known)}")
-    arguments = parser.parse_args()
-    only = set(" ".join(arguments.only).replace(",", " ").split()) - {"*"}
-    if unknown := only.difference(known):
-        parser.error(f"ONLY has {', '.join(sorted(unknown))}; choose from: {' '.join(known)}")
-    parent = arguments.folder.absolute()
+    parent, only = read_arguments("make matrix", __doc__, known)
     jobs = [name for name in JOBS if name in only] or [*JOBS]
     columns = {}
     for environment in [environment for environment in ENVIRONMENTS if environment.name in only] or ENVIRONMENTS:

@@ -1,5 +1,6 @@
 """The environments of the matrix: a few that cover the corners of what `pyproject.toml` accepts."""
 
+import functools
 import shutil
 import subprocess
 import sys
@@ -22,7 +23,9 @@ class Environment:
     name: str
     python: str
     from_conda: tuple[str, ...] | None = None  # packages of conda-forge beside Python; None for a plain venv
+    extras: tuple[str, ...] = EXTRAS
     pins: tuple[str, ...] = ()
+    overrides: tuple[str, ...] = ()  # in place of what any package requires
     resolution: str = "highest"
     refuses: tuple[str, ...] = ()  # jobs that can't work there
 
@@ -52,11 +55,12 @@ def install(environment: Environment, parent: Path) -> Path:
             _call(_conda(), "create", "-y", "-p", folder, "--override-channels", "-c", "conda-forge", *packages)
     pip_install = uv, "pip", "install", f"--python={python}"
     # As requirements of their own, so that "lowest-direct" takes the lower bounds that the file names.
-    requirements = "-r", ROOT / "pyproject.toml", *(f"--extra={extra}" for extra in EXTRAS), *environment.pins
-    _call(*pip_install, f"--resolution={environment.resolution}", *requirements)
-    with tempfile.TemporaryDirectory() as built:
-        _call(uv, "build", f"--python={python}", f"--out-dir={built}", ROOT)  # the wheel is made from the sdist
-        _call(*pip_install, "--no-deps", "--reinstall", "--compile-bytecode", *Path(built).glob("*.whl"))
+    requirements = "-r", ROOT / "pyproject.toml", *(f"--extra={extra}" for extra in environment.extras)
+    overrides = folder / "overrides.txt"
+    overrides.write_text("\n".join(environment.overrides))
+    options = f"--resolution={environment.resolution}", f"--overrides={overrides}"
+    _call(*pip_install, *options, *requirements, *environment.pins)
+    _call(*pip_install, "--no-deps", "--reinstall", _wheel(uv, python, environment.python))
     return folder
 
 
@@ -67,6 +71,20 @@ def releases(folder: Path) -> dict[str, str]:
         "print(platform.python_version(), *map(version, sys.argv[1:]))"
     )
     return dict(zip(("Python", *REPORTED), _call(folder / "bin/python", "-c", program, *REPORTED).split(), strict=True))
+
+
+def _wheel(uv: Path, python: Path, release: str) -> Path:
+    """The wheel of the checkout, made from its sdist, once for each release of Python."""
+    folder = Path(_scratch().name) / release
+    if not any(folder.glob("*.whl")):
+        _call(uv, "build", f"--python={python}", f"--out-dir={folder}", ROOT)
+    return next(folder.glob("*.whl"))
+
+
+@functools.cache
+def _scratch() -> tempfile.TemporaryDirectory:
+    """A folder that lasts as long as this process."""
+    return tempfile.TemporaryDirectory()
 
 
 def _uv(parent: Path) -> Path:

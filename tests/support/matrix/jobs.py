@@ -3,8 +3,10 @@
 import math
 import os
 import re
+import signal
 import subprocess
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -28,6 +30,13 @@ class JobFailure(Exception):
 def call(environment: Path, folder: Path, words: Sequence[str], **variables: str) -> tuple[int, str]:
     """Run `elaswave WORDS` of an environment in a new folder; returns its status and output, which stays there."""
     folder.mkdir(parents=True)
+    return call_command(environment, folder, ["elaswave", *words], TIMEOUT_S, variables)
+
+
+def call_command(
+    environment: Path, folder: Path, words: Sequence[str], timeout_s: float, variables: Mapping[str, str]
+) -> tuple[int, str]:
+    """Run any command of an environment in a folder; returns its status and output, which stays there."""
     variables = {
         **os.environ,
         "PATH": f"{environment / 'bin'}{os.pathsep}{os.environ['PATH']}",
@@ -37,25 +46,30 @@ def call(environment: Path, folder: Path, words: Sequence[str], **variables: str
     }
     variables.pop("PYTHONDONTWRITEBYTECODE", None)  # each process would compile torch anew
     log = folder / "output.log"
-    command = [environment / "bin/elaswave", *words]
+    command = [environment / "bin" / words[0], *words[1:]]
     with log.open("w") as output:
-        process = subprocess.Popen(command, cwd=folder, env=variables, stdout=output, stderr=subprocess.STDOUT)
+        process = subprocess.Popen(
+            command, cwd=folder, env=variables, stdout=output, stderr=subprocess.STDOUT, start_new_session=True
+        )
     try:
-        process.wait(TIMEOUT_S)
+        process.wait(timeout_s)
     except subprocess.TimeoutExpired:
-        raise JobFailure(f"has not ended within {TIMEOUT_S} s; see {log}") from None
+        raise JobFailure(f"has not ended within {timeout_s} s; see {log}") from None
     finally:
         _end(process)
     return process.returncode, log.read_text(errors="replace")
 
 
 def _end(process: subprocess.Popen) -> None:
-    process.terminate()
-    try:
+    """End a command that still runs, and its children: that of a toolkit passes no signal on to its torchrun."""
+    if process.poll() is not None:
+        return
+    os.killpg(process.pid, signal.SIGTERM)
+    with suppress(subprocess.TimeoutExpired):
         process.wait(STOP_TIMEOUT_S)
-    except subprocess.TimeoutExpired:
-        process.kill()
-        process.wait()
+    with suppress(ProcessLookupError):
+        os.killpg(process.pid, signal.SIGKILL)
+    process.wait()
 
 
 def succeed(environment: Path, folder: Path, words: Sequence[str], **variables: str) -> str:

@@ -1,0 +1,15 @@
+model_name_or_path: model
+stage: sft
+do_train: true
+finetuning_type: lora
+dataset: sums
+template: qwen
+per_device_train_batch_size: 2
+learning_rate: 0.001
+max_steps: 12
+save_steps: 4
+logging_steps: 1
+output_dir: out
+overwrite_output_dir: true
+report_to: none
+use_cpu: true
