@@ -91,9 +91,11 @@ NOT_RELIED_ON = {
     "state/checkpoint/tensors.py": "torch.distributed.checkpoint._fsspec_filesystem:FsspecReader",
     "state/states.py": "_foreach_clone",
     "script/loop/shared_batches.py": "_c10d_functional",
-    "script/variables/structure.py": (
-        "_cython_ _collections _io _libs _thread _multiprocessing _distributed _profiler _abc _lru_cache_wrapper _json "
-        "_struct _regex _ArrayFunctionDispatcher _global_ _hooks"
+    "script/variables/library_objects.py": "_queue _weakrefset _frozen_importlib",
+    "script/variables/structure.py": "_collections _io _libs _global_ _hooks",
+    "script/variables/kinds.py": (
+        "_cython_ _thread _multiprocessing _distributed _profiler _abc _lru_cache_wrapper _json "
+        "_struct _regex _ArrayFunctionDispatcher"
     ),
 }
 SUBCLASSES = ("transformers", "accelerate", "lightning.trainer", "lightning.fabric", "lightning.sharded", "trl.server")
