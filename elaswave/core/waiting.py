@@ -45,6 +45,7 @@ class ReplacementWait:
     def __init__(self, member: "Member", survivors: Callable[[], Group], patience_s: float | None = None) -> None:
         self._member = member
         self._survivors = survivors
+        self.on_review: Callable[[Review], None] = lambda _: None  # all survivors call it, so it may be collective
         self._patience_s = patience_s
         self._since_s = None if patience_s is None else member.recorder.clock.monotonic()
         self._informs_user = False  # it has waited longest; the first worker may be a replacement that came meanwhile
@@ -63,7 +64,9 @@ class ReplacementWait:
 
     def review(self, reason: str, *, is_coming: bool = True) -> Review:
         """Collective; raises PeerLost. `reason`: for what the survivors need further workers."""
-        return self._review(reason, is_coming=is_coming, is_leaving=self._member.client.is_leaving)
+        review = self._review(reason, is_coming=is_coming, is_leaving=self._member.client.is_leaving)
+        self.on_review(review)
+        return review
 
     def review_between_steps(self, reason: str, *, is_coming: bool = True) -> Review:
         """For a wait that no stop ends, as the step boundary lets workers leave. By default a new node may join."""

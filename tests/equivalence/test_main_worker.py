@@ -116,12 +116,6 @@ def test_agents_and_supervisors_start_successors(supervisor, job: TrainJob, star
     assert files_in(tmp_path) == healthy(starter, "own"), job.story()
 
 
-@slow
-def test_without_restarts_the_job_learns_at_once_that_none_comes(job: TrainJob, tmp_path):
-    agent = job.torchrun(2, command=[SCRIPT, "own", str(tmp_path), "batch-2"], restarts=0)
-    job.wait_output(agent, "rank 1 takes over: it lacks what the script has set up")
-
-
 def test_a_survivor_takes_over_at_once_if_the_script_asks_only_later(starter, healthy, tmp_path):
     run(starter, tmp_path, "own", "lazy", "before-step-3", "before-end", workers=3, replace=False)
     assert files_in(tmp_path) == healthy(starter, "own", "lazy")
@@ -136,7 +130,34 @@ def test_so_it_does_without_a_successor_in_the_frameworks(kind, warm, healthy, t
     assert not (tmp_path / "run/succession").exists()
 
 
-def test_nobody_waits_for_a_successor_that_does_not_come(starter, tmp_path):
-    """The survivor takes over, and fails for lack of the log, which it says before."""
-    with pytest.raises(Exception, match=r"(?s)rank 1 takes over: it lacks what the script has set up.*NoneType"):
-        run(starter, tmp_path, "own", "batch-3", replace=False)
+@slow
+@pytest.mark.parametrize(("kind", "place"), [("own", "batch-6"), ("own", "before-step-7"), ("sharded", "batch-3")])
+def test_without_a_successor_all_restart_and_name_what_is_left_out(kind, place, job, starter, healthy, tmp_path):
+    (tmp_path / "out").mkdir()
+    agent = job.torchrun(2, command=[SCRIPT, kind, str(tmp_path / "out"), place], restarts=0)
+    assert job.ended(agent) == 0, job.story()
+    printed = job.output(agent)
+    assert "the job goes back to the checkpoint" in printed
+    log, expected = files_in(tmp_path)["log"], healthy(starter, kind)["log"]
+    step = place.rpartition("-")[2]
+    left_out = (f"gradient-{step} ", f"step-{step} ") if f"in step {step} is left out" in printed else ()
+    assert {line for line in {*log} ^ {*expected} if not line.startswith(left_out)} == set(), printed
+
+
+@slow
+def test_when_its_node_is_gone_the_last_worker_restarts_as_the_main_one(job: TrainJob, starter, healthy, tmp_path):
+    (tmp_path / "out").mkdir()
+    command = [SCRIPT, "own", str(tmp_path / "out"), "node", "batch-6"]
+    agents = [job.torchrun(1, "2", command=command)]
+    job.wait("node")
+    agents.append(job.torchrun(1, "2", command=command))
+    assert [job.ended(agent) for agent in agents] == [-9, 0], job.story()
+    assert files_in(tmp_path)["log"][-1] == healthy(starter, "own")["log"][-1], job.story()
+
+
+@slow
+def test_without_a_successor_after_the_training_the_job_saves_and_ends(job: TrainJob, tmp_path):
+    agent = job.torchrun(2, command=[SCRIPT, "own", str(tmp_path), "before-end"], restarts=0)
+    assert job.ended(agent) == 1, job.story()
+    assert "To resume from the newest checkpoint" in job.output(agent)
+    assert "NoneType" not in job.output(agent)

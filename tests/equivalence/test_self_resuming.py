@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from support.torchrun_job import TrainJob
 from support.training import ROOT, fault
+from support.warm import TORCHRUN_FRAMEWORKS
 
 from elaswave.launch.seal import history
 
@@ -23,11 +24,12 @@ def train(folder: Path, kind: str, *words: str, epochs: int = 4, faults: str = "
         (folder / "faults.toml").write_text(faults)
         variables["ELASWAVE_FAULTS"] = str(folder / "faults.toml")
     with closing(TrainJob(folder / "job", variables)) as job:
+        options["launcher"] = TORCHRUN_FRAMEWORKS
         agent = job.torchrun(2, command=[SCRIPT, kind, str(folder / "out"), str(epochs), *words], **options)
         assert job.ended(agent, 300) == 0, job.story()
         assert not (job.folder / "runs/latest" / history.FOLDER).exists()
         printed = job.output(agent)
-    assert printed.count("died: SIGKILL") == faults.count("[[fault]]"), printed
+    assert printed.count("died: SIGKILL") == faults.count("[[fault]]") + str(words).count("dies"), printed
     assert "is not replaced any more" not in printed, printed
     return printed
 
@@ -70,3 +72,43 @@ def test_a_setup_that_fails_without_the_checkpoints_gets_them(healthy, tmp_path)
     printed = train(tmp_path, "trainer", "strict", faults=fault([0], "forward", 10))
     assert result_in(tmp_path) == healthy("trainer"), printed
     assert "finds the files that this job has written, as others have failed without them" in printed
+
+
+@pytest.mark.parametrize(
+    ("words", "restarts", "step"),
+    [(["moody"], 9, 10), pytest.param([], 0, 10, marks=slow), pytest.param([], 0, 9, marks=slow)],
+)
+def test_if_no_successor_can_join_all_restart_from_the_last_step(words, restarts, step, healthy, tmp_path):
+    """The job's checkpoint lies beside the script's own file."""
+    beside = {"ELASWAVE_CHECKPOINT_FOLDER": str(tmp_path / "out")}
+    printed = train(
+        tmp_path, "accelerate", *words, faults=fault([0], "forward", step), restarts=restarts, environment=beside
+    )
+    assert result_in(tmp_path) == healthy("accelerate"), printed
+    assert f"the job goes back to the checkpoint of step {step - 1}" in printed
+    assert (tmp_path / f"out/step-{step - 1:08d}").exists()
+    assert "Decide by" not in printed
+
+
+@slow
+@pytest.mark.parametrize(("words", "restarts"), [("dies-in-save", 0), ("dies-at-end", 0), ("dies-in-save moody", 9)])
+def test_so_they_do_outside_of_steps(words, restarts, healthy, tmp_path):
+    printed = train(tmp_path, "accelerate", *words.split(), restarts=restarts)
+    assert result_in(tmp_path) == healthy("accelerate"), printed
+    assert "the job goes back to the checkpoint" in printed
+
+
+@slow
+def test_so_they_do_in_the_trainer(healthy, tmp_path):
+    printed = train(tmp_path, "trainer", faults=fault([0], "forward", 10), restarts=0)
+    assert result_in(tmp_path) == healthy("trainer"), printed
+    assert "the job goes back to the checkpoint" in printed
+
+
+@slow
+def test_a_line_warns_a_new_job_that_resumes_from_both_checkpoints(tmp_path):
+    variables = {f"ELASWAVE_CHECKPOINT_{name}": value for name, value in (("EVERY_STEPS", "4"), ("RESUME", "auto"))}
+    variables["ELASWAVE_CHECKPOINT_FOLDER"] = str(tmp_path / "saved")
+    train(tmp_path, "accelerate", epochs=2, environment=variables)
+    printed = train(tmp_path, "accelerate", epochs=5, environment=variables)
+    assert f"the script has opened {tmp_path}/out/last.pt, which the run of this checkpoint has written" in printed

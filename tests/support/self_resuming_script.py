@@ -2,9 +2,11 @@
 
 Arguments: `accelerate` or `trainer`, the folder for the files, the epochs, and further words:
 `strict` refuses a folder that has files but no checkpoint; with `moody`, no successor of a running job can join.
+With `dies-in-save` or `dies-at-end`, the first main process is killed there.
 """
 
 import os
+import signal
 import sys
 from pathlib import Path
 
@@ -21,6 +23,11 @@ inputs = torch.randn(32, 4)
 def is_moody():
     is_restart = Path(os.environ["ELASWAVE_RUN_FOLDER"], "going_back.json").exists()
     return "moody" in WORDS and "ELASWAVE_SUCCESSOR" in os.environ and not is_restart
+
+
+def die_at(place):
+    if place in WORDS and "ELASWAVE_SUCCESSOR" not in os.environ:
+        os.kill(os.getpid(), signal.SIGKILL)
 
 
 def with_accelerate():
@@ -48,8 +55,10 @@ def with_accelerate():
                 average["steps"] += 1
         accelerator.wait_for_everyone()
         if accelerator.is_main_process:
+            die_at("dies-in-save" if epoch == 1 else "")
             torch.save({"model": model.state_dict(), "average": average, "epochs": epoch + 1}, OUT / "last.pt")
     if accelerator.is_main_process:
+        die_at("dies-at-end")
         (OUT / "result").write_text(f"{average['steps']} {average['weight'].tolist()} {model.weight.tolist()}")
     accelerator.end_training()
 

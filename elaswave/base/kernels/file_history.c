@@ -106,6 +106,8 @@ static bool test_filter(const char *text, size_t length, bool adds) {
     return is_in;
 }
 
+int elaswave_history_has_read(const char *full) { return test_filter(full, strlen(full), false); }
+
 static void note_read(const char *full) {
     static long long num_reads;
     if (++num_reads > READS_MAX) {

@@ -307,7 +307,7 @@ class NodeWorkers:
         return self._awaited is not None and self._awaited.local_rank == local_rank
 
     def give_up_successor(self) -> None:
-        """The successor that this node was to start doesn't come: a survivor must take over."""
+        """The successor that this node was to start doesn't come, and nobody must wait for it."""
         if self._awaited is not None:
             self._no_successor_for = self._awaited.main
             self._awaited = None

@@ -183,6 +183,9 @@ class LocalWorkers:
 
     def _handle_exit(self, rank: Rank, exit_code: int) -> None:
         report = self.ranks.exit_report(rank) if exit_code else None
+        if exit_code == EXIT_DIFFERS and report is not None and _is_unfit_successor(rank, report):
+            self._give_up_successor(rank, report)
+            return
         worker_end = self._worker_end_of(rank, exit_code, report)
         decision = decide(worker_end, rank.history, self._max_restarts)
         rank.history = decision.history
@@ -219,6 +222,13 @@ class LocalWorkers:
         if decision.delay_s:
             agent_log.warning("local rank %d is crash-looping; restart in %.1f s", rank.local_rank, decision.delay_s)
         self._check_rank(rank)
+
+    def _give_up_successor(self, rank: Rank, report: ExitReport) -> None:
+        """Keep its rank for the restart of all workers that follows. The cause need not lie in the script."""
+        what = report.error.partition(". ")[0]
+        self.ranks.warn(f"the main worker's successor can't join, as it {what}")
+        rank.successor_variables = {}
+        self.ranks.restart(rank)
 
     def _choose_next_process(self, rank: Rank) -> None:
         """No spare can replace a worker that has run the script's setup as the main one."""
@@ -291,6 +301,7 @@ class LocalWorkers:
                 self._handle_exit(rank, exit_code)
             else:
                 self._choose_next_process(rank)
+                rank.failed_setups = 0
                 rank.restart_at_s = SYSTEM.monotonic()
 
     def restart_all(self, service: "NodeService") -> None:
@@ -338,6 +349,10 @@ class LocalWorkers:
         self.ranks.logs.stop()
         self._program.close()
         seal.remove_abandoned_folders()
+
+
+def _is_unfit_successor(rank: Rank, report: ExitReport) -> bool:
+    return bool(rank.successor_variables) and report.lacks_state and not report.is_faulty
 
 
 def _has_failed_in_setup(rank: Rank, exit_code: int, report: ExitReport | None) -> bool:

@@ -10,8 +10,9 @@ import ctypes
 import hashlib
 import os
 import shutil
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
+from itertools import islice
 from pathlib import Path
 
 from elaswave.base import outages
@@ -37,6 +38,7 @@ FOLDER = ".file_history"  # in the first run folder
 PAST_VARIABLE = "ELASWAVE_SEAL_PAST"  # for child programs: the number of begun trainings, and that folder
 PRESENT_VARIABLE = "ELASWAVE_SEAL_PRESENT"  # processes before this one have failed in their setup
 FILTER_BYTES = 128 << 10
+WRITTEN_MAX = 1000  # paths that a checkpoint names
 SEES_PRESENT = (
     "a new worker finds the files that this job has written, as {why}. If the script resumes from them, it may begin "
     "at another place than the others have; see docs/new_workers.md#scripts-that-resume-by-themselves"
@@ -98,6 +100,19 @@ class FileHistory:
         self._is_in_setup = True
         self._apply()
 
+    def written_paths(self) -> list[str]:
+        """Return some of the files and folders that the present training has created or replaced."""
+        if self._folder is None:
+            return []
+        paths = _recorded_paths(self._folder / str(self._num_begun - 1))
+        return outages.attempt(lambda: [*islice(paths, WRITTEN_MAX)], list[str]())
+
+    def has_read(self, path: str) -> bool:
+        """Return whether the setup has opened this file, or one in this folder; rarely, a yes is wrong."""
+        compiled = library.load(library.FILE_HISTORY) if self.is_on else None
+        names = os.fsencode(path), os.fsencode(f"{path}/")
+        return compiled is not None and any(map(compiled.elaswave_history_has_read, names))
+
     def forget_training(self, index: int) -> None:
         """Let the next processes find what a training has written, as the job has no other state of it."""
         if self._folder is not None:
@@ -120,6 +135,13 @@ class FileHistory:
 def _why_incomplete(folder: Path) -> str:
     lost = [link.readlink() for record in folder.iterdir() if (link := record / "lost").is_symlink()]
     return f"the run folder had no room for the earlier {lost[0]}" if lost else ""
+
+
+def _recorded_paths(record: Path) -> Iterator[str]:
+    for root in (record / "old", record / "new"):
+        for folder, _, names in os.walk(root):
+            for name in names:
+                yield "".join(f"/{part[1:-1]}" for part in Path(folder, name).relative_to(root).parts)
 
 
 def _publish(folder: Path, reads: bytes) -> None:

@@ -35,7 +35,7 @@ MAIN_WORKER_QUESTIONS = Patch(
 
 ATTEMPT = "ELASWAVE_SUCCESSOR"  # set in a successor: its number among those in a row, from 1
 TRACKER_RUNS = "ELASWAVE_SUCCESSOR_RUNS"  # JSON: by training, the variables from which trackers take their runs
-ATTEMPTS_MAX = 3  # successors in a row that end before they take part; then a survivor takes over
+ATTEMPTS_MAX = 3  # successors in a row that end before they take part; then all workers restart
 
 FRAMEWORKS = ("elaswave", "accelerate", "transformers", "trl", "lightning", "pytorch_lightning", "lightning_fabric")
 """What these open on the main worker, the integrations open again in a survivor."""

@@ -16,6 +16,7 @@ from elaswave.launch.worker.arrival import launched_workers
 from elaswave.launch.worker.node_client import NodeClient
 from elaswave.links.inbox import PendingMessage
 from elaswave.script.loop import checkpoints, state
+from elaswave.script.loop.main_restart import main_restart
 from elaswave.script.loop.main_tasks import main_tasks
 from elaswave.script.loop.rank_snapshots import Meeting
 from elaswave.script.loop.succession import leader, wait_a_moment
@@ -283,6 +284,7 @@ class Boundaries:
         elif are_new_members_ready and self._has_new_members:
             self._loop.admission.welcome()
         elif self._awaits_main:
+            main_restart.between_steps(self._loop)
             if self._loop.is_main:
                 leader.invite(self._loop)
             wait_a_moment(self._loop)
@@ -368,6 +370,8 @@ class Boundaries:
         return [rank for rank in range(self._loop.corrections.workers) if rank not in present]
 
     def _save_last(self, _: bool) -> bool:
+        if self._awaits_main:
+            main_restart.between_steps(self._loop)
         checkpoints.save_last(self._loop)
         return self._workers.agree()
 

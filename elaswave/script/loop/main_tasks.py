@@ -3,7 +3,8 @@
 Scripts write `if is_main: save()`. A worker that is told "no" runs past these lines, and can't come back if the main
 worker dies in them. So it gets its answer only when the main worker is past them, too: when that has reached the next
 barrier, a place that all workers pass, such as a step, an evaluation, or the end of the script. If the main worker
-fails before, the first survivor is told "yes", or lets a successor do the task: see `succession`.
+fails before, the first survivor is told "yes", or lets a successor do the task: see `succession`, and
+`main_restart` if none comes.
 
 The main worker never waits for this. It tells the others how far it is, and answers those that it would keep waiting
 while it waits for them. So a script in which only some workers ask, or pass a barrier, can't deadlock.
@@ -35,6 +36,7 @@ from elaswave.launch.worker import successor
 from elaswave.links.mesh import POLL_MAX_S, Mesh
 from elaswave.script.loop.handover import Answer
 from elaswave.script.loop.main_progress import JOINT_TAG, REACHED_TAG, Announcer, Route, Wait, relay, route_to
+from elaswave.script.loop.main_restart import main_restart
 from elaswave.script.loop.meeting import Meetings
 from elaswave.script.loop.shared_batches import has_process_group
 from elaswave.script.loop.succession import as_successor, leader, points
@@ -55,6 +57,7 @@ WITHOUT_SETUP = (
     "`if is_main` before its first batch"
 )
 LEFT_OUT = "what only the main worker does in step {step} is left out, as its successor can't repeat that step here"
+UNDONE = "what only the main worker does {place} is left out, as no successor can join"
 
 
 _task_numbers = itertools.count()
@@ -93,6 +96,7 @@ class MainTasks:
         self._is_alone = False
         self._leads_after_training = 0  # this worker has taken over after so many trainings
         self._stands_in_for = ""  # a main worker whose tasks this one does, although a successor is coming
+        self._is_standing_in = False
         self._assisted = list[int]()  # joint tasks, by number, while this worker waited at `_last_claim_position`
         self._meetings: Meetings | None = None  # since the last training
         self._announcer = Announcer()
@@ -103,6 +107,7 @@ class MainTasks:
         self._last_loop = weakref.ref(loop)
         self._pid = os.getpid()
         loop.member.mesh.on_wait = partial(self._on_wait, loop.member.mesh)
+        loop.waiting.on_review = partial(main_restart.while_waiting, weakref.proxy(loop))
 
     # -- the answer ----------------------------------------------------------------------------------------------
 
@@ -112,6 +117,8 @@ class MainTasks:
             return False
         if as_successor.is_main:
             return not loop.status.is_computing
+        if main_restart.is_due(loop) and not self._is_standing_in:
+            return False
         if loop.ranks.catch_up.is_for_real:
             return loop.ranks.own == 0
         if loop.ranks.awaits_main and not loop.member.has_finished:
@@ -163,7 +170,8 @@ class MainTasks:
                 self._tell(LEFT_OUT.format(step=loop.member.step + 1))
             else:
                 self._stands_in_for = view.main  # this may be the last chance to save the model
-        self._warn_if_unfit()
+        if (loop := self._last_loop()) is not None:
+            self._review_setup(loop, is_of_script=loop.member.has_finished and successor.is_script_asking())
 
     def _wait_for_main(self, *, do_all_wait: bool) -> None:
         position = self._position()
@@ -275,22 +283,32 @@ class MainTasks:
         if main and main not in loop.workers.ids and not has_no_place:
             return True
         leader.close()
-        return False
+        return loop.is_main and main_restart.is_due(loop) and not loop.status.is_recomputing
 
     @contextmanager
     def standing_in(self) -> Iterator[None]:
         """For a task that no successor has done, and that all wait for."""
-        before = self._stands_in_for
+        before = self._stands_in_for, self._is_standing_in
+        self._is_standing_in = True
         self._stands_in_for = view.main if (view := self._newest_view()) else ""
         try:
             yield
         finally:
-            self._stands_in_for = before
+            self._stands_in_for, self._is_standing_in = before
 
-    def _warn_if_unfit(self) -> None:
-        loop = self._last_loop()
-        if successor.setup.has_skipped and not successor.setup.is_running and loop and self.is_main_in(loop):
-            self._tell(WITHOUT_SETUP.format(rank=loop.member.rank))
+    def _review_setup(self, loop: "Loop", *, is_of_script: bool) -> None:
+        """Say what follows if the task falls to a worker without the main one's setup; may raise LaunchError."""
+        if not successor.setup.has_skipped or successor.setup.is_running:
+            return
+        member = loop.member
+        is_first_rank = loop.is_main or (loop.ranks.catch_up.is_for_real and loop.ranks.own == 0)
+        if self.is_main_in(loop):
+            if is_of_script and main_restart.lacks_setup(member.client.newest_view):
+                main_restart.after_training(loop)
+            self._tell(WITHOUT_SETUP.format(rank=member.rank))
+        elif is_first_rank and main_restart.is_due(loop):
+            place = f"in step {member.step + 1}" if loop.is_in_step else f"after step {member.step}"
+            self._tell(UNDONE.format(place=place))
 
     def _tell(self, text: str) -> None:
         if text != self._told:

@@ -2,12 +2,15 @@
 
 from collections import Counter
 from collections.abc import Mapping
+from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from elaswave.base import omissions
 from elaswave.base.log import worker_log
 from elaswave.config import Denormals
 from elaswave.core.denormals import choose_denormals
+from elaswave.launch import seal
+from elaswave.launch.worker import successor
 from elaswave.script.loop import corrections, past_faults
 from elaswave.script.loop.past_faults import Trait
 from elaswave.script.variables.changes import format_paths, without_paths
@@ -18,8 +21,13 @@ if TYPE_CHECKING:
 
 INHERITED = ("journal", "journal_index", "skipped_paths", "causes", "values", "changes", "next_step")
 INHERITED += ("ranks", "of_first_rank", "framework_ranks", "lacks_variables")
+INHERITED += ("of_main", "written")
 """What a checkpoint says of the script; older ones lack some. `next_step` is a file of its own, see `verification`."""
 LACKS_VARIABLES = "the checkpoint lacks the script's own variables, so a resumed run has only what its replay makes"
+RESUMES_TWICE = (
+    "the script has opened {path}, which the run of this checkpoint has written. If it resumes from there and leaves "
+    "out epochs, this run counts them twice, and ends too early. Move that file away, or unset checkpoint.resume"
+)
 
 
 def state_of(loop: "Loop") -> dict[str, Any]:
@@ -123,6 +131,8 @@ def _whole_script_state(loop: "Loop") -> dict[str, Any]:
         "values": values,
         "ranks": [ranks.size or ranks.sharded.size, ranks.snapshots.for_checkpoint],
         "of_first_rank": [] if ranks.snapshots.for_checkpoint else sorted(ranks.snapshots.differing),
+        "of_main": loop.script.main_values.state() if successor.setup.has_skipped else {},
+        "written": seal.file_history.written_paths(),
         "framework_ranks": ranks.framework.stored(),
     }
 
@@ -133,6 +143,10 @@ def inherit_script_state(loop: "Loop", checkpoint: Mapping[str, Any]) -> None:
     loop.inherited_script_state = inherited
     loop.script.changes.skipped_paths.update(inherited["skipped_paths"] or ())
     loop.verification.reference = inherited["next_step"]
+    knows_place = loop.status.first_index or loop.request.after or loop.request.first_epoch
+    if checkpoint.get("loop") and loop.workers.is_first and not (loop.member.restart.request or knows_place):
+        for path in islice(filter(seal.file_history.has_read, inherited["written"] or ()), 1):
+            worker_log.warning(RESUMES_TWICE.format(path=path))
     loop.replay.inherit(inherited)
     if loop.replay.has_inherited:
         loop.inspector.causes |= Counter(inherited["causes"] or {})
@@ -151,6 +165,8 @@ def restore_script_state(loop: "Loop") -> None:
         with loop.engine.restoring_variables():
             loop.script.restore(values, tells=loop.is_main)
     loop.script.restore_older(inherited.get("changes"), tells=loop.is_main)
+    if of_main := inherited.get("of_main"):
+        loop.script.main_values.load(of_main)
     if inherited:
         loop.ranks.follow_journal(None)  # the others have still to get the state
     if (paths := inherited.get("of_first_rank")) and loop.is_main:
@@ -158,6 +174,13 @@ def restore_script_state(loop: "Loop") -> None:
     loop.ranks.framework.load(inherited.get("framework_ranks"))
     size, of_ranks = inherited.get("ranks") or (0, {})
     if of_ranks and size in (loop.ranks.size, loop.ranks.sharded.size):
-        loop.ranks.snapshots.for_checkpoint = of_ranks
+        loop.ranks.snapshots.for_checkpoint = _by_view_rank(loop, of_ranks) if size == loop.ranks.size else of_ranks
         if size == loop.ranks.size or loop.ranks.sharded.are_complete:  # otherwise when the missing ranks have come
             loop.ranks.snapshots.restore_stored()
+
+
+def _by_view_rank(loop: "Loop", of_ranks: Mapping[int, Any]) -> dict[int, Any]:
+    """After a restart, the main worker may have any rank of the view. It will change places with rank 0."""
+    view = loop.member.view
+    main_rank = (view and view.rank_of(view.main)) or 0
+    return {{0: main_rank, main_rank: 0}.get(rank, rank): values for rank, values in of_ranks.items()}

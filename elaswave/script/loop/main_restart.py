@@ -1,0 +1,127 @@
+"""If no successor of the main worker can join, all workers restart from the last step, and one as the main worker.
+
+No survivor has run what the script sets up under `if is_main`, so none is told that it is the main worker meanwhile.
+"""
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, NoReturn
+
+from elaswave.base.log import worker_log
+from elaswave.base.topology import View
+from elaswave.core.carrier import gather_json
+from elaswave.core.waiting import Review
+from elaswave.errors import LaunchError, PeerLost
+from elaswave.launch.worker import successor
+from elaswave.state.checkpoint import folders
+
+if TYPE_CHECKING:
+    from elaswave.script.loop.loop import Loop
+
+NO_SUCCESSOR = (
+    "no successor of the main worker can join, and no other worker has run the script's setup as the main one"
+)
+BEHIND_LOOP = ", with what the script has changed since its last loop, although those lines will run again"
+
+
+class MainRestart:
+    def __init__(self) -> None:
+        self._is_impossible = False  # the state can't be saved, so a survivor's attempt is its only chance
+
+    def lacks_setup(self, view: View) -> bool:
+        """Whether the job has no worker with the main one's setup, none is coming, and this one can't stand in."""
+        return self._has_skipped_setup and not view.main
+
+    @property
+    def _has_skipped_setup(self) -> bool:
+        setup = successor.setup
+        return setup.has_skipped and not (setup.needs_successor or successor.is_successor() or self._is_impossible)
+
+    def is_due(self, loop: "Loop") -> bool:
+        """On the worker that leads a training. One that is told to stop may still have to save the model."""
+        member = loop.member
+        if not self._has_skipped_setup or member.view is None or member.has_finished or member.client.is_leaving:
+            return False
+        return member.restart.is_possible and self.lacks_setup(member.client.newest_view)
+
+    def between_steps(self, loop: "Loop") -> None:
+        """Restart if that is due, also at the end of a training. Collective; raises PeerLost."""
+        if not any(gather_json(loop.workers.group, loop.is_main and self.is_due(loop))):
+            return
+        if loop.ranks.are_several:
+            loop.ranks.snapshots.collect()
+        elif loop.engine.computes_alone:
+            loop.ranks.snapshots.for_checkpoint = {}  # of a safe point that may lie in the last epoch
+        loop.ranks.framework.collect()
+        self._restart(loop, BEHIND_LOOP if loop.status.is_ending else "")
+
+    def while_waiting(self, loop: "Loop", review: Review) -> None:
+        """Restart before a step's update if it lacks rank 0, so that none of its work is left out. Collective."""
+        ranks = loop.ranks
+        if not ranks.is_waiting or 0 not in ranks.missing:
+            return
+        client = loop.member.client
+        view = client.newest_view
+        # A node retires the rank a moment before the view says that it starts no successor.
+        is_given_up = bool(review.why_over) and view.successor is not None and view.successor.replaces == view.main
+        is_due = self.is_due(loop) or (is_given_up and self._has_skipped_setup and not client.is_leaving)
+        is_due = is_due and not (ranks.obstacle and review.why_over)  # the survivors could not go on alone
+        if all(gather_json(loop.workers.group, is_due and loop.status.is_computing and not loop.has_updated_in_step)):
+            ranks.snapshots.collect(at_safe_point=True)
+            caveat = loop.late_refusal.close_open_step()
+            with suppress(PeerLost):
+                self._restart(loop, caveat)
+            raise _error_of(loop, caveat)  # the pass is undone, and can't go on
+
+    def after_training(self, loop: "Loop") -> None:
+        """A finished job can't restart: save, and raise LaunchError. Returns if the state can't be saved."""
+        member = loop.member
+        if loop.engine.has_whole_state and not member.has_stopped:
+            loop.late_refusal.write_checkpoint()
+            if _finds_last_step(loop):
+                error = _error_of(loop, BEHIND_LOOP)
+                worker_log.error(str(error))  # the agent of a finished job names only its first failure
+                raise error
+        self._is_impossible = True
+
+    def _restart(self, loop: "Loop", caveat: str) -> None:
+        member = loop.member
+        group = loop.workers.group
+        if not loop.engine.computes_alone:
+            self._restart_sharded(loop)
+        if loop.workers.is_first and member.step:
+            loop.saver.save()
+        num_coming = _num_coming(loop)  # also waits for the checkpoint
+        finding = gather_json(group, _finds_last_step(loop))
+        if not any(finding):
+            self._is_impossible = True
+            return
+        if not all(finding):  # the workers of another node would begin at step 1
+            raise _error_of(loop, caveat)
+        loop.waiting.end()
+        if loop.is_main:
+            successor.request_successor()
+        why = f"{NO_SUCCESSOR}; step {member.step} is saved{caveat}" if caveat else NO_SUCCESSOR
+        member.restart.go_back(why, _error_of(loop, caveat), num_coming=num_coming)
+
+    def _restart_sharded(self, loop: "Loop") -> NoReturn:
+        if loop.is_main:
+            successor.request_successor()
+        loop.engine.restart_from_snapshot(NO_SUCCESSOR, _num_coming(loop), needs_all=False)
+
+
+def _num_coming(loop: "Loop") -> int:
+    return max(gather_json(loop.workers.group, loop.member.restart.num_coming))
+
+
+def _finds_last_step(loop: "Loop") -> bool:
+    checkpoints = loop.member.checkpoints
+    newest = checkpoints.newest()
+    return (folders.step_of(newest) if newest else checkpoints.origin_step) == loop.member.step
+
+
+def _error_of(loop: "Loop", caveat: str) -> LaunchError:
+    member = loop.member
+    return LaunchError(f"{NO_SUCCESSOR}. The job ends after step {member.step}{caveat}. {member.checkpoints.advice()}")
+
+
+main_restart = MainRestart()
