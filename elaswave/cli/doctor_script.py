@@ -130,11 +130,11 @@ def _elastic_rows(trial: Trial, runs: dict[str, TrialRun], stock: Training | Non
         return
     kill = early_kill(healthy, trial.workers - 1)
     log.info(f"{STEPS} steps, with a worker killed in step {kill.step}")
-    runs["killed"] = trial.with_kill("killed", kill)
+    runs["killed"] = trial.with_kill(kill)
     yield from failure_rows(healthy, runs["killed"], kill.step)
     kill = kill_of_main(healthy)
     log.info(f"up to step {kill.last_step}, with the main worker killed in step {kill.step}")
-    runs["main-killed"] = trial.with_kill("main-killed", kill)
+    runs["main-killed"] = trial.with_kill_of_main(kill)
     yield checkpoint_row(healthy)
     yield main_worker_row(healthy, runs["main-killed"], kill)
 

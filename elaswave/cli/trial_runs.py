@@ -46,6 +46,7 @@ ACCUMULATION_MAX = 256  # steps of a job for one of its optimizer; bounds a run 
 OWNER_VARIABLE = "ELASWAVE_TRIAL_FOLDER"  # marks the processes of all runs, as forks show their server's variables
 AGENT_MODULES = ("torch.distributed.launcher", "elaswave.launch.agent.local_agent", "elaswave.control.service.node")
 SEARCH_SHARE = 0.1  # of the timeout, for the updates between the compared ones and a checkpoint
+GIVEN_UP = "is not replaced any more"  # in an agent's line about a rank
 POLL_S = 0.5
 EXIT_S = 60.0  # for the workers of a run, whose GPUs the next run needs
 
@@ -117,19 +118,22 @@ class Trial:
             return self._run(self._plan(name), command, environment, None)
 
     def with_fast_numerics(self) -> TrialRun:
-        settings = f"{os.environ.get(SETTINGS_VARIABLE, '')} --training.numerics=fast"
-        return self._run_job(self._plan("fast"), {SETTINGS_VARIABLE: settings})
+        return self._run_job(self._plan("fast"), "--training.numerics=fast")
 
     def under_elaswave(self) -> TrialRun:
-        return self._run_job(replace(self._plan("elaswave"), seeks_checkpoint=True), {})
+        return self._run_job(replace(self._plan("elaswave"), seeks_checkpoint=True))
 
-    def with_kill(self, name: str, kill: Kill) -> TrialRun:
-        return self._run_job(replace(self._plan(name), kill=kill), {})
+    def with_kill(self, kill: Kill) -> TrialRun:
+        return self._run_job(replace(self._plan("killed"), kill=kill))
+
+    def with_kill_of_main(self, kill: Kill) -> TrialRun:
+        """Let the others wait for the replacement, as they might do the few steps before it has started."""
+        return self._run_job(replace(self._plan("main-killed"), kill=kill), f"--elasticity.min_workers={self.workers}")
 
     def _plan(self, name: str) -> TrialPlan:
         return TrialPlan(folder=str(self.folder / name), timeout_s=self.timeout_s)
 
-    def _run_job(self, plan: TrialPlan, settings: Mapping[str, str]) -> TrialRun:
+    def _run_job(self, plan: TrialPlan, setting: str = "") -> TrialRun:
         """Start the agent that `elaswave run` would start."""
         with self.sandbox(Path(plan.folder)) as sandbox:
             folder = run_folder.create(Path(plan.folder), "trial", option="--runs")
@@ -138,6 +142,7 @@ class Trial:
                 faults = Path(plan.folder, "kill.toml")
                 faults.write_text(KILL.format(rank=plan.kill.rank, step=plan.kill.step))
                 variables = job_variables(folder, spares=None, faults=str(faults))
+            variables[SETTINGS_VARIABLE] = f"{os.environ.get(SETTINGS_VARIABLE, '')} {setting}"
             program = [*program_words("elaswave", "elaswave"), "run", f"--workers={self.workers}"]
             job = JobSpec(
                 run_id=folder.name,
@@ -146,7 +151,7 @@ class Trial:
                 log_dir=str(folder / "logs"),
                 started_by=replace(Command.of(program, self.words, os.environ), is_elaswave=True),
                 command=tuple(self.words),
-                environment={**self._own_variables(), **variables, **settings, **sandbox},
+                environment={**self._own_variables(), **variables, **sandbox},
             )
             environment = self._variables_for_cpus() | agent_environment(job)
             return self._run(plan, torchrun_words(job, 0), environment, self.server)
@@ -194,6 +199,7 @@ class Trial:
                 return f"has ended with status {status}" if (status := launcher.wait(POLL_S)) else ""
             has_stopped = any(milestone.what in STOPS for milestone in read_milestones(folder))
             if plan.kill is not None:
+                has_stopped |= GIVEN_UP in (folder / "output.log").read_text(errors="replace")
                 if has_stopped or any(commit.step > plan.kill.last_step for commit in _history(folder).commits):
                     return ""
             elif search is not None or len(_past_compared_updates(read_measurements(folder))) >= self.workers:

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from elaswave.base.formatting import duration, size
 from elaswave.cli.trial_comparison import Row
-from elaswave.cli.trial_runs import TrialRun
+from elaswave.cli.trial_runs import GIVEN_UP, TrialRun
 from elaswave.cli.trial_training import Training
 from elaswave.launch.command import short_path
 from elaswave.launch.restarts.agent.round_runner import AGAIN
@@ -15,7 +15,6 @@ from elaswave.run.monitor.comparison import compare
 from elaswave.run.monitor.recoveries import recoveries
 
 KILLED_STEP = 4
-GIVEN_UP = "is not replaced any more"
 FALLBACK_SIGNS = (AGAIN, "not elastic", " processes: ")  # in the lines with which a job says why it isn't elastic
 
 
@@ -157,7 +156,7 @@ def end_row(healthy: TrialRun) -> Row:
         short_path(place).rpartition("-packages/")[2] for place in texts.get(Reached.LINES, "").splitlines()
     )
     ahead = "what follows the training" + (f" ({lines})" if lines else "")
-    if Reached.END_OF_LOOP not in texts:
+    if not (healthy.has_ended or Reached.END_OF_LOOP in texts):
         ahead = f"all after step {STEPS if why_not_elastic(healthy) else _last_commit(healthy)}, and {ahead}"
     if Reached.NETWORK in texts:
         ahead = f"a connection to {texts[Reached.NETWORK]}, {ahead}"
@@ -182,14 +181,14 @@ def conclusion(rows: Sequence[Row], logs: str) -> str:
 
 
 def failure_rows(healthy: TrialRun, killed: TrialRun, killed_step: int) -> Iterator[Row]:
+    if line := _line_with(killed, [GIVEN_UP]):
+        yield Row("time to recover", "", "-", line, is_problem=True)
+        return
     recovered = [recovery for recovery in recoveries(killed.history) if recovery.mttr_s is not None]
     if killed.problem or not recovered:
         why = f"no step has followed a kill in step {killed_step}"
         why = describe_failure(killed.problem, killed.output) if killed.problem else why
         yield Row("time to recover", "", "-", why, is_problem=True)
-        return
-    if line := _line_with(killed, [GIVEN_UP]):
-        yield Row("time to recover", "", duration(recovered[0].mttr_s), line, is_problem=True)
         return
     is_replaced = _is_replaced(healthy, killed)
     replacement = "a replacement has trained" if is_replaced else "no replacement has come in these steps"
