@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping, Sequence
@@ -46,7 +47,8 @@ ACCUMULATION_MAX = 256  # steps of a job for one of its optimizer; bounds a run 
 OWNER_VARIABLE = "ELASWAVE_TRIAL_FOLDER"  # marks the processes of all runs, as forks show their server's variables
 AGENT_MODULES = ("torch.distributed.launcher", "elaswave.launch.agent.local_agent", "elaswave.control.service.node")
 SEARCH_SHARE = 0.1  # of the timeout, for the updates between the compared ones and a checkpoint
-GIVEN_UP = "is not replaced any more"  # in an agent's line about a rank
+GIVEN_UP = re.compile(r"elaswave: (.* is not replaced any more.*)")  # an agent's lines, as is the next
+FAILED = re.compile(r"(rank \d+) \(pid (\d+)\) ended with an error:\n(?:.*\n)*?([\w.]+(?:: .*)?)\n")
 POLL_S = 0.5
 EXIT_S = 60.0  # for the workers of a run, whose GPUs the next run needs
 
@@ -199,8 +201,9 @@ class Trial:
                 return f"has ended with status {status}" if (status := launcher.wait(POLL_S)) else ""
             has_stopped = any(milestone.what in STOPS for milestone in read_milestones(folder))
             if plan.kill is not None:
-                has_stopped |= GIVEN_UP in (folder / "output.log").read_text(errors="replace")
-                if has_stopped or any(commit.step > plan.kill.last_step for commit in _history(folder).commits):
+                history = _history(folder)
+                has_stopped |= any(commit.step > plan.kill.last_step for commit in history.commits)
+                if has_stopped or further_failure(history, (folder / "output.log").read_text(errors="replace")):
                     return ""
             elif search is not None or len(_past_compared_updates(read_measurements(folder))) >= self.workers:
                 search = search or Deadline(SEARCH_SHARE * self.timeout_s)
@@ -226,6 +229,17 @@ def _start(
             return forked
         words = [sys.executable, "-m", bootstrap.__name__, *command]
         return subprocess.Popen(words, env=environment, stdin=nothing, stdout=file, stderr=file, start_new_session=True)
+
+
+def further_failure(history: History, output: str) -> str:
+    """Describe what a kill has led to, even if the job goes on: a rank is given up, or a worker that has trained fails.
+
+    A new worker may fail before it trains, as the next one then tries another way to join.
+    """
+    trained = {commit.worker_id for commit in history.commits}
+    pids = {member.pid for member in history.members if member.worker_id in trained}
+    errors = [f"{rank} has failed with {error}" for rank, pid, error in FAILED.findall(output) if int(pid) in pids]
+    return next(iter([*GIVEN_UP.findall(output), *errors]), "")
 
 
 def _past_compared_updates(measurements: Sequence[Measurement]) -> set[int]:

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from elaswave.base.formatting import duration, size
 from elaswave.cli.trial_comparison import Row
-from elaswave.cli.trial_runs import GIVEN_UP, TrialRun
+from elaswave.cli.trial_runs import TrialRun, further_failure
 from elaswave.cli.trial_training import Training
 from elaswave.launch.command import short_path
 from elaswave.launch.restarts.agent.round_runner import AGAIN
@@ -22,12 +22,9 @@ def why_not_elastic(run: TrialRun) -> str:
     """The events decide; the output only has the words for the reason."""
     if run.history.commits and run.history.run.script is None:
         return ""
-    return _line_with(run, FALLBACK_SIGNS) or "no worker has trained in a job; see docs/unedited.md"
-
-
-def _line_with(run: TrialRun, signs: Sequence[str]) -> str:
     lines = (line.partition("elaswave: ")[2] for line in run.output.splitlines())
-    return next((line for line in lines if any(sign in line for sign in signs)), "")
+    reason = next((line for line in lines if any(sign in line for sign in FALLBACK_SIGNS)), "")
+    return reason or "no worker has trained in a job; see docs/unedited.md"
 
 
 def describe_failure(problem: str, output: str) -> str:
@@ -127,7 +124,7 @@ def main_worker_row(healthy: TrialRun, killed: TrialRun, kill: Kill) -> Row:
 
 
 def _problem_after(kill: Kill, healthy: TrialRun, killed: TrialRun) -> str:
-    if line := _line_with(killed, [GIVEN_UP]):
+    if line := further_failure(killed.history, killed.output):
         return line
     if killed.problem:
         return describe_failure(killed.problem, killed.output)
@@ -181,7 +178,7 @@ def conclusion(rows: Sequence[Row], logs: str) -> str:
 
 
 def failure_rows(healthy: TrialRun, killed: TrialRun, killed_step: int) -> Iterator[Row]:
-    if line := _line_with(killed, [GIVEN_UP]):
+    if line := further_failure(killed.history, killed.output):
         yield Row("time to recover", "", "-", line, is_problem=True)
         return
     recovered = [recovery for recovery in recoveries(killed.history) if recovery.mttr_s is not None]

@@ -92,6 +92,7 @@ def run_of(*, saves=(), wrong_from=99, **workers):
         for worker, (first, last) in workers.items()
         for step in range(first, last + 1)
     ]
+    events += [{"kind": Kind.JOINED, "t": 0.0, "rank": 0, "worker_id": name, "pid": ord(name)} for name in "abcd"]
     return TrialRun(
         training=None,
         history=replace(build_history(events), faults=("kill",)),
@@ -114,6 +115,7 @@ def test_the_main_worker_is_killed_after_a_checkpoint_that_steps_follow(saves, s
 
 
 REPLACED = {"a": (1, 19), "b": (1, 30), "c": (20, 30)}
+ERROR = "elaswave: rank 0 (pid {}) ended with an error:\nTraceback (most recent call last):\n  f()\nKeyError: 1\n"
 ALONE = {"a": (1, 19), "b": (1, 30)}
 
 
@@ -124,6 +126,8 @@ ALONE = {"a": (1, 19), "b": (1, 30)}
         (REPLACED | {"wrong_from": 22}, {}, "DIFFERS from step 22", True),
         (REPLACED, {"milestones": [Milestone(what=Reached.END_OF_LOOP, step=25)]}, "ended after step 25", True),
         (REPLACED | {"b": (1, 19), "d": (20, 30)}, {}, "all workers have restarted", True),
+        (REPLACED, {"output": ERROR.format(ord("c"))}, "rank 0 has failed with KeyError: 1", True),
+        (REPLACED, {"output": ERROR.format(ord("d"))}, "bitwise identical", False),
         (ALONE, {}, "no replacement has come", False),
         (ALONE, {"output": "elaswave: rank 0 is not replaced any more, as it differs"}, "as it differs", True),
         (ALONE, {"problem": "has ended with status 1"}, "status 1", True),
