@@ -118,13 +118,13 @@ clean:  ## remove the environment and all caches; runs are kept
 	@$(PIP) --no-deps --no-compile --upgrade --target .venv/automodel/site-packages nemo-automodel==0.7.0 transformers==5.18.0 torchao==0.18.0
 	@touch $@
 
-.venv/.stamp-run: pyproject.toml $(wildcard elaswave/base/kernels/*.c) .venv/.stamp-torch
+.venv/.stamp-run: pyproject.toml $(wildcard elaswave/base/kernels/*.[ch]) .venv/.stamp-torch
 	@echo "==> installing elaswave"
 	@$(PIP) --no-compile -e .
 	@$(COMPILE)
 	@touch $@
 
-.venv/.stamp-dev: pyproject.toml constraints.txt $(wildcard elaswave/base/kernels/*.c) .venv/.stamp-torch
+.venv/.stamp-dev: pyproject.toml constraints.txt $(wildcard elaswave/base/kernels/*.[ch]) .venv/.stamp-torch
 	@echo "==> installing elaswave and what its tests need"
 	@$(PIP) --no-compile $(PINS) -e '.[dev,docs]'
 	@$(PIP) --no-compile --no-deps torchtitan==0.3.0
@@ -141,13 +141,13 @@ clean:  ## remove the environment and all caches; runs are kept
 	@$(PIP) $(PINS) -e '.[docs]'
 	@touch $@
 
-.venv/.stamp-gpu: pyproject.toml $(wildcard elaswave/base/kernels/*.c) .venv/.stamp-torch
+.venv/.stamp-gpu: pyproject.toml $(wildcard elaswave/base/kernels/*.[ch]) .venv/.stamp-torch
 	@echo "==> installing elaswave and transformers"
 	@$(PIP) --no-compile -e '.[transformers]'
 	@$(COMPILE)
 	@touch $@ .venv/.stamp-run
 
-.venv/.stamp-bench: pyproject.toml $(wildcard elaswave/base/kernels/*.c) .venv/.stamp-torch
+.venv/.stamp-bench: pyproject.toml $(wildcard elaswave/base/kernels/*.[ch]) .venv/.stamp-torch
 	@echo "==> installing elaswave and the rivals of its benches"
 	@$(PIP) --no-compile -e '.[bench]'
 	@$(COMPILE)

@@ -71,8 +71,9 @@ def test_a_job_that_has_shrunk_before_the_first_such_collective_ends_there(frame
     assert ended.resuming, ended.output
 
 
-def test_a_rank_that_has_not_ended_its_step_keeps_its_counters_and_names_its_sums(tmp_path):
-    ended = run(tmp_path / "ended", "accelerate", "plateau", fails=True, DIE="tail:6")
+@pytest.mark.parametrize("kill", ["tail:6", "epoch:9"])
+def test_a_rank_that_fails_outside_of_its_batch_keeps_its_counters_and_names_its_sums(kill, tmp_path):
+    ended = run(tmp_path / "ended", "accelerate", "plateau", fails=True, DIE=kill)
     assert re.search(r"may lack what a rank has changed of \S*total behind", ended.output), ended.output
     resumed = run(tmp_path / "resumed", "accelerate", "plateau", ELASWAVE_SETTINGS=ended.resuming)
     assert re.findall(r"STEPS (\d+);", resumed.output) == ["16"] * 3, resumed.output

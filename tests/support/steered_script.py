@@ -58,7 +58,8 @@ def with_accelerate():
     plateau = plateau_of(optimizer)
     model, optimizer, loader = accelerator.prepare(model, optimizer, DataLoader(TARGETS, 1))
     steps = 0
-    for _ in range(EPOCHS):
+    for epoch in range(EPOCHS):
+        die("epoch", steps + 1)
         total = torch.zeros(())
         for y in loader:
             die("batch", steps + 1)
@@ -69,6 +70,7 @@ def with_accelerate():
             optimizer.zero_grad()
             total += loss.detach()
             steps += 1
+            assert epoch == (steps - 1) // len(loader)
         end_epoch(total, plateau)
     print(f"STEPS {steps};", flush=True)
     accelerator.end_training()

@@ -31,7 +31,7 @@ FILE_HISTORY = Patch(
         "notes what the training creates, and keeps a file that the setup has read before that is replaced."
     ),
     tested="python",
-    switch="None: a new worker of a script that resumes by itself would load the job's own files.",
+    switch="`ELASWAVE_OWN_PROCESSES=1`. An elastic job needs it, or new workers would resume from its own files.",
 )
 
 FOLDER = ".file_history"  # in the first run folder

@@ -209,7 +209,9 @@ class Boundaries:
         snapshots = loop.ranks.snapshots if self.is_between_steps and loop.ranks.are_several else None
         own_note = None
         if snapshots is not None:
-            may_read = snapshots.point is None or self._member.step >= loop.epochs.last_step
+            may_read = (
+                snapshots.point is None or not loop.epochs.steps_before < self._member.step < loop.epochs.last_step
+            )
             own_note = snapshots.offer(Meeting.BETWEEN_STEPS, may_read=may_read)
         has_own_values = (
             self.is_between_steps and not loop.status.is_recomputing

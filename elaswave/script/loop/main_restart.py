@@ -64,7 +64,8 @@ class MainRestart:
         # A node retires the rank a moment before the view says that it starts no successor.
         is_given_up = bool(review.why_over) and view.successor is not None and view.successor.replaces == view.main
         is_due = self.is_due(loop) or (is_given_up and self._has_skipped_setup and not client.is_leaving)
-        is_due = is_due and not (ranks.obstacle and review.why_over)  # the survivors could not go on alone
+        needs_all = ranks.obstacle or ranks.steering.obstacle
+        is_due = is_due and not (needs_all and review.why_over)
         if all(gather_json(loop.workers.group, is_due and loop.status.is_computing and not loop.has_updated_in_step)):
             ranks.snapshots.collect(at_safe_point=True)
             caveat = loop.late_refusal.close_open_step()

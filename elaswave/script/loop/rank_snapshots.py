@@ -256,8 +256,14 @@ class RankSnapshots:
     def _is_behind_backward(self) -> bool:
         return self.point is not None and self.point.meeting == Meeting.REDUCTION
 
+    @property
+    def _is_beyond_step(self) -> bool:
+        """Whether a run that resumes here leaves out the lines since the safe point, such as the start of an epoch."""
+        loop = self._loop
+        return loop.boundaries.is_between_steps or (self._is_behind_backward and loop.present_step is None)
+
     def _encoded_after_step(self) -> dict[int, bytes]:
-        """A missing rank has not ended the step, so it gets this rank's changes of what they have always had alike."""
+        """A missing rank has not come here, so it gets this rank's changes of what they have always had alike."""
         present = self._present_values(self.capture())
         alike = {path: present.records[path] for path in self.changed_paths() - self.differing}
         held = {rank: values_of(values.encode()) for rank, values in self._held.items()}
@@ -267,8 +273,8 @@ class RankSnapshots:
 
     def describe_lost_changes(self) -> str:
         """Return what a checkpoint that is written without a rank lacks of the end of its step, as a clause."""
-        paths = self.changed_paths() if self._is_behind_backward else set[str]()
-        if self._loop.present_step is None:
+        paths = self.changed_paths() if self._is_behind_backward or self._is_beyond_step else set[str]()
+        if self._is_beyond_step:
             paths &= self.differing
         return LOST_CHANGES.format(paths=format_paths(sorted(paths))) if paths else ""
 
@@ -346,7 +352,7 @@ class RankSnapshots:
         loop = self._loop
         workers = loop.workers
         missing = loop.ranks.missing
-        is_step_ended = at_safe_point and self._is_behind_backward and loop.present_step is None
+        is_step_ended = at_safe_point and self._is_beyond_step
         known = self._encoded_after_step() if is_step_ended else self._encoded()
         own_data = (
             known[loop.ranks.own] if at_safe_point else self._present_values(self.capture(is_limited=False)).encode()
