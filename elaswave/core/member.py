@@ -249,6 +249,8 @@ class Member:
         self.recorder.emit(Error, message=f"{type(error).__name__}: {exit_report.text_of(error)}")
         if isinstance(error, SystemExit) and this_worker.computed_step >= 0:
             exit_report.send(error)  # Python calls no hook for it
+        elif this_worker.is_unedited and exit_report.is_refusal(error):
+            exit_report.send(error)  # once the job has ended, the agent kills a worker that has not joined
         status = exit_status_of(error)
         is_own_failure = this_worker.lacks_state and status is None  # the others have passed this place of the script
         if isinstance(error, Faulty) or (status == EXIT_DIFFERS and not this_worker.lacks_state):
