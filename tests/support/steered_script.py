@@ -70,7 +70,7 @@ def with_accelerate():
             optimizer.zero_grad()
             total += loss.detach()
             steps += 1
-            assert epoch == (steps - 1) // len(loader)
+        assert steps == (epoch + 1) * len(loader)
         end_epoch(total, plateau)
     print(f"STEPS {steps};", flush=True)
     accelerator.end_training()
