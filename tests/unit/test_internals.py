@@ -94,7 +94,7 @@ NOT_RELIED_ON = {
     "script/variables/library_objects.py": "_queue _weakrefset _frozen_importlib",
     "script/variables/structure.py": "_collections _io _libs _global_ _hooks",
     "script/variables/kinds.py": (
-        "_cython_ _thread _multiprocessing _distributed _profiler _abc _lru_cache_wrapper _json "
+        "_cython_ _libs _thread _multiprocessing _distributed _profiler _abc _lru_cache_wrapper _json "
         "_struct _regex _ArrayFunctionDispatcher"
     ),
 }

@@ -22,7 +22,6 @@ from elaswave.script.loop.loop import Loop
 from elaswave.script.loop.older_runs import planned_steps
 from elaswave.script.loop.once import Once
 from elaswave.script.loop.position import Position, go_on, position_for_framework
-from elaswave.script.loop.steering import Steering
 from elaswave.script.loop.step import Step
 from elaswave.script.loop.trackers import Trackers
 from elaswave.script.replay.replay import ReplayKind
@@ -92,9 +91,14 @@ class Runtime:
         loop.optimizer_hooks.steps_by_closure |= steps_by_closure
         loop.replayed.needs_batches &= replays_batches
 
-    @property
-    def steering(self) -> Steering:
-        return self._loop.ranks.steering
+    def follow_monitors(self, is_monitored: Callable[[str | None], bool]) -> None:
+        """Say by which logged metrics the framework steers its training; None stands for an unknown name."""
+        self._loop.ranks.steering.is_monitored = is_monitored
+
+    def note_metric_object(self, name: str) -> None:
+        """Say that the training logs an object under this name which gathers its own states, as in torchmetrics."""
+        steering = self._loop.ranks.steering
+        steering.monitors_metric_object |= steering.is_monitored(name)
 
     @property
     def trackers(self) -> Trackers:

@@ -20,7 +20,6 @@ from elaswave.integrations.interface.world import Place, reduction_of
 from elaswave.integrations.lightning.package import CSVLogger, LightningModule, MLFlowLogger, TensorBoardLogger
 from elaswave.integrations.trainer.attributes import replaced
 from elaswave.script.loop import trackers
-from elaswave.script.loop.steering import Steering
 from elaswave.script.loop.step import Step
 
 LOG_OPTIONS = [*inspect.signature(LightningModule.log).parameters][3:]  # those after name and value
@@ -181,8 +180,8 @@ def _reduced(step: Step, name: str, options: Mapping[str, Any], workers: int) ->
 class StepLog:
     """What a module logs in the batches of a step, for the `workers` that the run has started with."""
 
-    def __init__(self, module: Any, workers: int, steering: Steering) -> None:
-        self._steering = steering
+    def __init__(self, module: Any, workers: int, on_metric_object: Callable[[str], None]) -> None:
+        self._on_metric_object = on_metric_object
         self._module = module
         self._workers = workers
         self._step: Any = None
@@ -197,7 +196,8 @@ class StepLog:
         """Replaces the module's `log`."""
         module = self._module
         if hasattr(value, "compute"):
-            self._steering.monitors_metric_object |= module.training and self._steering.is_monitored(name)
+            if module.training:
+                self._on_metric_object(name)
             type(module).log(module, name, value, *args, **more)
             return
         options = more | dict(zip(LOG_OPTIONS, args, strict=False))

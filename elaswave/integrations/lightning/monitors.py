@@ -8,7 +8,7 @@ import copy
 import inspect
 import math
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
@@ -19,7 +19,6 @@ from elaswave.base import lightning_names
 from elaswave.base.user_code import module_of
 from elaswave.integrations.lightning.package import callbacks
 from elaswave.integrations.trainer.attributes import replaced
-from elaswave.script.uses.taint import IsMonitored
 
 KEY = "monitors"  # in the states of a Trainer
 METRICS = {"callback_metrics", "logged_metrics", "progress_bar_metrics"}  # its properties that have what was logged
@@ -31,7 +30,7 @@ def differing(by_rank: Sequence[Mapping[str, float]]) -> dict[str, list[float]]:
     return {name: of_ranks for name, of_ranks in values.items() if len({*map(repr, of_ranks)}) > 1}
 
 
-def steering_metrics(trainer: Any) -> IsMonitored:
+def steering_metrics(trainer: Any) -> Callable[[str | None], bool]:
     """Return the test for the metrics that a scheduler, an early stop or the script's own hooks may act on."""
     if any(map(_reads_metrics, [trainer.lightning_module, *trainer.callbacks])):
         return lambda _: True

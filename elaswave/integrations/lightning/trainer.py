@@ -342,8 +342,8 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
         schedulers = [config.scheduler for config in self.lr_scheduler_configs]
         scaler = getattr(self.precision_plugin, "scaler", None)
         job.keep(*self.optimizers, *schedulers, progress, *([scaler] if scaler else []))
-        self.__log = StepLog(self.lightning_module, self.workers, self.runtime.steering)
-        self.runtime.steering.is_monitored = steering_metrics(trainer)
+        self.__log = StepLog(self.lightning_module, self.workers, self.runtime.note_metric_object)
+        self.runtime.follow_monitors(steering_metrics(trainer))
         self.lightning_module.log = self.__log.log
         self.runtime.trackers.find_run_ids = partial(run_ids_of, trainer.loggers)
         after = 0 if saved else trainer.global_step
