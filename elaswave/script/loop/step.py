@@ -273,9 +273,12 @@ class Step(SharedBatches):
             batch = self._load(number)
             is_hidden = loop.script.hides(number) or loop.ranks.framework.is_batch_counted_already
             is_proof = loop.must_prove and not self._rank_gradients.has_begun
+            hides_proof = is_proof and is_hidden and bool(loop.ranks.size)  # the script has seen it as a real rank
+            if hides_proof:
+                loop.script.snapshot_before_batch()
             if is_proof:
                 yield from self._compute_for_proof(number, copy.deepcopy(batch))
-            if is_proof or is_hidden:
+            if (is_proof or is_hidden) and not hides_proof:
                 loop.script.snapshot_before_batch()
             self._begin_batch()
             # A rank with a filler may wait in a collective for this one, and reduces nothing until then.

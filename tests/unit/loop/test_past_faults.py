@@ -8,6 +8,7 @@ from elaswave.script.loop.past_faults import Trait, notice_for
 
 UPGRADING = Path(__file__).parents[3] / "docs/upgrading.md"
 TOLD_AS_FAULT = {
+    "counts its steps": "that has shrunk",
     "for lack of a rank": "for lack of a rank",
     "steers its training": "decisions by a collective",
     "reads gradients": "read from gradients",
