@@ -4,7 +4,6 @@ import multiprocessing
 import os
 from dataclasses import replace
 from functools import partial
-from types import SimpleNamespace
 
 import pytest
 import torch
@@ -12,6 +11,7 @@ from torch.nn import functional
 
 from elaswave.errors import ConfigError
 from elaswave.lab.bench import language, perceptrons
+from elaswave.lab.bench.continual import Experiment
 from elaswave.lab.bench.perceptrons import (
     CLASSP_FREE,
     DRAWS,
@@ -146,8 +146,7 @@ def test_the_bench_tells_all_figures_and_targets(bench, monkeypatch, tmp_path):
 
 def part(_=None, **told):
     """What a part of the bench returns."""
-    known = {name: {} for name in ("contenders", "ratios", "config", "accuracies", "matrices")}
-    return SimpleNamespace(**{"bench": "", "about": "", "targets": [], "notes": [], "compact": False, **known, **told})
+    return Experiment(**{"bench": "", "about": "", "config": {}, **told})
 
 
 def made(name, _):
