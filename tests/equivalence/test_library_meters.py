@@ -7,6 +7,13 @@ from support.torchrun_job import ROOT
 from test_real_ranks import results_in, run
 
 SCRIPT = str(ROOT / "tests/support/library_script.py")
+TOOLKIT = str(ROOT / "tests/support/toolkit_script.py")
+
+
+def test_a_replacement_has_the_sum_in_the_function_of_an_installed_toolkit(tmp_path):
+    output = run(tmp_path, script=TOOLKIT, workers=2, DIE="5")
+    assert (tmp_path / "died").exists()
+    assert results_in(output) == {"totals": "[126.0, 150.0]"}, output
 
 
 @pytest.mark.slow

@@ -54,3 +54,11 @@ class Stream(Meter):
 class Handle(Meter):
     def __del__(self):
         self.count = -1
+
+
+def train(batches, compute):
+    """As a toolkit, it has the loop, and sums in its own variables."""
+    total = 0.0
+    for batch in batches:
+        total += compute(batch)
+    return total

@@ -3,11 +3,13 @@
 A library relies on what it has set, so its object is copied and put back with its inner objects, or not at all.
 """
 
+import sys
 from collections import deque
 from collections.abc import Collection
 from enum import Enum, auto
 from functools import cache
-from types import ModuleType, SimpleNamespace
+from inspect import CO_GENERATOR
+from types import FrameType, ModuleType, SimpleNamespace
 from typing import Any
 
 from elaswave.base.user_code import module_of
@@ -51,8 +53,25 @@ class Verdict(Enum):
     OF_PROCESS = auto()
 
 
+def has_variables_of_script(frame: FrameType) -> bool:
+    """Return whether those of a running function count. An installed toolkit has the training loop in its own.
+
+    A library's generators only feed that loop.
+    """
+    module = frame.f_globals.get("__name__", "")
+    return objects.is_of_script(module) or (_may_train(module) and not frame.f_code.co_flags & CO_GENERATOR)
+
+
+@cache
+def _may_train(module: str) -> bool:
+    is_of_python = module.partition(".")[0] in sys.stdlib_module_names
+    return bool(module) and not (is_of_python or f"{module}.".startswith((*MACHINERY, "trl.")))
+
+
 @cache
 def role_of(kind: type) -> Role:
+    if issubclass(kind, objects.LOCKS):  # it guards the numbers of a meter as well as those of a connection
+        return Role.NATIVE
     if issubclass(kind, SYSTEM_RESOURCES) or is_named_in(RESOURCES, kind):
         return Role.RESOURCE
     if issubclass(kind, (*CONTAINERS, SimpleNamespace)):

@@ -43,8 +43,9 @@ LONG_CONTAINER = 64  # a longer container probably holds samples, so its entries
 SIMPLE_TYPES = frozenset({type(None), bool, int, float, str, bytes, complex})
 CONTAINERS = (dict, list, tuple, deque, set, frozenset)
 ARRAYS = (torch.Tensor, np.ndarray)
+LOCKS = (type(threading.Lock()), type(threading.RLock()))
 SYSTEM_RESOURCES = (IOBase, socket.socket, threading.Thread, threading.Event, threading.Condition, BaseProcess)
-SYSTEM_RESOURCES += (type(threading.Lock()), type(threading.RLock()))
+SYSTEM_RESOURCES += LOCKS
 """An object that holds one of these belongs to its process: its numbers are descriptors, process ids and positions."""
 DISPLAYS = ("lightning.pytorch.callbacks.progress", "pytorch_lightning.callbacks.progress", "rich.")
 """Modules of progress bars. With the number of its task but without the task, a bar fails; with neither, it works."""
@@ -287,6 +288,7 @@ def walk(
     left_out: Collection[int] = (),
     is_entered: Callable[[Reached], bool] = lambda _: True,
     is_early: Callable[[str], bool] = lambda _: True,
+    on_skipped: Callable[[Reached], None] = lambda _: None,
 ) -> Iterator[Reached]:
     """The objects that can be reached from some roots, each once, the nearest first.
 
@@ -296,6 +298,7 @@ def walk(
         is_entered: whether to go on through the parts of an object.
         is_early: whether to follow a root's variable of this path before the others. Those of the loop over batches
             lead to other objects in each worker, so an object should not be known by them.
+        on_skipped: gets the objects of libraries that hold one of `SYSTEM_RESOURCES`.
     """
     seen = dict.fromkeys(left_out)  # holds the objects, so that no id is used again
     early = deque(roots.items())
@@ -320,6 +323,7 @@ def walk(
             continue
         reached = Reached(path, thing, entries_of(thing), attributes_of(thing))
         if not is_root and _belongs_to_process(reached):
+            on_skipped(reached)
             continue
         parts_left -= 1 + len(reached.attributes) + min(LONG_CONTAINER, len(reached.entries or ()))
         yield reached

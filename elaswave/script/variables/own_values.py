@@ -16,7 +16,7 @@ __all__ = ["Capture", "OwnValues", "RankValues", "message_of", "values_of"]
 
 class OwnValues:
     """Args:
-    roots: modules and running functions; those of libraries don't count.
+    roots: modules and running functions; those of frameworks don't count.
     left_out: ids of the objects whose contents new workers get with the state.
     further_roots: objects of the script to which no variable leads.
     """

@@ -18,7 +18,14 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 from elaswave.base.user_code import module_of
 from elaswave.script.variables import objects
 from elaswave.script.variables.iterators import is_iterator_type, position_of
-from elaswave.script.variables.library_objects import Outline, Role, Verdict, role_of, verdict_on
+from elaswave.script.variables.library_objects import (
+    Outline,
+    Role,
+    Verdict,
+    has_variables_of_script,
+    role_of,
+    verdict_on,
+)
 from elaswave.script.variables.objects import ARRAYS, CONTAINERS, LONG_CONTAINER, Reached, Roots, is_of_script
 from elaswave.state import rng
 from elaswave.state.mapped_tensors import have_same_bytes
@@ -32,7 +39,7 @@ FILLED_BY_SCRIPTS = (*CONTAINERS, nn.Module, Dataset, Sampler, DataLoader, types
 def belongs_to_script(thing: Any) -> bool:
     kind = type(thing)
     if kind is types.FrameType:
-        return is_of_script(thing.f_globals.get("__name__", ""))
+        return has_variables_of_script(thing)
     if kind is types.FunctionType or issubclass(kind, type):
         return is_of_script(str(thing.__module__))
     return issubclass(kind, (types.ModuleType, *FILLED_BY_SCRIPTS)) or is_of_script(module_of(kind))
@@ -92,7 +99,13 @@ class Undo:
     def _note_all(self, roots: Roots, seen: set[int]) -> list[Reached]:
         """Returns the objects of libraries at which the walk has stopped."""
         of_libraries = list[Reached]()
-        for reached in objects.walk(roots, PARTS_MAX, seen, self._is_entered):
+
+        def note_skipped(reached: Reached) -> None:
+            seen.add(id(reached.thing))
+            if role_of(type(reached.thing)) is Role.OBJECT:
+                of_libraries.append(reached)
+
+        for reached in objects.walk(roots, PARTS_MAX, seen, self._is_entered, on_skipped=note_skipped):
             kind = type(reached.thing)
             seen.add(id(reached.thing))
             if kind in (dict, OrderedDict):  # most are, so they come first

@@ -20,6 +20,7 @@ from elaswave.script.variables.undo import Undo
 PLAIN = [Meter, Window, Meters, lambda: Meter(sum=np.zeros(2))]
 UNCOPIED = {
     "state in C": lambda: Meter(inner=Meter(digest=hashlib.sha256())),
+    "a lock": lambda: Meter(lock=threading.Lock()),
     "an iterator": lambda: Meter(rest=iter([1])),
     "a table": lambda: Meter(words=dict.fromkeys(range(10_000))),
     "many objects": lambda: Meter(tree=[[Meter() for _ in range(20)] for _ in range(20)]),

@@ -22,7 +22,7 @@ from elaswave.script.variables.capture.holders import ENTRIES_MAX, WORK_MAX, Hol
 from elaswave.script.variables.capture.leaves import Array, Generator, Members, Uncopied, is_readable
 from elaswave.script.variables.capture.nodes import BASELINE, MISSING, Alias, NewPart, Node, Place, Scan, Work
 from elaswave.script.variables.capture.records import Record
-from elaswave.script.variables.library_objects import Role, Verdict, role_of, verdict_on
+from elaswave.script.variables.library_objects import Role, Verdict, has_variables_of_script, role_of, verdict_on
 from elaswave.script.variables.objects import CONTAINERS, Roots, base_of, is_of_script
 from elaswave.state import rng
 
@@ -41,7 +41,7 @@ def variables_among(roots: Roots) -> dict[str, Any]:
 
 
 def _is_frame_of_script(root: Any) -> bool:
-    return type(root) is FrameType and is_of_script(root.f_globals.get("__name__", ""))
+    return type(root) is FrameType and has_variables_of_script(root)
 
 
 class Watch:
