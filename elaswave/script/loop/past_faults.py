@@ -28,8 +28,12 @@ class Fault(NamedTuple):
 FAULTS = (
     Fault("decisions by a collective while a rank had no worker", STAND_INS, Trait.FRAMEWORK),
     Fault("values read from gradients or weights in the step of a failure", STAND_INS, Trait.SCRIPT_LOOP),
-    Fault("counters of a job that has shrunk or ended for lack of a rank", STAND_INS, Trait.SCRIPT_LOOP),
-    Fault("a library's meters after a failure", STAND_INS, Trait.FRAMEWORK),
+    Fault(
+        "counters of a job that has shrunk, ended for lack of a rank, or resumed without a replay",
+        STAND_INS,
+        Trait.SCRIPT_LOOP,
+    ),
+    Fault("a library's meters and an installed toolkit's sums after a failure", STAND_INS, Trait.FRAMEWORK),
     Fault("results that were merged behind a framework's barrier", BARRIERS, Trait.FRAMEWORK),
     Fault("the number of updates with next, zip or islice", VALIDATIONS, Trait.SCRIPT_LOOP),
     Fault("a rank's sums and metrics after a failure", VALIDATIONS, Trait.FRAMEWORK),

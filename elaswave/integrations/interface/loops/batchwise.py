@@ -323,9 +323,8 @@ class BatchwiseTraining:
             with self._watching_outputs():
                 for self._step in steps:
                     yield from self._batches_of(self._step)
-            if self._step is None:  # the others have finished this loop, but the script may use results of it later
-                self.is_step_complete = False
-                yield copy.deepcopy(next(iter(loader)))
+            if self._step is None:
+                yield from self._stand_in(loader)
         finally:
             if self._step is not None and self._is_behind_batches:  # the script has left its loop
                 self._carry_gradients()
@@ -335,6 +334,17 @@ class BatchwiseTraining:
             self.is_training = False
             self.is_step_complete = True
             loop.script.visible_every = 0
+
+    def _stand_in(self, loader: DataLoader) -> Iterator[Any]:
+        """Yield one batch for a loop without further steps, as the script may use the variables of its body later."""
+        loop = loop_of(self.job)
+        self.is_step_complete = False
+        if not loop.is_catching_up:  # its variables have counted the whole loop already
+            loop.script.snapshot_before_batch()
+        try:
+            yield copy.deepcopy(next(iter(loader)))
+        finally:
+            loop.script.put_back()
 
     def _changes_for(self, loader: DataLoader, limit: int | None) -> list[str]:
         changes = [] if limit is None else [data_parallel.DROPS_ROUND]
