@@ -129,6 +129,8 @@ class Job(Handle, PipelineCalls, FormerNames):
             return is_main
         if member.view is None or (member.stay is not None and type(member.engine) is Engine):
             return member.starts_as_main
+        if member.lacks_main_setup and not member.has_finished:
+            return False  # all restart before the next step
         return member.client.worker_id == (member.view.main or member.view.members[0].worker_id)
 
     @property

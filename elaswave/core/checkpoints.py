@@ -92,7 +92,7 @@ class Checkpoints(CheckpointWriter):
         return self.are_on or self.keeps_only_last
 
     def keep_last_step(self) -> None:
-        """Follow `checkpoint.save_last`, for a job without a script that could save the model.
+        """Follow `checkpoint.save_last`, for a job that is to restart, or has no script that could save the model.
 
         Nobody has asked for this checkpoint. So it stays out of `checkpoint.folder`, where it would replace those of
         other runs, and the job doesn't fail without it.

@@ -83,13 +83,14 @@ def _next_to_leave(member: Member, group: Group, leaving: Collection[str]) -> Co
     covered = covered_by_snapshots(in_order, member.engine.holders_of_state())
     would_pause = member.world().size - len(leaving) < member.config.elasticity.min_workers
     if len(covered) < len(leaving) and (would_pause or not covered):  # the state can't be handed over
-        _save_step(member)
+        save_step(member)
         return leaving
     member.has_deferred_leave = member.client.worker_id in leaving
     return covered
 
 
-def _save_step(member: Member) -> None:
+def save_step(member: Member) -> None:
+    """Write the last step within the time that a stop allows. Collective."""
     stop_estimate = member.checkpoints.stop_estimate
     stop_estimate.begin_saving()
     member.engine.save(stop_estimate.timeout_s)
@@ -98,7 +99,7 @@ def _save_step(member: Member) -> None:
 
 def _stop_job(member: Member, group: Group) -> None:
     """Stop the job: all members that have the state leave after the same step."""
-    _save_step(member)
+    save_step(member)
     group.barrier()
     member.has_stopped = True
     if group.rank == 0:

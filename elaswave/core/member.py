@@ -75,6 +75,8 @@ class Member:
     Attributes:
         stay: what this process keeps from its last training; None if this is its first.
         starts_as_main: this is the main worker until the training begins.
+        has_had_main: a view has named a main worker that only a successor can replace.
+        lacks_main_setup: that worker is gone, no successor comes, and no member has its setup; as all have agreed.
         stays_in_job: the training has ended, and this process is still a member.
         last_step: the job ends after it: `training.steps`, unless the script leaves its loop earlier.
         has_committed_step: some member has committed a step in this job.
@@ -113,6 +115,8 @@ class Member:
         self.stay = stay
         self.stays_in_job = False
         self.starts_as_main = _is_first_process(client) if stay is None else stay.is_main
+        self.has_had_main = False
+        self.lacks_main_setup = False
         successor.setup.is_explicit = config.elasticity.script_state is ScriptState.EXPLICIT
         successor.setup.is_of_main = self.starts_as_main
         if stay is not None or not successor.setup.is_running:
@@ -296,6 +300,7 @@ class Member:
         self.recorder.emit(Metrics, step=self.step, **values)
 
     def _on_view(self, view: View) -> None:
+        self.has_had_main |= bool(view.main)
         has_device = view.successor is not None and view.member(view.successor.replaces) is None
         if has_device and self.engine.takes_newcomers:  # the main worker's successor takes part in the interrupted step
             view = replace(view, paused=True)

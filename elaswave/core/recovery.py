@@ -6,6 +6,7 @@ Every view is entered in this way: the first one, one after a join or a leave, a
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from itertools import compress
 
 from elaswave.base.clock import Deadline
 from elaswave.base.topology import View, all_on_one_machine, lost_between
@@ -23,6 +24,7 @@ from elaswave.core.replacements import (
 from elaswave.core.waiting import ReplacementWait
 from elaswave.errors import PeerLost, Unrecoverable
 from elaswave.launch import bootstrap
+from elaswave.launch.worker import successor
 from elaswave.links.group import GroupSpec
 from elaswave.run.event_fields import Error, Recovered, RecoveryFields
 from elaswave.run.events import Phase
@@ -132,9 +134,12 @@ def _compare_measurements(member: Member, recovery: Recovery, view: View) -> Vie
     """
     engine = member.engine
     own_version = engine.costs_version()
-    rows = gather_rows(member.world(), [member.has_deferred_leave, *own_version, *member.timings.row(member.step)])
-    member.leavers = {worker_id for worker_id, row in zip(view.worker_ids(), rows, strict=True) if row[0]}
-    rows = [row[1:] for row in rows]
+    flags = member.has_deferred_leave, member.has_had_main, successor.has_main_setup()
+    rows = gather_rows(member.world(), [*flags, *own_version, *member.timings.row(member.step)])
+    are_leaving, had_main, have_setup = zip(*(row[: len(flags)] for row in rows), strict=True)
+    member.leavers = {*compress(view.worker_ids(), are_leaving)}
+    member.lacks_main_setup = any(had_main) and not (view.main or any(have_setup))
+    rows = [row[len(flags) :] for row in rows]
     timings = merge_timings([row[len(own_version) :] for row in rows], member.config.training.steps)
     is_plan_stale = engine.share_costs([row[: len(own_version)] for row in rows])
     if recovery.before is None and timings.is_loop_left:

@@ -18,6 +18,7 @@ from elaswave.base import outages, patient_reads
 from elaswave.base.clock import Deadline
 from elaswave.base.files import write_file
 from elaswave.base.topology import View
+from elaswave.core.carrier import gather_json
 from elaswave.core.checkpoints import Checkpoints
 from elaswave.core.waiting import poll_views
 from elaswave.errors import LaunchError, Unrecoverable
@@ -25,6 +26,7 @@ from elaswave.launch import seal
 from elaswave.launch.bootstrap import EXIT_GOES_BACK
 from elaswave.launch.command import tell_user
 from elaswave.launch.worker import arrival
+from elaswave.links.group import Group
 from elaswave.run.event_fields import Left, WentBack
 from elaswave.run.event_files import JsonlSink
 from elaswave.run.events import GOES_BACK, Recorder
@@ -77,6 +79,17 @@ class Restart:
         view = self._member.view
         assert view is not None
         return len({*client.coming_ranks, *client.newest_view.ranks()} - {*view.ranks()})
+
+    def agree_on_coming(self, group: Group) -> int:
+        """Return the largest `num_coming` that a member knows. Collective."""
+        return max(gather_json(group, self.num_coming))
+
+    @property
+    def finds_last_step(self) -> bool:
+        """Whether a restart on this node would lose no step."""
+        checkpoints = self._member.checkpoints
+        newest = checkpoints.newest()
+        return (folders.step_of(newest) if newest else checkpoints.origin_step) == self._member.step
 
     @property
     def follows_lost_state(self) -> bool:

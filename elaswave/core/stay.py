@@ -47,7 +47,7 @@ class Stay:
     def is_main(self) -> bool:
         """Whether this is the main worker in the setup of the next training."""
         view = self.client.view
-        if successor.setup.needs_successor or successor.is_successor():
+        if successor.has_main_setup():
             return True
         if view is None or view.main or not self.has_state:
             return False

@@ -15,6 +15,7 @@ from elaswave.base.background_writes import background
 from elaswave.core import ending
 from elaswave.core.engine import StepResult
 from elaswave.core.joining import take_rank
+from elaswave.core.main_worker import restart_with_main_worker
 from elaswave.core.member import Member
 from elaswave.core.recovery import rearrange, recover
 from elaswave.errors import Damaged, Dismissed, PeerLost
@@ -46,6 +47,9 @@ def offer_steps(member: Member, make_attempt: Callable[[], Attempt]) -> Iterator
         member.engine.begin()
         recover(member, "start")
         while not member.has_left:
+            if member.lacks_main_setup:
+                restart_with_main_worker(member)
+                continue
             if member.step >= member.last_step:
                 if ending.finish_together(member):
                     return

@@ -130,8 +130,14 @@ def test_so_it_does_without_a_successor_in_the_frameworks(kind, warm, healthy, t
     assert not (tmp_path / "run/succession").exists()
 
 
-@slow
-@pytest.mark.parametrize(("kind", "place"), [("own", "batch-6"), ("own", "before-step-7"), ("sharded", "batch-3")])
+@pytest.mark.parametrize(
+    ("kind", "place"),
+    [
+        ("layers", "batch-3"),
+        *(pytest.param("own", place, marks=slow) for place in ("batch-6", "before-step-7")),
+        pytest.param("sharded", "batch-3", marks=slow),
+    ],
+)
 def test_without_a_successor_all_restart_and_name_what_is_left_out(kind, place, job, starter, healthy, tmp_path):
     (tmp_path / "out").mkdir()
     agent = job.torchrun(2, command=[SCRIPT, kind, str(tmp_path / "out"), place], restarts=0)

@@ -8,6 +8,7 @@ from support.torchrun_job import ROOT, TrainJob
 from test_real_ranks import results_in, resuming, run, start
 
 SCRIPT = str(ROOT / "tests/support/sharded_ranks_script.py")
+WITH_LOG = str(ROOT / "tests/support/sharded_main_script.py")
 WAITS = "the script's loop needs all ranks"
 
 
@@ -93,3 +94,35 @@ def test_a_stop_in_the_wait_saves_those_of_every_rank(healthy, tmp_path):
     assert "stopped after step 1" in output
     resumed = run(tmp_path / "again", script=SCRIPT, ELASWAVE_SETTINGS=resuming(tmp_path, output))
     assert results_in(resumed) == healthy, resumed
+
+
+@pytest.fixture(scope="module")
+def healthy_log(tmp_path_factory) -> str:
+    run(folder := tmp_path_factory.mktemp("log"), script=WITH_LOG, workers=2)
+    return (folder / "log").read_text()
+
+
+@pytest.mark.parametrize(
+    ("place", "restarts"),
+    [
+        ("epoch 0", 100),
+        *(pytest.param(*case, marks=pytest.mark.slow) for case in (("end", 100), ("epoch 0", 0), ("end", 0))),
+    ],
+)
+def test_no_survivor_does_the_work_of_a_main_process_that_fails_outside_of_steps(
+    place, restarts, healthy_log, tmp_path
+):
+    output = run(tmp_path, script=WITH_LOG, workers=2, restarts=restarts, DIE=place)
+    assert "the job goes back to the checkpoint" in output
+    assert "Traceback" not in output, output
+    lines = dict.fromkeys((tmp_path / "log").read_text().splitlines())  # one may be repeated
+    for line, expected in zip(lines, healthy_log.splitlines(), strict=True):
+        assert line == expected if restarts else line.split(",")[0] == expected.split(",")[0], output
+
+
+def test_a_resume_without_a_replay_counts_no_batch_behind_the_last_step_of_a_loop(healthy_log, tmp_path):
+    run(tmp_path, script=WITH_LOG, workers=2, ELASWAVE_SETTINGS="--checkpoint.every_steps=3")
+    (checkpoint,) = tmp_path.glob("runs/latest/checkpoints/step-*3")
+    settings = {"ELASWAVE_SETTINGS": f"--checkpoint.resume={checkpoint}", "ELASWAVE_REPLAY_MODE": "2"}
+    output = run(tmp_path / "again", script=WITH_LOG, workers=2, **settings)
+    assert (tmp_path / "again/log").read_text() == healthy_log, output

@@ -40,7 +40,6 @@ from elaswave.errors import ConfigError, LaunchError, PeerLost, Unrecoverable
 from elaswave.links.reports import Summary, concatenation, digest_sums, exchange, sparse_rows
 from elaswave.script.loop.state import adopt_position, load_state, state_of
 from elaswave.state import states
-from elaswave.state.checkpoint import folders
 from elaswave.state.numerics.digests import Digests
 from elaswave.state.states import ShardedLeaf, marked_leaves
 from elaswave.state.zero import ring
@@ -600,8 +599,7 @@ class CommittedRows:
         checkpoints = self._member.checkpoints
         self.save_before_end()
         error = LaunchError(f"{why}. {checkpoints.advice()}")
-        saved = checkpoints.newest()
-        if (folders.step_of(saved) if saved else checkpoints.origin_step) != self._member.step:
+        if not self._member.restart.finds_last_step:
             raise error
         self._member.restart.go_back(why, error, num_coming=num_coming, needs_all=needs_all)
 

@@ -30,6 +30,7 @@ from elaswave.launch.worker.node_client import given_local_rank, rank_variables
 from elaswave.links.tree_gather import VALUE_BYTES_MAX
 from elaswave.run.run_folder import EVENTS_FOLDER, has_begun
 from elaswave.script.loop.loop import Loop
+from elaswave.script.loop.main_restart import main_restart
 from elaswave.script.loop.main_tasks import main_tasks
 from elaswave.script.replay.replay import ReplayKind
 from elaswave.state import states
@@ -121,8 +122,10 @@ def in_training(loop: Loop, call: str, rank: Callable[[], int], value: Any) -> V
         ranks.snapshots.sample_at(call)
 
     def attempt() -> list[Any]:
+        activity = f"calls {call.partition(' ')[0]}"
+        main_restart.before_meeting(loop, activity)
         ranks.sharded.before_collective()
-        return ranks.gather_by_rank(f"calls {call.partition(' ')[0]}", rank(), value)
+        return ranks.gather_by_rank(activity, rank(), value)
 
     try:
         needs_shares = loop.engine.needing_ranks(arrival.initial_workers()) if ranks.has_evaluated else nullcontext()
@@ -144,8 +147,13 @@ def barrier_in_training(loop: Loop) -> None:
     loop.close_left_step()
     if loop.is_catching_up:
         return
+
+    def meet() -> None:
+        main_restart.before_meeting(loop, "calls barrier")
+        loop.workers.gather("calls barrier", None)
+
     with suppress(PeerLost), loop.replay.unrecorded():  # the step will be offered again
-        loop.workers.run_together(partial(loop.workers.gather, "calls barrier", None))
+        loop.workers.run_together(meet)
 
 
 def await_files(run: Path, paths: Collection[Path], call: str) -> None:

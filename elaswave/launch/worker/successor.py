@@ -36,6 +36,13 @@ MAIN_WORKER_QUESTIONS = Patch(
 ATTEMPT = "ELASWAVE_SUCCESSOR"  # set in a successor: its number among those in a row, from 1
 TRACKER_RUNS = "ELASWAVE_SUCCESSOR_RUNS"  # JSON: by training, the variables from which trackers take their runs
 ATTEMPTS_MAX = 3  # successors in a row that end before they take part; then all workers restart
+NO_SUCCESSOR = (
+    "no successor of the main worker can join, and no other worker has run the script's setup as the main one"
+)
+WITHOUT_SETUP = (
+    "no successor of the main worker can do this, so rank {rank} takes over: it lacks what the script has set up under "
+    "`if is_main` before its first batch"
+)
 
 FRAMEWORKS = ("elaswave", "accelerate", "transformers", "trl", "lightning", "pytorch_lightning", "lightning_fabric")
 """What these open on the main worker, the integrations open again in a survivor."""
@@ -64,6 +71,11 @@ setup = Setup()
 
 def is_successor() -> bool:
     return ATTEMPT in os.environ and is_worker()
+
+
+def has_main_setup() -> bool:
+    """Return whether this process has run the script's setup as the main worker."""
+    return setup.needs_successor or is_successor()
 
 
 # -- in a worker -----------------------------------------------------------------------------------------------
@@ -130,7 +142,7 @@ class Answer(int):
 def on_connected(tell_node: Callable[[], None]) -> None:
     """This process has reached its node, which it tells by this function that no spare can replace it."""
     setup.tell_node = tell_node
-    if setup.needs_successor or is_successor():
+    if has_main_setup():
         tell_node()
 
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from elaswave.base.files import write_file
 from elaswave.base.log import worker_log
 from elaswave.errors import ConfigError, ElasWaveError, PeerLost
+from elaswave.script.loop.main_restart import main_restart
 from elaswave.script.loop.main_tasks import main_tasks
 from elaswave.script.loop.outside_training import ANOTHER_HAS_FAILED, OutsideTraining, name_of, try_write
 from elaswave.script.loop.position import position_for_script
@@ -79,13 +80,16 @@ class Files:
         if loop.is_catching_up:
             return self._results_of_main.get(name)
 
+        activity = f"calls job.on_main for {name}"
+
         def attempt() -> tuple[Any, str]:
+            main_restart.before_meeting(loop, activity)
             result = [None, ""]
             if loop.is_main:
                 answer = main_tasks.pass_point(f"job.on_main for {name}")
                 with main_tasks.standing_in():
                     result = (answer and answer.result) or try_work()
-            rows = workers.gather(f"calls job.on_main for {name}", result)
+            rows = workers.gather(activity, result)
             return rows[workers.ids.index(loop.status.main_id)]
 
         try:

@@ -1,6 +1,7 @@
 """If no successor of the main worker can join, all workers restart from the last step, and one as the main worker.
 
 No survivor has run what the script sets up under `if is_main`, so none is told that it is the main worker meanwhile.
+So it is outside of the steps of a sharded model, where a successor can't repeat what the others have done.
 """
 
 from contextlib import suppress
@@ -12,19 +13,26 @@ from elaswave.core.carrier import gather_json
 from elaswave.core.waiting import Review
 from elaswave.errors import LaunchError, PeerLost
 from elaswave.launch.worker import successor
-from elaswave.state.checkpoint import folders
+from elaswave.launch.worker.successor import NO_SUCCESSOR
+from elaswave.script.loop.handover import Handover
 
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
 
-NO_SUCCESSOR = (
-    "no successor of the main worker can join, and no other worker has run the script's setup as the main one"
+OUTSIDE_OF_STEPS = (
+    "the main worker has failed outside of the steps of a sharded model, and no other worker has run the script's "
+    "setup as the main one"
 )
 BEHIND_LOOP = ", with what the script has changed since its last loop, although those lines will run again"
 
 
 class MainRestart:
+    """Attributes:
+    owes_task: this worker leads, and has left a task of the main worker to the restart, which runs those lines again.
+    """
+
     def __init__(self) -> None:
+        self.owes_task = False
         self._is_impossible = False  # the state can't be saved, so a survivor's attempt is its only chance
 
     def lacks_setup(self, view: View) -> bool:
@@ -33,12 +41,23 @@ class MainRestart:
 
     @property
     def _has_skipped_setup(self) -> bool:
-        setup = successor.setup
-        return setup.has_skipped and not (setup.needs_successor or successor.is_successor() or self._is_impossible)
+        return successor.setup.has_skipped and not (successor.has_main_setup() or self._is_impossible)
+
+    def can_repeat_task(self, loop: "Loop") -> bool:
+        """Return whether only a restart gives the present line a main worker with its setup, and loses nothing."""
+        member = loop.member
+        if loop.engine.computes_alone or loop.is_in_step or not (loop.is_main and self._has_skipped_setup):
+            return False
+        view = member.client.newest_view
+        if not member.restart.is_possible or member.client.is_leaving:
+            return False
+        return not view.main or Handover.of(view, member.run_folder) is not None  # the nodes can save together
 
     def is_due(self, loop: "Loop") -> bool:
         """On the worker that leads a training. One that is told to stop may still have to save the model."""
         member = loop.member
+        if self.owes_task:
+            return True
         if not self._has_skipped_setup or member.view is None or member.has_finished or member.client.is_leaving:
             return False
         return member.restart.is_possible and self.lacks_setup(member.client.newest_view)
@@ -53,6 +72,15 @@ class MainRestart:
             loop.ranks.snapshots.for_checkpoint = {}  # of a safe point that may lie in the last epoch
         loop.ranks.framework.collect()
         self._restart(loop, BEHIND_LOOP if loop.status.is_ending else "")
+
+    def before_meeting(self, loop: "Loop", activity: str) -> None:
+        """Restart at a barrier or collective, behind which the script may rely on an owed task; raises PeerLost."""
+        if loop.engine.computes_alone or loop.is_in_step or (view := loop.member.view) is None:
+            return
+        may_lack_main = view.successor is not None or loop.boundaries.lacks_ranks  # the same on all
+        if may_lack_main and any(loop.workers.gather(activity, self.owes_task)):
+            loop.ranks.framework.collect()
+            self._restart_sharded(loop)
 
     def while_waiting(self, loop: "Loop", review: Review) -> None:
         """Restart before a step's update if it lacks rank 0, so that none of its work is left out. Collective."""
@@ -78,7 +106,7 @@ class MainRestart:
         member = loop.member
         if loop.engine.has_whole_state and not member.has_stopped:
             loop.late_refusal.write_checkpoint()
-            if _finds_last_step(loop):
+            if member.restart.finds_last_step:
                 error = _error_of(loop, BEHIND_LOOP)
                 worker_log.error(str(error))  # the agent of a finished job names only its first failure
                 raise error
@@ -91,8 +119,8 @@ class MainRestart:
             self._restart_sharded(loop)
         if loop.workers.is_first and member.step:
             loop.saver.save()
-        num_coming = _num_coming(loop)  # also waits for the checkpoint
-        finding = gather_json(group, _finds_last_step(loop))
+        num_coming = member.restart.agree_on_coming(group)  # also waits for the checkpoint
+        finding = gather_json(group, member.restart.finds_last_step)
         if not any(finding):
             self._is_impossible = True
             return
@@ -105,19 +133,16 @@ class MainRestart:
         member.restart.go_back(why, _error_of(loop, caveat), num_coming=num_coming)
 
     def _restart_sharded(self, loop: "Loop") -> NoReturn:
-        if loop.is_main:
+        group = loop.workers.group
+        client = loop.member.client
+        view = client.newest_view
+        # A node retires the rank a moment before the view says that it starts no successor.
+        is_coming = view.successor is not None and bool(client.coming_ranks or view.successor.replaces != view.main)
+        is_coming = all(gather_json(group, is_coming))
+        if loop.is_main and not is_coming:
             successor.request_successor()
-        loop.engine.restart_from_snapshot(NO_SUCCESSOR, _num_coming(loop), needs_all=False)
-
-
-def _num_coming(loop: "Loop") -> int:
-    return max(gather_json(loop.workers.group, loop.member.restart.num_coming))
-
-
-def _finds_last_step(loop: "Loop") -> bool:
-    checkpoints = loop.member.checkpoints
-    newest = checkpoints.newest()
-    return (folders.step_of(newest) if newest else checkpoints.origin_step) == loop.member.step
+        why = OUTSIDE_OF_STEPS if is_coming else NO_SUCCESSOR
+        loop.engine.restart_from_snapshot(why, loop.member.restart.agree_on_coming(group), needs_all=False)
 
 
 def _error_of(loop: "Loop", caveat: str) -> LaunchError:

@@ -52,10 +52,6 @@ BARRIERS = struct.Struct(">Q")
 
 PATIENCE_SHARE = 0.5
 """Longest wait for the main worker, as a share of `collective_timeout_s`, after which it gives up on this one."""
-WITHOUT_SETUP = (
-    "no successor of the main worker can do this, so rank {rank} takes over: it lacks what the script has set up under "
-    "`if is_main` before its first batch"
-)
 LEFT_OUT = "what only the main worker does in step {step} is left out, as its successor can't repeat that step here"
 UNDONE = "what only the main worker does {place} is left out, as no successor can join"
 
@@ -144,8 +140,7 @@ class MainTasks:
 
     def _defers(self, view: View) -> bool:
         """Whether another process does the main worker's tasks, or will."""
-        is_itself = successor.setup.needs_successor or successor.is_successor()
-        is_another = view.main not in ("", self._stands_in_for) and not is_itself
+        is_another = view.main not in ("", self._stands_in_for) and not successor.has_main_setup()
         return is_another or leader.has_successor_ended
 
     def claim(self, *, do_all_wait: bool) -> None:
@@ -164,6 +159,11 @@ class MainTasks:
         if not successor.setup.is_explicit:
             successor.MAIN_WORKER_QUESTIONS.check()
             if self.pass_point(call_site_of(sys._getframe(2))) is not None:
+                return
+        if self._position() is not None and (loop := self._loop()) is not None:
+            if main_restart.can_repeat_task(loop) and successor.is_script_asking():
+                main_restart.owes_task = True
+            if main_restart.owes_task:
                 return
         if (view := self._view_without_main()) is not None:
             if (loop := self._loop()) is not None and loop.is_in_step:
@@ -305,7 +305,7 @@ class MainTasks:
         if self.is_main_in(loop):
             if is_of_script and main_restart.lacks_setup(member.client.newest_view):
                 main_restart.after_training(loop)
-            self._tell(WITHOUT_SETUP.format(rank=member.rank))
+            self._tell(successor.WITHOUT_SETUP.format(rank=member.rank))
         elif is_first_rank and main_restart.is_due(loop):
             place = f"in step {member.step + 1}" if loop.is_in_step else f"after step {member.step}"
             self._tell(UNDONE.format(place=place))

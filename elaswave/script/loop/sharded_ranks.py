@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from elaswave.base.device import PendingRead
 from elaswave.base.log import worker_log
-from elaswave.core.carrier import gather_json
 from elaswave.launch.worker.arrival import launched_workers
 from elaswave.script.loop.neighbour_notes import Row
 from elaswave.script.loop.rank_snapshots import Meeting, as_bytes
@@ -276,6 +275,6 @@ class ShardedRanks:
     def _num_coming(self) -> int | None:
         """Collective. The replacements that are no members yet; None if a restart would lack ranks."""
         member = self._loop.member
-        num_coming = max(gather_json(self._loop.workers.group, member.restart.num_coming))
+        num_coming = member.restart.agree_on_coming(self._loop.workers.group)
         num_members = 0 if member.view is None else len(member.view.members)
         return num_coming if member.restart.is_possible and num_members + num_coming >= self.size else None

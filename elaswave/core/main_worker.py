@@ -1,0 +1,47 @@
+"""Restarts a pipeline from its last step if it has lost its main worker, and no successor can join.
+
+No survivor has run what the script sets up under `if job.is_main:`. `script/loop/main_restart.py` does this for loops.
+"""
+
+from contextlib import suppress
+
+from elaswave.base.log import worker_log
+from elaswave.core.carrier import gather_json
+from elaswave.core.ending import save_step
+from elaswave.core.member import Member
+from elaswave.core.recovery import recover
+from elaswave.errors import LaunchError, PeerLost
+from elaswave.launch.worker import successor
+
+
+def restart_with_main_worker(member: Member) -> None:
+    """Restart all workers, one of them as the main one. Collective, between two steps.
+
+    If the step can't be saved, the first survivor takes over instead, as the state would otherwise be lost.
+    """
+    try:
+        with suppress(LaunchError):
+            _save_and_restart(member)
+    except PeerLost:
+        recover(member)
+        return
+    member.lacks_main_setup = False
+    if member.world().rank == 0:
+        successor.request_successor()
+        worker_log.warning(successor.WITHOUT_SETUP.format(rank=member.rank))
+
+
+def _save_and_restart(member: Member) -> None:
+    world = member.world()
+    restart = member.restart
+    if not all(gather_json(world, restart.is_possible and not member.client.is_leaving)):
+        return
+    member.engine.wait_for_copies()
+    member.checkpoints.keep_last_step()
+    if member.step:
+        save_step(member)
+    num_coming = restart.agree_on_coming(world)
+    if all(gather_json(world, restart.finds_last_step)):
+        if world.rank == 0:
+            successor.request_successor()
+        restart.go_back(successor.NO_SUCCESSOR, LaunchError(successor.NO_SUCCESSOR), num_coming=num_coming)
