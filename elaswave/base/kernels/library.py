@@ -82,6 +82,13 @@ BACKSTOP = Library(
     signatures={"elaswave_backstop_watch": (None, [_POINTER, _POINTER, _FLAG, _FLAG, _FLAG, _POINTER, _POINTER])},
 )
 
+MODULE_SEARCH = Library(
+    name="elaswave.base.kernels._module_search",
+    version=1,
+    version_function="elaswave_module_search_version",
+    signatures={},  # its function must keep Python's lock
+)
+
 
 def path(library: Library) -> Path | None:
     spec = importlib.util.find_spec(library.name) or _installed_spec(library)

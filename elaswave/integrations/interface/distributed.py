@@ -3,8 +3,7 @@
 All others miss that group, and an unedited script then falls back.
 """
 
-import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import wraps
 from typing import Any
 
@@ -16,6 +15,7 @@ from torch.distributed import distributed_c10d
 from elaswave.base.patches import Patch
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface.world import Place, World, is_script_calling, reduction_of, with_rows_of
+from elaswave.launch.worker.import_hooks import modules_that_may_hold
 from elaswave.links.process_group import completed_work
 
 DEFAULT_GROUP = Patch(
@@ -62,14 +62,15 @@ class Distributed:
 
     def install(self) -> None:
         DEFAULT_GROUP.check()
-        _replace(dist.is_initialized, self._is_initialized())
+        replacements: dict[Callable[..., Any], Callable[..., Any]] = {dist.is_initialized: self._is_initialized()}
         for name in FUNCTIONS:
-            _replace(getattr(dist, name), self._served(getattr(dist, name), getattr(self, name)))
+            replacements[getattr(dist, name)] = self._served(getattr(dist, name), getattr(self, name))
         for plain, answer in (
             (dist_nn.all_gather, self._all_gather_with_gradients),
             (dist_nn.all_reduce, self._all_reduce_with_gradients),
         ):
-            _replace(plain, self._served(plain, answer, only_in_batches=True))
+            replacements[plain] = self._served(plain, answer, only_in_batches=True)
+        _replace(replacements)
 
     def _is_initialized(self) -> Callable[[], bool]:
         def is_initialized() -> bool:
@@ -182,11 +183,12 @@ class Distributed:
         return values
 
 
-def _replace(plain: Callable[..., Any], replacement: Callable[..., Any]) -> None:
-    for name, module in list(sys.modules.items()):
+def _replace(replacements: Mapping[Callable[..., Any], Callable[..., Any]]) -> None:
+    for name, module in modules_that_may_hold([*map(id, replacements)]):
         is_inside_torch = name.startswith("torch.") and module not in (dist, dist_nn, dist_nn.functional)
-        if not is_inside_torch and getattr(module, "__dict__", {}).get(plain.__name__) is plain:
-            setattr(module, plain.__name__, replacement)
+        for plain, replacement in replacements.items():
+            if not is_inside_torch and getattr(module, "__dict__", {}).get(plain.__name__) is plain:
+                setattr(module, plain.__name__, replacement)
 
 
 def _fill(outputs: Sequence[torch.Tensor], parts: Sequence[torch.Tensor]) -> None:

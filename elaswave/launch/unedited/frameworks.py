@@ -31,7 +31,7 @@ from elaswave.launch.unedited import marks, rank_variables
 from elaswave.launch.unedited.assigned_methods import watch_assignments
 from elaswave.launch.worker.arrival import is_spare, starts_as_main
 from elaswave.launch.worker.exit_report import is_worker, this_worker
-from elaswave.launch.worker.import_hooks import AfterImport
+from elaswave.launch.worker.import_hooks import AfterImport, modules_that_may_hold
 from elaswave.launch.worker.unused_settings import warn_without_job
 
 FRAMEWORK_CLASSES = Patch(
@@ -258,7 +258,7 @@ def replace_class(plain: type, elastic: type) -> None:
     """Use another class in place of `plain`: in modules that know it by name, and below classes derived from it."""
     FRAMEWORK_CLASSES.check()
     _describe_as(plain, elastic)
-    for name, module in list(sys.modules.items()):
+    for name, module in modules_that_may_hold([id(plain)]):
         for attribute, value in list(getattr(module, "__dict__", {}).items()):
             if value is plain and not name.startswith(f"{INTEGRATIONS}."):
                 setattr(module, attribute, elastic)

@@ -1,13 +1,18 @@
 """Change modules: as soon as a script has imported them, and wherever they know a function by name."""
 
 import contextlib
+import ctypes
 import importlib.abc
 import importlib.util
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
+
+from elaswave.base.kernels import library
+
+_SEARCH = ctypes.PYFUNCTYPE(None, ctypes.py_object, ctypes.c_void_p, ctypes.c_int64, ctypes.py_object)
 
 
 class AfterImport(importlib.abc.MetaPathFinder):
@@ -64,9 +69,22 @@ class AfterImport(importlib.abc.MetaPathFinder):
                 self._on_import(imported[0])
 
 
+def modules_that_may_hold(ids: Collection[int]) -> list[tuple[str, Any]]:
+    """Return the entries of `sys.modules`, without modules that are known to have no object with one of these ids.
+
+    A forked worker that looked at every value in Python would copy much of its memory.
+    """
+    compiled = library.load(library.MODULE_SEARCH)
+    if compiled is None:
+        return [*sys.modules.items()]
+    names = list[str]()
+    _SEARCH(("elaswave_search_modules", compiled))(sys.modules, (ctypes.c_void_p * len(ids))(*ids), len(ids), names)
+    return [(name, sys.modules.get(name)) for name in names]
+
+
 def replace_everywhere(replacements: Mapping[int, object]) -> None:
     """In all modules, replace the objects with these ids; Python's own imports keep the originals."""
-    for name, module in [*sys.modules.items()]:
+    for name, module in modules_that_may_hold(replacements):
         if issubclass(type(module), ModuleType) and name not in ("posix", "_io"):
             names = object.__getattribute__(module, "__dict__")  # a lazy module would load itself
             if not replacements.keys().isdisjoint(map(id, names.values())):
