@@ -10,6 +10,8 @@ from pathlib import Path
 import pytest
 import torch
 from safetensors.torch import load_file
+from support import warm
+from support.agents import COLD
 from support.automodel_data import COMPONENTS, write_data, write_recipe
 from support.torchrun_job import ROOT, TrainJob, run_to_end
 
@@ -49,9 +51,9 @@ class Automodel:
         self._runs += 1
         command = [*self._words, f"--checkpoint.checkpoint_dir={self.folder / name}", *options]
         course = {"faults": faults, "status": status, "meanwhile": meanwhile, "timeout_s": 400}
-        return run_to_end(
-            self.folder / f"job-{self._runs}", workers, command, self._environment | environment, **course
-        )
+        environment = self._environment | environment
+        course["launcher"] = COLD if QUICK.keys() <= environment.keys() else warm.TORCHRUN  # imports read one of them
+        return run_to_end(self.folder / f"job-{self._runs}", workers, command, environment, **course)
 
     def logged(self, name: str) -> dict:
         """By step and name; a step that was repeated may be there twice."""
@@ -220,5 +222,5 @@ for dispatcher in ("torch", "deepep"):
 """
     (tmp_path / "make.py").write_text(script)
     environment = {"ELASWAVE_SPARES": "0", "PYTHONPATH": os.environ.get("PYTHONPATH", ""), **QUICK}
-    shown = run_to_end(tmp_path / "job", 2, [str(tmp_path / "make.py")], environment)
+    shown = run_to_end(tmp_path / "job", 2, [str(tmp_path / "make.py")], environment, launcher=COLD)
     assert "not elastic: distributed.ep_size with another model.backend.dispatcher than torch (deepep)" in shown

@@ -31,11 +31,11 @@ def failure(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def there(failure: Path) -> Iterator[Starter]:
     """A warm process that knows the device."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("PYTHONPATH", pretended.environment()["PYTHONPATH"])
         patch.setenv("GLOO_FOR_NCCL", "apart")
         patch.setenv("FAILS_IN_NCCL", str(failure))
         patch.setenv("FAILS_AFTER", "4")  # no group lasts so long among the first faults
-        process = Starter("support.small_device", "support.gloo_for_nccl", "support.watched_stages")
+        modules = "support.small_device", "support.gloo_for_nccl", "support.watched_stages"
+        process = Starter(*modules, **pretended.environment())
         yield process
         process.close()
 

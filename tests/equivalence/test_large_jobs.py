@@ -3,9 +3,9 @@
 from contextlib import closing
 
 import pytest
+from support.training import Starter
 
 from elaswave.lab.bench import worker_costs
-from elaswave.lab.bench.miniature import Starter
 
 SMALL, LARGE = 8, 20
 

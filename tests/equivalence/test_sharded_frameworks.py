@@ -33,7 +33,7 @@ slow = pytest.mark.slow
 
 @pytest.fixture(scope="module")
 def warm() -> Iterator[Starter]:
-    with closing(Starter("lightning", "accelerate", "torch.distributed.fsdp")) as starter:
+    with closing(Starter("lightning", "accelerate", "elaswave.engines.sharded.engine")) as starter:
         yield starter
 
 

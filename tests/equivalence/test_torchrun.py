@@ -13,9 +13,9 @@ from collections.abc import Mapping
 from pathlib import Path
 
 import pytest
+from support.agents import COLD
 from support.torchrun_job import ROOT, STEPS, TrainJob
 from support.training import digests
-from support.warm import TORCHRUN
 
 from elaswave.cli import check, inject
 from elaswave.errors import ConfigError
@@ -51,7 +51,7 @@ def test_agents_of_one_worker_told_by_the_environment_alone(job: TrainJob, unhar
         "PET_MONITOR_INTERVAL": "0.05",
     }
     for _ in range(4):
-        job.start([TORCHRUN, *job.command()], pet)
+        job.start([COLD, *job.command()], pet)
     pids = job.wait_size(4)
     job.wait_running(1, 4)
     since = job.poll()

@@ -24,11 +24,8 @@ QUIET = {
 
 @pytest.fixture(scope="module")
 def warm() -> Iterator[Starter]:
-    with pytest.MonkeyPatch.context() as patch:
-        for name, value in QUIET.items():  # some look at these when they are imported
-            patch.setenv(name, value)
-        frameworks = "transformers.models.bert.modeling_bert", "transformers.trainer", "lightning.pytorch"
-        process = Starter(*frameworks, "deepspeed", "wandb", "mlflow", "torch.utils.tensorboard")
+    frameworks = "transformers.models.bert.modeling_bert", "transformers.trainer", "lightning.pytorch"
+    process = Starter(*frameworks, "deepspeed", "wandb", "mlflow", "torch.utils.tensorboard", **QUIET)
     yield process
     process.close()
 

@@ -261,6 +261,22 @@ def test_agents_of_tests_are_forked_whatever_has_been_imported(job: ToyJob, monk
     assert job.ended(agent) == 1
 
 
+def test_a_warm_test_fails_if_its_server_refuses_to_fork(job: ToyJob):
+    with pytest.raises(AssertionError, match=r"no fork for .*'OMP_NUM_THREADS'"):
+        job.torchrun(1, environment={"OMP_NUM_THREADS": "7"})
+
+
+def test_a_forked_agent_compares_its_workers_with_its_own_environment(job: ToyJob):
+    """The kernel shows that of its server, which lacks the variable that an import reads here."""
+    (job.folder / "script.py").write_text(
+        "import huggingface_hub.constants\n"
+        "print('is forked:', b'HF_HOME=cache' not in open('/proc/self/environ', 'rb').read())\n"
+    )
+    agent = job.torchrun(1, command=["script.py"], environment={"ELASWAVE_FORK_SERVER": "1", "HF_HOME": "cache"})
+    assert job.ended(agent) == 0, job.story()
+    assert "is forked: True" in job.output(agent)
+
+
 def test_an_agent_forks_its_workers_and_their_replacements(job: ToyJob):
     job.torchrun(1, environment={"ELASWAVE_FORK_SERVER": "1"})
     since = 0

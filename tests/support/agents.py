@@ -16,7 +16,9 @@ from elaswave.base import linux
 from elaswave.base.clock import Deadline
 from elaswave.launch.launch_settings import free_port
 
-TORCHRUN = [str(Path(sys.executable).with_name("torchrun"))]
+COLD = str(Path(sys.executable).with_name("torchrun"))
+"""The launcher of a job that imports everything itself, as a user's does."""
+TORCHRUN = [COLD]
 LOOK_S = 0.02
 END_S = 60.0
 """In which the kernel takes apart what has been killed."""

@@ -11,7 +11,7 @@ from typing import Any
 from support.agents import LOOK_S, Agents
 from support.paced import ASKED
 from support.training import digests, fault
-from support.warm import Process
+from support.warm import TORCHRUN, Process
 
 from elaswave.base.clock import Deadline
 from elaswave.faults.checker import check, violations
@@ -227,14 +227,23 @@ def listeners(port: int) -> list[str]:
 
 
 def run_to_end(
-    folder: Path, workers: int, command, environment, *, faults=(), status=0, meanwhile=None, timeout_s=200
+    folder: Path,
+    workers: int,
+    command,
+    environment,
+    *,
+    faults=(),
+    status=0,
+    meanwhile=None,
+    timeout_s=200,
+    launcher=TORCHRUN,
 ) -> str:
     """The output of a job on one node; `faults`: arguments of `fault`; `meanwhile` gets the job and its agent."""
     with closing(TrainJob(folder)) as job:
         if faults:
             (folder / "faults.toml").write_text("".join(fault(*entry) for entry in faults))
             environment = environment | {"ELASWAVE_FAULTS": str(folder / "faults.toml")}
-        agent = job.torchrun(workers, command=command, environment=environment)
+        agent = job.torchrun(workers, command=command, environment=environment, launcher=launcher)
         if meanwhile:
             meanwhile(job, agent)
         assert job.ended(agent, timeout_s) == status, job.story()

@@ -9,12 +9,17 @@ import tomllib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
+from unittest import mock
+
+from support import warm
 
 from elaswave.base.clock import Deadline
 from elaswave.faults.checker import check, violations
 from elaswave.faults.orders import release
 from elaswave.lab.bench import miniature
 from elaswave.lab.bench.miniature import SECRET, WAIT_TIMEOUT_S
+from elaswave.launch.agent.fork_server import ForkServer
+from elaswave.launch.agent.started_script import StartedScript
 from elaswave.run.event_files import Follower
 from elaswave.run.events import Kind, Phase
 from elaswave.run.monitor.history import History
@@ -62,12 +67,24 @@ wait_for_workers_s = 30
 
 
 class Starter(miniature.Starter):
-    """Has imported these modules too, and what writes checkpoints, as many jobs do; serves all tests of a session."""
+    """Has imported these modules too, and what writes checkpoints, as many jobs do; serves all tests of a session.
+
+    It is forked from a warm server, unless it has `variables` besides PYTHONPATH, which its imports may read.
+    """
 
     def __init__(self, *modules: str, **variables: str) -> None:
-        path = [str(ROOT), str(ROOT / "tests"), os.environ.get("PYTHONPATH", "")]
+        self._is_forked = variables.keys() <= {"PYTHONPATH"}
+        folders = [str(ROOT), str(ROOT / "tests"), *os.environ.get("PYTHONPATH", "").split(":")]
+        path = ":".join(filter(None, dict.fromkeys(folders)))
         always = ("elaswave.state.checkpoint.tensors", "support.text")
-        super().__init__(*always, *modules, **{"PYTHONPATH": ":".join(path)} | variables)
+        with mock.patch.dict(os.environ, warm.inherited() | warm.ENVIRONMENT, clear=True):
+            super().__init__(*always, *modules, **{"PYTHONPATH": path} | variables)
+
+    def _start_server(self, script: StartedScript, modules: Sequence[str]) -> ForkServer:
+        if not self._is_forked:
+            return super()._start_server(script, modules)
+        parent = warm.parent_for(self._environment["PYTHONPATH"], modules)
+        return warm.ForkedServer(parent, script, modules, self._environment)
 
 
 class MiniJob(miniature.MiniJob):

@@ -52,7 +52,10 @@ class Starter:
         trainer = StartedScript(
             ["-m", TRAINER_MODULE, "--config", os.devnull]
         )  # without any, its parser prints an error
-        self._server = ForkServer(trainer, [STACKS, *modules], self._environment)
+        self._server = self._start_server(trainer, [STACKS, *modules])
+
+    def _start_server(self, script: StartedScript, modules: Sequence[str]) -> ForkServer:
+        return ForkServer(script, modules, self._environment)
 
     def wait_for_imports(self) -> None:
         self._server.wait_for_imports()

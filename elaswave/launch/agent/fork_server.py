@@ -85,6 +85,8 @@ FORK_TIMEOUT_S = 15.0
 STOP_TIMEOUT_S = 5.0
 _PR_SET_CHILD_SUBREAPER = 36
 
+_environment_at_fork: dict[str, str] = {}  # of a forked program, for which the kernel shows that of its server
+
 
 class _WatchedEnvironment(type(os.environ)):  # type: ignore[misc]
     """Notes the variables that are read by name; a loop over all of them, or a copy, says nothing about one."""
@@ -116,6 +118,7 @@ def import_early(script_modules: Sequence[str]) -> frozenset[str]:
                 importlib.import_module(name)
             for name in script_modules:
                 _import_name(name)
+            gc.freeze()  # or the next collections would each go through all that was imported
     finally:
         os.environ.__class__ = plain_class
     return frozenset(_WatchedEnvironment.names - {NODE_SOCKET})  # `become_worker` does what depends on it
@@ -173,6 +176,8 @@ def can_fork(words: Sequence[str]) -> bool:
 
 
 def environment_at_start() -> dict[str, str]:
+    if _environment_at_fork:
+        return dict(_environment_at_fork)
     words = Path("/proc/self/environ").read_bytes().split(b"\0")
     return dict(os.fsdecode(word).split("=", 1) for word in words if b"=" in word)
 
@@ -192,6 +197,8 @@ def become_worker(
         os.close(descriptor)
     os.environ.clear()
     os.environ.update(environment)
+    _environment_at_fork.clear()
+    _environment_at_fork.update(environment)
     os.chdir(folder)
     sys.orig_argv[:] = [*PYTHON, *words]
     show_command(sys.orig_argv)
@@ -266,8 +273,10 @@ class ForkServerLoop:
             and not has_used_accelerator()
             and not any(affects_imports(name, self._variables_read) for name in setup["script_variables"])
         )
-        for name in setup["extra_modules"]:
-            _import_name(name)
+        with bootstrap.without_garbage_collection():
+            for name in setup["extra_modules"]:
+                _import_name(name)
+            gc.freeze()
         for finalizer in [*weakref.finalize._registry]:  # type: ignore[attr-defined]
             if (registration := finalizer.peek()) and registration[1].__module__ == "torch.library":
                 finalizer.atexit = False  # each worker would take back all operators of torch as it ends
@@ -433,29 +442,31 @@ class ForkServer:
             return  # `fork` would not use it
         self._socket, server_end = socket.socketpair()
         self._socket.settimeout(FORK_TIMEOUT_S)
-        agent = os.getpid()
         environment = {**self._environment, **bootstrap.worker_variables(self._environment)}
+        with server_end:
+            self._process = self._start_process(server_end, environment)
+        send_message(self._socket, self._setup)
+
+    def _start_process(self, server_end: socket.socket, environment: Mapping[str, str]) -> subprocess.Popen[bytes]:
+        agent = os.getpid()
         with adopting():
             if self._output is None and _can_serve(environment):
                 pid = os.fork()
                 if pid == 0:
                     self._socket.close()
                     serve(server_end, agent)
-                self._process: subprocess.Popen[bytes] = AdoptedProcess(pid, [])
-            else:
-                padding = "." * len(" ".join(self._setup["words"]))  # workers overwrite the server's command line
-                self._process = subprocess.Popen(
-                    [*PYTHON, "-m", __name__, str(server_end.fileno()), str(agent), padding],
-                    env=environment,
-                    cwd=self._folder,
-                    stdin=subprocess.DEVNULL,
-                    stdout=self._output,
-                    stderr=self._output,
-                    pass_fds=[server_end.fileno()],
-                    start_new_session=True,
-                )
-        server_end.close()
-        send_message(self._socket, self._setup)
+                return AdoptedProcess(pid, [])
+            padding = "." * len(" ".join(self._setup["words"]))  # workers overwrite the server's command line
+            return subprocess.Popen(
+                [*PYTHON, "-m", __name__, str(server_end.fileno()), str(agent), padding],
+                env=environment,
+                cwd=self._folder,
+                stdin=subprocess.DEVNULL,
+                stdout=self._output,
+                stderr=self._output,
+                pass_fds=[server_end.fileno()],
+                start_new_session=True,
+            )
 
     @property
     def pid(self) -> int:
