@@ -1,0 +1,148 @@
+"""Counts what the main thread of a worker does: rounds, messages, bytes, batches and Python calls.
+
+It looks on as Python's profile function, so the code that it counts is the product's own.
+"""
+
+import json
+import re
+import sys
+from collections import Counter
+from collections.abc import Collection
+from importlib import _bootstrap
+from pathlib import Path
+from types import CodeType, FrameType
+
+from elaswave.core.member import Member
+from elaswave.core.recovery import recover
+from elaswave.engines.deepspeed.training import Training
+from elaswave.engines.layers.migration import Migration
+from elaswave.engines.layers.pipeline.executor import Executor
+from elaswave.engines.layers.pipeline.meter import Meter as LayerTimes
+from elaswave.faults.orders import Orders
+from elaswave.launch.worker.node_client import NodeClient
+from elaswave.links import agreements, collectives
+from elaswave.links.group import Group
+from elaswave.links.inbox import Inbox, Outbox, Receive
+from elaswave.links.mesh import Mesh
+from elaswave.run.events import Recorder, StepPart
+from elaswave.script.replay.newcomer import Newcomer
+from elaswave.script.variables import objects
+
+COUNTED_MODULES = re.compile(r"(elaswave(?!\.launch\.seal)|torch)\b")
+"""Calls in other packages depend on paths, variables and the processor; those of the write sandbox on the kernel."""
+
+
+def _codes(*functions) -> frozenset[CodeType]:
+    return frozenset(function.__code__ for function in functions)
+
+
+NOTES = _codes(agreements.exchange_notes, agreements._receive_notes)
+"""A long note continues as a message, and its length may depend on the digits of a measured time."""
+
+UNCOUNTED = NOTES | _codes(
+    # by what has arrived so far
+    *(Mesh.wait, Mesh.poll, Mesh.edit, Mesh.await_links, Mesh.send_note, NodeClient.wait_view),
+    *(Inbox.post, Outbox.start, LayerTimes.note_message, Executor._work),
+    # by how far another thread is
+    *(Migration.progress, Migration.await_shard, Migration.finish, Recorder.emit),
+    # by the clock
+    *(Orders.new, Newcomer.keep_up),
+    # by what is installed, and on which machine
+    *(_bootstrap._find_and_load, objects._names_of_modules.__wrapped__, Training._build_engine),
+)
+"""The Python calls of these functions vary, and don't count. Their rounds, messages and bytes do."""
+
+
+class Meter:
+    """Writes a line for each window between `open` and `close`.
+
+    Args:
+        lost_steps: a failure interrupts them when all batches are computed, so any batch of theirs is recomputed.
+    """
+
+    def __init__(self, path: Path, lost_steps: Collection[int]) -> None:
+        self._path = path
+        self._lost_steps = lost_steps
+        self.window = ""
+        self._counts = Counter[str]()
+        self._calls = Counter[CodeType]()
+        self._uncounted: FrameType | None = None
+        self._recovery: FrameType | None = None
+        self._counters = {
+            Group.next_tag.__code__: self._count_round,
+            agreements.exchange_notes.__code__: self._count_notes,
+            Mesh.send_note.__code__: self._count_single_note,
+            Outbox.start.__code__: self._count_message,
+            collectives.wait.__code__: self._count_wait,
+            Member.reach.__code__: self._count_batch,
+            Recorder.emit.__code__: self._count_replay,
+            recover.__code__: self._note_recovery,
+        }
+
+    def open(self, window: str) -> None:
+        self.window = window
+        sys.setprofile(self._on_event)
+
+    def close(self) -> None:
+        sys.setprofile(None)
+        by_function = Counter[str]()
+        for code, calls in self._calls.items():
+            by_function[f"{Path(code.co_filename).name}:{code.co_qualname}"] += calls
+        counts = {**self._counts, "calls": by_function.total()}
+        line = {"window": self.window, "counts": counts, "calls": dict(by_function.most_common())}
+        with self._path.open("a") as file:
+            file.write(json.dumps(line) + "\n")
+        self.window = ""
+        self._counts.clear()
+        self._calls.clear()
+
+    def _on_event(self, frame: FrameType, event: str, _: object) -> None:
+        if event == "call":
+            code = frame.f_code
+            if (count := self._counters.get(code)) is not None:
+                count(frame)
+            if self._uncounted is not None:
+                return
+            if code in UNCOUNTED:
+                self._uncounted = frame
+            elif COUNTED_MODULES.match(frame.f_globals.get("__name__", "")):
+                self._calls[code] += 1
+        elif event == "return":
+            if frame is self._uncounted:
+                self._uncounted = None
+            elif frame is self._recovery:
+                self._recovery = None
+
+    @property
+    def _is_in_note(self) -> bool:
+        return self._uncounted is not None and self._uncounted.f_code in NOTES
+
+    def _count_round(self, _: FrameType) -> None:
+        self._counts["rounds"] += 1
+
+    def _count_notes(self, frame: FrameType) -> None:
+        receivers = len(frame.f_locals["receivers"])
+        self._counts.update(messages=receivers, note_bytes=receivers * len(frame.f_locals["note"]))
+
+    def _count_single_note(self, frame: FrameType) -> None:
+        self._counts.update(messages=1, note_bytes=len(frame.f_locals["payload"]))
+
+    def _count_message(self, frame: FrameType) -> None:
+        if not self._is_in_note:
+            self._counts.update(messages=1, bytes=len(frame.f_locals["buffer"]))
+
+    def _count_wait(self, frame: FrameType) -> None:
+        if self._recovery is not None and not self._is_in_note:
+            receives = [handle for handle in frame.f_locals["handles"] if isinstance(handle, Receive)]
+            self._counts["blocking_bytes"] += sum(len(receive.buffer) for receive in receives)
+
+    def _count_batch(self, frame: FrameType) -> None:
+        if frame.f_locals["point"] is StepPart.FORWARD:
+            is_recomputed = frame.f_locals["self"].step + 1 in self._lost_steps
+            self._counts["recomputed_batches" if is_recomputed else "batches"] += 1
+
+    def _count_replay(self, frame: FrameType) -> None:
+        self._counts["replayed_steps"] += frame.f_locals["fields"].get("replayed", 0)
+
+    def _note_recovery(self, frame: FrameType) -> None:
+        self._recovery = self._recovery or frame
