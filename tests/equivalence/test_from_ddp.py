@@ -22,7 +22,8 @@ def test_the_elastic_script_learns_what_the_ddp_script_does(job: TrainJob, tmp_p
     for name, text in SCRIPTS.items():
         assert text.count("batch_size=32") == 1
         (tmp_path / name).write_text(text.replace("batch_size=32", "batch_size=256"))
-    plain = warm.run([warm.TORCHRUN, "--standalone", "--nproc-per-node=2", str(tmp_path / "ddp.py")], timeout_s=150)
+    options = ["--standalone", "--nproc-per-node=2", "--start-method=fork", "--run-path"]
+    plain = warm.run([warm.TORCHRUN, *options, str(tmp_path / "ddp.py")], timeout_s=150)
     assert plain.returncode == 0, plain.stderr
     expected = losses(plain.stdout)
     assert len(expected) == 20

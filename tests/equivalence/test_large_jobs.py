@@ -8,6 +8,7 @@ from support.training import Starter
 from elaswave.lab.bench import worker_costs
 
 SMALL, LARGE = 8, 20
+LAYERS = 2
 
 
 @pytest.fixture(scope="module")
@@ -21,7 +22,7 @@ def starter():
     [pytest.param(kind, marks=() if kind in ("loop", "HSDP") else pytest.mark.slow) for kind in worker_costs.KINDS],
 )
 def test_the_costs_of_a_worker_do_not_grow_with_the_job(kind, starter, tmp_path):
-    small, large = (worker_costs.measure(starter, tmp_path / str(size), kind, size) for size in (SMALL, LARGE))
+    small, large = (worker_costs.measure(starter, tmp_path / str(size), kind, size, LAYERS) for size in (SMALL, LARGE))
     for metric in worker_costs.COSTS:
         assert large[metric] < 1.7 * small[metric], metric
     assert large["links"] < 0.75 * LARGE

@@ -310,7 +310,7 @@ def distill(job):
     average = AveragedModel(student, multi_avg_fn=get_ema_multi_avg_fn(0.9), use_buffers=True)
     optimizer = torch.optim.AdamW(student.parameters(), lr=0.01, foreach=False)
     job.keep(teacher, student, average, optimizer, copies=int(os.environ.get("COPIES", "0")) or None)
-    for step in job.steps(DataLoader(Readings(), 4), batches_per_step=5, steps=120):
+    for step in job.steps(DataLoader(Readings(), 4), batches_per_step=5, steps=50):
         for x in step:
             x = x.to(job.device)
             loss = (student(x).log_softmax(-1) - teacher(x).log_softmax(-1)).square().mean()

@@ -1,6 +1,6 @@
 """The script of `worker_costs`: a small perceptron, with whole weights, shards, or replicas of shards.
 
-Arguments: KIND BATCHES STEPS [SETTING...]
+Arguments: KIND BATCHES STEPS LAYERS [SETTING...]
 """
 
 import math
@@ -15,17 +15,16 @@ from torch.utils.data import DataLoader, TensorDataset
 import elaswave
 
 WIDTH = 32
-LAYERS = 8
 SHARDS = 4  # of a replica
 
 
 def main() -> None:
     kind = sys.argv[1]
-    batches_per_step, steps = map(int, sys.argv[2:4])
+    batches_per_step, steps, layers = map(int, sys.argv[2:5])
     torch.manual_seed(0)
     loader = DataLoader(TensorDataset(torch.randn(batches_per_step * steps, WIDTH)), shuffle=True)
-    with elaswave.join(elaswave.load_config(None, sys.argv[4:])) as job:
-        model = nn.Sequential(*(nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.Tanh()) for _ in range(LAYERS)))
+    with elaswave.join(elaswave.load_config(None, sys.argv[5:])) as job:
+        model = nn.Sequential(*(nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.Tanh()) for _ in range(layers)))
         if kind == "sharded":
             fully_shard(model)
         elif kind == "HSDP":

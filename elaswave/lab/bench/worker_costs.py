@@ -33,6 +33,7 @@ COSTS = ("report_bytes", "messages", "most_report_bytes", "most_messages")
 KILLED_IN = 14
 STEPS = 18
 STAGES = 4
+LAYERS = 8  # of the perceptron
 TIMEOUT_S = 900.0
 POLL_S_PER_WORKER = 3e-4
 METERS = "meters"
@@ -83,7 +84,7 @@ class Meter:
         self._counts = Counter(messages=0, report_bytes=0)
 
 
-def train(starter: Starter, folder: Path, kind: str, workers: int, batches: int) -> list[list[Row]]:
+def train(starter: Starter, folder: Path, kind: str, workers: int, batches: int, layers: int) -> list[list[Row]]:
     """The rows of each worker's meter. If there are several workers, one is killed and replaced."""
     faults = scenario_toml([Kill(ranks=(1,), step=KILLED_IN, phase="forward")]) if workers > 1 else ""
     pipeline = [
@@ -91,7 +92,7 @@ def train(starter: Starter, folder: Path, kind: str, workers: int, batches: int)
         *(f"--training.steps={STEPS}", f"--training.train_batch_size={batches}", "--training.micro_batch_size=1"),
         f"--parallelism.stages={min(STAGES, workers)}",
     ]
-    script = [] if kind == "pipeline" else ["-m", SCRIPT, kind, str(batches), str(STEPS), *SETTINGS]
+    script = [] if kind == "pipeline" else ["-m", SCRIPT, kind, str(batches), str(STEPS), str(layers), *SETTINGS]
     overrides = [*pipeline, *SETTINGS]
     with MiniJob(
         starter, folder, overrides=overrides, script=script, workers=workers, faults=faults, suspicion_s=30
@@ -108,10 +109,10 @@ def results_of(workers: Sequence[Sequence[Row]]) -> set[tuple[int, str, float]]:
     return {(row["step"], row["digest"], row["loss"]) for rows in workers for row in rows}
 
 
-def measure(starter: Starter, folder: Path, kind: str, num_workers: int) -> dict[str, float]:
+def measure(starter: Starter, folder: Path, kind: str, num_workers: int, layers: int = LAYERS) -> dict[str, float]:
     """Sent and received in a step, with one batch for each worker; raises BenchError if one process has other bits."""
-    workers = train(starter, folder / "all", kind, num_workers, num_workers)
-    if results_of(workers) != results_of(train(starter, folder / "alone", kind, 1, num_workers)):
+    workers = train(starter, folder / "all", kind, num_workers, num_workers, layers)
+    if results_of(workers) != results_of(train(starter, folder / "alone", kind, 1, num_workers, layers)):
         raise BenchError(f"{kind}: {num_workers} workers don't have the losses and weights of one process")
     measured = [[row for row in rows if row["step"] in MEASURED_STEPS and row["collectives"]] for rows in workers]
     if not any(measured):
