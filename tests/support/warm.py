@@ -24,8 +24,8 @@ TORCHRUN_FRAMEWORKS = str(TESTS / "support" / "torchrun_frameworks.py")
 FORKED_SERVER = str(TESTS / "support" / "forked_server.py")
 OF_EVERY_JOB = ("elaswave.launch.agent.local_agent", "elaswave.control.service.node")
 OF_EVERY_JOB += ("elaswave.state.checkpoint.tensors",)
-TRAINER = ("transformers.trainer",)
-FRAMEWORKS = ("transformers.models.llama.modeling_llama", "datasets", "deepspeed", "lightning")
+TRAINER = ("transformers.trainer", "deepspeed")  # accelerate imports the second one where it is installed
+FRAMEWORKS = ("transformers.models.llama.modeling_llama", "datasets", "lightning")
 FRAMEWORKS += ("trl.SFTTrainer", "trl.DPOTrainer", "trl.RewardTrainer", "support.titan_on_cpu", "support.titan_recipes")
 """Imported ahead for `TORCHRUN_FRAMEWORKS`, and so for the workers that it forks."""
 ENVIRONMENT = {
@@ -69,7 +69,7 @@ def _server(path: str, modules: Sequence[str]) -> ForkServer:
 
 def parent_for(path: str, modules: Sequence[str]) -> ForkServer:
     """Return the server that has done most of the imports that these modules need."""
-    needs_trainer = any(name.startswith((*TRAINER, "trl.")) for name in modules)
+    needs_trainer = any(name.startswith(("transformers.trainer", "trl.")) for name in modules)
     return _server(path, TRAINER if needs_trainer else OF_EVERY_JOB)
 
 
