@@ -72,7 +72,7 @@ automodel: .venv/.stamp-dev .venv/.stamp-automodel  ## test with NeMo Automodel,
 	@env -u PYTHONDONTWRITEBYTECODE PYTHONPATH=$(CURDIR)/.venv/automodel/site-packages $(BIN)/python -m pytest -m slow tests/equivalence/test_automodel.py
 
 cuda: .venv/.stamp-dev .venv/.stamp-cuda .venv/.stamp-automodel  ## kill workers of torch's CUDA build, without a GPU; ONLY picks some
-	@env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest -v -m slow -k "$(ANY_OF_ONLY)" tests/cuda
+	@env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest -v -n 2 -m slow -k "$(ANY_OF_ONLY)" tests/cuda
 
 bench: .venv/.stamp-bench  ## measure what the README claims
 	@for name in mttr communicator snapshot migration consistency overhead planner throughput continual; do $(BIN)/elaswave bench $$name || exit; done

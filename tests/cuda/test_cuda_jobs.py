@@ -4,11 +4,12 @@ from functools import cache
 
 import pytest
 from support.cuda.course import ACTIVATION_BYTES, KILL_AT, STEPS
-from support.cuda.jobs import LATE_DRIVER, MARKS, TRANSFORMERS, in_window, run_job
+from support.cuda.jobs import LATE_DRIVER, LIGHTNING, MARKS, TRANSFORMERS, TRL, in_window, run_job
 from support.cuda.machine import HERE
 
 pytestmark = MARKS
-IMPORTS = {"trainer": TRANSFORMERS, "trl": TRANSFORMERS}
+IMPORTS = {"trainer": TRANSFORMERS, "trl": TRL, "lightning": LIGHTNING, "fabric": LIGHTNING}
+"""Accelerate's jobs import it themselves, as some tests are about standbys that wait at that import."""
 SCRIPTS = {"loop": "own_loop_script.py", "pipeline": "pipeline_script.py", "deepspeed": "deepspeed_script.py"}
 
 

@@ -25,6 +25,8 @@ KILL = '[[fault]]\nwhat = "kill"\nranks = [1]\nstep = {}\nphase = "forward"\n'
 MARKS = [pytest.mark.slow, pytest.mark.skipif(not PACKAGES.exists(), reason="`make cuda` runs these")]
 LATE_DRIVER = {"ELASWAVE_SETTINGS": "--elasticity.recheck=0"}  # or a loop's standby starts it before a GPU is lost
 TRANSFORMERS = ("transformers.trainer", "transformers.models.llama.modeling_llama", "peft")
+TRL = ("datasets", "trl.SFTTrainer")
+LIGHTNING = ("lightning",)
 
 
 def _environment(machine: Machine) -> dict[str, str]:
@@ -34,7 +36,12 @@ def _environment(machine: Machine) -> dict[str, str]:
 @cache
 def _server(imports: Sequence[str], keeps_lock: bool, packages: Sequence[Path]) -> ForkServer:
     machine = Machine(PACKAGES.parent / "imports", keeps_lock=keeps_lock, packages=packages)
-    server = ForkServer(StartedScript([warm.TORCHRUN]), imports, _environment(machine))
+    script, environment = StartedScript([warm.TORCHRUN]), _environment(machine)
+    if imports:
+        parent = _server(TRANSFORMERS if imports == TRL else (), keeps_lock, packages)
+        server = warm.ForkedServer(parent, script, imports, environment)
+    else:
+        server = ForkServer(script, warm.OF_EVERY_JOB, environment)
     atexit.register(server.stop)
     return server
 
@@ -95,7 +102,7 @@ def run_job(folder, words, *, imports=(), kill_at=0, spares=0, machine=None, sta
     command = [warm.TORCHRUN, *options, f"--nproc-per-node={WORKERS}", *map(os.fspath, words)]
     server = _server(imports, machine.keeps_lock, machine.packages)
     with contextlib.chdir(folder), open("output.log", "w") as log:
-        agent = server.fork(command, environment, log.fileno(), log.fileno())
+        agent = warm.fork(server, command, environment, log.fileno(), log.fileno())
     try:
         exit_code = agent.wait(TIMEOUT_S)
     finally:

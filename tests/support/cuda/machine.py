@@ -7,6 +7,7 @@ goes unnoticed: `support/accelerator/` finds those.
 To try any command after `make cuda`: `python tests/support/cuda/machine.py GPUS FOLDER COMMAND...`.
 """
 
+import fcntl
 import os
 import subprocess
 import sys
@@ -29,15 +30,17 @@ class LogEntry(NamedTuple):
 
 def compiled_driver() -> Path:
     library = PACKAGES.parent / "lib/libcuda.so.1"
+    library.parent.mkdir(exist_ok=True)
     changed_at = max(source.stat().st_mtime for source in HERE.glob("driver/*"))
-    if not library.exists() or library.stat().st_mtime < changed_at:
-        library.parent.mkdir(exist_ok=True)
-        options = ["-O2", "-shared", "-fPIC", "-fwrapv", f"-Wl,-soname,{library.name}"]
-        options += [f"-isystem{PACKAGES / folder}" for folder in HEADERS]
-        subprocess.run(["gcc", *options, *HERE.glob("driver/*.c"), "-o", library], check=True, timeout=120)
-    nvml = library.with_name("libnvidia-ml.so.1")
-    if not nvml.is_symlink():
-        nvml.symlink_to(library.name)
+    with library.with_name("lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # another process of pytest may be compiling it, within gcc's timeout
+        if not library.exists() or library.stat().st_mtime < changed_at:
+            options = ["-O2", "-shared", "-fPIC", "-fwrapv", f"-Wl,-soname,{library.name}"]
+            options += [f"-isystem{PACKAGES / folder}" for folder in HEADERS]
+            subprocess.run(["gcc", *options, *HERE.glob("driver/*.c"), "-o", library], check=True, timeout=120)
+        nvml = library.with_name("libnvidia-ml.so.1")
+        if not nvml.is_symlink():
+            nvml.symlink_to(library.name)
     return library
 
 
