@@ -9,12 +9,15 @@ from pathlib import Path
 
 import pytest
 from support import warm
+from support.agents import COLD
 from support.titan_data import write_data
 from support.torchrun_job import ROOT, TrainJob
 from support.training import fault
 
 SCRIPT = str(ROOT / "tests/support/parity_script.py")
 LAUNCHER = warm.TORCHRUN_FRAMEWORKS
+COLD_IMPORTS = {"trl": "from trl import DPOTrainer, RewardTrainer, SFTTrainer", "torchtitan": ""}
+"""Frameworks whose job with the kill is their cold one, and what its script imports at its top, for the fork server."""
 CASES = 6
 FEWER_CASES = {"trl": 3, "torchtitan": 1}
 ADAPTERS = {"trainer": 2, "trl": 2, "accelerate": 3, "lightning": 2, "fabric": 2, "torchtitan": 2}  # with CI's workers
@@ -53,7 +56,11 @@ def train(folder: Path, framework: str, workers: int, cases: dict[str, dict], ho
         elif how == "wounded":
             (folder / "faults.toml").write_text(fault([0], "forward", 2 if framework == "torchtitan" else 4))
             variables["ELASWAVE_FAULTS"] = str(folder / "faults.toml")
-            agent = job.torchrun(workers, command=command, launcher=LAUNCHER, environment=variables)
+            launcher = LAUNCHER
+            if framework in COLD_IMPORTS:
+                launcher, command[0] = COLD, str(folder / "train.py")
+                (folder / "train.py").write_text(f"{COLD_IMPORTS[framework]}\n{Path(SCRIPT).read_text()}")
+            agent = job.torchrun(workers, command=command, launcher=launcher, environment=variables)
         elif how == "dying":
             agent = job.torchrun(workers, command=command, launcher=LAUNCHER, environment=variables)
         else:

@@ -5,6 +5,8 @@ from pathlib import Path
 
 import pytest
 import torch
+from support import warm
+from support.agents import COLD
 from support.torchrun_job import ROOT, TrainJob
 
 from elaswave.links import tree
@@ -24,13 +26,15 @@ def slow(*values):
     return pytest.param(*values, marks=pytest.mark.slow)
 
 
-def run(job: TrainJob, kind: str, *, steps: int = 6, workers: int = 2, status: int = 0, **code: str) -> str:
+def run(
+    job: TrainJob, kind: str, *, steps: int = 6, workers: int = 2, status: int = 0, launcher=warm.TORCHRUN, **code: str
+) -> str:
     variables = {
         "ELASWAVE_FORK_SERVER": "1",
         "ELASWAVE_SPARES": "0",
         "ELASWAVE_SETTINGS": "--elasticity.recheck=0",
     } | code
-    agent = job.torchrun(workers, command=[SCRIPT, kind, str(steps)], environment=variables)
+    agent = job.torchrun(workers, command=[SCRIPT, kind, str(steps)], launcher=launcher, environment=variables)
     assert job.ended(agent, timeout_s=250) == status, job.output(agent)
     return job.output(agent)
 
@@ -41,10 +45,11 @@ def results(job: TrainJob) -> list[str]:
 
 @pytest.mark.parametrize("kind", ["trainer", slow("accelerate"), slow("zero2")])
 def test_ranks_and_barriers_work_and_rank_0_saves_although_it_is_killed(kind, job: TrainJob):
+    """It is also the cold job of the Trainer."""
     before = "Accelerator(cpu=True); dist.barrier()"
     of_framework = MEET.format("parts").replace("dist.barrier", "sys.modules['accelerate'].utils.wait_for_everyone")
     after = MEET.format("after") + of_framework
-    output = run(job, kind, BEFORE=before, DURING="dist.barrier()", AFTER=after, SAVING="die_once()")
+    output = run(job, kind, BEFORE=before, DURING="dist.barrier()", AFTER=after, SAVING="die_once()", launcher=COLD)
     assert FALLS_BACK not in output
     assert "Traceback" not in output
     assert (job.folder / "died").exists()
@@ -62,12 +67,13 @@ def test_ranks_and_barriers_work_and_rank_0_saves_although_it_is_killed(kind, jo
     ],
 )
 def test_a_script_saves_by_a_rank_from_the_environment_although_rank_0_is_killed(kind, place, rank, job: TrainJob):
+    """The job with the kill is also the cold one of Accelerate."""
     saving = "rank == '0' and Path('saved').write_text(str(model.weight.tolist()))"
     code = {place: f"globals().update(rank={rank})\n"}
     code["AFTER"] = code.get("AFTER", "") + f"assert os.environ['LOCAL_WORLD_SIZE'] == '2'; {saving}"
     saved = []
     for during in ("", "step == 5 and os.environ['RANK'] == '0' and die_once()"):
-        assert FALLS_BACK not in run(job, kind, DURING=during, **code)
+        assert FALLS_BACK not in run(job, kind, DURING=during, launcher=COLD if during else warm.TORCHRUN, **code)
         saved.append((job.folder / "saved").read_text())
         (job.folder / "saved").unlink()
     assert (job.folder / "died").exists()

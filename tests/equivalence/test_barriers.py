@@ -3,6 +3,7 @@
 import re
 
 import pytest
+from support.agents import COLD
 from support.torchrun_job import ROOT, TrainJob
 
 SCRIPT = str(ROOT / "tests/support/barrier_script.py")
@@ -25,8 +26,9 @@ def slow(*values):
     ],
 )
 def test_barriers_wait_in_every_hook_and_after_the_training(kind, victim, job: TrainJob):
+    """It is also the cold job of Lightning."""
     variables = {"ELASWAVE_FORK_SERVER": "1", "ELASWAVE_SPARES": "0"}
-    agent = job.torchrun(2, command=[SCRIPT, kind, victim], environment=variables)
+    agent = job.torchrun(2, command=[SCRIPT, kind, victim], launcher=COLD, environment=variables)
     assert job.ended(agent, timeout_s=250) == 0, job.output(agent)
     assert not re.search("as under torchrun|Traceback|not replaced", job.output(agent)), job.output(agent)
     assert (job.folder / "died").exists()
