@@ -115,9 +115,12 @@ def test_no_survivor_does_the_work_of_a_main_process_that_fails_outside_of_steps
     output = run(tmp_path, script=WITH_LOG, workers=2, restarts=restarts, DIE=place)
     assert "the job goes back to the checkpoint" in output
     assert "Traceback" not in output, output
-    lines = dict.fromkeys((tmp_path / "log").read_text().splitlines())  # one may be repeated
-    for line, expected in zip(lines, healthy_log.splitlines(), strict=True):
-        assert line == expected if restarts else line.split(",")[0] == expected.split(",")[0], output
+
+    def lines_of(log: str) -> list[str]:
+        """One may be repeated. Without a replacement, another rank is the main one, with its own sum."""
+        return [*dict.fromkeys(line if restarts else line.partition(",")[0] for line in log.splitlines())]
+
+    assert lines_of((tmp_path / "log").read_text()) == lines_of(healthy_log), output
 
 
 def test_a_resume_without_a_replay_counts_no_batch_behind_the_last_step_of_a_loop(healthy_log, tmp_path):
