@@ -134,7 +134,7 @@ def objects_around(
 ) -> list[Any]:
     """Objects among which are a running iterator and all that wraps it, also if `gc.freeze()` has hidden these."""
     candidates = live_instances(source_kind, *wrappers)
-    if gc.get_freeze_count() and sum(map(is_source, candidates)) < num_sources:
+    if sum(map(is_source, candidates)) < num_sources and gc.get_freeze_count():  # which walks all frozen objects
         gc.unfreeze()
         candidates = live_instances(source_kind, *wrappers)
         gc.freeze()
