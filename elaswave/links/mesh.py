@@ -110,6 +110,7 @@ class Mesh:
         """Listen for other workers. A fork of a process without links may `close` this mesh, and open it anew."""
         self.worker_id = worker_id
         self._attached.clear()
+        self._failed_fd: int | None = None  # the attached descriptor whose `on_readable` has raised
         self._probe = ReadProbe()
         self._epoll = select.epoll()
         self._listeners = self._create_listeners(worker_id)
@@ -122,7 +123,11 @@ class Mesh:
         return self._epoch_watch.epoch
 
     def attach(self, fd: int, on_readable: Callable[[], None]) -> None:
-        """Watch another descriptor in every wait, such as the control channel; `on_readable` may call `interrupt`."""
+        """Watch another descriptor in every wait, such as the control channel; `on_readable` may call `interrupt`.
+
+        If `on_readable` raises, every wait for other workers calls it again, until it returns. So a script that has
+        caught the error which ends its job gets it again, and doesn't wait for workers that are gone.
+        """
         self._attached[fd] = on_readable
         self._epoll.register(fd, select.EPOLLIN)
 
@@ -134,6 +139,7 @@ class Mesh:
         """Stop watching everything but the links."""
         while self._attached:
             self._epoll.unregister(self._attached.popitem()[0])
+        self._failed_fd = None
 
     def interrupt(self, epoch: int) -> None:
         """Make every wait raise PeerLost until an edit reaches `epoch`."""
@@ -141,6 +147,8 @@ class Mesh:
 
     def poll(self, timeout_s: float = 0.0) -> None:
         """Make progress, waiting at most `timeout_s` for an event; raises PeerLost when a newer view interrupts."""
+        if self._failed_fd is not None:
+            self._read_attached(self._failed_fd)
         self._progress(timeout_s)
         if self._epoch_watch.interrupted_by_epoch > self.epoch:
             raise PeerLost(self._epoch_watch.interrupted_by_epoch)
@@ -151,7 +159,9 @@ class Mesh:
             return
         done = self.watch_device(event)
         while not done():
-            self.poll(POLL_MAX_S)
+            self._progress(POLL_MAX_S)  # not `poll`: a worker whose job has ended still saves its state
+            if self._epoch_watch.interrupted_by_epoch > self.epoch:
+                raise PeerLost(self._epoch_watch.interrupted_by_epoch)
 
     def watch_device(self, event: torch.Event) -> Callable[[], bool]:
         """Have waits wake up when an event of a device completes; returns a function that says whether it has."""
@@ -319,6 +329,8 @@ class Mesh:
                 if waited_s >= limit_s:
                     raise DeadlineExceeded(f"waited {limit_s} s for {what()}")
                 self.on_wait()
+                if self._failed_fd is not None:
+                    self._read_attached(self._failed_fd)
                 self._progress(min(limit_s - waited_s, poll_s), busy_until_s=start + BUSY_S)
                 if done():
                     return
@@ -393,13 +405,22 @@ class Mesh:
             elif fd in self._listeners.sockets:
                 self._accept(fd)
             elif fd in self._attached:
-                self._attached[fd]()
+                self._read_attached(fd)
         if self.outbox:
             self.outbox.push()
         if self._listeners.strangers:
             for fd in self._listeners.overdue_fds():
                 if not self._links_by_fd[fd].is_authenticated:  # otherwise the peer may be using it already
                     self._drop(self._links_by_fd[fd])
+
+    def _read_attached(self, fd: int) -> None:
+        try:
+            self._attached[fd]()
+        except Exception:
+            self._failed_fd = fd
+            raise
+        if fd == self._failed_fd:
+            self._failed_fd = None
 
     def _close_unreachable(self) -> None:
         """Close connections to hosts that don't acknowledge; the kernel would retry for a quarter of an hour."""

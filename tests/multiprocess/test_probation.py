@@ -96,6 +96,38 @@ def test_a_refusal_that_is_caught_later_is_named(handler, fails, told, job: ToyJ
     assert (bool(status), told in shown, "reduce" in shown, AGAIN in shown) == (fails, True, True, False), shown
 
 
+CATCHES_THE_END = """
+import torch
+from accelerate import Accelerator
+accelerator = Accelerator(cpu=True)
+torch.manual_seed(0)
+model = torch.nn.Linear(4, 1)
+loader = torch.utils.data.DataLoader(torch.ones(16, 4), 2)
+model, optimizer, loader = accelerator.prepare(model, torch.optim.SGD(model.parameters()), loader)
+has_log = accelerator.is_main_process
+for x in loader:
+    accelerator.backward(model(x).sum())
+    optimizer.step()
+if has_log:
+    raise __import__("sys").modules["elaswave.errors"].ConfigError("this", "call", "is not elastic")
+caught = 0
+while caught < 3:
+    try:
+        accelerator.wait_for_everyone()
+        accelerator.is_main_process
+    except Exception:
+        caught += 1
+print("has caught all")
+"""
+
+
+def test_a_worker_that_catches_the_end_of_its_job_waits_for_no_successor(job: ToyJob):
+    (job.folder / "script.py").write_text(CATCHES_THE_END)
+    agent = job.torchrun(2, command=["script.py"], environment={"ELASWAVE_FORK_SERVER": "1", "ELASWAVE_SPARES": "0"})
+    status, shown = job.ended(agent, timeout_s=120), job.output(agent)
+    assert (bool(status), "step 4 is saved" in shown, "has caught all" in shown) == (True, True, True), shown
+
+
 FAILS_ONCE_THEN_REFUSES = (
     "sys = __import__('sys'); "
     "is_first = os.environ['ELASWAVE_LOCAL_RANK'] == '1' and os.environ['TORCHELASTIC_RESTART_COUNT'] == '0'; "

@@ -197,7 +197,7 @@ class NodeClient(NodeClientCore):
     def _exchange_messages(self, deadline: Deadline, expected_action: str) -> None:
         with self._lock:
             self._send_queued()
-        if not self._inbox:
+        if not self._inbox and self.stop_error is None:
             self._wait(deadline, select.POLLIN, expected_action)
         self.on_readable()
 
