@@ -16,7 +16,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Timeouts:
-    """Durations in seconds, and what follows a hang; all but the last four are the settings in `[elasticity]`."""
+    """The control plane's timeouts in seconds, and its reaction to a hang.
+
+    All fields but the last four are the settings in `[elasticity]`.
+    """
 
     heartbeat_s: float = 0.2  # interval of heartbeats; at most half of `suspicion_s`
     suspicion_s: float = 2.0  # silence after which a worker or a node counts as dead (the lease)
@@ -52,16 +55,20 @@ class Timeouts:
 
     @property
     def longest_pause_s(self) -> float:
-        """How long a worker is left alone whose end would cost the state; the others don't wait much longer."""
+        """How long a stalled worker is spared if killing it would lose the state. The others don't wait much longer."""
         return UNKNOWN_SHARE * self.collective_timeout_s
 
     def heartbeat_interval_s(self, receivers: int) -> float:
-        """Heartbeats are most of the primary's work: many nodes get half as many, if four still fit in a lease."""
+        """Return the time between two heartbeats to this many nodes.
+
+        Heartbeats are most of the primary's work, so the interval doubles for many nodes, if four still fit in a lease.
+        """
         doubled_s = 2 * self.heartbeat_s
         return doubled_s if receivers > MANY_NODES and 4 * doubled_s <= self.suspicion_s else self.heartbeat_s
 
     @property
     def reconnect_s(self) -> float:
+        """How long a broken connection may take to be reopened before its peer counts as unreachable."""
         return self.suspicion_s / 4
 
     @property
@@ -71,7 +78,7 @@ class Timeouts:
 
     @property
     def failover_s(self) -> float:
-        """After this time of searching, the nodes of a running job have a primary."""
+        """How long the nodes of a running job may have to search until they have a primary again."""
         return 3 * self.takeover_s
 
     @property
@@ -121,7 +128,7 @@ def examine_worker(
     patience_s: float = 0.0,  # how long it may make no progress; 0: no limit
     others_overdue: int = 0,  # how many other workers of the node have made no progress for too long, too
 ) -> Evidence | None:
-    """Why a process that still exists counts as dead; None while it counts as alive."""
+    """Return why a worker whose process still exists counts as dead, or None while it counts as alive."""
     lease = timeouts.suspicion_s
     limit_s = 2 * timeouts.heartbeat_s if suspected else max(2 * timeouts.heartbeat_s, lease * STOPPED_SHARE)
     if stopped and silence_s >= limit_s:
@@ -135,6 +142,8 @@ def examine_worker(
 
 
 class Standing(StrEnum):
+    """What the primary knows about whether a node is alive."""
+
     LIVE = "live"
     PENDING = "pending"  # its connection broke a moment ago, or a new primary still waits for it: it may reconnect
     UNKNOWN = "unknown"  # unreachable: its workers may be alive, and may still train
@@ -149,6 +158,7 @@ def examine_node(
     patience_s: float = 0.0,  # how long it may take to reconnect
     silence_s: float = 0.0,  # since its last message
 ) -> Standing:
+    """Return whether a node is live, may still reconnect, is unreachable, or is known to be dead."""
     if gone:
         return Standing.GONE
     if disconnected_s is not None:

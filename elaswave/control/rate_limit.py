@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 @dataclass(slots=True)
 class RateLimit:
-    """At most `count` for each worker in a window of `window_s`."""
+    """A limit of `count` complaints about each worker in a window of `window_s`."""
 
     count: int
     window_s: float
@@ -14,6 +14,7 @@ class RateLimit:
     _counts: Counter[str] = field(default_factory=Counter)
 
     def allows(self, now: float, worker_id: str) -> bool:
+        """Count a complaint about a worker, and return whether it is within the limit."""
         if now >= self._window_ends_at:
             self._window_ends_at = now + self.window_s
             self.reset()

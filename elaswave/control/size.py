@@ -6,7 +6,10 @@ AGENT_FILES = 128  # descriptors that an agent keeps for itself and its workers
 
 
 def why_too_large(nodes: int, workers: int, open_files: int | None = None) -> str:
-    """Empty if a job of this size can run. Any agent may become the primary, with a connection to each other one."""
+    """Return why a job of this size can't run; empty if it can.
+
+    Open files limit the nodes, as any agent may become the primary, with a connection to each other one.
+    """
     if workers > SUPPORTED_WORKERS or nodes > SUPPORTED_NODES:
         return (
             f"the job would have {workers:,} workers on {nodes:,} nodes, and ElasWave supports at most "

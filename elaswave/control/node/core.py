@@ -25,7 +25,7 @@ RIVAL_GRACE_S = 30.0  # several times as long as a superseded job takes to find 
 
 @dataclass(frozen=True, slots=True)
 class ToPeer:
-    """Send to a node that connected to this one."""
+    """The action of sending a message to a node that has connected to this one."""
 
     peer: int
     message: msg.Message
@@ -38,12 +38,12 @@ class ClosePeer:
 
 @dataclass(frozen=True, slots=True)
 class CloseLink:
-    """Close the connection to the primary, or cancel the attempt to connect."""
+    """The action of closing the connection to the primary, or of cancelling the attempt to connect."""
 
 
 @dataclass(frozen=True, slots=True)
 class WatchNode:
-    """Watch the process of another node on this host, and report its end."""
+    """The action of watching the process of another node on this host, to report its end."""
 
     entry: msg.NodeEntry
 
@@ -128,7 +128,10 @@ class NodeCore:
         self.advance(now)
 
     def _check_suspended(self, now: float) -> None:
-        """Without a tick, this node was stopped or busy: others only seem silent, as it has not read their messages."""
+        """Reset the timeouts if no tick has come for half a lease, which means that this node was stopped or busy.
+
+        The others then only seem silent, as this node has not read their messages.
+        """
         suspended_s = now - self._ticked_at
         if suspended_s <= self.timeouts.suspicion_s / 2:
             return
@@ -177,6 +180,7 @@ class NodeCore:
                 self._end_with(now, error)
 
     def _promote(self, now: float) -> None:
+        """Make this node the primary, and register it with its own new coordinator."""
         self.failover.found_primary()
         self._primary_address = self.failover.own_address
         if self.index is None and self.reserve_run is not None:
@@ -239,6 +243,7 @@ class NodeCore:
         self.failover.lost_primary(now)
 
     def node_gone(self, now: float, node_id: str) -> None:
+        """Handle the end of another node's process; if that node was the primary, search for a new one."""
         self.failover.gone.add(node_id)
         roster = self.failover.roster
         if self.coordinator is not None:
@@ -263,6 +268,7 @@ class NodeCore:
         self.advance(now)
 
     def _probe_witness(self, lineage: str) -> None:
+        """Find out whether this node can create the job's witness files; if it can't, tell the primary."""
         try:
             self._lacks_witness = self.witness(f"{lineage}-{self.entry.node_id}") is None
         except TimeoutError:
@@ -317,6 +323,7 @@ class NodeCore:
         self.workers.view_arrived(now, view, delta)
 
     def _end_with(self, now: float, error: ElasWaveError) -> None:
+        """End this node's part in the job with an error, and turn its workers away. Only the first error counts."""
         if self.error is not None:
             return
         self.error = error
@@ -328,7 +335,10 @@ class NodeCore:
         self.actions.append(primary.RecordEvent(Error, message=str(error), ended=True))
 
     def _tell_coordinator(self, now: float, event: Callable[..., list[primary.Action]], *arguments: object) -> None:
-        """Tell the coordinator, if this node has it, of an event, which is one of its methods."""
+        """Pass an event to the coordinator, if this node is the primary, and route the actions that result.
+
+        `event` is a method of `Coordinator`.
+        """
         self._check_suspended(now)
         coordinator = self.coordinator
         decisions = [] if coordinator is None or coordinator.ended else event(coordinator, now, *arguments)
@@ -363,6 +373,10 @@ class NodeCore:
         self.advance(now)
 
     def _on_hello(self, now: float, peer: int, host: str, hello: msg.NodeHello) -> None:
+        """Answer a node's hello: refuse another version, redirect to the primary, or pass it to the coordinator.
+
+        A brief hello is held back if its node has a view or roster that this primary needs in full.
+        """
         node_id = hello.node.node_id
         if problem := msg.other_version(hello.version, f"node {node_id}"):
             self.actions += [ToPeer(peer, msg.Turned(turn=msg.Turn.REFUSED, reason=problem)), ClosePeer(peer)]
@@ -387,7 +401,10 @@ class NodeCore:
         self._tell_coordinator(now, Coordinator.connected, hello, host)
 
     def _review_held_hellos(self, now: float) -> None:
-        """Ask one node at a time for view and roster: all may have the same, and reading each would take long."""
+        """Process the held hellos that can tell the primary nothing new, and ask one other node for its full hello.
+
+        Nodes are asked one at a time: all may have the same view and roster, and reading each would take long.
+        """
         for peer, (host, hello) in list(self._held_hellos.items()):
             if self.coordinator is None or not self.coordinator.learns_from(hello):
                 self._release_hello(peer)
@@ -420,6 +437,11 @@ class NodeCore:
             self.advance(now)
 
     def _on_claim(self, now: float, claim: msg.Claim) -> None:
+        """Handle another node's claim to be the primary.
+
+        A node that searches dials the claimant. A primary steps down for a later view of the same job, and may end its
+        job for another job of the same name.
+        """
         if self.coordinator is None:
             if self._primary_address is None and claim.node_id != self.entry.node_id:
                 self.failover.claimed(now, claim.address)
@@ -438,14 +460,18 @@ class NodeCore:
             self.failover.claimed(now, claim.address)
 
     def _gives_way(self, now: float, claim: msg.Claim) -> bool:
-        """Not at once if this job may have taken over the other's checkpoint folder: that one then ends by itself."""
+        """Return whether this job should end in favor of a rival job of the same name.
+
+        It first waits `RIVAL_GRACE_S` if it may have taken over the rival's checkpoint folder, as the rival then ends
+        by itself.
+        """
         if self._rival[0] != claim.lineage:
             self._rival = claim.lineage, now
         has_lease = self.view is not None and any(LEASES_FOLDER in member.address for member in self.view.members)
         return not has_lease or now - self._rival[1] >= RIVAL_GRACE_S
 
     def seed_claims(self) -> list[tuple[msg.Address, msg.Claim]]:
-        """The primary's claims for the seeds that are not nodes of the job; empty on other nodes."""
+        """Return the primary's claims for the seeds that are not nodes of the job; empty on other nodes."""
         coordinator = self.coordinator
         return [] if coordinator is None else coordinator.seed_claims(self.failover.seeds, self.failover.own_address)
 

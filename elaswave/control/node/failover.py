@@ -27,7 +27,7 @@ class Dial:
 
 @dataclass(frozen=True, slots=True)
 class Promote:
-    """Become the primary."""
+    """The action of becoming the primary."""
 
 
 Action = Dial | Promote | ElasWaveError
@@ -94,17 +94,20 @@ class Failover:
             self._rounds = 0
 
     def resumed(self, now: float, duration_s: float) -> None:
-        """This process was suspended for `duration_s`: that time doesn't count as searching."""
+        """Leave the `duration_s` for which this process was suspended out of the time spent searching."""
         self._searching_since = min(now, self._searching_since + duration_s)
         self._job_may_run_at = now
 
     def claimed(self, now: float, address: msg.Address) -> None:
-        """A node claims to be the primary at `address`: dial it next."""
+        """Dial `address` first in the next round, as a node there claims to be the primary."""
         self._claimed_address = address
         self._retry_at = now
 
     def redirected(self, hint: msg.Address | None) -> None:
-        """The dialled node is alive but not the primary; or it is, and can't admit this node yet."""
+        """Record that the dialled node has answered with a redirect, and queue `hint` to be dialled next.
+
+        That node is alive but not the primary; or it is the primary, and can't admit this node yet.
+        """
         # a new node never takes over from an existing primary
         follows_hint = hint is not None and not self._roster_entries()
         self._deferrals += follows_hint or self.dialling in self._preceding_addresses()
@@ -118,7 +121,10 @@ class Failover:
             self._queue.insert(0, hint)
 
     def failed(self, error: ElasWaveError | OSError) -> ElasWaveError | None:
-        """No node of this job answered: if another program did, that is a fatal error for a new node."""
+        """Record that no node of this job answered at the dialled address, and return a fatal error, if any.
+
+        A refusal is always fatal. Another program at that address is fatal for a new node.
+        """
         address = self.dialling
         self.dialling = None
         if address is None:
@@ -133,6 +139,7 @@ class Failover:
         return None
 
     def tick(self, now: float) -> Action | None:
+        """Advance the search, and return its next action; None if there is nothing to do yet."""
         if not self.searching or self.dialling is not None:
             return None
         if not self._in_round:
@@ -156,6 +163,7 @@ class Failover:
         return self._end_round(now)
 
     def _roster_entries(self) -> tuple[msg.NodeEntry, ...]:
+        """Return the nodes of the roster, or nothing if this node is not among them."""
         nodes = self.roster.nodes if self.roster is not None else ()
         return nodes if any(entry.node_id == self.node_id for entry in nodes) else ()
 
@@ -172,7 +180,10 @@ class Failover:
         return self.roster is not None and entry.node_id == self.roster.primary != self.node_id
 
     def _preceding_addresses(self) -> list[msg.Address]:
-        """Nodes that take precedence over this one, if alive; not the lost primary, whose address may be reused."""
+        """Return the addresses of the nodes that, if alive, become the primary before this one.
+
+        The lost primary is left out, as its address may be reused.
+        """
         entries = self._roster_entries()
         if not entries:
             return list(self.seeds[: self.seed_index])
@@ -234,7 +245,7 @@ class Failover:
 
     @property
     def waits_for(self) -> str:
-        """Why the search goes on, and the remedy, for the user."""
+        """A message for the user that says why the search goes on, and what to do about it."""
         return f"{self._problem}{self._problem_list}; trying for {self._patience_s:g} s. If this lasts, {self._remedy}"
 
     def _may_promote(self, waited_s: float) -> bool:
@@ -250,6 +261,7 @@ class Failover:
 
 
 def explain_stranger(address: msg.Address, error: Exception) -> ElasWaveError:
+    """Return the user's error for an address at which something other than a node of this job listens."""
     where = f"{address[0]}:{address[1]}"
     holder = next(iter(getattr(error, "__notes__", ())), "")  # the process that holds the port, if known
     if isinstance(error, RefusedError):

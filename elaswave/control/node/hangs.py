@@ -29,13 +29,18 @@ class Waiters:
             self._reports[report.by] = now, report
 
     def at(self, now: float) -> list[Await]:
+        """Return the reports that are recent enough to count at this time."""
         return [report for reported_at, report in self._reports.values() if now - reported_at < AWAITED_S]
 
 
 def describe_hang(
     name: str, why: str, own_stacks: str, waiters: list[Await], view: View | None
 ) -> tuple[str, list[SaveStacks]]:
-    """`why` with the line, as in `it hangs at train.py:41 in load: ...`, and the file, if there are stacks."""
+    """Return the message about a hung worker, and the action that saves its stacks and those of its waiters.
+
+    The message is `why` with the source line, as in `it hangs at train.py:41 in load: ...`. Without stacks, it is `why`
+    alone, and nothing is saved.
+    """
     if not own_stacks and not any(report.stack for report in waiters):
         return why, []
     verdict, colon, reasons = why.partition(": ")

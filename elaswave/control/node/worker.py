@@ -43,15 +43,16 @@ class Worker:
     warned_at_points: int = -1  # `progress.points` when the node has last warned that it hangs
 
     def is_overdue(self, now: float) -> bool:
-        """Whether it has made no progress for too long."""
+        """Return whether the worker has made no progress for too long."""
         return 0 < self.progress.patience_s <= now - self.progressed_at
 
     @property
     def has_ended(self) -> bool:
-        """It has been stopped or has finished: its end doesn't count as a loss."""
+        """Whether the worker was turned away or has ended as planned, so that its exit doesn't count as a failure."""
         return self.turned_away is not None or self.fate is not None
 
     def record(self) -> msg.WorkerRecord | None:
+        """Return the worker's entry in the node's report; None if it has not joined, is a spare, or has ended."""
         if self.join is None or self.spare or self.has_ended:
             return None
         return msg.WorkerRecord(
@@ -73,7 +74,7 @@ def can_do_without(
     view: View | None,
     timeouts: Timeouts,
 ) -> bool:
-    """Whether the state survives the end of a worker, with that of all others that have failed, or are silent, too.
+    """Return whether the state survives if this worker ends, along with all others that have failed or are silent.
 
     All workers run the same script, so they may pause together, as in a garbage collection.
     """

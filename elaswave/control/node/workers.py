@@ -21,7 +21,7 @@ class ToWorker:
 
 @dataclass(frozen=True, slots=True)
 class Kill:
-    """Kill this process, and all that it has started."""
+    """The action of killing a process, and all that it has started."""
 
     pid: int
 
@@ -33,7 +33,7 @@ class ToPrimary:
 
 @dataclass(frozen=True, slots=True)
 class MarkInterrupted:
-    """Let all workers see, without reading a message, that no step can be completed in these views."""
+    """The action of showing all workers, without a message to read, that no step can be completed in these views."""
 
     epochs: range
 
@@ -108,7 +108,10 @@ class NodeWorkers:
         self._suspect_limit = RateLimit(1, self.timeouts.heartbeat_s)
 
     def announce(self, member: msg.WorkerRecord) -> None:
-        """Let the node itself be the one member for all its processes, which don't join; again for a new address."""
+        """Make the node itself the one member for all its processes, which don't join.
+
+        Call it again to change the member's address.
+        """
         previous = self._node_as_member
         is_in_a_view = previous is not None and previous.worker_id == member.worker_id and previous.member
         self._node_as_member = replace(member, member=is_in_a_view)
@@ -116,7 +119,7 @@ class NodeWorkers:
         self.report_is_due = True
 
     def withdraw(self, fate: msg.Fate) -> None:
-        """The member of `announce` ends as planned."""
+        """Record the planned end of the member that `announce` has made of this node."""
         if self._node_as_member is not None and self._node_as_member.member:
             self._fates[self._node_as_member.worker_id] = fate
         self._node_as_member = None
@@ -154,6 +157,7 @@ class NodeWorkers:
         return not self._fates and all(worker.has_ended for worker in self._workers.values())
 
     def connected(self, now: float, hello: msg.WorkerHello, pid: int) -> str | None:
+        """Register a worker that has sent its hello; return why it is refused, or None."""
         if hello.worker_id in self._workers:
             return already_connected(hello.worker_id)
         self._starting.pop(hello.worker_id, None)
@@ -229,6 +233,7 @@ class NodeWorkers:
                 pass
 
     def _note_progress(self, worker: Worker) -> None:
+        """Record that a worker has trained; if its training has ended, keep the final step for the dead workers."""
         if worker.rank < 0 or worker.progress.step <= 0:
             return  # it has no state yet
         self.trained_ranks.add(worker.local_rank)
@@ -237,6 +242,7 @@ class NodeWorkers:
                 dead.final_step = dead.final_step or worker.progress.step
 
     def _on_ready(self, now: float, worker: Worker) -> None:
+        """Handle a worker that has joined or stands by: turn it away if it comes too late, or record a ready spare."""
         if self.finished or self.leaving:
             self._dismiss(now, worker)
         elif self._end is not None:
@@ -264,7 +270,7 @@ class NodeWorkers:
         self.turn_away(now, msg.Turned(turn=msg.Turn.DISMISSED, reason=reason, worker_id=worker.worker_id))
 
     def death_sign(self, now: float, worker_id: str, evidence: Evidence, how: str = "") -> None:
-        """`how` the process ends, such as SIGKILL, if that is known."""
+        """Handle a sign that a worker has died. `how` says how its process ends, such as SIGKILL, if that is known."""
         worker = self._workers.get(worker_id)
         if worker is None:
             self._starting.pop(worker_id, None)
@@ -272,6 +278,10 @@ class NodeWorkers:
         self._on_death(now, worker, how or str(evidence), kill=evidence not in (Evidence.EXIT, Evidence.LAUNCHER))
 
     def _on_death(self, now: float, worker: Worker, evidence: str, *, kill: bool) -> None:
+        """Remove a dead worker; if its end was a failure, record and report that, and let a spare replace it.
+
+        The local rank of the main worker is kept for its successor instead.
+        """
         del self._workers[worker.worker_id]
         if kill:
             self.actions.append(Kill(worker.pid))
@@ -299,7 +309,10 @@ class NodeWorkers:
             self._activate_spare(now, worker.local_rank)
 
     def _await_successor_of(self, now: float, worker: Worker) -> None:
-        """Before any view tells of it, as a spare would take the rank at once."""
+        """Reserve the local rank of an ended worker for its successor, if it was the main worker.
+
+        This must happen before any view tells of the end, as a spare would take the rank at once.
+        """
         if worker.is_main and worker.rank >= 0:
             self._awaited = _AwaitedSuccessor(worker.worker_id, worker.local_rank, now)
 
@@ -307,13 +320,14 @@ class NodeWorkers:
         return self._awaited is not None and self._awaited.local_rank == local_rank
 
     def give_up_successor(self) -> None:
-        """The successor that this node was to start doesn't come, and nobody must wait for it."""
+        """Report that this node won't start the main worker's successor, so that nobody waits for it."""
         if self._awaited is not None:
             self._no_successor_for = self._awaited.main
             self._awaited = None
             self.report_is_due = True
 
     def _follow_succession(self, now: float, view: View) -> None:
+        """Store the new view, and update from it whether this node is to start the main worker's successor."""
         self._view = view
         successor = view.successor
         if successor is None and self._awaited is not None and view.member(self._awaited.main) is None:
@@ -325,7 +339,10 @@ class NodeWorkers:
         self._tell_successor()
 
     def _tell_successor(self) -> None:
-        """Only once the view knows that its predecessor has ended."""
+        """Send the newest view to the local main worker, if that has not joined yet.
+
+        A successor gets it only once the view shows that its predecessor has ended.
+        """
         view = self._view
         worker = self._workers.get(self._main)
         is_view_stale = view is not None and self._awaited is not None and view.member(self._awaited.main) is not None
@@ -354,7 +371,7 @@ class NodeWorkers:
         self.report_is_due = True
 
     def _idle_spares(self) -> list[Worker]:
-        """Spares that could take over a rank; those that have joined, and can train at once, come first.
+        """Return the spares that could take over a rank; those that have joined, and can train at once, come first.
 
         A node that leaves, or whose job has finished, has none: it dismisses them as soon as they are ready.
         """
@@ -366,29 +383,34 @@ class NodeWorkers:
         return sum(worker.join is not None for worker in self._idle_spares())
 
     def _report_spares(self) -> None:
+        """Tell the local members how many spares are ready."""
         ready = self._num_ready_spares
         members = [worker for worker in self._workers.values() if worker.rank >= 0 and not worker.has_ended]
         self.actions += [ToWorker(member.worker_id, msg.Spares(ready=ready)) for member in members]
 
     def expect(self, now: float, worker_id: str, pid: int) -> None:
+        """Begin to supervise a process that the launcher has started, until it connects."""
         self.is_launching = False
         if worker_id not in self._workers:
             self._starting[worker_id] = _StartingProcess(pid, since=now, running_at=now)
 
     def set_retired(self, local_ranks: frozenset[int]) -> None:
-        """Until the launcher says so, every local rank without a worker counts as getting another."""
+        """Record the local ranks for which the launcher starts no further process.
+
+        Every other local rank without a worker counts as getting a replacement.
+        """
         self.report_is_due |= local_ranks != self._retired_ranks
         self._retired_ranks = local_ranks
 
     def failed(self, failed: msg.Failed) -> None:
-        """Report how a process ended; adds the step and view that the launcher doesn't know."""
+        """Report to the primary how a process ended, adding the step and view that the launcher doesn't know."""
         if failed.epoch < 0 and (worker := self._dead.get(failed.worker_id)) is not None:
             failed = replace(failed, step=worker.progress.step, epoch=worker.sent_epoch)
         self.actions.append(ToPrimary(failed))
 
     @property
     def at_rest(self) -> bool:
-        """Whether a member's training has ended, and perhaps its script needs nobody any more."""
+        """Whether the training of a local worker has ended, so that its script may need no other worker any more."""
         return any(worker.progress.stage == msg.RESTS for worker in self._workers.values())
 
     def has_local_rank(self, worker_id: str) -> bool:
@@ -396,18 +418,21 @@ class NodeWorkers:
         return worker is not None and not worker.spare
 
     def why_killed(self, worker_id: str) -> str:
-        """Why this node has killed a live worker that made no progress or did not answer; empty if it hasn't."""
+        """Return why this node has killed a live worker that made no progress or did not answer; empty if it hasn't."""
         return self._dead[worker_id].killed_for if worker_id in self._dead else ""
 
     def final_step_after(self, worker_id: str) -> int | None:
-        """The last step of the training in which a worker has died; None if no worker here has come to its end."""
+        """Return the last step of the training in which a worker has died; None until a worker here has reached it."""
         return self._dead[worker_id].final_step if worker_id in self._dead else None
 
     def has_finished(self, worker_id: str) -> bool:
         return self.finished or self._fates.get(worker_id) is msg.Fate.FINISHED
 
     def spare_for(self, now: float, local_rank: int) -> tuple[int, str] | None:
-        """The spare that replaced a worker, as (pid, worker id), once; call it after the worker's process has ended."""
+        """Return (pid, worker id) of the spare that replaces the worker at a local rank, activating one if needed.
+
+        Call it once, after the worker's process has ended. The result is None if no spare takes over.
+        """
         if local_rank not in self._activated:
             active = (worker for worker in self._workers.values() if not worker.spare)
             holder = next((worker for worker in active if worker.local_rank == local_rank), None)
@@ -439,6 +464,7 @@ class NodeWorkers:
         self.actions += [Kill(worker.pid) for worker in self._workers.values() if not worker.has_ended]
 
     def view_arrived(self, now: float, view: View, delta: msg.NewView | None) -> None:
+        """Pass a new view on to the local members, and fence the former members that it doesn't contain."""
         self._suspect_limit.reset()  # the primary forgets complaints with every view
         full = msg.NewView(view=view)
         for worker in list(self._workers.values()):
@@ -467,11 +493,15 @@ class NodeWorkers:
                     self._dismiss(now, worker)
 
     def coming_changed(self, coming: msg.Coming) -> None:
+        """Pass a correction of `View.coming` on to the local members that have that view."""
         members = [worker for worker in self._workers.values() if worker.sent_epoch == coming.epoch]
         self.actions += [ToWorker(member.worker_id, coming) for member in members if not member.has_ended]
 
     def _mark_interrupted(self, view: View) -> None:
-        """A failure interrupts only the views that had that member."""
+        """Mark the earlier views that a new view interrupts.
+
+        A relink interrupts all of them, a failure only those that had the failed member.
+        """
         if self._view is not None and view.relinks != self._view.relinks:
             self.actions.append(MarkInterrupted(range(view.epoch)))
         elif self._view is not None and (lost := lost_between(self._view, view)):
@@ -481,7 +511,7 @@ class NodeWorkers:
         self._first_epochs = {worker_id: known.get(worker_id, view.epoch) for worker_id in view.worker_ids()}
 
     def end_with(self, now: float, turned: msg.Turned) -> None:
-        """The job has ended for this node: turn away its workers, and each one that asks to join later."""
+        """Turn away all workers, and each one that asks to join later, as the job has ended for this node."""
         self._end = turned
         self.turn_away(now, turned)
 
@@ -495,15 +525,20 @@ class NodeWorkers:
                 self.actions.append(ToWorker(worker.worker_id, turned))
 
     def suspected(self, worker_id: str) -> None:
-        """Another worker has reported that this one doesn't respond: shorten its timeout."""
+        """Shorten a worker's timeout, as another worker has reported that it doesn't respond."""
         if worker_id in self._workers:
             self._workers[worker_id].suspected = True
 
     def awaited(self, now: float, report: msg.Await) -> None:
+        """Record another worker's report that it is blocked by a worker of this node."""
         if report.worker_id in self._workers:
             self._workers[report.worker_id].waiters.add(now, report)
 
     def evict(self, now: float, worker_id: str, reason: str, *, is_deadlocked: bool = False) -> None:
+        """Kill a worker that the primary has fenced.
+
+        A deadlock is treated as a hang, so it may only cause a warning.
+        """
         worker = self._workers.get(worker_id)
         if worker is None or worker.has_ended:
             return
@@ -513,6 +548,7 @@ class NodeWorkers:
             self._declare_dead(now, worker, reason)
 
     def resumed(self, now: float) -> None:
+        """Restart the workers' heartbeat and progress timeouts after this node was suspended."""
         for worker in self._workers.values():
             worker.heard_at = now
             worker.progressed_at = now
@@ -530,7 +566,10 @@ class NodeWorkers:
         self.report_is_due |= self._num_starting != self._reported_num_starting
 
     def _check_start(self, now: float, worker_id: str, process: _StartingProcess) -> None:
-        """A process that starts may import for minutes without heartbeats, but not stay stopped or take too long."""
+        """Kill a process that has not connected yet if it stays stopped or exceeds the start timeout.
+
+        It needs no heartbeats, as it may import for minutes.
+        """
         if not self.is_stopped(process.pid):
             process.running_at = now
         is_late = now - process.since >= self.timeouts.start_timeout_s
@@ -543,6 +582,10 @@ class NodeWorkers:
             ]
 
     def _check_worker(self, now: float, worker: Worker) -> None:
+        """Check one worker's timeouts, and kill it or warn about it if it is stopped, silent, late or hung.
+
+        A worker whose end might lose the state is spared for up to `longest_pause_s`.
+        """
         if worker.has_ended:
             if worker.kill_at is not None and now >= worker.kill_at:
                 worker.kill_at = None

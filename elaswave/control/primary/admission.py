@@ -15,7 +15,9 @@ NEWCOMERS_MAX = 1024  # limit of new nodes whose first request is remembered
 
 
 def _counted_nodes(now: float, hello: msg.NodeHello, registry: NodeRegistry) -> list[KnownNode]:
-    """Nodes that count towards the limit: not those that are leaving, nor an earlier node of the newcomer's process.
+    """Return the nodes that count towards the job's node limit.
+
+    Nodes that are leaving don't count, nor does an earlier node of the newcomer's process.
 
     If all are leaving, they do count: the job is being stopped, and the newcomer belongs to another one.
     """
@@ -30,6 +32,7 @@ def _counted_nodes(now: float, hello: msg.NodeHello, registry: NodeRegistry) -> 
 
 
 def _refusal(hello: msg.NodeHello, terms: msg.Terms, nodes: int, primary: msg.NodeEntry) -> str:
+    """Return the message for a node that can't join because of `--nnodes`."""
     host, port = primary.address
     shown_host = f"[{host}]" if ":" in host else host
     other_port = port + 1 if port < 65535 else port - 1
@@ -65,7 +68,7 @@ class Admission:
     def answer(
         self, now: float, hello: msg.NodeHello, replicated: ReplicatedState, registry: NodeRegistry
     ) -> msg.Turned | msg.Redirect | None:
-        """The reply to a node that is not admitted, or not yet; None when it is.
+        """Return the reply to a node that is not admitted, or not yet; None if it is admitted.
 
         The upper end of `--nnodes` holds as the job's first node has it, and as the new node has it. A dead node may
         count as alive for a while, and its replacement must not be refused during that time. So a new node is refused
@@ -159,5 +162,6 @@ class Admission:
 
 
 def _too_few_without(registry: NodeRegistry, refused: Collection[str], min_nodes: int) -> bool:
+    """Return whether the live nodes are enough to form the job, but only with the refused ones."""
     live = [node_id for node_id, standing in registry.standings.items() if standing is Standing.LIVE]
     return len(live) >= min_nodes > len(set(live) - set(refused))

@@ -1,4 +1,4 @@
-"""Whether two workers can train together, and if not, what differs.
+"""Checks whether two workers can train together, and if not, says what differs.
 
 A digest covers everything that affects the result. Besides it each worker sends versions, such as `torch`, and some
 inputs of the digest: settings by their dotted keys, and `data set`, `script text`, `argument NAME`, `parameter NAME`
@@ -24,7 +24,10 @@ _OPTIONS = {"lr": "learning rate", "weight_decay": "weight decay"}
 
 
 def mismatch(reference: msg.Join, join: msg.Join, worker_id: str, *, formed: bool = True) -> str | None:
-    """Why a worker can't train with `reference`, and the remedy; `formed`: that is a member, not the first newcomer."""
+    """Return why a worker can't train with `reference`, and the remedy; None if it can.
+
+    `formed` says that `reference` is a member of the job, not just the first newcomer.
+    """
     if loopback := _loopback_between_hosts(reference.address, join.address):
         return (
             f"worker {worker_id} is on another host than the job's first one, and one of the two listens at "
@@ -72,6 +75,7 @@ def mismatch(reference: msg.Join, join: msg.Join, worker_id: str, *, formed: boo
 
 
 def _loopback_between_hosts(first: Mapping[str, object], second: Mapping[str, object]) -> str:
+    """Return the loopback address at which one of two workers on different hosts listens; empty if there is none."""
     if first.get("host_id") != second.get("host_id"):
         for address in (first, second):
             match address.get("tcp"):
@@ -81,6 +85,7 @@ def _loopback_between_hosts(first: Mapping[str, object], second: Mapping[str, ob
 
 
 def _differing(expected: Mapping[str, str], actual: Mapping[str, str]) -> list[str]:
+    """Return the names whose values differ, likely causes first. If a side was cut short, compare only shared names."""
     comparable = (
         expected.keys() & actual.keys() if CUT in expected or CUT in actual else expected.keys() | actual.keys()
     )
@@ -90,13 +95,13 @@ def _differing(expected: Mapping[str, str], actual: Mapping[str, str]) -> list[s
 
 
 def _cause_order(name: str) -> int:
-    """Sort key: the user's own settings come before values that follow from them."""
+    """Return a sort key that puts the user's own settings before the values that follow from them."""
     later = ("argument ", _CLASS, _GROUPS, _RATES, "parameter ", PARAMETERS, SCRIPT, DATA)
     return next((order for order, start in enumerate(later, start=1) if name.startswith(start)), 0)
 
 
 def _causes(names: Sequence[str]) -> list[str]:
-    """The differences without those that follow from another one."""
+    """Return the differences, without those that follow from another one."""
     built_optimizer = (_CLASS, _GROUPS, _RATES)
     consequences = list[str]()
     if any(name.startswith("optimizer.") and not name.startswith(built_optimizer) for name in names):

@@ -25,7 +25,7 @@ from elaswave.control.rate_limit import RateLimit
 
 @dataclass(slots=True)
 class Timers:
-    """When a primary stops waiting; None where it doesn't wait."""
+    """The times at which the primary stops waiting for something; None where it doesn't wait."""
 
     timeouts: Timeouts
     lacks_workers_since: float | None  # since when the job has had too few workers to run
@@ -60,13 +60,19 @@ class Timers:
             self.minority_until = now + self.timeouts.minority_wait_s
 
     def is_taking_over(self, now: float, *, awaited: bool) -> bool:
-        """Whether to wait for nodes; ends once all have reconnected or are known to be dead (`awaited` is False)."""
+        """Return whether a new primary still waits for the known nodes to reconnect.
+
+        The wait ends at its deadline, or once all have reconnected or are known to be dead (`awaited` is False).
+        """
         if self.takeover_until is not None and (not awaited or now >= self.takeover_until):
             self.takeover_until = None
         return self.takeover_until is not None
 
     def with_due_times(self, now: float, state: MembershipState, *, may_lose_more_nodes: bool) -> MembershipState:
-        """The state with the earliest times of the next view; a cut is judged once it is clear who is cut off."""
+        """Update the timers, and return the state with the earliest times at which the next view may be published.
+
+        A network partition is judged only once it is clear which nodes are cut off.
+        """
         changes = membership.changes_in(state)
         if not changes.count(membership.Status.UNKNOWN):
             self.cut_since = None
@@ -103,7 +109,11 @@ class Timers:
         self._set_lacking_since((self.lacks_workers_since or now) if view.paused else None)
 
     def exceeded_limit(self, now: float, state: MembershipState) -> str | None:
-        """The setting whose limit the wait for workers exceeds; missing processes and slow ones have one each."""
+        """Return the name of the timeout setting that the wait for workers has exceeded, or None.
+
+        Time spent on missing processes counts against `wait_for_workers_s`, time spent on slow ones against
+        `start_timeout_s`.
+        """
         if self.lacks_workers_since is None:
             return None
         since = max(self.lacks_workers_since, self._checked_at)
@@ -185,14 +195,14 @@ class Coordinator:
                 self._registry.await_member(now, member)
 
     def next_deadline(self) -> float | None:
-        """When the next decision is due, if one is; leases are checked at every tick."""
+        """Return when the next decision is due, or None if none is. Leases are checked at every tick."""
         if self.ended:
             return None
         due = self._decides_from if self._has_news else self._timers.next_deadline
         return None if due is None else max(due, self._decides_from)
 
     def learns_from(self, hello: msg.NodeHello) -> bool:
-        """Whether `connected` would take over the node's roster or view, and so needs its full hello."""
+        """Return whether `connected` would take over the node's roster or view, and so needs its full hello."""
         view = self.replicated.view
         if view is None:
             return hello.roster is not None or hello.view is not None
@@ -214,7 +224,7 @@ class Coordinator:
     # -- events; each returns the actions to carry out ---------------------------------------------------------
 
     def connected(self, now: float, hello: msg.NodeHello, host: str) -> list[Action]:
-        """A node has connected or reconnected, from the address `host`."""
+        """Admit a node that has connected or reconnected from the address `host`, or turn it away."""
         replicated = self.replicated
         if (answer := self._admission.answer(now, hello, replicated, self._registry)) is not None:
             return [Send(hello.node.node_id, answer), membership.Drop(hello.node.node_id)]
@@ -277,20 +287,20 @@ class Coordinator:
         return []
 
     def gone(self, now: float, node_id: str) -> list[Action]:
-        """A node has signed off, or its process has ended: its workers are dead."""
+        """Record that a node has signed off or its process has ended, so that its workers count as dead."""
         self._registry.gone(node_id)
         self._has_news = True
         return []
 
     def resumed(self, now: float) -> list[Action]:
-        """This process was suspended for a while, so the silence of others doesn't mean that they are dead."""
+        """Restart the timeouts after this process was suspended, as the others' silence doesn't mean that they died."""
         self._registry.resumed(now)
         self._timers.resumed(now)
         self._has_news = True
         return []
 
     def renew_wait(self, now: float) -> list[Action]:
-        """The wait for workers begins anew, as the script runs without them."""
+        """Restart the wait for workers, as the script runs without them."""
         self._timers.renew_wait(now)
         return []
 
@@ -301,6 +311,7 @@ class Coordinator:
         return actions
 
     def tick(self, now: float) -> list[Action]:
+        """Decide about all events since the last decision, unless it is too early for the next one."""
         actions = list[Action]()
         if self.ended or now < self._decides_from:
             return actions
@@ -317,6 +328,7 @@ class Coordinator:
         return actions
 
     def _forward(self, message: msg.Suspect | msg.Await, actions: list[Action]) -> None:
+        """Pass a complaint about a worker on to that worker's node."""
         node = self._registry.nodes.get(self.replicated.members[message.worker_id].node_id)
         if node is not None and node.connected:
             actions.append(Send(node.entry.node_id, message))
@@ -330,6 +342,7 @@ class Coordinator:
             self._wait_graph.forget()
 
     def _decide(self, now: float, actions: list[Action]) -> None:
+        """Publish the next view if one is due, and update all nodes; end the job if it has waited too long."""
         self._registry.update_standings(now)
         if self._timers.is_taking_over(now, awaited=self._registry.awaits_nodes()):
             return
@@ -359,6 +372,7 @@ class Coordinator:
             actions += self._admission.turn_away(newest, self._registry.workers(of_connected=True))
 
     def _current_state(self, now: float, actions: list[Action]) -> MembershipState:
+        """Return the inputs of the next view, with complaints, quarantine and due times applied."""
         if self.replicated.view is not None:
             self.replicated.confirm(self._registry.nodes_with_epoch(self.replicated.view.epoch))
         state = self.replicated.state(self._registry.states(self._admission.refused), self.limits)
@@ -377,6 +391,10 @@ class Coordinator:
         return state
 
     def _take_witness(self, number: int, *, is_needed: bool) -> bool | None:
+        """Try to take the witness file with this number; see `witness` for the result.
+
+        A storage error counts as having no witness, unless the witness `is_needed` or the storage stalls.
+        """
         try:
             return self.witness(f"{self.replicated.roster.lineage}-{number}")
         except OSError as error:
@@ -385,7 +403,10 @@ class Coordinator:
             return None
 
     def _wait_for_storage(self, now: float, problem: str, actions: list[Action]) -> None:
-        """The next view needs the witness. Workers keep their state meanwhile, for as long as they wait for a peer."""
+        """Warn that the witness file for the next view can't be created, and end the job if that lasts too long.
+
+        Workers keep their state meanwhile, for as long as they wait for a peer.
+        """
         wait_s = self.timeouts.longest_pause_s
         needs = f"{problem}, and the job needs a witness file there to continue"
         if self._timers.storage_until is None:
@@ -396,7 +417,10 @@ class Coordinator:
             self._end(msg.Turn.ENDED, f"{needs}; it has waited {wait_s:g} s; {remedy}", actions)
 
     def _check_witness_is_shared(self) -> None:
-        """If some node lacks it, majorities decide again. The witness is taken from all who don't learn of that."""
+        """Let majorities decide partitions again if some node can't create witness files.
+
+        The primary takes the next witness for that, so that no node that misses the change can take it.
+        """
         roster = self.replicated.roster
         is_lacking = any(node.report.lacks_witness for node in self._registry.nodes.values())
         is_due = roster.witness_decides and is_lacking and self._timers.loss_due is None
@@ -404,6 +428,7 @@ class Coordinator:
             self.replicated.roster = replace(roster, witness_decides=False, claims=roster.claims + 1)
 
     def _publish(self, now: float, state: MembershipState, view: View, actions: list[Action]) -> bool:
+        """Record a view and send it to the nodes; return False if this side of a partition must stop instead."""
         previous = state.view
         replicated = self.replicated
         view = replace(view, lineage=replicated.roster.lineage)
@@ -450,6 +475,6 @@ class Coordinator:
         self._end(msg.Turn.ENDED, f"{waited}: {reason}; to let it wait for longer, set elasticity.{limit}", actions)
 
     def _end(self, turn: msg.Turn, reason: str, actions: list[Action]) -> None:
-        """Turn all nodes away, also this one."""
+        """End the job by turning all live nodes away, including this one."""
         self.ended = True
         actions += [Send(node_id, msg.Turned(turn=turn, reason=reason)) for node_id, _ in self._registry.live()]

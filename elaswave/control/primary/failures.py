@@ -41,7 +41,7 @@ class Failures:
                 del self._members_by_epoch[min(self._members_by_epoch)]
 
     def add(self, view: View | None, failed: Failed, expected: int) -> str | None:
-        """Record how one of `expected` workers has ended; returns why the job must end, if it must."""
+        """Record how one of `expected` workers has ended; return why the job must end, or None if it can go on."""
         if failed.worker_id in self._reported or (view is not None and view.finished):
             return None
         self._reported[failed.worker_id] = None  # both the worker and its launcher may report it
@@ -54,6 +54,7 @@ class Failures:
         return self._on_newcomer_failure(failed, expected)
 
     def _on_newcomer_failure(self, failed: Failed, expected: int) -> str | None:
+        """Return why the job must end if a newcomer's error is lasting, or all workers have failed before joining."""
         if failed.lasting:
             return failed.error
         if not failed.error:
@@ -64,6 +65,7 @@ class Failures:
         return f"every worker has failed before it could join: {failed.error}"
 
     def _on_member_failure(self, view: View | None, failed: Failed) -> str | None:
+        """Record a member's failure; return why the job must end if it is lasting, hits all members or repeats."""
         if failed.lasting:
             return failed.error
         if failed.step != self._step or len(self._errors) + len(self._killed) >= WORKERS_MAX:
@@ -86,6 +88,7 @@ class Failures:
         return f"{who} {where}: {failed.error}"
 
     def _all_killed(self, view: View | None) -> str | None:
+        """Return why the job must end if all workers were killed in the same step `ROUNDS_MAX` times, or else None."""
         if view is None or view.members or self._step < 0:
             return None
         largest_view_size = max(map(len, self._members_by_epoch.values()))
@@ -114,7 +117,7 @@ def _location_of(node: NodeState, worker: WorkerRecord) -> WorkerLocation:
 
 
 def back_off_s(losses: int) -> float:
-    """How long a place stays empty after this many early losses in a row."""
+    """Return how long a worker's place stays empty after this many early failures in a row."""
     if losses <= FREE_LOSSES:
         return 0.0
     doublings = min(losses - FREE_LOSSES - 1, 30)  # more would overflow a float in the end
@@ -123,6 +126,8 @@ def back_off_s(losses: int) -> float:
 
 @dataclass(slots=True)
 class Quarantine:
+    """Delays newcomers at places (host, node, local rank) whose workers repeatedly fail soon after they join."""
+
     young_s: float  # a worker lost within this time of becoming a member counts as an early loss
     waiting: frozenset[str] = frozenset()  # newcomers that have to wait, as of the last `update_waiting`
     _members: dict[str, tuple[WorkerLocation, float]] = field(default_factory=dict)  # with the time of joining
@@ -130,7 +135,10 @@ class Quarantine:
     _losses: dict[WorkerLocation, tuple[int, float]] = field(default_factory=dict)
 
     def with_waiting(self, now: float, state: MembershipState) -> tuple[MembershipState, list[RecordEvent]]:
-        """Let newcomers wait, unless the job would have too few workers to run; returns events for new cases."""
+        """Return the state with the newcomers that must wait, and an event for each one that begins to wait.
+
+        Nobody waits if the job would have too few workers to run.
+        """
         if state.view is None or not (self._losses or self.waiting):
             return state, []
         changes = changes_in(state)
@@ -152,6 +160,7 @@ class Quarantine:
         return replace(state, waiting=frozenset(waiting)), events
 
     def published(self, now: float, state: MembershipState, view: View) -> None:
+        """Record which workers have joined and which have left with a newly published view."""
         old = state.view
         for member in view.members if old is None else absent_from(view, old):
             node = state.nodes[member.node_id]
@@ -176,7 +185,7 @@ class Quarantine:
             self._losses.pop(location, None)
 
     def update_waiting(self, now: float, newcomers: Mapping[str, WorkerLocation]) -> dict[str, tuple[int, float]]:
-        """Newcomers that have to wait, each with the losses at its place and the back-off in seconds."""
+        """Record and return the newcomers that must wait, each with its place's failures and back-off seconds."""
         waiting = {}
         for worker_id, location in newcomers.items():
             losses, lost_at = self._losses.get(location, (0, now))
@@ -212,6 +221,7 @@ class WaitGraph:
         self._waits[key] = Wait(previous.first_report, previous.first_at, now)
 
     def deadlock(self, now: float, view: View) -> tuple[ViewMember, str] | None:
+        """Return the member to evict from a deadlock (its highest rank) and the reason; None without a deadlock."""
         cycle = self.cycle(now)
         members = [member for wait in cycle if (member := view.member(wait.first_report.by)) is not None]
         if not members:
@@ -223,7 +233,7 @@ class WaitGraph:
         self._waits.clear()
 
     def cycle(self, now: float) -> tuple[Wait, ...]:
-        """A cycle of waits, in which each worker waits for the next one's waiter; empty when there is none.
+        """Return a cycle of waits, in which each worker waits for the waiter of the next wait; empty if there is none.
 
         The waits must have overlapped: in a tree, a worker first waits for its child, and then the child for it.
         """
@@ -275,7 +285,10 @@ class Complaints:
         self._complained_at.setdefault(worker_id, now)
 
     def with_unreachable(self, now: float, state: MembershipState) -> MembershipState:
-        """The state with members long unreachable, except on nodes that the primary can't reach either."""
+        """Return the state with the members that others have long been unable to reach, to be relinked or evicted.
+
+        Members on nodes that the primary can't reach either are left out.
+        """
         if not self._complained_at or state.view is None:
             return state
         live = {node_id for node_id, node in state.nodes.items() if node.standing is Standing.LIVE}
@@ -306,6 +319,9 @@ class Complaints:
         return [(at, worker) for at, worker in self._reconnects if now - at < WITHIN_LEASES * self.timeouts.suspicion_s]
 
     def published(self, now: float, state: MembershipState) -> None:
-        """A view was published for that state: members that still can't reach others complain again."""
+        """Count the reconnects that a newly published view causes, and clear the complaints.
+
+        Members that still can't reach others will complain again.
+        """
         self._reconnects = [*self._recent_reconnects(now), *((now, worker) for worker in sorted(state.unreachable))]
         self._complained_at = {}

@@ -63,6 +63,8 @@ _PLANNED_ENDS = (Status.DEPARTED, Status.FINISHED)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Changes:
+    """What has changed since the newest view, and what is needed to decide about a partition."""
+
     statuses: Mapping[str, Status]  # of its members, by worker id
     joiners: tuple[tuple[NodeState, WorkerRecord], ...]  # workers that will become members, with their nodes
     # statuses of `MembershipState.electorate`; empty: the members alone decide
@@ -119,7 +121,7 @@ def changes_in(state: MembershipState) -> Changes:
 
 
 def _may_diverge(view: View, state: MembershipState) -> bool:
-    """Whether some node may continue on its own, or have done so, even if no member is unreachable.
+    """Return whether some node may continue on its own, or may have done so, even if no member is unreachable.
 
     An evicted worker's node may miss the next view, a new primary may not know all nodes, and a node that has ended
     may have continued as a minority before, while this one was suspended.
@@ -142,14 +144,17 @@ def _succession(state: MembershipState, members: Sequence[ViewMember]) -> Succes
 
 
 def _new_addresses(view: View, state: MembershipState) -> dict[str, Mapping[str, object]]:
-    """A worker's never changes; a node that is a member itself tells the others its state by it."""
+    """Return the members' changed addresses, by worker id.
+
+    A worker's address never changes, but a node that is a member itself uses its address to tell the others its state.
+    """
     known = {member.worker_id: member.address for member in view.members}
     reported = {worker.worker_id: worker.join.address for node in _live_nodes(state) for worker in node.report.workers}
     return {worker_id: address for worker_id, address in reported.items() if known.get(worker_id, address) != address}
 
 
 def _live_nodes(state: MembershipState) -> list[NodeState]:
-    """Nodes that are alive, in the order that determines the first ranks."""
+    """Return the live nodes, in the order that determines the first ranks."""
     live = [node for node in state.nodes.values() if node.standing is Standing.LIVE]
     return sorted(live, key=lambda node: node.entry.index)
 
@@ -163,7 +168,7 @@ def _ready_workers(state: MembershipState) -> list[tuple[NodeState, WorkerRecord
 
 
 def lacks_processes(state: MembershipState) -> bool:
-    """Whether a job that has too few workers waits for processes that don't exist, not just for some to get ready."""
+    """Return whether a job with too few workers lacks processes, rather than waiting for some to get ready."""
     reports = [node.report for node in _live_nodes(state) if node.report.expected_workers]
     if state.view is not None:
         return len(state.view.members) + sum(report.coming for report in reports) < state.min_workers
@@ -194,7 +199,7 @@ def status_of(member: ViewMember, state: MembershipState) -> Status:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobLimits:
-    """How many nodes the job needs to form, and workers to run; and the terms it gets if this node forms it."""
+    """The nodes that the job needs to form, the workers it needs to run, and its terms if this node forms it."""
 
     min_nodes: int = 1
     min_workers: int = 1
@@ -210,12 +215,14 @@ class Send:
 
 @dataclass(frozen=True, slots=True)
 class Drop:
+    """The action of closing the connection to a node."""
+
     node_id: str
 
 
 @dataclass(frozen=True, slots=True)
 class Published:
-    """Record a published view. `follows` is the epoch of the previous one, 0 for the first."""
+    """The action of recording a published view. `follows` is the epoch of the previous one, 0 for the first."""
 
     view: View
     follows: int
@@ -223,13 +230,13 @@ class Published:
 
 @dataclass(frozen=True, slots=True)
 class Warn:
-    """A line for the terminal and for the run's events."""
+    """The action of writing a warning to the terminal and to the run's events."""
 
     message: str
 
 
 class RecordEvent:
-    """Record an event; takes what `Recorder.emit` takes."""
+    """The action of recording an event; it takes the arguments of `Recorder.emit`."""
 
     __match_args__ = "kind", "fields"
 
@@ -243,7 +250,7 @@ Action = Send | Drop | Event
 
 
 def next_view(now: float, state: MembershipState) -> tuple[View | None, str]:
-    """The next view and its reason; or None, and what the job waits for."""
+    """Return the next view and its reason; or None, and what the job waits for."""
     if state.view is None:
         return _first_view(state)
     changes = changes_in(state)
@@ -256,7 +263,7 @@ def next_view(now: float, state: MembershipState) -> tuple[View | None, str]:
 
 
 def missing_to_form(state: MembershipState) -> str | None:
-    """What a job waits for before its first view; None if it can start."""
+    """Return what a job waits for before its first view; None if it can start."""
     live = [node for node in _live_nodes(state) if node.report.expected_workers]
     ready = sum(len(node.report.workers) for node in live)
     expected = sum(node.report.expected_workers for node in live)
@@ -290,6 +297,7 @@ def _first_view(state: MembershipState) -> tuple[View | None, str]:
 
 
 def _successor_of(old: View, state: MembershipState, changes: Changes) -> View:
+    """Return the view that follows `old` once the changes are applied."""
     staying = [
         replace(member, address=changes.addresses[member.worker_id])
         if member.worker_id in changes.addresses
@@ -325,6 +333,7 @@ def _successor_of(old: View, state: MembershipState, changes: Changes) -> View:
 
 
 def _news_of_main(main: str, members: Sequence[ViewMember]) -> str:
+    """Return the reason of a view in which only the main worker or its successor changes."""
     if (rank := next((member.rank for member in members if member.worker_id == main), None)) is not None:
         return f"rank {rank} is the main worker"
     return "the main worker's successor starts on another node" if main else "the main worker gets no successor"
@@ -342,6 +351,7 @@ def _member(rank: int, node: NodeState, worker: WorkerRecord) -> ViewMember:
 
 
 def vacancies_after(state: MembershipState, staying: Sequence[ViewMember]) -> tuple[Vacancy, ...]:
+    """Return the ranks that are free when only the `staying` members remain, in ascending order."""
     taken_ranks = {member.rank for member in staying}
     free = {vacancy.rank: vacancy for vacancy in state.vacancies if vacancy.rank not in taken_ranks}
     members = state.view.members if state.view else ()
@@ -354,7 +364,11 @@ def vacancies_after(state: MembershipState, staying: Sequence[ViewMember]) -> tu
 def assign_ranks(
     joiners: Sequence[tuple[NodeState, WorkerRecord]], free: Sequence[Vacancy], staying: Sequence[ViewMember]
 ) -> dict[str, int]:
-    """A rank for each joiner: its predecessor's, or the lowest lost on its own node, the lowest free one, a new one."""
+    """Return a rank for each joiner, by worker id.
+
+    A joiner gets its predecessor's rank, or else the lowest one lost on its own node, the lowest free one, or a new
+    one.
+    """
     rank_of_lost = {vacancy.worker_id: vacancy.rank for vacancy in free}
     ranks: dict[str, int] = {}
     for _, worker in joiners:
@@ -376,7 +390,7 @@ def assign_ranks(
 def coming_ranks(
     state: MembershipState, members: Sequence[ViewMember], vacancies: Sequence[Vacancy]
 ) -> tuple[int, ...]:
-    """Free ranks that will be filled, as a node has a place without a member that its launcher has not retired.
+    """Return the free ranks that will be filled, as some node has a local rank that is neither taken nor retired.
 
     As in `assign_ranks`, a node fills the ranks that it has lost, and then the lowest of the others.
     """
@@ -405,6 +419,7 @@ def coming_ranks(
 
 
 def reason_for(old: View, state: MembershipState, changes: Changes, joined: Sequence[ViewMember]) -> str:
+    """Return a new view's reason: one line that says which ranks failed, left, joined or must reconnect."""
     parts: list[str] = []
     absent = [member for member in old.members if changes.statuses[member.worker_id] is not Status.ALIVE]
     for status, verb in (
@@ -459,7 +474,9 @@ class Quorum(IntEnum):
 
 
 def quorum(changes: Changes) -> Quorum:
-    """More than half of the members must be reachable; known deaths don't count, unreachable members do.
+    """Return whether the reachable members may continue, which takes more than half of the members.
+
+    Known deaths don't count, unreachable members do.
 
     While members of older views may not know the newest view, more than half of them must be reachable, too: otherwise
     newcomers could outvote older members that are about to continue on the other side.
@@ -476,7 +493,10 @@ def _majority(statuses: Mapping[str, Status]) -> Quorum:
 
 
 def electorate_after(state: MembershipState, view: View) -> frozenset[str]:
-    """Earlier live members that also count for the quorum until enough have `view`; empty if they are its members."""
+    """Return the earlier live members that also count for the quorum until enough of them have seen `view`.
+
+    The result is empty if they are exactly the members of `view`.
+    """
     if state.view is None:
         return frozenset()
     statuses = changes_in(state).statuses
@@ -487,16 +507,17 @@ def electorate_after(state: MembershipState, view: View) -> frozenset[str]:
 
 
 def seen_by_most(electorate: frozenset[str], seen: Collection[str]) -> bool:
-    """Whether every majority of the electorate contains one of the workers that have `seen` the newest view."""
+    """Return whether every majority of the electorate contains a worker that has `seen` the newest view."""
     return 2 * len(electorate & set(seen)) > len(electorate)
 
 
 def all_resume(state: MembershipState) -> bool:
+    """Return whether all ready workers go back to a checkpoint by themselves if the state is lost."""
     return all(worker.join.resumes for _, worker in _ready_workers(state))
 
 
 def is_eligible_minority(changes: Changes) -> bool:
-    """Whether this side has no quorum, but may continue if it takes the witness.
+    """Return whether this side of a partition has no quorum, but may continue if it takes the witness.
 
     It needs a member of every view that the others may have: they can't commit a step with it, nor drop it without the
     same witness.
@@ -506,7 +527,7 @@ def is_eligible_minority(changes: Changes) -> bool:
 
 
 def decide_split(changes: Changes, take_witness: Callable[[], bool | None]) -> tuple[str, bool]:
-    """Prevent split brain: only one side of a network partition may continue.
+    """Decide whether this side of a network partition may continue. Only one side may, which prevents split brain.
 
     A majority takes the witness, too, where there is one: the other side may count the members of an older view.
     Where the witness decides, in a job that resumes by itself and whose nodes share its storage, a minority may

@@ -30,7 +30,7 @@ class KnownNode:
 
 @dataclass(slots=True)
 class NodeRegistry:
-    """All nodes of the job; dead ones until the view has no member on them."""
+    """The primary's record of all nodes of the job; a dead node stays until the view has no member on it."""
 
     primary_id: str  # node that the primary runs in; alive while connected
     timeouts: Timeouts
@@ -41,6 +41,7 @@ class NodeRegistry:
     _full_view: msg.NewView | None = None  # one message for all nodes, so that it is packed once
 
     def await_node(self, now: float, entry: msg.NodeEntry) -> None:
+        """Add a node that is not known yet as disconnected, and give it `takeover_s` to connect to this primary."""
         if entry.node_id not in self.nodes:
             self.nodes[entry.node_id] = KnownNode(
                 entry=entry, heard_at=now, disconnected_at=now, patience_s=self.timeouts.takeover_s
@@ -63,6 +64,7 @@ class NodeRegistry:
         return wished if wished >= 0 and wished not in taken else lowest_free(taken)
 
     def record_message(self, now: float, node_id: str) -> KnownNode | None:
+        """Record that a node was just heard, and return it; None if it is unknown or not connected."""
         node = self.nodes.get(node_id)
         if node is None or not node.connected:
             return None
@@ -87,7 +89,7 @@ class NodeRegistry:
                 node.disconnected_at = now
 
     def forget_dead(self, member_nodes: set[str]) -> list[str]:
-        """Remove dead and unreachable nodes that are not in `member_nodes`; returns those that are still connected."""
+        """Remove dead and unreachable nodes that are not in `member_nodes`; return those that are still connected."""
         still_connected = []
         for node_id, standing in self.standings.items():
             if standing in (Standing.GONE, Standing.UNKNOWN) and node_id not in member_nodes:
@@ -114,7 +116,10 @@ class NodeRegistry:
         )
 
     def heard_since(self, node: KnownNode, time: float) -> bool:
-        """Whether a node was surely alive after `time`; a message that arrived just then may have been sent before."""
+        """Return whether a node was surely alive after `time`.
+
+        A message that arrived just then doesn't show it, as it may have been sent before.
+        """
         certain_from = max(time, self.resumed_at) + self.timeouts.heartbeat_s
         return node.entry.node_id == self.primary_id or (node.connected and node.heard_at >= certain_from)
 
@@ -138,9 +143,9 @@ class NodeRegistry:
         return any(standing is Standing.PENDING for standing in self.standings.values())
 
     def may_lose_more_nodes(self, now: float, cut_since: float | None) -> bool:
-        """Whether a node that counts as alive may turn out to be unreachable within a lease.
+        """Return whether a node that counts as alive may turn out to be unreachable within a lease.
 
-        Not one that was heard since the cut was noticed: of hundreds of nodes, some may be late at any time.
+        A node that was heard since the cut was noticed doesn't count: of hundreds, some may be late at any time.
         """
         late_s = max(2 * self.timeouts.heartbeat_s, 0.0 if cut_since is None else now - cut_since)
         others = [(node_id, node) for node_id, node in self.nodes.items() if node_id != self.primary_id]
@@ -149,7 +154,10 @@ class NodeRegistry:
         )
 
     def entries(self, member_nodes: Collection[str]) -> tuple[msg.NodeEntry, ...]:
-        """Without dead nodes that can't hear of it, so that their end needs no roster of its own."""
+        """Return the nodes' entries for the roster, in order of index.
+
+        Dead nodes without members or a connection are left out, so that their removal needs no roster of its own.
+        """
         entries = [
             node.entry
             for node_id, node in self.nodes.items()
@@ -162,6 +170,7 @@ class NodeRegistry:
         return [(node_id, worker) for node_id, node in nodes for worker in node.report.workers]
 
     def states(self, refused: Iterable[str]) -> dict[str, NodeState]:
+        """Return each node's state, by node id, without the `refused` workers."""
         refused_ids = set(refused)
         states = {}
         for node_id, node in self.nodes.items():
@@ -172,7 +181,10 @@ class NodeRegistry:
         return states
 
     def catch_up(self, view: View, old: View | None = None) -> list[Send]:
-        """The newest view for all who lack it; `old` is the one before, if this one has just been published."""
+        """Return the messages that bring the newest view to all connected nodes that lack it.
+
+        `old` is the previous view, if this one has just been published.
+        """
         delta = None if old is None else msg.delta_between(old, view)
         return [send for _, node in self.connected() for send in self._catch_up(node, view, delta)]
 
@@ -187,13 +199,14 @@ class NodeRegistry:
         return [Send(node.entry.node_id, news)]
 
     def distribute_coming(self, coming: msg.Coming) -> list[Send]:
-        """Call this after `catch_up`."""
+        """Return the messages that tell the coming ranks to all nodes that lack them. Call it after `catch_up`."""
         uninformed = [node for _, node in self.connected() if node.sent_coming != coming]
         for node in uninformed:
             node.sent_coming = coming
         return [Send(node.entry.node_id, coming) for node in uninformed]
 
     def distribute_roster(self, roster: msg.Roster, view: View, evicted_nodes: Collection[str] = ()) -> list[Send]:
+        """Return the messages that bring a changed roster to all connected nodes."""
         if roster == self._sent_roster:
             return []
         self._sent_roster = roster
@@ -201,6 +214,7 @@ class NodeRegistry:
         return [send for _, node in self.connected() for send in self._send_roster(node, member_nodes, roster, view)]
 
     def greet(self, node_id: str, view: View | None) -> list[Send]:
+        """Return the messages that bring the last distributed roster to a node that has just connected."""
         if self._sent_roster is None or view is None:
             return []
         return self._send_roster(self.nodes[node_id], nodes_of(view), self._sent_roster, view)
@@ -208,7 +222,9 @@ class NodeRegistry:
     def _send_roster(
         self, node: KnownNode, member_nodes: Collection[str], roster: msg.Roster, view: View
     ) -> list[Send]:
-        """The roster; a node that has an older view, and is not among `member_nodes`, gets this view first.
+        """Return the messages that bring the roster to one node.
+
+        A node that has an older view, and is not among `member_nodes`, gets the newest view first.
 
         With its older view and this roster, it would count the witness taken against it as its own, and take the next
         one. New nodes need the roster first: a node must not have a view without knowing the lineage of its job.
@@ -242,12 +258,16 @@ class ReplicatedState:
         self.members = {member.worker_id: member for member in view.members}
 
     def follow(self, roster: msg.Roster) -> None:
+        """Adopt an earlier primary's roster in a new term, keeping the higher count of witness files taken."""
         term = max(self.roster.term, roster.term + 1)
         newer = max(roster, self.roster, key=lambda known: known.claims)
         self.roster = replace(roster, term=term, claims=newer.claims, witness_decides=newer.witness_decides)
 
     def start_from(self, view: View, node_index: int) -> bool:
-        """Continue from this view; false if it isn't newer than the known one. `node_index`: of the primary."""
+        """Continue from an earlier primary's view; return False if it isn't newer than the known one.
+
+        `node_index` is the index of this primary's node.
+        """
         if self.view is not None and view.epoch <= self.view.epoch:
             return False
         self._set_view(view)
@@ -256,7 +276,7 @@ class ReplicatedState:
         return True
 
     def state(self, nodes: Mapping[str, NodeState], limits: JobLimits) -> MembershipState:
-        """The inputs of the next view, before complaints and quarantine are added."""
+        """Return the inputs of the next view, before complaints and quarantine are added."""
         return MembershipState(
             view=self.view,
             nodes=nodes,
@@ -270,6 +290,7 @@ class ReplicatedState:
         )
 
     def record_view(self, state: MembershipState, view: View, *, took_witness: bool) -> None:
+        """Make a published view the newest one, and update the roster's electorate, vacancies and witness count."""
         if self.view is not None:
             is_decided = took_witness and membership.changes_in(state).count(membership.Status.UNKNOWN)
             electorate = frozenset() if is_decided else membership.electorate_after(state, view)
@@ -283,7 +304,7 @@ class ReplicatedState:
         self.last_epoch = view.epoch
 
     def confirm(self, informed_nodes: Collection[str]) -> None:
-        """Earlier members no longer count for the quorum once most are on nodes that have the newest view."""
+        """Stop counting earlier members for the quorum once most of them are on nodes that have the newest view."""
         if self.view is None or not self.roster.electorate:
             return
         seen = [member.worker_id for member in self.view.members if member.node_id in informed_nodes]

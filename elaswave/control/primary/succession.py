@@ -16,13 +16,15 @@ Succession = tuple[str, Successor | None]  # see `View.main` and `View.successor
 def succession_after(
     old: View | None, members: Sequence[ViewMember], reports: Mapping[str, Report], usable_nodes: Collection[str]
 ) -> Succession:
-    """The main worker of a view with these members; or the one that has ended, and who comes in its place.
+    """Return the main worker of a view with these members, and its successor if the main worker has ended.
+
+    The result is `("", None)` if there is no main worker, and no successor comes.
 
     Args:
         old: the view before.
-        members: of the new view.
-        reports: the last one of each node, by its id.
-        usable_nodes: those that are alive, and are not leaving.
+        members: the members of the new view.
+        reports: the last report of each node, by its id.
+        usable_nodes: the nodes that are alive, and are not leaving.
     """
     named = [worker_id for worker_id in (old and old.main, *(report.main for report in reports.values())) if worker_id]
     member_ids = {member.worker_id for member in members}
@@ -41,6 +43,9 @@ def succession_after(
 
 
 def _in_place_of_another(members: Sequence[ViewMember], usable_nodes: Collection[str]) -> Successor | None:
-    """The main worker's node is gone, so the last member gives up its device. The first one must keep the state."""
+    """Return a successor that takes the last member's device, for when the main worker's node is gone.
+
+    The result is None with fewer than two members on usable nodes, as the first one must keep the state.
+    """
     staying = [member for member in members if member.node_id in usable_nodes]
     return Successor(node_id=staying[-1].node_id, replaces=staying[-1].worker_id) if len(staying) > 1 else None

@@ -57,7 +57,10 @@ _NAMES = {list: "a list", dict: "an object"}
 
 @cache
 def _reader(kind: Any) -> Reader:
-    """A type is inspected once, not for each of a view's thousands of members."""
+    """Return a function that checks a JSON value and converts it to `kind`.
+
+    It is cached, so that a type is inspected once, not for each of a view's thousands of members.
+    """
     origin = get_origin(kind)
     parts = get_args(kind)
     if kind is object:
@@ -79,7 +82,7 @@ def _reader(kind: Any) -> Reader:
 
 
 def _read_parts(readers: Iterable[tuple[Any, Reader]], container: Any) -> dict[Any, Any]:
-    """The items of a list or an object, each by the reader for its index or key."""
+    """Read the items of a list or an object, each with the reader for its index or key."""
     parts = {}
     for key, read in readers:
         try:

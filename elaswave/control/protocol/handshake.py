@@ -18,7 +18,10 @@ TAG_BYTES = 32
 
 
 class Handshake:
-    """One side of the handshake: send `hello()` and what `receive` returns, until `done`; `context` must be equal."""
+    """One side of the handshake: send `hello()`, then whatever `receive` returns, until `done`.
+
+    Both sides must have the same `context`.
+    """
 
     def __init__(self, secret: bytes, *, initiator: bool, context: bytes) -> None:
         self._secret = secret
@@ -39,6 +42,10 @@ class Handshake:
         return (HELLO_BYTES if self._peer_nonce is None else TAG_BYTES) - len(self._buffer)
 
     def receive(self, data: bytes) -> bytes | None:
+        """Take up to `wanted_bytes` from the peer, and return the answer to send, if one is due.
+
+        Raises AuthenticationError if the peer speaks another protocol or doesn't know the secret.
+        """
         if len(data) > self.wanted_bytes:
             raise AuthenticationError("the peer sent more bytes than the handshake has")
         self._buffer += data

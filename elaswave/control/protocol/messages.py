@@ -27,12 +27,12 @@ Address = tuple[str, int]  # host and port
 
 
 def is_id(text: str) -> bool:
-    """Whether `text` has the form of a worker or node id: 12 hexadecimal digits."""
+    """Return whether `text` has the form of a worker or node id: 12 hexadecimal digits."""
     return _ID.fullmatch(text) is not None
 
 
 def other_version(version: int, peer: str) -> str:
-    """What is wrong when the peer has another version of this protocol; empty when it has this one."""
+    """Return an error message if the peer has another version of this protocol; empty if it has this one."""
     if version == VERSION:
         return ""
     text = f"{peer} has version {version} of the control protocol, this node version {VERSION}"
@@ -107,6 +107,8 @@ class Coming(Message):
 
 
 class Turn(StrEnum):
+    """The ways in which a worker or a node is turned away."""
+
     REFUSED = "refused"  # it isn't compatible with this job: restarting it would not help
     DISMISSED = "dismissed"  # the job is finished and needs no more workers
     ENDED = "ended"  # the job has failed
@@ -242,6 +244,7 @@ class NodeHello(Message):
     is_brief: bool = False  # roster and view lack all that grows with the job, as most primaries have it
 
     def brief(self) -> "NodeHello":
+        """Return this hello without the parts of its view and roster that grow with the job."""
         view = self.view and replace(self.view, members=(), departed=frozenset(), coming=())
         roster = self.roster
         if roster is not None:
@@ -330,7 +333,7 @@ class Holders(Message):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Succession(Message):
-    """To a successor that is no member yet: the newest view, if there is one."""
+    """Tells a main worker's successor that is no member yet the newest view, if there is one."""
 
     view: View | None
 
@@ -345,12 +348,14 @@ class Activate(Message):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Spares(Message):
+    """Tells a worker how many spares of its node are ready."""
+
     ready: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LeaveSoon(Message):
-    """Leave at the next step boundary."""
+    """Asks a worker to leave at the next step boundary."""
 
     is_interrupt: bool = False  # somebody has pressed Ctrl-C
 
@@ -365,7 +370,7 @@ class Depart(Message):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Failed(Message):
-    """A worker's process has failed; or is about to; sent by the worker and by its node."""
+    """Reports that a worker's process has failed, or is about to; sent by the worker and by its node."""
 
     worker_id: str
     error: str  # its error message; empty when it was killed
@@ -380,12 +385,12 @@ ADDRESS_KEYS_MAX = 32
 
 
 def encode(message: Message) -> dict[str, Any]:
-    """A JSON object with the message's kind and fields."""
+    """Return a JSON object with the message's kind and fields."""
     return {"kind": type(message).__name__, **to_json(message)}
 
 
 def decode(payload: object) -> Message:
-    """The inverse of `encode`; a ProtocolError names what is wrong."""
+    """Build and validate a message from the JSON object that `encode` made. A ProtocolError names what is wrong."""
     if not isinstance(payload, dict) or not isinstance(payload.get("kind"), str):
         raise ProtocolError("a message must be an object with a kind")
     kind = KINDS.get(payload["kind"])
@@ -397,6 +402,7 @@ def decode(payload: object) -> Message:
 
 
 def _check(message: Message) -> None:
+    """Raise ProtocolError if a message has a malformed id, or an address or text that is too large."""
     match message:
         case WorkerHello() | NodeHello():
             identity = message.worker_id if isinstance(message, WorkerHello) else message.node.node_id
@@ -431,7 +437,7 @@ def delta_between(old: View, new: View) -> NewView:
 
 
 def news_for(known_epoch: int, full: NewView, delta: NewView | None) -> NewView:
-    """The message that brings a peer from the view `known_epoch` to the newest: `delta` if it fits, else `full`."""
+    """Return the message that brings a peer from view `known_epoch` to the newest: `delta` if it fits, else `full`."""
     return delta if delta is not None and delta.base_epoch == known_epoch else full
 
 

@@ -26,7 +26,7 @@ class _NoUserFile(LaunchError):
 
 
 def job_secret(run_id: str) -> bytes:
-    """The key of job `run_id`: 32 bytes, derived from the base secret with HMAC-SHA256.
+    """Return the key of job `run_id`: 32 bytes, derived from the base secret with HMAC-SHA256.
 
     The base secret is `ELASWAVE_SECRET`, else the content of the file `ELASWAVE_SECRET_FILE`, else that of
     `~/.config/elaswave/secret`, which is created on first use.
@@ -35,7 +35,10 @@ def job_secret(run_id: str) -> bytes:
 
 
 def variables_on_one_machine() -> dict[str, str]:
-    """Variables for a job that no other machine joins: a secret of its own, if this user can't have a file with one."""
+    """Return the environment variables for a job that no other machine joins.
+
+    They give the job a random secret if none is set and this user can't have a file with one; otherwise there are none.
+    """
     if os.environ.get(VARIABLE) or os.environ.get(FILE_VARIABLE):
         return {}
     try:
@@ -46,7 +49,7 @@ def variables_on_one_machine() -> dict[str, str]:
 
 
 def secret_problem() -> str:
-    """Why this user has no usable secret; empty when there is one or it can be created. Creates no file."""
+    """Return why this user has no usable secret; empty if there is one or it can be created. Creates no file."""
     try:
         if os.environ.get(VARIABLE) or os.environ.get(FILE_VARIABLE) or os.path.exists(user_file := _user_file()):
             _base_secret()
@@ -75,7 +78,7 @@ def _base_secret() -> bytes:
 
 
 def is_open_to_others(file_status: os.stat_result) -> bool:
-    """Whether a file's mode lets others than its owner access it; root's files may be readable by their group."""
+    """Return whether a file's mode gives access to others than its owner. Root's files may be group-readable."""
     allowed = stat.S_IRGRP if file_status.st_uid == 0 else 0
     return bool(file_status.st_mode & (stat.S_IRWXG | stat.S_IRWXO) & ~allowed)
 
@@ -100,7 +103,10 @@ def _read(path: Path, source: str) -> bytes:
 
 
 def _provide_user_file() -> Path:
-    """Create the file with a random secret if it is missing; of several concurrent processes, one wins."""
+    """Return the path of the user's secret file, creating it with a random secret if it is missing.
+
+    Of several concurrent processes, one wins.
+    """
     path = _user_file()
 
     def write_secret(hidden: Path) -> None:

@@ -88,7 +88,10 @@ class Tunnel:
 
     @property
     def binding(self) -> bytes:
-        """`tls-server-end-point` of RFC 5929: equal on both sides unless there is a man in the middle."""
+        """The channel binding (`tls-server-end-point` of RFC 5929).
+
+        It is equal on both sides unless there is a man in the middle.
+        """
         if not self._initiator:
             return self._own_digest
         return hashlib.sha256(self._tls.getpeercert(binary_form=True) or b"").digest()

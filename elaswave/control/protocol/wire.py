@@ -130,7 +130,10 @@ class Channel:
         self._put(self._frame(body))
 
     def frame(self, message: Message) -> bytes:
-        """The next frame, for a caller that sends it at once by itself; allowed only once `ready`."""
+        """Return a message as the next frame, for a caller that sends it at once by itself.
+
+        Allowed only once `ready`.
+        """
         return self._frame(pack(message))
 
     def _frame(self, body: bytes) -> bytes:
@@ -183,6 +186,7 @@ class Channel:
                 self.send_packed(body)
 
     def _check_magic(self) -> bool:
+        """Return whether the protocol's magic bytes have arrived in full; raise if the peer sends something else."""
         head = bytes(self._buffer[: len(MAGIC)])
         if speaks_tls(head):
             raise TlsError("the peer uses TLS; set elasticity.tls_certificate on all nodes, or on none")
@@ -192,6 +196,7 @@ class Channel:
         return self._magic_seen
 
     def _frames(self, tags: FrameTags) -> list[Message]:
+        """Take all complete frames from the buffer, verify their tags, and return their messages."""
         messages: list[Message] = []
         start = 0
         while len(self._buffer) - start >= _LENGTH_BYTES:
@@ -221,7 +226,10 @@ class Closed(Exception):
 
 
 class Stream:
-    """A connection that owns its non-blocking socket; `takes_descriptors`: collects received ones in `descriptors`."""
+    """A connection that owns its non-blocking socket.
+
+    With `takes_descriptors`, it collects received file descriptors in `descriptors`.
+    """
 
     def __init__(self, sock: socket.socket, channel: Channel, *, takes_descriptors: bool = False) -> None:
         sock.setblocking(False)
@@ -235,7 +243,7 @@ class Stream:
 
     @property
     def is_closed(self) -> bool:
-        """Whether this side has closed it."""
+        """Whether this side has closed the connection."""
         return self.fileno() < 0
 
     @property
@@ -243,7 +251,10 @@ class Stream:
         return bool(self.channel.outgoing)
 
     def receive(self) -> list[Message]:
-        """The messages that have arrived, up to a limit, so that one peer can't occupy this thread."""
+        """Return the messages that have arrived.
+
+        It reads a limited amount, so that one peer can't occupy this thread.
+        """
         try:
             data = self._read()
         except (BlockingIOError, InterruptedError):
@@ -299,6 +310,6 @@ def tune_tcp(sock: socket.socket, timeout_s: float) -> None:
 
 
 def credentials(sock: socket.socket) -> tuple[int, int]:
-    """Process and user id of the peer."""
+    """Return the process id and the user id of a Unix socket's peer."""
     pid, uid, _ = struct.unpack("3i", sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i")))
     return pid, uid

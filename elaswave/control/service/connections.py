@@ -52,7 +52,10 @@ def _watch_of(pid: int, ticks: int = 0) -> ProcessWatch | None:
 
 
 class WorkerConnections:
-    """All connections of workers. `address` is abstract (leading @), so that a killed process leaves no file behind."""
+    """A node's connections to its workers.
+
+    `address` is an abstract Unix socket (leading @), so that a killed process leaves no file behind.
+    """
 
     def __init__(self, service: "NodeService", core: NodeCore, reactor: Reactor) -> None:
         self._service = service
@@ -128,6 +131,7 @@ class WorkerConnections:
             raise ProtocolError(f"the worker sent a {type(message).__name__} before its WorkerHello")
 
     def _on_hello(self, now: float, worker: _Worker, hello: msg.WorkerHello) -> None:
+        """Register a new worker, watch its life mutex and its process, and welcome it; or refuse it."""
         if not worker.stream.descriptors:
             raise ProtocolError("the worker sent no life mutex with its WorkerHello")
         descriptor = worker.stream.descriptors.pop()
@@ -151,6 +155,7 @@ class WorkerConnections:
         self._reactor.send(worker.stream, welcome)
 
     def _register(self, now: float, worker: _Worker, hello: msg.WorkerHello) -> str | None:
+        """Register a worker with the node; return why it is refused, or None."""
         if problem := msg.other_version(hello.version, f"worker {hello.worker_id}"):
             return problem
         if worker.pid <= 0:
@@ -402,13 +407,13 @@ class NodeConnections:
         self._reactor.watch(process.fileno(), check_exit)
 
     def _claim_seeds(self) -> None:
-        """As the primary, listen on every free seed of this host, and announce this node to the other seeds."""
+        """Listen on every free seed of this host, and announce this node to the other seeds, if it is the primary."""
         claims = [(seed, claim) for seed, claim in self._core.seed_claims() if seed not in self._seeds_held]
         if claims and self._claiming.acquire(blocking=False):
             threading.Thread(target=self._claim, args=(claims,), name="elaswave-claim", daemon=True).start()
 
     def _claim(self, claims: list[tuple[msg.Address, msg.Claim]]) -> None:
-        """Runs in a separate thread."""
+        """Listen on each seed if possible, or else deliver the claim to it. Runs in a separate thread."""
         try:
             for seed, claim in claims:
                 with contextlib.suppress(OSError, ProtocolError):

@@ -204,6 +204,7 @@ class NodeService:
             self._carry_out(core)
 
     def _show_to_other_threads(self, **state: object) -> None:
+        """Set these attributes of the service, and wake the waiting threads if one of them has changed."""
         if any(getattr(self, name) is not value for name, value in state.items()):
             with self._state_changed:
                 vars(self).update(state)
@@ -255,21 +256,21 @@ class NodeService:
 
     @property
     def node_index(self) -> int:
-        """Index of this node in the job; waits until the primary has assigned it, and raises why it never will."""
+        """The index of this node in the job. Waits until the primary has assigned it, and raises if it never will."""
         patience_s = self.timeouts.wait_for_workers_s + INDEX_MARGIN_S
         self.wait(lambda: self._index is not None, Deadline(patience_s), "find the primary")
         assert self._index is not None
         return self._index
 
     def wait_admitted(self, deadline: Deadline) -> bool:
-        """Whether a primary has admitted this node by the deadline; raises why none will."""
+        """Wait until a primary has admitted this node; return False at the deadline, and raise if none ever will."""
         with contextlib.suppress(DeadlineExceeded):
             self.wait(lambda: self._index is not None, deadline, "find the primary")
         return self._index is not None
 
     @property
     def peers(self) -> list[tuple[str, int]]:
-        """The seeds, and all nodes that the job had when this node last heard of it."""
+        """The addresses of the seeds, and of all nodes that the job had when this node last heard of it."""
         roster = self._core.failover.roster if self._core is not None else None
         entries = roster.nodes if roster is not None else ()
         return [*self.seeds, *(entry.address for entry in entries if entry.pid)]
@@ -290,7 +291,10 @@ class NodeService:
         }
 
     def wait(self, done: Callable[[], bool], deadline: Deadline, what: str) -> None:
-        """Wait until `done`; raises why this node has left the job, or that it could not do `what` in time."""
+        """Wait until `done()` is true.
+
+        Raises the error with which this node has left the job, or one that says that it could not do `what` in time.
+        """
         with self._state_changed:
             while not (done() or self.error is not None or self._stopped or deadline.passed()):  # a deadline may move
                 self._state_changed.wait(deadline.left_s())
@@ -303,7 +307,7 @@ class NodeService:
         raise DeadlineExceeded(f"could not {what} within {deadline.timeout_s:g} s")
 
     def wait_empty(self, deadline: Deadline) -> View | None:
-        """The newest view, as soon as it has no members or the deadline has passed."""
+        """Wait until the newest view has no members or the deadline has passed, and return that view."""
         with self._state_changed:
             self._state_changed.wait_for(
                 lambda: self._stopped or self.view is None or not self.view.members, deadline.left_s()
@@ -334,7 +338,7 @@ class NodeService:
         return answer[0] if answer else None
 
     def note_launching(self) -> None:
-        """Until the first `expect`, this node's workers count as starting, not as missing."""
+        """Count this node's workers as starting, not as missing, until the first call of `expect`."""
         self._post_to_thread(lambda core, now: setattr(core.workers, "is_launching", True))
 
     def expect(self, worker_id: str, pid: int) -> None:
@@ -342,7 +346,7 @@ class NodeService:
         self._post_to_thread(lambda core, now: core.workers.expect(now, worker_id, pid))
 
     def renew_wait(self) -> None:
-        """Keep a job of this node alone from ending for a lack of workers."""
+        """Restart the wait for workers, so that a job of this node alone doesn't end for a lack of them."""
         self._post_to_thread(lambda core, now: core.renew_wait(now))
 
     def forget(self, worker_id: str) -> None:
@@ -358,15 +362,15 @@ class NodeService:
         self._post_to_thread(lambda core, now: core.workers.withdraw(fate))
 
     def report_hang(self, saved: SaveStacks, message: str) -> None:
-        """Of processes that don't join the job."""
+        """Save the stacks and log the warning about a hang of processes that don't join the job."""
         self._call_in_thread(lambda core, now: core.actions.extend([saved, Warn(message)]))
 
     def give_up_successor(self) -> None:
-        """The launcher starts no successor of the main worker."""
+        """Report that the launcher starts no successor of the main worker."""
         self._post_to_thread(lambda core, now: core.workers.give_up_successor())
 
     def set_retired(self, local_ranks: frozenset[int]) -> None:
-        """The launcher starts no further process for these local ranks, so nobody shall wait for one."""
+        """Report that the launcher starts no further process for these local ranks, so that nobody waits for one."""
         self._post_to_thread(lambda core, now: core.workers.set_retired(local_ranks))
 
     def stop_job(self) -> None:
@@ -378,18 +382,21 @@ class NodeService:
         return self._core is not None and self._core.is_told_to_stop
 
     def has_local_rank(self, worker_id: str) -> bool:
-        """Whether a process is a worker, and not a spare; answers without waiting for the service's thread."""
+        """Return whether a process is a worker, and not a spare, without waiting for the service's thread."""
         return self._core is not None and self._core.workers.has_local_rank(worker_id)
 
     def failed(self, failed: Failed) -> None:
         self._post_to_thread(lambda core, now: core.workers.failed(failed))
 
     def waits_for(self) -> str:
-        """Why this node is in no job yet, or what its job lacks to begin; empty where another node is the primary."""
+        """Return why this node is in no job yet, or what its job lacks to begin.
+
+        Once the node is in a job, the text is empty unless it is the primary.
+        """
         return self._call_in_thread(lambda core, now: core.waits_for) or ""
 
     def at_rest(self) -> bool:
-        """Whether the training of a local worker has ended, while its script goes on."""
+        """Return whether the training of a local worker has ended, while its script goes on."""
         return bool(self._call_in_thread(lambda core, now: core.workers.at_rest))
 
     def why_killed(self, worker_id: str) -> str:
@@ -405,13 +412,13 @@ class NodeService:
         return bool(self._call_in_thread(lambda core, now: core.workers.has_finished(worker_id)))
 
     def spare_pid_for(self, local_rank: int) -> tuple[int, str] | None:
-        """The spare that replaces a process that died, as (pid, worker id); activates one if needed. Call it once."""
+        """Return (pid, worker id) of the spare that replaces a dead process, activating one if needed. Call it once."""
         return self._call_in_thread(lambda core, now: core.workers.spare_for(now, local_rank))
 
     def leave(self, deadline: Deadline, *, is_interrupt: bool = False, at_once: bool = False) -> None:
-        """Planned leave: ask every local worker to leave at its next step boundary; at the deadline, kill the rest.
+        """Ask every local worker to leave at its next step boundary, and wait; at the deadline, kill the rest.
 
-        `at_once`: no step is under way, as the job waits for workers.
+        With `at_once` they leave without a step boundary: no step is under way, as the job waits for workers.
         """
         self._call_in_thread(lambda core, now: core.workers.leave(now, is_interrupt=is_interrupt, at_once=at_once))
         if at_once and self.view is None:

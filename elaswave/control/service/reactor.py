@@ -106,6 +106,7 @@ class Reactor:
         self._want_write(stream)
 
     def send(self, stream: Stream, message: Message) -> bool:
+        """Send or queue a message; return False if the connection is broken or the message can't be queued."""
         try:
             stream.send_packed(self._packer.pack(message))
         except (Closed, ProtocolError):
@@ -114,6 +115,7 @@ class Reactor:
         return True
 
     def _want_write(self, stream: Stream) -> None:
+        """Watch a stream for writability exactly while it has unsent bytes."""
         descriptor = stream.fileno()
         if descriptor not in self._handlers or stream.unsent == (descriptor in self._writers):
             return
@@ -125,7 +127,7 @@ class Reactor:
             self._epoll.modify(descriptor, select.EPOLLIN)
 
     def receive(self, stream: Stream, handle: Callable[[Message], object]) -> Closed | ProtocolError | None:
-        """Handle what has arrived; returns why the connection must be closed, if it must."""
+        """Pass the messages that have arrived to `handle`; return why the connection must be closed, or None."""
         messages = list[Message]()
         error = None
         try:

@@ -36,7 +36,7 @@ def listen(host: str, port: int) -> socket.socket:
 
 
 def listen_on_seed(seed: Address) -> socket.socket | None:
-    """A listener at a seed's address; None when that is on another host, or in use."""
+    """Return a listener at a seed's address; None if that address is on another host, or in use."""
     host, port = seed
     try:
         listener = listen(host, port)
@@ -61,7 +61,7 @@ def _listen_anywhere(port: int) -> socket.socket | None:
 
 
 def _is_exact(host: str) -> bool:
-    """Whether it is an address or localhost; any other name may resolve to loopback on its own host."""
+    """Return whether `host` is an IP address or localhost. Any other name may resolve to loopback on its own host."""
     if host == "localhost":
         return True
     try:
@@ -72,7 +72,7 @@ def _is_exact(host: str) -> bool:
 
 
 def own_address(seeds: Sequence[Address]) -> str | None:
-    """This host's address towards the first seed elsewhere; None without a route to any.
+    """Return this host's address on the route to the first suitable seed; None without a route to any seed.
 
     It is loopback only for loopback seeds, and on a host that has nothing else.
     """
@@ -88,7 +88,7 @@ def own_address(seeds: Sequence[Address]) -> str | None:
 
 
 def routed_address(seeds: Sequence[Address]) -> str | None:
-    """An address that is not loopback: that towards the first seed with one, or else that of the default route."""
+    """Return a non-loopback address of this host: the first on a route to a seed, or else that of the default route."""
     addresses = filter(None, map(_source_address, seeds))
     return next((address for address in addresses if not is_loopback(address)), None) or _default_address()
 
@@ -104,7 +104,7 @@ def _likeliest_address() -> str | None:
 
 
 def is_this_host(host: str) -> bool:
-    """Whether a node here can listen at a seed of this host."""
+    """Return whether `host` names this machine, so that a node here can listen at a seed with that host."""
     listener = listen_on_seed((host, 0))
     if listener is not None:
         listener.close()
@@ -120,7 +120,10 @@ def _source_address(target: Address) -> str | None:
 
 
 def open_listener(seeds: Sequence[Address], bind: str) -> tuple[socket.socket, Address, int | None]:
-    """Listen on this host's first free seed, else at `bind`; with the address for others, and the seed's index."""
+    """Listen on this host's first free seed, or else at `bind`.
+
+    Returns the listener, the address at which others reach it, and the seed's index (None at `bind`).
+    """
     for index, seed in enumerate(seeds):
         listener = listen_on_seed(seed)
         if listener is not None:
@@ -144,7 +147,7 @@ def dial(address: Address, timeout_s: float) -> socket.socket:
 
 
 def holder_of(address: Address) -> str:
-    """The process that listens at an address of this host; empty when it is on another host or not visible."""
+    """Describe the process that listens at an address of this host; empty if it is on another host or not visible."""
     host, port = address
     try:
         is_here = host == "localhost" or ipaddress.ip_address(host).is_loopback

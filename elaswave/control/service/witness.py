@@ -13,7 +13,9 @@ WITNESS_FOLDER = "witness"
 
 
 def file_witness(run_folder: Path | None, owner: str) -> Callable[[str], bool | None]:
-    """A function that takes the witness of a given name: only one side of a network partition can, and may continue.
+    """Return a function that takes the witness file of a given name.
+
+    Only one side of a network partition can take it, and that side may continue.
 
     It returns True when this call created the file, False when another node had created it, None when there is no
     shared storage. Creating a file exclusively is atomic on local file systems and on NFS from version 3 on.
@@ -46,6 +48,7 @@ def file_witness(run_folder: Path | None, owner: str) -> Callable[[str], bool | 
 
 
 def _create(path: Path, owner: str) -> bool | None:
+    """Create a witness file; return False if it exists, and None if the job's witness number 0 is not visible."""
     lineage, _, number = path.name.rpartition("-")
     if number != "0" and not path.with_name(f"{lineage}-0").exists():
         return None
