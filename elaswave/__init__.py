@@ -65,14 +65,20 @@ def __dir__() -> list[str]:
 
 @atexit.register
 def _exit_if_unsaved() -> None:
-    """Registered at the import, so that the exit handlers of the script run first."""
+    """Exit with an error if the training has finished, but its last save has failed.
+
+    This handler is registered at the import, so that the exit handlers of the script run first.
+    """
     if (ending := sys.modules.get("elaswave.core.ending")) is not None:
         ending.exit_if_unsaved()
 
 
 @atexit.register
 def _let_triton_end_quietly() -> None:
-    """Triton prints a page about leaks at exit if `gc.freeze` has kept its objects from being collected."""
+    """Unfreeze the garbage collector at exit if Triton has been imported.
+
+    Triton prints a page about leaks if `gc.freeze` has kept its objects from being collected.
+    """
     if "triton" in sys.modules:
         gc.unfreeze()
 

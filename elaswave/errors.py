@@ -23,7 +23,7 @@ class ConfigError(ElasWaveError, ValueError):
         self.explanation = remedy  # all of the message behind the value
 
     def or_for_frameworks(self, message: str) -> Self:
-        """Give the message for a script that doesn't use ElasWave's API."""
+        """Set the message that is shown to a script that doesn't use ElasWave's API, and return this error."""
         self.for_frameworks = message
         return self
 
@@ -113,6 +113,7 @@ class NumericsError(ElasWaveError):
 
     @classmethod
     def of_gradient(cls, magnitude: float, micro_batch: int) -> Self:
+        """Create the error for a micro-batch whose gradient has this magnitude, with advice on finding the cause."""
         remedy = "check the model and the loss for a division by 0 or a root of 0, or lower optimizer.lr"
         problem = f"micro-batch {micro_batch} has a gradient of {magnitude:g}; {remedy}"
         return cls(f"{problem}. torch.autograd.set_detect_anomaly(True) names the operation")
@@ -135,10 +136,14 @@ class BenchError(ElasWaveError):
 
 
 def with_remedy(reason: str, remedy: str) -> str:
-    """A remedy of whole sentences begins with a capital."""
+    """Join a reason and its remedy into one message.
+
+    A remedy that begins with a capital consists of whole sentences, and follows a period; any other follows a
+    semicolon.
+    """
     return f"{reason}{'.' if remedy[:1].isupper() else ';'} {remedy}"
 
 
 def is_failure(error: BaseException | None) -> TypeGuard[BaseException]:
-    """Whether a script that ended with this has failed: `sys.exit()` and `sys.exit(0)` are no errors."""
+    """Return whether a script that ended with `error` has failed. `sys.exit()` and `sys.exit(0)` are no failures."""
     return error is not None and not (isinstance(error, SystemExit) and not error.code)

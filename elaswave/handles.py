@@ -26,7 +26,7 @@ if TYPE_CHECKING:  # an engine is imported when the script first uses it
 
 
 class Handle:
-    """What every job tells a script about its worker.
+    """The properties of a `Job` that tell a script its worker's rank, the job's size, and the last step and loss.
 
     Example:
         for step in job.steps(loader):
@@ -58,11 +58,15 @@ class Handle:
 
 
 class PipelineCalls:
-    """The calls of a script that gives its model as a list of layers."""
+    """The methods of a `Job` for pipeline parallelism, where the script gives its model as a list of layers."""
 
     member: Member
 
     def _layers_to_train(self, call: str, *, needs_model: bool) -> "LayersEngine":
+        """Return the pipeline engine for the public method that `call` names.
+
+        Raises ConfigError if the job has finished, or if the method `needs_model` and none is registered.
+        """
         engine = layers_of(self)
         if self.member.has_finished:
             why = "has ended with its loop over job.attempts(); start a further training with a command of its own"
@@ -155,7 +159,7 @@ class PipelineCalls:
 
 
 class FormerNames:
-    """Inner parts, by the names that earlier releases had on the handle; scripts need none of them."""
+    """Aliases for inner parts of a `Job`, under the names of earlier releases. Scripts need none of them."""
 
     member: Member
 
@@ -171,6 +175,7 @@ class FormerNames:
         return self.member.phase(phase, times, since)
 
     def computed(self, seconds: float) -> None:
+        """Record the time that this worker has computed for the current step."""
         self.member.engine.note_computing(seconds)
 
     def micro_batches(self) -> tuple[int, ...]:

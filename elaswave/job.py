@@ -82,7 +82,10 @@ def join(
 
 
 def connect_job(config: Config, *, recorder: Recorder | None = None, probe: Probe | None = None) -> "Job":
-    """As `join`, but events go to `recorder` alone, and faults come from `probe` alone; see `core.joining.join`."""
+    """Connect this process to its job, with events going only to `recorder` and faults coming only from `probe`.
+
+    Otherwise it works as `join` does; see `core.joining.join`.
+    """
     return Job(joining.join(config, recorder=recorder, probe=probe))
 
 
@@ -108,7 +111,9 @@ class Job(Handle, PipelineCalls, FormerNames):
 
     @property
     def is_main(self) -> bool:
-        """True on the one worker that logs and saves. If it fails, another one takes over, so don't store the value.
+        """Whether this is the main worker, the one that logs and saves.
+
+        If it fails, another one takes over, so don't store the value.
 
         If the script reads it before its first batch, a failure of the main worker makes the others wait for one start
         of the script: see docs/new_workers.md#the-main-worker.
@@ -123,6 +128,7 @@ class Job(Handle, PipelineCalls, FormerNames):
         return self.member.engine.note_answer(successor.note_answer(self._is_main(), is_of_script=True))
 
     def _is_main(self) -> bool:
+        """Return whether this is the main worker, without recording that the script has asked."""
         member = self.member
         is_main = self.member.engine.is_main
         if is_main is not None:
@@ -256,7 +262,7 @@ class Job(Handle, PipelineCalls, FormerNames):
         return position_for_script(loop_of(self))
 
     def mesh(self, *, tp: int = 1) -> "device_mesh.DeviceMesh":
-        """All workers as a device mesh: `mesh["dp"]` for `fully_shard`, `mesh["tp"]` for tensor parallelism.
+        """Return all workers as a device mesh: `mesh["dp"]` for `fully_shard`, `mesh["tp"]` for tensor parallelism.
 
         Call it on every worker, before `keep`. After a failure, the job reshards the model over the remaining workers.
 
@@ -327,6 +333,7 @@ class Job(Handle, PipelineCalls, FormerNames):
             loop_of(self).files.save(target, value)
 
     def _save_before_training(self, target: Path, value: Any) -> None:
+        """Save `value` before the first loop. A run that resumes leaves an existing file as it is."""
         if value is None:
             why = "there is no checkpoint before the first loop; give a value, such as model.state_dict()"
             raise ConfigError("job.save", str(target), why)

@@ -16,7 +16,10 @@ if TYPE_CHECKING:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Train; returns the worker's exit status: 0 done, 65 a restart would not help, 66 no longer a member."""
+    """Train the config that the command line names, and return the worker's exit status.
+
+    The status is 0 when done, 65 if a restart would not help, and 66 if this worker is no longer a member.
+    """
     bootstrap.start()  # before torch is imported
     from elaswave.errors import ElasWaveError
     from elaswave.launch.worker import exit_report
@@ -35,6 +38,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _train(argv: Sequence[str]) -> None:
+    """Load and complete the config of the command line, warn of doubtful settings, and train."""
     from elaswave.config import load_command
     from elaswave.engines.layers.models.completion import complete, unused_tokenizer_warning
     from elaswave.run.run_folder import current_run_folder
@@ -53,7 +57,7 @@ def _train(argv: Sequence[str]) -> None:
 
 
 def train(config: "Config", *, recorder: "Recorder | None" = None, probe: "Probe | None" = None) -> float:
-    """Join the job, and repeat every step until it is committed; returns the loss of the last one."""
+    """Join the job, train all steps, and return the last loss. Each step is repeated until it is committed."""
     from elaswave.engines.layers.build import optimizer_maker, schedule_of
     from elaswave.engines.layers.data.dataset import split_data
     from elaswave.engines.layers.models.build import build_model
