@@ -1,1 +1,1 @@
-"""What all other packages build on: clock, text, processes, members and views, the device and its kernels."""
+"""The basics that all other packages build on: clock, text, processes, members and views, the device, kernels."""

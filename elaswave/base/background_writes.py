@@ -18,6 +18,8 @@ THREAD_NAME = "elaswave-writes"
 
 
 class BackgroundWrites:
+    """A queue of writes, at most one for each target, and the thread that does them."""
+
     def __init__(self) -> None:
         self._reset()
         os.register_at_fork(after_in_child=self._reset)
@@ -33,7 +35,7 @@ class BackgroundWrites:
         self._thread: threading.Thread | None = None
 
     def write(self, target: Hashable, work: Callable[[], object], *, waits: bool = True, retries: bool = False) -> None:
-        """Call `work` in the thread, in place of a pending write to the same target. An OSError of it is dropped.
+        """Call `work` in the writer thread, in place of a pending write to the same target. Its OSError is dropped.
 
         With `retries`, it is called again until it succeeds or its folder is gone. Nobody waits for those calls.
         """
@@ -49,11 +51,12 @@ class BackgroundWrites:
                 self._is_stalled = not self.flush(STALL_S)
 
     def flush(self, timeout_s: float = FLUSH_S) -> bool:
-        """Wait for all pending writes, also if the storage stalls; false if some are left."""
+        """Wait for all pending writes, also if the storage stalls, and return whether they were done in time."""
         with self._has_caught_up:
             return self._has_caught_up.wait_for(lambda: not self._is_busy, timeout_s)
 
     def _try(self, target: Hashable, work: Callable[[], object]) -> None:
+        """Call `work`, and keep it for a retry after an OSError, unless its folder is gone or a newer write waits."""
         try:
             work()
         except FileNotFoundError:
@@ -73,6 +76,7 @@ class BackgroundWrites:
                 log.warning(f"a write to the run folder has failed: {error!r}")
 
     def _take_next(self) -> Callable[[], object]:
+        """Wait for the next write and return it. While none is pending, failed writes come again after `RETRY_S`."""
         with self._has_work:
             while not self._pending:
                 self._is_busy = self._is_stalled = False

@@ -8,11 +8,11 @@ class Clock(Protocol):
     """A source of time; decisions take its readings as arguments."""
 
     def monotonic(self) -> float:
-        """Seconds since an arbitrary start; never goes back."""
+        """Return the seconds since an arbitrary start. This time never goes back."""
         ...
 
     def wall(self) -> float:
-        """Seconds since 1970, comparable between the processes of one machine."""
+        """Return the seconds since 1970, which are comparable between the processes of one machine."""
         ...
 
 
@@ -45,7 +45,7 @@ class Deadline:
         self._end = clock.monotonic() + timeout_s
 
     def left_s(self) -> float:
-        """Seconds that remain, never below zero."""
+        """Return the seconds that remain, never below zero."""
         return max(0.0, self._end - self._clock.monotonic())
 
     def passed(self) -> bool:

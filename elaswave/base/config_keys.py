@@ -11,7 +11,7 @@ TRUTH = dict.fromkeys(("1", "true", "yes", "y", "on"), True) | dict.fromkeys(("0
 
 
 def is_off(value: Any) -> bool:
-    """Whether a value turns its feature off: false, none, at most 1, or a block that is disabled."""
+    """Return whether a value turns its feature off: false, none, an integer of at most 1, or a disabled block."""
     if isinstance(value, Mapping):
         return not value or value.get("enabled") is False or value.get("device") == "none"
     if isinstance(value, int) and not isinstance(value, bool):
@@ -33,18 +33,22 @@ class Keys:
         self._source = source
 
     def take(self, *names: str, default: Any = None) -> Any:
-        """The value of the first of these synonyms that is given, and isn't "auto"."""
+        """Remove these synonymous keys, and return the first given value that isn't "auto", or else `default`."""
         values = [self._left.pop(name) for name in names if name in self._left]
         return next((value for value in values if value != AUTO), default)
 
     def flag(self, *names: str) -> bool | None:
-        """Variables of the environment, and some JSON files, have these as text."""
+        """Take a boolean key and return its value, or None if it isn't given.
+
+        Text such as "yes" counts too, as environment variables and some JSON files have booleans as text.
+        """
         value = self.take(*names)
         if value is not None and str(value).lower() not in TRUTH:
             raise self.error(names[0], value, "use true or false")
         return None if value is None else TRUTH[str(value).lower()]
 
     def number(self, name: str, kind: type = int) -> Any:
+        """Take a numeric key and return its value as a `kind`, or None if it isn't given."""
         value = self.take(name)
         try:
             return None if value is None else kind(float(value))
@@ -52,6 +56,7 @@ class Keys:
             raise self.error(name, value, "use a number") from None
 
     def section(self, name: str) -> "Keys":
+        """Take a nested block and return its keys. A missing block counts as empty."""
         return Keys(self.take(name, default={}), f"{self._source}{name}.")
 
     def error(self, name: str, value: Any, why: str) -> ConfigError:
@@ -61,7 +66,10 @@ class Keys:
         return NotElastic(f"{self._source}{name}", value, reason, remedy)
 
     def finish(self, without_effect: Container[str]) -> tuple[str, ...]:
-        """Returns the keys left that change no result; raises NotElastic with all others that turn something on."""
+        """Check the keys that nobody has taken, and return their full names if none of them changes a result.
+
+        Raises NotElastic, which names all keys that turn something on and are not in `without_effect`.
+        """
         refused = [
             key
             for key, value in self._left.items()

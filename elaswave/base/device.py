@@ -31,7 +31,7 @@ MMAP_BYTES = 32 << 20
 def allocate(
     num_elements: int, dtype: torch.dtype, spare: int = 0, mapping: type[mmap.mmap] = mmap.mmap
 ) -> torch.Tensor:
-    """A zeroed flat tensor on its own mapping, which lives as long as the tensor.
+    """Return a zeroed flat tensor. A large one has its own memory mapping, which lives as long as the tensor.
 
     Huge pages are allocated and freed much faster, so a dead worker's sockets close sooner; `spare` elements, which may
     never be used, are not on such pages.
@@ -53,7 +53,7 @@ def allocate(
 
 
 def scratch(num_elements: int, dtype: torch.dtype = torch.float32, device: torch.device = CPU) -> torch.Tensor:
-    """An uninitialized flat tensor for a single step; large ones are on huge pages, which are faster to get."""
+    """Return an uninitialized flat tensor for one step. Large ones on the CPU get huge pages, which come faster."""
     large = device == CPU and num_elements * dtype.itemsize >= MMAP_BYTES
     return allocate(num_elements, dtype) if large else torch.empty(num_elements, dtype=dtype, device=device)
 
@@ -113,7 +113,7 @@ class TensorBlock:
 
 
 class ShardSlot(TensorBlock):
-    """A block with one version of a shard."""
+    """A block of tensors that holds one version of a shard."""
 
     def __init__(
         self, kinds: Mapping[str, torch.dtype], num_elements: int, allocate: Callable[..., torch.Tensor] = allocate
@@ -136,7 +136,10 @@ _WITHOUT_UTILIZATION = set[str]()  # kinds of devices that don't report their ut
 
 
 def choose(wanted: str, local_rank: int) -> torch.device:
-    """A worker's device, shared if there are too few; "auto" is the host's accelerator, or else the CPU."""
+    """Return the device of the worker with this local rank. Workers share devices if there are too few.
+
+    "auto" is the host's accelerator, or else the CPU. Raises ConfigError if torch can't find the wanted device.
+    """
     if wanted == CPU.type:
         return CPU
     accelerator = torch.accelerator.current_accelerator(check_available=True)
@@ -166,13 +169,19 @@ def check_placement(used: Iterable[torch.device], chosen: torch.device, local_wo
 
 
 def visible_device_name(visible: str, count: int, local_rank: int) -> str:
-    """The only device that a worker is to see, of the `visible` ones or of all; shared if there are too few."""
+    """Return the name of the only device that the worker with this local rank is to see.
+
+    It is one of the `visible` list, or of all `count` devices if that is empty. Workers share if there are too few.
+    """
     names = [name.strip() for name in visible.split(",")] if visible else [str(number) for number in range(count)]
     return names[local_rank % len(names)]
 
 
 def why_gpu_is_not_found() -> str:
-    """Torch's reason for not finding this host's GPU; empty if there is none, or `CUDA_VISIBLE_DEVICES` hides it."""
+    """Return torch's reason for not finding this host's GPU.
+
+    The reason is empty if the host has no GPU, or `CUDA_VISIBLE_DEVICES` hides it.
+    """
     if not DRIVER.exists() or os.environ.get(VISIBLE, "0").strip() in ("", "-1"):
         return ""
     try:
@@ -221,12 +230,12 @@ def _accelerators() -> list[torch.device]:
 
 
 def kinds_and_sizes() -> list[tuple[str, int]]:
-    """Kind and memory size of each accelerator that this process finds."""
+    """Return the kind and the memory size in bytes of each accelerator that this process finds."""
     return [(kind(device), memory(device).total_bytes) for device in _accelerators()]
 
 
 def free_memory_and_utilization() -> list[tuple[int, int | None]]:
-    """Free memory of each accelerator that this process finds, and its utilization as in `utilization`."""
+    """Return the free bytes and the `utilization` of each accelerator that this process finds."""
     return [(memory(device).free_bytes, utilization(device)) for device in _accelerators()]
 
 
@@ -236,33 +245,33 @@ class DeviceMemory(NamedTuple):
 
 
 def memory(device: torch.device) -> DeviceMemory:
-    """Free and total memory of a device in bytes; zeros where torch doesn't report them."""
+    """Return the free and total memory of a device in bytes, or zeros where torch doesn't report them."""
     if device == CPU or not hasattr(torch.accelerator, "get_memory_info"):
         return DeviceMemory(0, 0)
     return DeviceMemory(*torch.accelerator.get_memory_info(device))
 
 
 def peak_memory(device: torch.device) -> int:
-    """Peak memory of this process on a device in bytes; 0 where torch doesn't report it."""
+    """Return this process's peak memory on a device in bytes, or 0 where torch doesn't report it."""
     if device == CPU or not hasattr(torch.accelerator, "max_memory_allocated"):
         return 0
     return torch.accelerator.max_memory_allocated(device)
 
 
 def usable_memory(device: torch.device) -> int:
-    """Bytes of a device that this process has or could get; 0 where torch doesn't report it."""
+    """Return the bytes of a device that this process has or could get, or 0 where torch doesn't report them."""
     if device == CPU or not hasattr(torch.accelerator, "get_memory_info"):
         return 0
     return memory(device).free_bytes + torch.accelerator.memory_reserved(device)
 
 
 def never_used_memory(device: torch.device) -> int:
-    """The part of `usable_memory` that this process has never needed."""
+    """Return the bytes of `usable_memory` that this process has never needed."""
     return max(0, usable_memory(device) - peak_memory(device))
 
 
 def utilization(device: torch.device) -> int | None:
-    """Recent utilization of a device in percent; None where it isn't reported."""
+    """Return the recent utilization of a device in percent, or None where it isn't reported."""
     query = None if device == CPU else getattr(torch.get_device_module(device), "utilization", None)
     if query is None or device.type in _WITHOUT_UTILIZATION:
         return None
@@ -283,7 +292,10 @@ class Usage(TypedDict, total=False):
 
 
 def usage(device: torch.device, *, exactly: bool = True) -> Usage:
-    """A device's fields in the event of a step. With `exactly`, also refuses kernels that are chosen by speed."""
+    """Return a device's name, memory and utilization as fields for the event of a step. The CPU has none.
+
+    With `exactly`, raises NotElastic if cuDNN chooses kernels by their speed.
+    """
     if device == CPU:
         return {}
     if exactly and torch.backends.cudnn.benchmark:
@@ -325,7 +337,7 @@ def explain_error(error: BaseException, device: torch.device, remedy: str) -> No
 
 
 def kind(device: torch.device) -> str:
-    """Describes a device's kind, which must be equal on all workers of a job, as other kinds give other bits."""
+    """Describe a device's kind. It must be equal on all workers of a job, as other kinds give other bits."""
     if device == CPU:
         return CPU.type
     module = torch.get_device_module(device)
@@ -341,12 +353,15 @@ def kind(device: torch.device) -> str:
 
 
 def serial(device: torch.device) -> str:
-    """Tells a GPU from all others, also on other hosts; empty where torch doesn't know."""
+    """Return the UUID that tells a GPU from all others, also on other hosts; empty where torch doesn't know it."""
     return str(getattr(torch.cuda.get_device_properties(device), "uuid", "")) if device.type == "cuda" else ""
 
 
 def _tf32_settings() -> dict[str, bool | str]:
-    """What rounds float32 to TF32 on a GPU; scripts choose it, and so does a variable that nodes may differ in."""
+    """Return whether matrix products and convolutions round float32 to TF32 on a GPU.
+
+    Scripts choose that, and so does `NVIDIA_TF32_OVERRIDE`, in which nodes may differ.
+    """
     matmul = torch.backends.cuda.matmul
     cudnn = torch.backends.cudnn
     if os.environ.get("NVIDIA_TF32_OVERRIDE") == "0":
@@ -357,7 +372,7 @@ def _tf32_settings() -> dict[str, bool | str]:
 
 
 def generators(device: torch.device) -> list[torch.Generator]:
-    """The default generator of the host, and that of the device if it has one."""
+    """Return the default random generator of the host, and that of the device if it has one."""
     by_index = [] if device == CPU else getattr(torch.get_device_module(device), "default_generators", ())
     if not by_index:
         return [torch.default_generator]
@@ -409,12 +424,15 @@ def _warn_of_unpinned_memory() -> None:
 
 
 def mapping_for(device: torch.device) -> type[mmap.mmap]:
-    """The kind of mapping that a device copies to fastest."""
+    """Return the class of memory mapping that a device copies to fastest."""
     return _RegisteredMapping if device.type == "cuda" else mmap.mmap
 
 
 def pinned(num_elements: int, dtype: torch.dtype, spare: int = 0, *, device: torch.device) -> torch.Tensor:
-    """As `allocate`, but pinned; for CUDA, plain memory is registered: other workers can't always read CUDA's own."""
+    """Return a zeroed flat tensor in pinned host memory, with sizes as for `allocate`.
+
+    For CUDA, plain memory is registered with the driver, as other workers can't always read CUDA's own pinned memory.
+    """
     if device.type == "cuda":
         return allocate(num_elements, dtype, spare, _RegisteredMapping)
     return torch.zeros(num_elements + spare, dtype=dtype, pin_memory=num_elements > 0)
@@ -428,7 +446,10 @@ def copy_to_device(value: Any, device: torch.device) -> Any:
 
 
 def _pinned(x: torch.Tensor) -> torch.Tensor:
-    """A copy in pinned memory, which the device can read asynchronously; copies from other memory block the host."""
+    """Return a host tensor in pinned memory, which the device can read asynchronously.
+
+    Copies from other memory block the host. Empty tensors, and tensors on a device, are returned as they are.
+    """
     return x.pin_memory() if x.is_cpu and x.numel() else x
 
 
@@ -438,7 +459,7 @@ def fetch(value: Any) -> Any:
 
 
 def record_event(device: torch.device) -> torch.Event:
-    """An event that completes when the device has completed all operations submitted so far."""
+    """Record and return an event that completes when the device has done all operations submitted so far."""
     event = torch.Event(device)
     event.record()
     return event
@@ -476,11 +497,15 @@ class DeviceNotifier:
         return done.is_set
 
     def clear(self) -> None:
+        """Reset `fd`, so that it is not readable until the next event completes."""
         with contextlib.suppress(BlockingIOError):
             os.eventfd_read(self.fd)
 
     def close(self) -> None:
-        """Wait for the thread: the process aborts if a thread frees an event while the interpreter ends."""
+        """Stop the listening thread, and wait for its end.
+
+        The process aborts if a thread frees an event while the interpreter ends.
+        """
         self._is_closed = True
         self._watched.put(None)
         self._thread.join(NOTIFIER_CLOSE_S)
@@ -494,6 +519,7 @@ def begin_to_fetch(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def fetch_all(tensors: Sequence[torch.Tensor], wait: Wait = torch.Event.synchronize) -> list[torch.Tensor]:
+    """Copy tensors to the host and return the copies, with one wait for each device."""
     copies = [begin_to_fetch(tensor) for tensor in tensors]
     for device in {tensor.device for tensor in tensors if not tensor.is_cpu}:
         wait(record_event(device))

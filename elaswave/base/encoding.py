@@ -19,12 +19,12 @@ _DECLARATION_WITHIN_BYTES = 1024  # HTML must declare its encoding within this m
 
 
 def read_text(path: Path, encoding: str = "") -> str:
-    """The text of a file, with `\\n` as line ends, independent of the locale."""
+    """Return the text of a file, with `\\n` as line ends, independent of the locale."""
     return decode(path.read_bytes(), encoding).replace("\r\n", "\n").replace("\r", "\n")
 
 
 def is_plain_utf8(path: Path) -> bool:
-    """Whether a file is UTF-8 without a byte order mark, which any program can read; reads it in pieces."""
+    """Return whether a file is UTF-8 without a byte order mark, which any program can read. It is read in pieces."""
     decoder = codecs.getincrementaldecoder("utf-8")()
     with path.open("rb") as opened:
         piece = opened.read(_PIECE_BYTES)
@@ -41,6 +41,10 @@ def is_plain_utf8(path: Path) -> bool:
 
 
 def decode(data: bytes, encoding: str = "") -> str:
+    """Decode bytes by their byte order mark, or else by `encoding`, or else by the detected or declared encoding.
+
+    Raises ValueError with a remedy if the encoding is unknown, or the bytes don't fit it.
+    """
     mark_bytes, detected = detect(data)
     try:
         return data[mark_bytes:].decode(detected if mark_bytes or not encoding else encoding)
@@ -59,7 +63,10 @@ def decode(data: bytes, encoding: str = "") -> str:
 
 
 def detect(data: bytes) -> tuple[int, str]:
-    """Length of the byte order mark, and the encoding: UTF-8 unless the mark, or zero bytes of UTF-16, show another."""
+    """Return the length of the byte order mark, and the encoding of the data.
+
+    The encoding is UTF-8 unless the mark, or the zero bytes of UTF-16, show another.
+    """
     for mark, encoding in _BYTE_ORDER_MARKS:
         if data.startswith(mark):
             return len(mark), encoding
@@ -71,11 +78,12 @@ def detect(data: bytes) -> tuple[int, str]:
 
 
 def _ends_inside_character(data: bytes, error: UnicodeDecodeError) -> bool:
-    """Whether this is UTF-8 that was cut inside a character, as at the end of a file's first bytes."""
+    """Return whether the data is UTF-8 that was cut inside a character, as a file's first bytes may be."""
     return error.reason == "unexpected end of data" and not data[: error.start].isascii()
 
 
 def _decode_as_declared(data: bytes) -> str | None:
+    """Decode bytes by the encoding that their beginning declares. Return None if there is none, or it fails."""
     declaration = _DECLARATION.search(data[:_DECLARATION_WITHIN_BYTES])
     if declaration is None:
         return None

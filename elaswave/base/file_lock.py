@@ -19,7 +19,7 @@ LEASE_S = 120.0  # a holder that has not renewed its lease for so long is taken 
 
 @contextlib.contextmanager
 def locked(path: Path, deadline: Deadline, why_late: str) -> Iterator[TextIO]:
-    """Yields the file, open for appending. Raises DeadlineExceeded with `why_late`."""
+    """Lock a file, and yield it open for appending. Raises DeadlineExceeded with `why_late` at the deadline."""
     with contextlib.closing(Lease(path)) as lease, path.open("a") as file:
         while not _try_lock(file.fileno(), lease):
             if deadline.passed():
@@ -29,6 +29,7 @@ def locked(path: Path, deadline: Deadline, why_late: str) -> Iterator[TextIO]:
 
 
 def _try_lock(descriptor: int, lease: "Lease") -> bool:
+    """Try once to take the lock, by `flock` or by the lease where that fails, and return whether it worked."""
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -39,9 +40,9 @@ def _try_lock(descriptor: int, lease: "Lease") -> bool:
 
 
 class Lease:
-    """Held by whoever has created the first numbered file that is not stale.
+    """A lock for file systems without `flock`, held by whoever has created the first numbered file that is not stale.
 
-    A stale one is never removed: two processes might do so, the second after the first has created it anew.
+    A stale file is never removed: two processes might do so, the second after the first has created it anew.
     """
 
     def __init__(self, locked_path: Path) -> None:
@@ -66,6 +67,7 @@ class Lease:
         return True
 
     def _watch_holder(self) -> None:
+        """Check that the holder still renews its file, and move on to the next number once that file is stale."""
         try:
             content = self._path.read_bytes()  # clocks of hosts differ, and network storage caches times
         except FileNotFoundError:

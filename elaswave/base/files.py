@@ -50,7 +50,7 @@ def write_file(
 
 
 def is_supported(operation: Callable[[], object]) -> bool:
-    """Do something to a file; false if its file system lacks that. Other errors are raised."""
+    """Run a file operation, and return False if the file system lacks it. Other errors are raised."""
     try:
         operation()
     except OSError as error:
@@ -61,7 +61,7 @@ def is_supported(operation: Callable[[], object]) -> bool:
 
 
 def move_file(source: Path, target: Path) -> None:
-    """Rename a file in place of another, or else copy it."""
+    """Rename `source` to `target`, replacing a file that is there. Without renames, copy and delete it."""
     if not is_supported(lambda: os.replace(source, target)):
         mode = source.stat().st_mode & 0o777  # a secret must not be readable for a moment
         with source.open("rb") as reading, open(target, "wb", opener=partial(os.open, mode=mode)) as writing:
@@ -76,7 +76,10 @@ def _link_unless_there(source: Path, target: Path) -> None:
 
 
 def _move_unless_there(source: Path, target: Path) -> None:
-    """Without links, a folder that only one writer can make decides who is first."""
+    """Move `source` to `target` unless that exists, on a file system without links.
+
+    A folder that only one writer can create decides who is first.
+    """
     claim = target.with_name(f".{target.name}.claim")
     deadline = Deadline(CLAIM_TIMEOUT_S)
     while not deadline.passed():

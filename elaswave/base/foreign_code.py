@@ -21,7 +21,7 @@ NEXT_DEFINITION = r"\n {0,%d}(?:def |async def |class |@)"
 
 
 def resolve(target: str) -> list[object]:
-    """What a target is now; nothing if it is missing. Imports its module."""
+    """Import a target's module, and return the objects that the target names; an empty list if it is missing."""
     module, _, path = target.partition(":")
     try:
         if path.startswith("*."):
@@ -33,7 +33,10 @@ def resolve(target: str) -> list[object]:
 
 
 def exists(target: str) -> bool:
-    """An attribute of instances exists if the source of the named function, class or one of its bases assigns it."""
+    """Return whether a target exists in the installed library.
+
+    An attribute of instances exists if the source of the named function, class or one of its bases assigns it.
+    """
     module, _, path = target.partition(":")
     owner, _, name = path.rpartition(".")
     if module not in sys.modules:
@@ -50,7 +53,7 @@ def exists(target: str) -> bool:
 
 
 def source_digest(target: str) -> str | None:
-    """Of a function as its file has it, whatever has replaced it since; None if it isn't there.
+    """Return the digest of a function as its file has it, whatever has replaced it since; None if it isn't there.
 
     Comments, docstrings, annotations, formatting and the release of Python don't count.
     """
@@ -67,7 +70,10 @@ def source_digest(target: str) -> str | None:
 
 
 def _words_of(node: object) -> Iterator[str]:
-    """`ast.dump` and `ast.unparse` differ between releases of Python, above all for f-strings."""
+    """Yield the words of a syntax tree that count for its digest.
+
+    `ast.dump` and `ast.unparse` won't do: they differ between releases of Python, above all for f-strings.
+    """
     match node:
         case ast.Expr(value=ast.Constant(value=str())) | ast.Constant(value=""):
             pass
@@ -85,18 +91,25 @@ def _words_of(node: object) -> Iterator[str]:
 
 
 def _lines_with(source: str, name: str) -> Iterator[str]:
-    """Without comments. A pattern that begins with plain text is found much faster than any other."""
+    """Yield the lines of `source` that contain `name`, without their comments.
+
+    The pattern begins with plain text, as such a pattern is found much faster than any other.
+    """
     for match in re.finditer(rf"{re.escape(name)}\b.*", source):
         yield source[source.rfind("\n", 0, match.start()) + 1 : match.end()].partition("#")[0]
 
 
 def _assigns(source: str, name: str) -> bool:
-    """As in `self.name = `, `self.name: int = `, `self.name, other = `, or the `name: int` of a field."""
+    """Return whether `source` assigns the attribute `name`.
+
+    It may do so as in `self.name = `, `self.name: int = `, `self.name, other = `, or the `name: int` of a field.
+    """
     pattern = r"\.(\w+)(?=(?:, [\w.]+)*(?:: [^=]+)? = )|^ +(\w+): "
     return any(name in groups for line in _lines_with(source, name) for groups in re.findall(pattern, line))
 
 
 def _defines(source: str, name: str) -> bool:
+    """Return whether `source` defines `name` as a function, class, variable or attribute."""
     pattern = r"^ *(?:def|class) (\w+)|^(?:    )?(\w+)(?: =|:) "
     is_defined = any(name in groups for line in _lines_with(source, name) for groups in re.findall(pattern, line))
     return is_defined or _assigns(source, name)
@@ -104,7 +117,10 @@ def _defines(source: str, name: str) -> bool:
 
 @lru_cache(maxsize=8)
 def _source_of(module: str, path: str) -> str:
-    """The text of a definition, up to the next one; without a path, the module's. Parsing it all would take long."""
+    """Return the text of a definition up to the next definition, or the module's whole text if `path` is empty.
+
+    The text is searched, as parsing all of it would take long. A missing definition gives an empty text.
+    """
     if not path:
         return "\n" + _text_of(module)
     outer, _, name = path.rpartition(".")
@@ -123,6 +139,7 @@ def _source_of(module: str, path: str) -> str:
 
 
 def _text_of(module: str) -> str:
+    """Return the source text of a module without importing it; empty if it has no Python file."""
     package, *inner = module.split(".")
     try:
         spec = find_spec(package)  # for an inner module it would import the outer ones

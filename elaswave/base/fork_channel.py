@@ -16,7 +16,7 @@ def send_message(channel: socket.socket, message: Mapping[str, object], descript
 
 
 def receive_message(channel: socket.socket) -> tuple[dict[str, Any], list[int]]:
-    """A message and its file descriptors."""
+    """Wait for the next message, and return it with its file descriptors. Raises ConnectionError at the end."""
     length, descriptors, _, _ = socket.recv_fds(channel, LENGTH_BYTES, DESCRIPTORS_MAX)
     data = channel.recv(int.from_bytes(length), socket.MSG_WAITALL) if length else b""
     if not data:

@@ -6,7 +6,7 @@ from typing import Any
 
 
 def milliseconds(seconds: float | None) -> str:
-    """Milliseconds without a unit, with one decimal below 100; `-` for None."""
+    """Format seconds as milliseconds without a unit, with one decimal below 100. None gives `-`."""
     if seconds is None:
         return "-"
     value = 1e3 * seconds
@@ -14,7 +14,7 @@ def milliseconds(seconds: float | None) -> str:
 
 
 def duration(seconds: float | None) -> str:
-    """A time, such as `12.5 ms`, `3.20 s` or `4.0 min`; `-` for None."""
+    """Format a time with its unit, such as `12.5 ms`, `3.20 s` or `4.0 min`. None gives `-`."""
     if seconds is None:
         return "-"
     if abs(seconds) < 0.9995:
@@ -25,11 +25,12 @@ def duration(seconds: float | None) -> str:
 
 
 def counted(number: int, noun: str) -> str:
+    """Format a number with its noun, such as `1 worker` or `3 workers`."""
     return f"{number} {noun}{'s' * (number != 1)}"
 
 
 def time_left(seconds: float) -> str:
-    """An estimate, such as `40 s`, `12 min` or `3 h 5 min`."""
+    """Format an estimated time coarsely, such as `40 s`, `12 min` or `3 h 5 min`."""
     if seconds < 99.5:
         return f"{seconds:.0f} s"
     hours, minutes = divmod(round(seconds / 60), 60)
@@ -57,14 +58,14 @@ def energy(joules: float) -> str:
 
 
 def min_to_max(values: Sequence[int]) -> str:
-    """Minimum and maximum of some numbers, such as `820-910`; a single number when they are equal."""
+    """Format the minimum and maximum of some numbers, such as `820-910`, or a single number when they are equal."""
     low = min(values)
     high = max(values)
     return str(low) if low == high else f"{low}-{high}"
 
 
 def number_ranges(numbers: Sequence[int]) -> str:
-    """Ascending numbers, with consecutive ones combined: `0-3, 8`; `none` if there are none."""
+    """Format ascending numbers with consecutive ones combined, such as `0-3, 8`; `none` if there are none."""
     firsts = [number for number in numbers if number - 1 not in numbers]
     lasts = [number for number in numbers if number + 1 not in numbers]
     return ", ".join(min_to_max(pair) for pair in zip(firsts, lasts, strict=True)) or "none"
@@ -89,7 +90,7 @@ def text_table(header: Sequence[str], rows: Sequence[Sequence[str]], left: Seque
 
 
 def for_json(value: Any) -> Any:
-    """A value without infinities and NaN, which JSON lacks: they become null."""
+    """Return a nested value with None in place of infinities and NaN, which JSON lacks."""
     if isinstance(value, Mapping):
         return {str(key): for_json(item) for key, item in value.items()}
     if isinstance(value, list | tuple):

@@ -1,4 +1,4 @@
-"""What NVIDIA's driver says about the GPUs of this host. Nothing here creates a context, or needs torch.
+"""Asks NVIDIA's driver about the GPUs of this host. Nothing here creates a context, or needs torch.
 
 The driver reads `CUDA_VISIBLE_DEVICES` once, when a process starts it, and doesn't work in forks of that process. So
 `GpuListing` runs this file as a program, which imports nothing of elaswave.
@@ -26,7 +26,7 @@ CAPABILITY_MINOR = 76
 
 
 class GpuModel(NamedTuple):
-    """With the names of torch's device properties."""
+    """The properties of a GPU's model, under the names that torch's device properties have."""
 
     name: str
     major: int
@@ -42,11 +42,15 @@ class Gpu(NamedTuple):
 
 
 def parse(text: str) -> list[Gpu]:
+    """Read a list of GPUs from the JSON that this program prints. Empty text gives no GPUs."""
     return [Gpu(label, uuid, GpuModel(*model)) for label, uuid, model in json.loads(text or "[]")]
 
 
 def select(gpus: Sequence[Gpu], visible: str | None) -> list[Gpu]:
-    """Those that a value of `VISIBLE` names, in its order; none if it names any other."""
+    """Return the GPUs that a value of `CUDA_VISIBLE_DEVICES` names, in its order.
+
+    None selects all GPUs. A value that names any GPU outside of `gpus` selects none.
+    """
     if visible is None:
         return list(gpus)
     by_name = {name: gpu for gpu in gpus for name in (gpu.label, gpu.uuid)}
@@ -59,7 +63,10 @@ def has_driver_started() -> bool:
 
 
 def start_driver(visible: str | None) -> list[str]:
-    """Returns the UUIDs of this process's GPUs. `visible` counts only if the driver has not started before."""
+    """Initialize the driver with the `visible` GPUs, and return the UUIDs of this process's GPUs.
+
+    `visible` counts only if the driver has not started before.
+    """
     driver = ctypes.CDLL(DRIVER)
     _tell_driver(visible)
     error = driver.cuInit(0)
@@ -71,7 +78,10 @@ def start_driver(visible: str | None) -> list[str]:
 
 
 def _tell_driver(visible: str | None) -> None:
-    """`os.environ` stays as it is: libraries expect indices there."""
+    """Set or unset `CUDA_VISIBLE_DEVICES` in the C environment, which the driver reads.
+
+    `os.environ` stays as it is, as libraries expect indices there.
+    """
     if visible is None:
         os.unsetenv(VISIBLE)
     else:
@@ -116,7 +126,7 @@ def _visible_gpus() -> list[Gpu]:
 
 
 class GpuListing:
-    """Asks the driver in a new process, which may take seconds."""
+    """A listing of the GPUs that asks the driver in a new process, which may take seconds."""
 
     def __init__(self, visible: str | None = None) -> None:
         self._gpus: list[Gpu] = []
@@ -130,7 +140,7 @@ class GpuListing:
         self._is_pending = True
 
     def result(self) -> list[Gpu]:
-        """No GPUs if there is no driver, or it doesn't answer."""
+        """Wait for the listing, and return its GPUs; none if there is no driver, or it doesn't answer."""
         if self._is_pending:
             with contextlib.suppress(subprocess.TimeoutExpired, ValueError):
                 self._gpus = parse(self._process.communicate(timeout=LISTING_TIMEOUT_S)[0])

@@ -9,7 +9,9 @@ _identity = object.__hash__  # `id` would run audit hooks, and `hash` the code o
 
 
 def live_instances(*kinds: type, generation: int | None = None) -> list[Any]:
-    """Those that the garbage collector tracks, also of subclasses; not those that `gc.freeze()` has hidden.
+    """Return the instances of `kinds` and their subclasses that the garbage collector tracks.
+
+    Objects that `gc.freeze()` has hidden are not found.
 
     The list of all objects has tuples that other threads are still filling. Such a thread gets a SystemError if it goes
     on while the list refers to its tuple. So the last line makes, filters and clears the list without running any

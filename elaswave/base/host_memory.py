@@ -1,4 +1,4 @@
-"""How much memory is left to this process and its children, and whether the kernel has killed one for lack of it.
+"""Measures the memory left to this process and its children, and detects the kernel's out-of-memory kills.
 
 The machine and each control group above the process have a limit; the tightest counts. Cached files count as free, as
 the kernel drops them before it kills anything. Swap doesn't.
@@ -26,7 +26,7 @@ VICTIMS_MAX = 256
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemoryPool:
-    """The machine, or a control group."""
+    """The memory limit and the free memory of the machine, or of a control group."""
 
     limit_bytes: int
     free_bytes: int
@@ -38,7 +38,7 @@ class MemoryPool:
 
 
 def _numbers_in(path: Path) -> dict[str, int]:
-    """Of a file with a name and a number in each line; kilobytes become bytes."""
+    """Return the numbers of a kernel file that has a name and a number in each line. Kilobytes become bytes."""
     rows = (line.split() for line in (limits.kernel_text(path) or "").splitlines())
     return {
         row[0].rstrip(":"): int(row[1]) * (1024 if row[-1] == "kB" else 1)
@@ -48,18 +48,22 @@ def _numbers_in(path: Path) -> dict[str, int]:
 
 
 def _memory_cgroups() -> list[Path]:
-    """From the innermost one up."""
+    """Return the folders of this process's memory control groups, from the innermost one up."""
     folders = dict.fromkeys(limits.cgroup_folders())
     return [folder for folder in folders if limits.kernel_text(folder / "memory.stat") is not None]
 
 
 class MemoryGauge:
-    """Limits are read anew each time, as those of a container may change while it runs."""
+    """A reader of the limits and the free memory of the machine and of this process's control groups.
+
+    Limits are read anew each time, as those of a container may change while it runs.
+    """
 
     def __init__(self) -> None:
         self._cgroups = _memory_cgroups()
 
     def pools(self) -> list[MemoryPool]:
+        """Return the machine's memory pool, and that of each control group whose limit is below the machine's."""
         machine = _numbers_in(MEMINFO)
         total_bytes = machine.get("MemTotal") or limits.physical_memory()
         pools = [
@@ -80,25 +84,31 @@ class MemoryGauge:
 
 
 def peak_bytes(pid: int) -> int:
-    """The most memory that a process has held, without mapped files; for a shell script, that of its largest child."""
+    """Return the most memory that a process or any one of its descendants has held, without mapped files.
+
+    For a shell script, that is the peak of its largest child.
+    """
     statuses = (_numbers_in(Path(f"/proc/{member}/status")) for member in processes.family(pid))
     return max(status.get("VmHWM", status.get("VmRSS", 0)) - status.get("RssFile", 0) for status in statuses)
 
 
 def oom_score_adj() -> int:
-    """Of this process; its children inherit it."""
+    """Return this process's adjustment of the out-of-memory score, which its children inherit."""
     return int(limits.kernel_text(Path("/proc/self/oom_score_adj")) or 0)
 
 
 def set_oom_score_adj(pid: int, adjustment: int) -> None:
-    """Of a process and its descendants. Without privileges, it can go up, and down again to the inherited value."""
+    """Set the adjustment of the out-of-memory score for a process and its descendants.
+
+    Without privileges, the value can go up, and down again to the inherited value.
+    """
     for member in processes.family(pid):
         with contextlib.suppress(OSError):
             Path(f"/proc/{member}/oom_score_adj").write_text(str(adjustment))
 
 
 class OomKills:
-    """Tells a kill for lack of memory from any other SIGKILL; for any thread.
+    """Tells a kill for lack of memory from any other SIGKILL. Any thread may use it.
 
     Only root can read whom the kernel has killed, but everyone how many: each kill explains one death soon after it.
     """
@@ -114,12 +124,16 @@ class OomKills:
         self._lock = threading.Lock()
 
     def poll(self) -> None:
-        """Call this often, so that an old kill, such as that of a loader's process, explains no later death."""
+        """Read the kernel's count of out-of-memory kills, at most every `KILLS_POLL_S`.
+
+        Call this often, so that an old kill, such as that of a loader's process, explains no later death.
+        """
         with self._lock:
             if self._clock.monotonic() - self._counted_s >= KILLS_POLL_S:
                 self._count_kills()
 
     def has_killed(self, worker_id: str, exit_code: int | None) -> bool:
+        """Return whether an out-of-memory kill explains a worker's death. Each kill is charged to only one worker."""
         with self._lock:
             if worker_id not in self._victims and exit_code == -signal.SIGKILL:
                 self._count_kills()

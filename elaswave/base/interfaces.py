@@ -33,7 +33,7 @@ class _Entry(ctypes.Structure):
 
 
 def of_this_host() -> list[Interface]:
-    """The addresses at which another host might reach this one: IPv4 first, otherwise in the kernel's order."""
+    """Return the addresses at which another host might reach this one: IPv4 first, else in the kernel's order."""
     libc = ctypes.CDLL(None)
     first = ctypes.c_void_p()
     if libc.getifaddrs(ctypes.byref(first)):
@@ -45,6 +45,7 @@ def of_this_host() -> list[Interface]:
 
 
 def _reachable(pointer: int | None) -> Iterator[Interface]:
+    """Yield the addresses of running interfaces in a `getifaddrs` list, except loopback and IPv6 link-local ones."""
     while pointer:
         entry = _Entry.from_address(pointer)
         pointer = entry.next
@@ -60,7 +61,11 @@ def _reachable(pointer: int | None) -> Iterator[Interface]:
 
 
 def named_by(variable: str, value: str, interfaces: Sequence[Interface]) -> list[Interface]:
-    """gloo takes a list of names. NCCL takes one of prefixes, or after `=` of names; a `^` before all excludes them."""
+    """Return the interfaces that a value of NCCL's or gloo's variable selects.
+
+    gloo takes a list of names. NCCL takes a list of prefixes, or after `=` of names; a `^` before the list excludes
+    them.
+    """
     is_nccl = variable == NCCL_VARIABLE
     excludes = is_nccl and value.startswith("^")
     value = value.removeprefix("^") if excludes else value
@@ -76,7 +81,7 @@ def named_by(variable: str, value: str, interfaces: Sequence[Interface]) -> list
 
 
 def likeliest(interfaces: Sequence[Interface]) -> Interface | None:
-    """As NCCL chooses without its variable: InfiniBand first, Docker's bridge last."""
+    """Return the interface that NCCL would choose without its variable: InfiniBand first, Docker's bridge last."""
     return min(
         interfaces, key=lambda each: (not each.name.startswith("ib"), each.name.startswith("docker")), default=None
     )

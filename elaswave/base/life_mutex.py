@@ -70,6 +70,7 @@ class LifeMutex:
         self._is_held = True
 
     def is_interrupted(self, epoch: int) -> bool:
+        """Return whether the agent has marked the view with this number as interrupted, in the mutex's page."""
         return any(start <= epoch < stop for start, stop in _EPOCHS.iter_unpack(self._page[_RING.start : _RING.stop]))
 
     def release(self) -> None:
@@ -104,6 +105,7 @@ class DeathWatch:
         self._thread.start()
 
     def mark_interrupted(self, epochs: range) -> None:
+        """Write the numbers of interrupted views into the shared page, where the worker reads them."""
         offset = _RING[self._interruptions % len(_RING)]
         self._interruptions += 1
         with suppress(ValueError):  # the worker has ended, and its page is closed

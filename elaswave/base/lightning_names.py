@@ -1,6 +1,7 @@
-"""Each release of Lightning exists twice: as `lightning`, and as `pytorch_lightning` with `lightning_fabric`.
+"""Chooses between Lightning's two distributions, and translates names to the chosen one.
 
-Their classes are distinct, and the adapter derives from them. So a process adapts one of the two.
+Each release of Lightning exists twice: as `lightning`, and as `pytorch_lightning` with `lightning_fabric`. Their
+classes are distinct, and the adapter derives from them. So a process adapts one of the two.
 """
 
 from elaswave.errors import NotElastic
@@ -17,6 +18,7 @@ _chosen: str | None = None
 
 
 def choose(distribution: str) -> None:
+    """Record which distribution of Lightning this process adapts. Raises NotElastic if the other one was chosen."""
     global _chosen
     if _chosen not in (None, distribution):
         reason = IMPORTED_TOGETHER.format(other=_chosen)
@@ -25,11 +27,12 @@ def choose(distribution: str) -> None:
 
 
 def distribution_of(package: str) -> str:
+    """Return the name under which a package is installed. It differs only for the standalone Lightning."""
     return STANDALONE if package == UNIFIED and _chosen == STANDALONE else package
 
 
 def as_chosen(name: str) -> str:
-    """A dotted name of any library; one within `lightning` as the chosen package has it."""
+    """Translate a dotted name within `lightning` to the chosen distribution. Other names stay as they are."""
     for unified, standalone in STANDALONE_NAMES.items():
         if _chosen == STANDALONE and name.startswith(unified):
             return standalone + name.removeprefix(unified)

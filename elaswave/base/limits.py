@@ -1,4 +1,4 @@
-"""What the kernel and the control groups of a container or a batch system allow this process."""
+"""Reads the limits that the kernel and the control groups of a container or batch system set for this process."""
 
 import os
 import resource
@@ -17,12 +17,13 @@ def physical_memory() -> int:
 
 
 def swap_space() -> int:
+    """Return the bytes of swap that this process may use: the machine's total, capped by its control groups."""
     areas = (kernel_text(SWAPS) or "").splitlines()[1:]
     return min([sum(1024 * int(area.split()[-3]) for area in areas), *_cgroup_numbers("memory.swap.max")])
 
 
 def memory_limit() -> int | None:
-    """Of the control group; None without one below the physical memory."""
+    """Return the control groups' lowest memory limit in bytes, or None if none is below the physical memory."""
     total = physical_memory()
     return min(
         (limit for limit in _cgroup_numbers("memory.max", "memory.limit_in_bytes") if limit < total), default=None
@@ -30,7 +31,7 @@ def memory_limit() -> int | None:
 
 
 def cpu_quota() -> float | None:
-    """CPU quota of the control group, in cores; None without one."""
+    """Return the control groups' lowest CPU quota in cores, or None if there is none."""
     quotas = []
     for folder in cgroup_folders():
         words = (kernel_text(folder / "cpu.max") or "").split()
@@ -41,7 +42,10 @@ def cpu_quota() -> float | None:
 
 
 def process_limit() -> int | None:
-    """Limit of processes and threads for the control group, and for the user unless it is root; None without one."""
+    """Return the lowest limit of processes and threads, or None if there is none.
+
+    The limits of the control groups count, and that of the user unless it is root.
+    """
     of_user = soft_limit(resource.RLIMIT_NPROC)
     limits = [] if of_user is None or os.geteuid() == 0 else [of_user]
     return min([*limits, *_cgroup_numbers("pids.max")], default=None)
@@ -66,7 +70,7 @@ def _cgroup_numbers(*names: str) -> Iterator[int]:
 
 
 def cgroup_folders() -> Iterator[Path]:
-    """Folders of this process's control groups and their parents; the lowest limit of any of them applies."""
+    """Yield the folders of this process's control groups and their parents. The lowest limit of any applies."""
     for line in (kernel_text(OWN_CGROUPS) or "").splitlines():
         _, controllers, path = line.split(":", 2)
         for top in (
@@ -81,6 +85,7 @@ def cgroup_folders() -> Iterator[Path]:
 
 
 def kernel_text(path: Path) -> str | None:
+    """Return the stripped text of a file in /proc or /sys, or None if it can't be read."""
     with suppress(OSError):
         return path.read_text().strip()
     return None

@@ -26,7 +26,7 @@ _SYSTEM_NAMES = {"Darwin": "macOS"}
 
 
 def pidfd_open(pid: int) -> int:
-    """A descriptor that becomes readable when the process has ended; child programs don't inherit it."""
+    """Return a descriptor that becomes readable when the process has ended. Child programs don't inherit it."""
     return _system_call(_PIDFD_OPEN, pid, 0)
 
 
@@ -35,12 +35,12 @@ def pidfd_send_signal(pidfd: int, number: int) -> None:
 
 
 def memfd_create(name: str, flags: int = MFD_CLOEXEC) -> int:
-    """A file in memory, which ends with its last descriptor."""
+    """Create a file in memory, and return its descriptor. The file ends with its last descriptor."""
     return _checked(_libc().memfd_create(os.fsencode(name), flags))
 
 
 def periodic_timer(period_s: float) -> int:
-    """A descriptor that becomes readable after each period, until it is read; a read never blocks."""
+    """Return a descriptor that becomes readable after each period, until it is read. A read never blocks."""
     descriptor = _checked(_libc().timerfd_create(_CLOCK_MONOTONIC, os.O_NONBLOCK | os.O_CLOEXEC))
     period = divmod(round(period_s * 10**9), 10**9)
     _checked(_libc().timerfd_settime(descriptor, 0, (ctypes.c_long * 4)(*period, *period), None))
@@ -61,7 +61,10 @@ def require_memfd() -> None:
 
 
 def require_pidfd() -> None:
-    """For benchmarks, which time the ends of processes; jobs need none."""
+    """Refuse a kernel or container without `pidfd_open`.
+
+    Benchmarks need it to time the ends of processes; jobs don't.
+    """
     _require("pidfd_open", lambda: pidfd_open(os.getpid()), "5.3")
 
 

@@ -23,7 +23,10 @@ def tell(lack: str, error: Exception) -> None:
 
 @contextmanager
 def tolerated(lack: str) -> Iterator[None]:
-    """Leave the block at an unforeseen error, and tell of it. The block must not communicate with other workers."""
+    """Turn an unforeseen error in the block into one warning that names `lack`, and go on after the block.
+
+    An ElasWaveError is raised as usual. The block must not communicate with other workers.
+    """
     try:
         yield
     except ElasWaveError:

@@ -1,6 +1,6 @@
 """Reads from storage that may fail or stall for a while, as a mounted bucket or a network disk does.
 
-Who supervises a job goes on without an answer. Who can't decide without one uses `patient_reads`.
+Code that supervises a job goes on without an answer. Code that can't decide without one uses `patient_reads`.
 """
 
 import contextlib
@@ -19,7 +19,10 @@ os.register_at_fork(after_in_child=_stalled.clear)
 
 
 def attempt(access: Callable[[], T], default: Default) -> T | Default:
-    """The result of `access`; `default` if it raises an OSError or stalls, and at once while an earlier one stalls."""
+    """Call `access` in a thread and return its result, or `default` if it raises an OSError or stalls.
+
+    While an earlier access still stalls, `default` is returned at once.
+    """
     if any(thread.is_alive() for thread in [*_stalled]):
         return default
     _stalled.clear()

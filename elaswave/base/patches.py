@@ -55,10 +55,11 @@ class Patch:
 
     @property
     def targets(self) -> Iterator[str]:
+        """The names of all that the patch rewrites, replaces or reads, with groups in braces expanded."""
         return map(as_chosen, _expanded(*self.rewrites, *self.replaces, *self.reads, *self.since))
 
     def for_classes(self, names: Container[str]) -> "Patch":
-        """Only what it reads of these classes."""
+        """Return a copy of the patch whose `reads` and `since` have only the targets within these classes."""
 
         def is_wanted(target: str) -> bool:
             return target.partition(":")[2].partition(".")[0] in names
@@ -70,20 +71,24 @@ class Patch:
         return TESTED[self.tested].include(release_of(version))
 
     def problem(self) -> str | None:
-        """Why the installed release doesn't fit. This may import the modules of the targets."""
+        """Return why the installed release doesn't fit the patch, or None. This may import the targets' modules."""
         for target in self.targets:
             if not exists(target) and self._is_required(target):
                 return f"has no {target.replace(':', '.')}, which elaswave's patch {self.name} needs"
         return self.changed_source()
 
     def changed_source(self) -> str | None:
-        """The part of `problem` that imports nothing."""
+        """Return a message if a rewritten method has an untested source, or else None.
+
+        This is the part of `problem` that imports nothing.
+        """
         for target, digests in self.rewrites.items():
             if source_digest(as_chosen(target)) not in digests:
                 return f"has an untested {target.replace(':', '.')}, which elaswave replaces"
         return None
 
     def _is_required(self, target: str) -> bool:
+        """Return whether the installed release must have a target, which `since` may require only of later releases."""
         release = release_of(installed(self.package) or "0.0")
         return all(release >= first for group, first in self.since.items() if target in _expanded(group))
 
@@ -101,13 +106,14 @@ class Patch:
 
 
 def _expanded(*groups: str) -> Iterator[str]:
+    """Yield the single targets of some groups: `Class.{_a, _b}` gives `Class._a` and `Class._b`."""
     for group in groups:
         owner, _, names = group.removesuffix("}").partition("{")
         yield from (owner + name.strip() for name in names.split(","))
 
 
 def declared_patches() -> Iterator[tuple[Path, Patch]]:
-    """Every patch with its file, relative to the package; no module is imported."""
+    """Yield every declared patch, after the path of its file within the package. No module is imported."""
     for path in sorted(PACKAGE.rglob("*.py")):
         source = path.read_text(encoding="utf-8")
         for statement in ast.parse(source).body if "= Patch(\n" in source else ():

@@ -1,4 +1,7 @@
-"""For who can't decide without an answer from storage that may be down for a while; `outages` is for who can."""
+"""Reads that wait out an outage of the storage, for callers that can't decide without an answer.
+
+Callers that can go on without one use `outages`.
+"""
 
 import errno
 import time
@@ -19,7 +22,10 @@ T = TypeVar("T")
 
 
 def wait_out(access: Callable[[], T]) -> T:
-    """The result of `access`, which is called again while its storage is down; raises its error in the end."""
+    """Call `access` again and again while its storage is down, and return its result.
+
+    After `OUTAGE_MAX_S`, its error is raised.
+    """
     deadline = Deadline(OUTAGE_MAX_S)
     while True:
         try:
@@ -31,7 +37,10 @@ def wait_out(access: Callable[[], T]) -> T:
 
 
 def exists(path: Path) -> bool:
-    """Raises if the storage can't tell. `Path.exists` would take some errors for a no, and from Python 3.14 on all."""
+    """Return whether a path exists, and raise OSError if the storage can't tell.
+
+    `Path.exists` would take some errors for a no, and from Python 3.14 on all errors.
+    """
     try:
         path.stat()
     except (FileNotFoundError, NotADirectoryError):

@@ -21,11 +21,12 @@ Plugin = TypeVar("Plugin")
 
 
 def lab_table(table: str) -> Mapping[str, Any]:
+    """Return the table of this name from the lab's `catalogue`, such as `PARTS` or `COMMANDS`."""
     return getattr(importlib.import_module(f"{LAB}.catalogue"), table)
 
 
 class Registry(Mapping[str, Plugin]):
-    """Parts by name: those of the product, and those of the lab, which are imported on first use."""
+    """A mapping of names to parts of one kind: the product's, and the lab's, which are imported on first use."""
 
     def __init__(self, kind: str, builtin: Mapping[str, Plugin]) -> None:
         self._builtin: Mapping[str, Plugin] = builtin
@@ -118,11 +119,13 @@ MOVED: Mapping[str, str] = {
 
 
 def keep_old_names() -> None:
+    """Install the import hook that makes moved modules importable under their old names."""
     if not any(isinstance(finder, _MovedModuleFinder) for finder in sys.meta_path):
         sys.meta_path.insert(0, _MovedModuleFinder())  # first, as the old folder may still exist with its __pycache__
 
 
 def new_name(name: str) -> str | None:
+    """Return the present name of a module that has moved, alone or with its package; None if it hasn't moved."""
     package = name
     rest = ""
     while package:

@@ -14,7 +14,10 @@ POLL_S = 0.02  # without a pidfd
 
 
 class ProcessWatch:
-    """Ask `has_ended` whenever `fileno` is readable: it is so after the end, and may be so before."""
+    """A handle on one process, to wait for its end and to signal it.
+
+    Ask `has_ended` whenever `fileno` is readable: it is readable after the end, and may be so before.
+    """
 
     def __init__(self, pid: int, ticks: int) -> None:
         self.pid = pid
@@ -28,7 +31,7 @@ class ProcessWatch:
 
     @classmethod
     def open(cls, pid: int, ticks: int = 0) -> Self | None:
-        """None when there is no such process, or `ticks` is not its start time."""
+        """Return a watch on a process, or None if there is no such process, or `ticks` is not its start time."""
         ticks = ticks or processes.started_ticks(pid)
         watch = cls(pid, ticks)
         if processes.exists(pid, ticks):
@@ -40,7 +43,7 @@ class ProcessWatch:
         return self._descriptor
 
     def has_ended(self) -> bool:
-        """Whether all its threads have ended; its parent need not have reaped it."""
+        """Return whether all threads of the process have ended. Its parent need not have reaped it."""
         if self._has_pidfd:
             return processes.is_readable(self._descriptor, 0.0)
         with contextlib.suppress(BlockingIOError):
@@ -48,7 +51,7 @@ class ProcessWatch:
         return not processes.is_alive(self.pid, self._ticks)
 
     def wait(self, deadline: Deadline) -> bool:
-        """Whether the process has ended by the deadline."""
+        """Wait for the end of the process, and return whether it has ended by the deadline."""
         while not self.has_ended():
             if deadline.passed():
                 return False
@@ -56,7 +59,7 @@ class ProcessWatch:
         return True
 
     def send_signal(self, number: int) -> None:
-        """Does nothing once the process has ended."""
+        """Send a signal to the process, unless it has ended."""
         with contextlib.suppress(ProcessLookupError):
             if self._has_pidfd:
                 linux.pidfd_send_signal(self._descriptor, number)

@@ -18,7 +18,7 @@ _EXIT_STATUS_FIELD = 49  # field 52 in proc_pid_stat(5)
 
 
 def _stat(pid: int) -> list[str] | None:
-    """Fields of /proc/PID/stat from the third (state) on; None when there is no such process."""
+    """Return the fields of /proc/PID/stat from the third (state) on, or None when there is no such process."""
     try:
         text = Path(f"/proc/{pid}/stat").read_text()
     except OSError:
@@ -27,25 +27,25 @@ def _stat(pid: int) -> list[str] | None:
 
 
 def is_stopped(pid: int) -> bool:
-    """Whether a process is in state T: stopped by a signal or a debugger."""
+    """Return whether a process is in state T: stopped by a signal or a debugger."""
     fields = _stat(pid)
     return fields is not None and fields[0] in _STOPPED_STATES
 
 
 def is_running(pid: int) -> bool:
-    """Whether the main thread of a process runs, waits for a processor, or waits for a disk."""
+    """Return whether the main thread of a process runs, waits for a processor, or waits for a disk."""
     fields = _stat(pid)
     return fields is not None and fields[0] in _RUNNING_STATES
 
 
 def cpu_seconds(pid: int) -> float:
-    """Processor time of a process, and of those of its children that have ended."""
+    """Return the processor time of a process, including that of its children that have ended."""
     fields = _stat(pid)
     return 0.0 if fields is None else sum(map(int, fields[_CPU_TIME_FIELDS])) / os.sysconf("SC_CLK_TCK")
 
 
 def io_bytes(pid: int) -> int:
-    """How much a process has read and written."""
+    """Return how many bytes a process has read and written."""
     try:
         lines = Path(f"/proc/{pid}/io").read_text().splitlines()
     except OSError:
@@ -54,7 +54,7 @@ def io_bytes(pid: int) -> int:
 
 
 def children(pid: int) -> list[int]:
-    """The processes that its main thread has started."""
+    """Return the pids of the processes that a process's main thread has started."""
     try:
         return [int(word) for word in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
     except OSError:
@@ -62,12 +62,12 @@ def children(pid: int) -> list[int]:
 
 
 def family(pid: int) -> list[int]:
-    """A process, its `children`, theirs, and so on."""
+    """Return the pids of a process, its `children`, their children, and so on."""
     return [pid, *(descendant for child in children(pid) for descendant in family(child))]
 
 
 def read_memory_file(pid: int, name: str) -> bytes | None:
-    """The content of a file that a process has made by `memfd_create`; None if it has none of this name."""
+    """Return the content of a file that a process has made by `memfd_create`; None if it has none of this name."""
     with contextlib.suppress(OSError), os.scandir(f"/proc/{pid}/fd") as descriptors:
         for descriptor in descriptors:
             with contextlib.suppress(OSError):
@@ -77,7 +77,10 @@ def read_memory_file(pid: int, name: str) -> bytes | None:
 
 
 def exit_code(pid: int) -> int | None:
-    """How a process ends, as in `Popen.returncode`; known as soon as it begins to. None if it is gone, or for 0."""
+    """Return the exit code of a process, as in `Popen.returncode`, as soon as the process begins to end.
+
+    The result is None while the process lives, once it is gone, and for the code 0.
+    """
     fields = _stat(pid)
     if fields is None or len(fields) <= _EXIT_STATUS_FIELD or fields[0] in _STOPPED_STATES:
         return None
@@ -103,19 +106,22 @@ def parent_pid(pid: int) -> int:
 
 
 def started_ticks(pid: int) -> int:
-    """Start time in clock ticks since boot; 0 when there is no such process. PID and start time identify a process."""
+    """Return the start time of a process in clock ticks since boot, or 0 when there is no such process.
+
+    PID and start time together identify a process.
+    """
     fields = _stat(pid)
     return 0 if fields is None else int(fields[19])
 
 
 def exists(pid: int, ticks: int) -> bool:
-    """Whether there is a process with this start time, even one that only awaits its parent."""
+    """Return whether there is a process with this pid and start time, even a zombie that only awaits its parent."""
     fields = _stat(pid)
     return fields is not None and int(fields[19]) == ticks
 
 
 def is_alive(pid: int, ticks: int) -> bool:
-    """Whether the process with this start time has not ended; one that only awaits its parent has."""
+    """Return whether the process with this pid and start time has not ended. A zombie has ended."""
     fields = _stat(pid)
     if fields is None or int(fields[19]) != ticks:
         return False
@@ -123,13 +129,16 @@ def is_alive(pid: int, ticks: int) -> bool:
 
 
 def pid_namespace() -> str:
-    """Processes with equal values mean the same by a pid."""
+    """Return an id of this process's pid namespace and boot. Processes with equal ids mean the same by a pid."""
     boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     return f"{boot}:{os.stat('/proc/self/ns/pid').st_ino}"
 
 
 def is_readable(descriptor: int, within_s: float) -> bool:
-    """Not by `select`, which refuses descriptors from 1,024 on: the primary's agent may have more."""
+    """Wait up to `within_s` for a descriptor to become readable, and return whether it has.
+
+    This uses `poll`, as `select` refuses descriptors from 1,024 on, and the primary's agent may have more.
+    """
     poll = select.poll()
     poll.register(descriptor, select.POLLIN)
     return bool(poll.poll(min(1000 * within_s, 2**31 - 1)))
@@ -142,7 +151,10 @@ def kill_session(pid: int, number: int = signal.SIGKILL) -> None:
 
 
 def host_id() -> str:
-    """Id of the machine (first half) and its network namespace; processes with equal ids share memory and loopback."""
+    """Return the id of the machine (first half) and of this process's network namespace (second half).
+
+    Processes with equal ids share memory and loopback.
+    """
     boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     namespace = os.stat("/proc/self/ns/net").st_ino
     machine = sha256(boot.encode()).hexdigest()
@@ -155,7 +167,10 @@ _STATE_LISTEN = "0A"
 
 
 def port_holder(port: int) -> str:
-    """PID, program and first argument (others may be secret) of a port's listener; empty for other users' processes."""
+    """Describe the process that listens on a port by its PID, program and first argument.
+
+    Other arguments may be secret. The text is empty if nobody listens, and for other users' processes.
+    """
     sockets = {f"socket:[{inode}]" for inode in _listening_inodes(port)}
     if not sockets:
         return ""

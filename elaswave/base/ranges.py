@@ -12,11 +12,12 @@ CHUNK = 256
 
 
 def count(ranges: Sequence[Range]) -> int:
+    """Return how many integers the ranges contain."""
     return -sum(starmap(sub, ranges))
 
 
 def join(ranges: Iterable[Range]) -> Ranges:
-    """Ascending ranges without the empty ones, merged where they touch."""
+    """Merge ascending ranges where they touch, and drop the empty ones."""
     joined: list[Range] = []
     for start, stop in ranges:
         if start == stop:
@@ -28,7 +29,7 @@ def join(ranges: Iterable[Range]) -> Ranges:
 
 
 def intersect(ranges: Sequence[Range], spans: Sequence[Range]) -> Ranges:
-    """The intersection of two ascending sequences of disjoint ranges, cut wherever either is cut."""
+    """Return the intersection of two ascending sequences of disjoint ranges, cut wherever either is cut."""
     common = []
     i = 0
     j = 0
@@ -45,7 +46,7 @@ def intersect(ranges: Sequence[Range], spans: Sequence[Range]) -> Ranges:
 
 
 def within(ranges: Iterable[Range], start: int, stop: int) -> list[int]:
-    """The numbers of the ranges that lie from `start` to before `stop`."""
+    """Return the numbers of the ranges that lie from `start` to before `stop`."""
     return [n for low, high in ranges for n in range(max(low, start), min(high, stop))]
 
 

@@ -12,7 +12,7 @@ Release = tuple[int, int]
 
 
 class Releases(NamedTuple):
-    """Minor releases, from the oldest to the newest."""
+    """A range of minor releases, from the oldest to the newest, both included."""
 
     oldest: Release
     newest: Release
@@ -24,7 +24,7 @@ class Releases(NamedTuple):
         return " to ".join(dict.fromkeys("{}.{}".format(*release) for release in self))
 
     def requirement(self, package: str) -> str:
-        """For pip."""
+        """Return the range as a requirement for pip, such as `torch>=2.7,<2.17`."""
         return "{}>={}.{},<{}.{}".format(package, *self.oldest, self.newest[0], self.newest[1] + 1)
 
 
@@ -68,7 +68,7 @@ TRANSFORMERS_REMEDY = "install transformers 5.25 or newer, or a newer torch"
 
 
 def release_of(version: str) -> Release:
-    """Such as (2, 13) for `2.13.0a0+git1234`."""
+    """Return the major and minor number of a version, such as (2, 13) for `2.13.0a0+git1234`."""
     major, minor = re.findall(r"\d+", version)[:2]
     return int(major), int(minor)
 
@@ -82,7 +82,7 @@ def check_torch_for_fsdp(version: str) -> None:
 
 
 def installed(package: str) -> str | None:
-    """The version of a package, without importing it."""
+    """Return the installed version of a package without importing it, or None if it isn't installed."""
     if package == "python":
         return platform.python_version()
     try:
@@ -92,7 +92,7 @@ def installed(package: str) -> str | None:
 
 
 def install_advice(tested: str) -> str:
-    """How to get a release that fits, in place of the installed one; `tested` is a key of `TESTED`."""
+    """Return advice on how to replace the installed release by one that fits. `tested` is a key of `TESTED`."""
     package = tested.split()[0]
     releases = TESTED[tested]
     if package == "python":
@@ -110,7 +110,7 @@ def install_advice(tested: str) -> str:
 
 
 def transformers_problem(version: str | None, torch_version: str) -> str:
-    """Why this transformers doesn't work, although it accepts this torch; else empty."""
+    """Return why this version of transformers doesn't work with a torch that it accepts; empty if it works."""
     if version and release_of(torch_version) == (2, 7) and (5, 20) <= release_of(version) < (5, 25):
         return "can't import its models with torch 2.7"
     return ""

@@ -5,12 +5,15 @@ from difflib import get_close_matches
 
 
 def normalized_name(name: str) -> str:
-    """Of a column, which is found without regard to case and spaces."""
+    """Return a column's name in a form that ignores case and surrounding spaces, for comparisons."""
     return name.strip().casefold()
 
 
 def closest_name(word: str, known: Iterable[str]) -> str:
-    """The known name most similar to a word, if any; those with the same last part after a dot are preferred."""
+    """Return the known name that is most similar to a word, or an empty text if none is similar.
+
+    Names with the same last part after a dot are preferred.
+    """
     names = {_normalized(name): name for name in known}
     word = _normalized(word)
     ending = word.rpartition(".")[2]
@@ -20,7 +23,7 @@ def closest_name(word: str, known: Iterable[str]) -> str:
 
 
 def did_you_mean(word: str, known: Iterable[str]) -> str:
-    """`did you mean ...? `, or an empty text when no known name is similar."""
+    """Return `did you mean ...? ` with the closest known name, or an empty text when none is similar."""
     name = closest_name(word, known)
     return f"did you mean {name}? " if name else ""
 

@@ -1,4 +1,4 @@
-"""What the stacks of `stacks` say: the line at which a process is, and their text for the run folder (pure)."""
+"""Turns the dumps of `stacks` into the line at which a process is, and into text for the run folder (pure)."""
 
 import os
 import re
@@ -12,11 +12,15 @@ _FRAME = re.compile(r'^  File "(?P<path>.*)", line (?P<line>\d+) in (?P<function
 
 
 def of_main_thread(stacks: str) -> str:
+    """Return the main thread's stack, which is the last one in a dump."""
     return stacks.rstrip().rpartition("\n\n")[2]
 
 
 def line_of(stacks: str) -> str:
-    """Where the main thread is, such as `train.py:41 in evaluate`: in the user's own code, if that is on the stack."""
+    """Return the line at which the main thread is, such as `train.py:41 in evaluate`.
+
+    It is a line of the user's own code, if that is on the stack.
+    """
     frames = list(_FRAME.finditer(of_main_thread(stacks)))
     if not frames:
         return ""
@@ -29,14 +33,17 @@ def _is_library(path: str) -> bool:
 
 
 def section(title: str, stacks: str) -> str:
-    """One process in a file of the run folder: its main thread first, and without the thread that has written this."""
+    """Format the stacks of one process as a section of a file in the run folder.
+
+    The main thread comes first, and the thread that has written the stacks is left out.
+    """
     *others, main = stacks.rstrip().split("\n\n")
     threads = [_from_script_on(main), *(thread for thread in others if _WRITER not in thread)]
     return f"== {title}\n" + "".join(f"{thread}\n\n" for thread in threads)
 
 
 def _from_script_on(main: str) -> str:
-    """Without the launcher's calls that have led to the script."""
+    """Format the main thread's stack without the launcher's calls that have led to the script."""
     frames = [frame for frame in _FRAME.finditer(main) if frame["path"] != _WRITER]
     if not frames:
         return "Its stacks could not be read."

@@ -38,7 +38,10 @@ _files: _Files | None = None
 
 
 def enable() -> None:
-    """Call it in every worker, also in one that is a fork of another."""
+    """Create the memory files for this process's stacks, and register the signal that dumps them.
+
+    Call it in every worker, also in one that is a fork of another.
+    """
     global _files
     inherited = _files
     _files = _Files(linux.memfd_create(_PUBLISHED), linux.memfd_create(_DUMPED))
@@ -49,7 +52,7 @@ def enable() -> None:
 
 
 def capture() -> str:
-    """The stacks of all threads, the main thread's last, each with its most recent call first."""
+    """Return the stacks of all threads as text, the main thread's last, each with its most recent call first."""
     if _files is None:
         return ""
     with _files.lock, contextlib.suppress(OSError):
@@ -63,7 +66,10 @@ def capture() -> str:
 
 
 def publish(stands_still: bool) -> None:
-    """Call it in a background thread, once a second. Old stacks are withdrawn, as they would name a wrong line."""
+    """Publish this worker's stacks for its node if the worker stands still, or else withdraw the old ones.
+
+    Old stacks would name a wrong line. Call it in a background thread, once a second.
+    """
     if _files is not None:
         record = f"{threading.get_native_id()}\n{capture() if stands_still else ''}\0"
         with contextlib.suppress(OSError):
@@ -74,9 +80,10 @@ def publish(stands_still: bool) -> None:
 
 
 def read(pid: int, is_silent: bool) -> str:
-    """The stacks that a worker has last published; empty if there are none.
+    """Return the stacks that a worker has last published, or an empty text if there are none.
 
-    `is_silent`: its background threads don't run, as a long call holds the interpreter lock.
+    `is_silent`: its background threads don't run, as a long call holds the interpreter lock. Such a worker is made to
+    dump its stacks by a signal.
     """
     record = (processes.read_memory_file(pid, _PUBLISHED) or b"").partition(b"\0")[0]
     thread_id, _, stacks = record.decode(errors="replace").partition("\n")
@@ -87,7 +94,10 @@ def read(pid: int, is_silent: bool) -> str:
 
 
 def _read_after_signal(pid: int, thread_id: int) -> str:
-    """Linux hands the signal to the thread that is named; in the main thread it would interrupt a system call."""
+    """Signal a worker to dump its stacks, and return the dump; empty if none comes within `ANSWER_S`.
+
+    Linux hands the signal to the thread that is named; in the main thread it would interrupt a system call.
+    """
     earlier = processes.read_memory_file(pid, _DUMPED)
     if earlier is None:
         return ""  # it has no handler, and the signal would end it

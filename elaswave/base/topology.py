@@ -25,7 +25,10 @@ def machines(members: Sequence[ViewMember]) -> frozenset[str]:
 
 
 def all_on_one_machine(members: Sequence[ViewMember]) -> bool:
-    """Whether several nodes that could run on different machines run on one, whose failure would end the job."""
+    """Return whether several nodes that could run on different machines all run on one.
+
+    The failure of that machine would end the job.
+    """
     reachable = all(_is_reachable_from_other_machines(member.address) for member in members)
     return reachable and len({member.node_id for member in members}) > 1 and len(machines(members)) == 1
 
@@ -39,7 +42,7 @@ def _is_reachable_from_other_machines(address: Mapping[str, object]) -> bool:
 
 
 def failure_domains(members: Sequence[ViewMember]) -> tuple[str, ...]:
-    """The failure domain of each member: its machine, or its agent if all members are on one machine."""
+    """Return the failure domain of each member: its machine, or its agent if all members are on one machine."""
     has_several_machines = len(machines(members)) > 1
     return tuple([member.host_id[:MACHINE_DIGITS] if has_several_machines else member.node_id for member in members])
 
@@ -86,13 +89,16 @@ class View:
 
 
 def lost_between(old: View, new: View) -> tuple[ViewMember, ...]:
-    """Members of `old` that died before `new`: such a view interrupts the step, any other takes effect at its end."""
+    """Return the members of `old` that have failed before `new`, without those that left as planned.
+
+    A view with such a failure interrupts the step; any other takes effect at the step's end.
+    """
     alive = set(new.worker_ids()) | new.departed
     return tuple([member for member in old.members if member.worker_id not in alive])
 
 
 def absent_from(old: View, new: View) -> tuple[ViewMember, ...]:
-    """Members of `old` that are not in `new`, whether they died or left as planned."""
+    """Return the members of `old` that are not in `new`, whether they have failed or left as planned."""
     alive = set(new.worker_ids())
     return tuple([member for member in old.members if member.worker_id not in alive])
 
@@ -102,12 +108,15 @@ LOOPBACK_ONLY = "the endpoint names a loopback address, which nodes on other mac
 
 
 def is_loopback(host: str) -> bool:
-    """Whether an address or name means the machine that it is used on."""
+    """Return whether an address or name means the machine that it is used on."""
     return host in ("localhost", "::1") or host.startswith("127.")
 
 
 def covered_by_snapshots(leaving: Sequence[str], holders_by_shard: Iterable[Collection[str]]) -> list[str]:
-    """As many of the workers as can leave together, in this order, while every shard keeps one of its holders."""
+    """Return the workers of `leaving` that can leave together while every shard keeps one of its holders.
+
+    Workers are considered in the order of `leaving`.
+    """
     shards_by_worker: dict[str, list[set[str]]] = {}
     for remaining in map(set, holders_by_shard):
         for worker in remaining:

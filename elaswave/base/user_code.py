@@ -16,7 +16,9 @@ _LIBRARIES = (sysconfig.get_path("stdlib") + os.sep, _PACKAGE + os.sep, "<frozen
 
 @lru_cache(maxsize=1 << 14)
 def is_user_code(file: str | None) -> bool:
-    """By the `__file__` of a module, which built-in ones lack, or by the `co_filename` of code.
+    """Return whether a file is the user's own code, and not that of Python, an installed package or elaswave.
+
+    `file` is the `__file__` of a module, which built-in ones lack, or the `co_filename` of code.
 
     Packages that are installed in editable mode are the user's, and so is code from `python -c` or a notebook's cell.
     """
@@ -37,7 +39,7 @@ def module_of(kind: type) -> str:
 
 
 def behind_relays(frame: FrameType, is_relay: Callable[[FrameType], bool]) -> FrameType:
-    """This frame, or the next above it that does more than pass a call on."""
+    """Return the first frame, from `frame` up through its callers, that does more than pass a call on."""
     while frame.f_back is not None and is_relay(frame):
         frame = frame.f_back
     return frame
@@ -45,7 +47,7 @@ def behind_relays(frame: FrameType, is_relay: Callable[[FrameType], bool]) -> Fr
 
 @cache
 def _installed_in(folder: str) -> frozenset[str]:
-    """The sources that an installer has recorded in a folder of the path, as `pip install --target` does."""
+    """Return the source files that an installer has recorded in a folder, as `pip install --target` does."""
     paths = set[str]()
     for record in glob.glob(os.path.join(glob.escape(folder), "*.dist-info", "RECORD")):
         with suppress(OSError), open(record, encoding="utf-8", errors="replace") as lines:

@@ -22,24 +22,28 @@ LANES = 8  # squares are added in so many lanes in turn; at the end halves of th
 
 
 def resolution(exponent: int) -> float:
-    """The value of one unit in sums of values that were multiplied by 2**exponent."""
+    """Return the value of one unit in fixed-point sums of values that were multiplied by 2**exponent."""
     return 2.0 ** -(FRACTION_BITS + exponent)
 
 
 def magic(exponent: int) -> float:
-    """Added to a float64, it rounds the value to whole units, and moves them into the lowest bits."""
+    """Return the constant that, added to a float64, rounds it to whole units and moves them into the lowest bits."""
     return 1.5 * 2.0**52 * resolution(exponent)
 
 
 def add_fixed(values: torch.Tensor, sums: torch.Tensor, exponent: int = 0, *, is_first: bool = False) -> torch.Tensor:
-    """See `loops.add_fixed`; returns the largest magnitude as a tensor, so that the host needn't wait."""
+    """Add values to fixed-point sums as `loops.add_fixed` does, and return the largest magnitude.
+
+    The result is a tensor, so that the host needn't wait.
+    """
     return add_all([values], [None if is_first else sums], [sums], [exponent])[0]
 
 
 def add_all(values: Tensors, before: Before, sums: Tensors, exponents: Sequence[int], row: int = 0) -> torch.Tensor:
-    """Write to `sums` those `before`, if any, with the values of one dtype added; returns the largest magnitudes.
+    """Convert tensors of one dtype to fixed point, add the sums `before`, if any, and write the results to `sums`.
 
-    Values and sums are flat, or some columns of a matrix. Those `before` are then other tensors, for this `row`.
+    Returns the largest magnitude of each tensor. Values and sums are flat, or some columns of a matrix. In that case
+    the sums `before` are separate tensors, which are added to this `row` only.
     """
     return _kernels(values[0].device).add_fixed(values, before, sums, exponents, row)
 
@@ -60,7 +64,10 @@ def _add_fixed(values: Tensors, before: Before, sums: Tensors, exponents: Sequen
 def add_stacks(
     stacks: Tensors, weights: torch.Tensor, before: Before, sums: Tensors, exponents: Sequence[int]
 ) -> torch.Tensor:
-    """As `add_all`, but each flat sum gets all rows of a matrix, each multiplied in float32 by one of the `weights`."""
+    """Add all rows of each matrix to a flat fixed-point sum, each row multiplied in float32 by one of the `weights`.
+
+    The other arguments and the result are as for `add_all`.
+    """
     return _kernels(weights.device).add_stacks(stacks, weights, before, sums, exponents)
 
 
@@ -78,6 +85,7 @@ def _add_stacks(
 
 
 def _write_fixed(values: torch.Tensor, old: torch.Tensor | None, out: torch.Tensor, exponent: int) -> torch.Tensor:
+    """Write the values in fixed point, plus the `old` sums if any, to `out`, and return the largest magnitude."""
     fixed = _fixed(wide := values.float(), magic(exponent))
     out.copy_(fixed if old is None else fixed.add_(old))
     low, high = torch.aminmax(wide) if wide.numel() else (wide.new_zeros(()),) * 2
@@ -85,6 +93,7 @@ def _write_fixed(values: torch.Tensor, old: torch.Tensor | None, out: torch.Tens
 
 
 def _fixed(values: torch.Tensor, shift: float) -> torch.Tensor:
+    """Round values to int64 fixed point by adding `shift`, a result of `magic`, and reading the bits."""
     return values.double().add_(shift).view(torch.int64).sub_(struct.unpack("q", struct.pack("d", shift))[0])
 
 
@@ -93,7 +102,10 @@ def to_float(sums: torch.Tensor, exponent: int = 0) -> torch.Tensor:
 
 
 def convert_all(sums: Tensors, out: Tensors, exponents: Sequence[int]) -> None:
-    """As `to_float`, for many tensors. An output is contiguous, and takes the first sums if there are more."""
+    """Convert many fixed-point sums to float32 as `to_float` does, and write them to `out`.
+
+    An output is contiguous, and takes the first sums if there are more.
+    """
     if sums:
         _kernels(sums[0].device).to_float(sums, out, exponents)
 
@@ -104,6 +116,7 @@ def _to_float(sums: Tensors, out: Tensors, exponents: Sequence[int]) -> None:
 
 
 def mean(pieces: Sequence[Sequence[int]], weight: float) -> None:
+    """Compute weighted means as `loops.mean` does, which describes the pieces."""
     divisor = torch.tensor(weight, dtype=torch.float32)
     for size, shift_bits, unit_bits, target, *sources in pieces:
         shift, unit = struct.unpack("2d", struct.pack("2q", shift_bits, unit_bits))
@@ -122,12 +135,13 @@ def mean(pieces: Sequence[Sequence[int]], weight: float) -> None:
 
 
 def _tensor_at(address: int, width: int, size: int) -> torch.Tensor:
+    """Return the host memory at an address as a tensor: int64 for a `width` of 8 bytes, or else float32."""
     dtype = torch.int64 if width == torch.int64.itemsize else torch.float32
     return torch.frombuffer((ctypes.c_char * (width * size)).from_address(address), dtype=dtype)
 
 
 def adamw(before: Tensors, after: Tensors, stretches: torch.Tensor, factors: Sequence[float]) -> None:
-    """See `loops.adamw`; `factors` are in its order. Computes no digests."""
+    """Apply one AdamW update as `loops.adamw` does, with `factors` in its order. No digests are computed."""
     # as tensors: some devices divide by a number by multiplying with its reciprocal
     on_host = torch.tensor(factors, dtype=torch.float32, pin_memory=not before[0].is_cpu)
     on_device = on_host.to(before[0].device, non_blocking=True)
@@ -149,7 +163,7 @@ def adamw(before: Tensors, after: Tensors, stretches: torch.Tensor, factors: Seq
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class Weighing:
-    """What `weigh` needs to know of some tensors, except where they are: so it can serve in every step.
+    """The layout and weights that `weigh` needs for some tensors. It has no addresses, so it can serve in every step.
 
     Attributes:
         dtype: as which their memory is read.
@@ -167,7 +181,10 @@ class Weighing:
 
 
 def weigh(values: Tensors, weighing: Weighing) -> torch.Tensor:
-    """For each contiguous tensor the sum of words times weights: part of a digest, in int64; overflows wrap around."""
+    """Return the sum of words times weights for each contiguous tensor, which is a part of a digest.
+
+    The sums are int64, and overflows wrap around.
+    """
     return _kernels(weighing.table.device).weigh(values, weighing)
 
 
@@ -180,6 +197,7 @@ def _weigh(values: Tensors, weighing: Weighing) -> torch.Tensor:
 
 
 def _weigh_one(values: torch.Tensor, start: int, table: torch.Tensor, blocks: torch.Tensor) -> torch.Tensor:
+    """Return the weighted sum of one flat tensor's words, whose first element is at position `start`."""
     low = start % len(table)
     size = values.numel()
     whole = 8  # elements that fill words, whatever their dtype
@@ -191,7 +209,10 @@ def _weigh_one(values: torch.Tensor, start: int, table: torch.Tensor, blocks: to
 
 
 def square_sums(values: torch.Tensor, starts: torch.Tensor) -> torch.Tensor:
-    """See `loops.square_sums`; the result is on the device, so that the host needn't wait."""
+    """Return the sum of squares of every chunk, as `loops.square_sums` does.
+
+    The result stays on the device, so that the host needn't wait.
+    """
     if values.dtype is torch.int64:
         values = to_float(values)
     lengths = np.diff(starts.numpy(), append=len(values))
@@ -206,7 +227,10 @@ def square_sums(values: torch.Tensor, starts: torch.Tensor) -> torch.Tensor:
 
 
 def square_sums_of_rows(matrices: Tensors) -> torch.Tensor:
-    """The sums for all rows of some float32 tensors, one after another; a row is an index of the first dimension."""
+    """Return the sum of squares of each row of some float32 tensors, one tensor after another.
+
+    A row is an index of the first dimension.
+    """
     lanes = _kernels(matrices[0].device).square_lanes(matrices)
     while lanes.shape[1] > 1:
         half = lanes.shape[1] // 2
@@ -215,7 +239,7 @@ def square_sums_of_rows(matrices: Tensors) -> torch.Tensor:
 
 
 def _square_lanes(matrices: Tensors) -> torch.Tensor:
-    """Returns (rows of all, LANES) in float64."""
+    """Return `LANES` partial sums of squares for each row of all matrices, as (rows, LANES) in float64."""
     return torch.cat([*map(_square_lanes_of, matrices)])
 
 
@@ -237,6 +261,7 @@ PLAIN = SimpleNamespace(
 
 
 def _kernels(device: torch.device) -> ModuleType | SimpleNamespace:
+    """Return Triton's kernels if they work on the device with the same bits, or else the plain torch operations."""
     return PLAIN if device.type not in KINDS or why_not(device) else _in_triton()
 
 
@@ -248,7 +273,7 @@ def _in_triton() -> ModuleType:
 
 @cache
 def why_not(device: torch.device) -> str:
-    """The reason why a device doesn't use Triton's kernels; empty if it does."""
+    """Return the reason why a device doesn't use Triton's kernels; empty if it does."""
     try:
         kernels = _in_triton()
     except ImportError as error:

@@ -27,7 +27,7 @@ Rows = Sequence[tuple[int, ...]] | np.ndarray
 
 @lru_cache(maxsize=256)
 def _owners(counts: tuple[int, ...], device: torch.device) -> torch.Tensor:
-    """Per program the number of its tensor and its own number there, (programs, 2) int32."""
+    """Return for each program the index of its tensor and its own number there, as (programs, 2) int32."""
     owners = np.repeat(np.arange(len(counts)), counts)
     return torch.from_numpy(np.stack([owners, np.concatenate(list(map(np.arange, counts)))], 1).astype(np.int32)).to(
         device
@@ -35,7 +35,7 @@ def _owners(counts: tuple[int, ...], device: torch.device) -> torch.Tensor:
 
 
 def _run(kernel: Any, rows: Rows, counts: Sequence[int], *others: Any, **sizes: Any) -> None:
-    """Run a kernel with a row of numbers for each tensor, of which so many programs do a part."""
+    """Launch a kernel once for all tensors. Each tensor has one of the `rows`, and `counts` programs work on it."""
     device = others[0].device
     if sum(counts):
         table = torch.from_numpy(np.asarray(rows, np.int64))
@@ -76,6 +76,7 @@ def _add_fixed(rows, owners, largest, KIND: tl.constexpr, SUM: tl.constexpr, SIZ
 
 
 def add_fixed(values: Tensors, before: Before, sums: Tensors, exponents: Sequence[int], row: int = 0) -> torch.Tensor:
+    """Do the work of `in_torch.add_all` in one launch, and return the largest magnitudes."""
     largest = torch.zeros(len(values), dtype=torch.int32, device=values[0].device)
     values = [tensor if tensor.stride(-1) == 1 else tensor.contiguous() for tensor in values]
     rows = [
@@ -117,6 +118,7 @@ def _add_stacks(rows, owners, largest, weights, KIND: tl.constexpr, SUM: tl.cons
 def add_stacks(
     stacks: Tensors, weights: torch.Tensor, before: Before, sums: Tensors, exponents: Sequence[int]
 ) -> torch.Tensor:
+    """Do the work of `in_torch.add_stacks` in one launch, and return the largest magnitudes."""
     largest = torch.zeros(len(stacks), dtype=torch.int32, device=weights.device)
     rows = [
         (
@@ -179,7 +181,7 @@ _prepared = WeakKeyDictionary[Weighing, tuple[np.ndarray, tuple[int, ...]]]()
 
 
 def _prepare(weighing: Weighing) -> tuple[np.ndarray, tuple[int, ...]]:
-    """The rows as for tensors at address 0, and the numbers of programs."""
+    """Return the cached table rows of a weighing, as for tensors at address 0, and each tensor's program count."""
     if weighing not in _prepared:
         rows = [
             (size, first * weighing.dtype.itemsize, position, blocks.data_ptr())
@@ -191,6 +193,7 @@ def _prepare(weighing: Weighing) -> tuple[np.ndarray, tuple[int, ...]]:
 
 
 def weigh(values: Tensors, weighing: Weighing) -> torch.Tensor:
+    """Compute the digest sums of `in_torch.weigh` in one launch."""
     totals = torch.zeros(len(values), dtype=torch.int64, device=weighing.table.device)
     rows, counts = _prepare(weighing)
     rows = rows.copy()
@@ -219,6 +222,7 @@ def _square_lanes(rows, owners, out, LANES: tl.constexpr, SIZE: tl.constexpr):
 
 
 def square_lanes(matrices: Tensors) -> torch.Tensor:
+    """Return `LANES` partial sums of squares for each row of all matrices, as (rows, LANES) in float64."""
     matrices = [*map(torch.Tensor.contiguous, matrices)]
     lengths = [matrix.shape[0] for matrix in matrices]
     starts = [*accumulate(lengths, initial=0)]

@@ -19,9 +19,10 @@ _FLAG = ctypes.c_int32
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class Library:
-    """Compiled functions in a module beside this one, which is never imported: it has no Python interface.
+    """The description of a C library, compiled as a module beside this one.
 
-    `version` is that of arguments and results, which `version_function` returns; others aren't used.
+    That module is never imported, as it has no Python interface. `version` is that of arguments and results, which
+    `version_function` returns; a library of another version isn't used.
     """
 
     name: str
@@ -91,6 +92,7 @@ MODULE_SEARCH = Library(
 
 
 def path(library: Library) -> Path | None:
+    """Return the file of a compiled library, or None if it wasn't compiled."""
     spec = importlib.util.find_spec(library.name) or _installed_spec(library)
     if spec is None or not isinstance(spec.loader, importlib.machinery.ExtensionFileLoader):
         return None
@@ -98,7 +100,10 @@ def path(library: Library) -> Path | None:
 
 
 def _installed_spec(library: Library) -> importlib.machinery.ModuleSpec | None:
-    """In the clone that was installed, `python -m` imports its sources, beside which nothing is compiled."""
+    """Look for a compiled library in the site-packages folders.
+
+    In the clone that was installed, `python -m` imports the clone's sources, beside which nothing is compiled.
+    """
     *package, _ = library.name.split(".")
     folders = [str(Path(folder, *package)) for folder in (*site.getsitepackages(), site.getusersitepackages())]
     return importlib.machinery.PathFinder.find_spec(library.name, folders)
@@ -106,7 +111,7 @@ def _installed_spec(library: Library) -> importlib.machinery.ModuleSpec | None:
 
 @cache
 def load(library: Library) -> ctypes.CDLL | None:
-    """The compiled functions; None if there are none, or only those of another version."""
+    """Load a library and declare its functions. Return None if it is missing, or of another version."""
     file = path(library)
     if file is None:
         return None
@@ -133,7 +138,10 @@ def simulate(
     split: bool,
     in_order: bool,
 ) -> tuple[int, list[int]] | None:
-    """As the planner's `timetable.simulate`, with its arguments' attributes; None without the C library.
+    """Simulate a pipeline's step in C, and return the end in ticks and the operations in order of their start.
+
+    This is the planner's `timetable.simulate`, given its arguments' attributes. The result is None without the C
+    library.
 
     `columns` of the legs: member, times, is_first, forward, backward. `caps`: per member, most legs waiting, and held.
     """

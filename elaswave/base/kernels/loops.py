@@ -25,7 +25,7 @@ CHUNKS = 128  # the same for sums of squares, as a number of chunks
 
 
 def _address(tensor: torch.Tensor, dtype: torch.dtype, length: int) -> int:
-    """The address of a tensor, for C to read or write. Raises ValueError: it has another type, length or layout."""
+    """Return a tensor's address, for C to read or write. Raises ValueError for another type, length or layout."""
     if tensor.dtype is not dtype or tensor.numel() != length or not tensor.is_cpu or not tensor.is_contiguous():
         actual = f"{tuple(tensor.shape)} {tensor.dtype} on {tensor.device}, strides {tensor.stride()}"
         raise ValueError(f"needs {length} elements of {dtype} on CPU without gaps, not {actual}")
@@ -33,6 +33,7 @@ def _address(tensor: torch.Tensor, dtype: torch.dtype, length: int) -> int:
 
 
 def _numbers(values: torch.Tensor, length: int) -> tuple[int, bool]:
+    """Return the address of float32 values or int64 fixed-point sums, and whether they are sums."""
     are_sums = values.dtype is torch.int64
     return _address(values, torch.int64 if are_sums else torch.float32, length), are_sums
 
@@ -70,7 +71,7 @@ def to_float(sums: torch.Tensor, out: torch.Tensor, exponent: int = 0) -> None:
 
 
 def largest(tensors: Sequence[torch.Tensor]) -> list[float]:
-    """The largest magnitude in each of some float32 tensors; nan if it contains NaN."""
+    """Return the largest magnitude in each of some float32 tensors; nan for one that contains NaN."""
     compiled = load(LOOPS)
     if compiled is None:
         return [float(tensor.abs().max()) if tensor.numel() else 0.0 for tensor in tensors]
@@ -100,12 +101,14 @@ def mean(pieces: Sequence[Sequence[int]], weight: float) -> None:
 
 @cache
 def scale_bits(exponent: int) -> tuple[int, int]:
-    """The bits of the float64 results of `in_torch.magic` and `in_torch.resolution`."""
+    """Return the bits of the float64 results of `in_torch.magic` and `in_torch.resolution`."""
     return struct.unpack("2q", struct.pack("2d", in_torch.magic(exponent), in_torch.resolution(exponent)))
 
 
 def square_sums(values: torch.Tensor, starts: torch.Tensor) -> np.ndarray:
-    """Sum of the squares of every chunk, (chunks,) float64; the order of additions depends only on a chunk's length.
+    """Return the sum of the squares of every chunk, as (chunks,) float64.
+
+    The order of additions depends only on a chunk's length.
 
     `values` are float32, or fixed-point sums, which are converted as by `to_float`; on any device. `starts`, ascending
     from 0, has the first element of each chunk.
@@ -128,7 +131,7 @@ def square_sums(values: torch.Tensor, starts: torch.Tensor) -> np.ndarray:
 
 
 def weigh(values: torch.Tensor, pieces: torch.Tensor, weights: torch.Tensor) -> int:
-    """Sum of words times weights, modulo 2**64: the core of a digest.
+    """Return the sum of words times weights, modulo 2**64, which is the core of a digest.
 
     The bytes of the values, of any dtype, form the words, little-endian. `pieces` is (p, 4) int64. Per piece: a factor
     for its sum; the byte in the weighted words where it begins; its first byte in the values, and the byte after its
@@ -163,7 +166,7 @@ def _weigh(values: np.ndarray, pieces: torch.Tensor, weights: torch.Tensor) -> i
 
 
 class WeighAll:
-    """The results of `weigh` for many tensors with these pieces, summed modulo 2**64, in one call."""
+    """A callable that sums the results of `weigh` for many tensors with these pieces, modulo 2**64, in one call."""
 
     def __init__(self, pieces_by_tensor: Sequence[np.ndarray]) -> None:
         self._pieces_by_tensor = pieces_by_tensor
@@ -178,7 +181,10 @@ class WeighAll:
 
 
 def _placed(pieces_by_tensor: Sequence[np.ndarray], memory: Sequence[tuple[int, int]]) -> tuple[int, int, torch.Tensor]:
-    """Address and size of the memory that spans all tensors, each given in the same way; and all pieces within it."""
+    """Return the address and size of the memory that spans all tensors, and all pieces with offsets within it.
+
+    `memory` has the address and size of each tensor.
+    """
     first = min(address for address, _ in memory)
     end = max(address + num_bytes for address, num_bytes in memory)
     pieces = np.concatenate(pieces_by_tensor)
@@ -204,7 +210,7 @@ def adamw(
     eps: float,
     rate: float,
 ) -> None:
-    """One AdamW update, element by element; every factor and every operation is rounded to float32.
+    """Apply one AdamW update, element by element. Every factor and every operation is rounded to float32.
 
         gradient *= scale
         first += (gradient - first) * first_weight
