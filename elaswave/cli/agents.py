@@ -73,6 +73,8 @@ MAX_NODES = 1000  # upper end of torchrun's node range, so that more agents can 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobSpec:
+    """The description of a job on this machine, from which its agents' commands and environment are built."""
+
     run_id: str  # name of the job, the same for all its nodes
     workers: tuple[int, ...]  # number of workers of each agent
     port: int  # loopback port of the job's first node
@@ -124,7 +126,10 @@ def run_to_end(
 
 
 def _describe_stop(command: Command, folder: Path) -> str:
-    """What a worker has recorded; if none has come that far, how to resume from the newest checkpoint."""
+    """Return the message for a job that a signal has stopped.
+
+    It is what a worker has recorded or, if no worker has come that far, how to resume from the newest checkpoint.
+    """
     newest_training = run_folder.of_newest_training(folder)
     last_of_kind = {event.get("kind"): event for event in skim(Follower(newest_training))}
     if stopped := last_of_kind.get(Kind.STOPPED):
@@ -153,6 +158,7 @@ def workers_per_agent(workers: int, agents: int) -> tuple[int, ...]:
 
 
 def torchrun_words(job: JobSpec, index: int) -> list[str]:
+    """Return torchrun's module and arguments for the agent with this index."""
     return [
         TORCHRUN_MODULE,
         f"--nnodes={job.min_nodes or len(job.workers)}:{MAX_NODES}",
@@ -184,7 +190,7 @@ def agent_environment(job: JobSpec) -> dict[str, str]:
 
 
 class Agents:
-    """The running agents; they are killed at the deadline that `begin_stop` returns at the first signal."""
+    """The running agents of a job. They are killed at the deadline that `begin_stop` returns at the first signal."""
 
     def __init__(
         self,
@@ -193,7 +199,7 @@ class Agents:
         has_steps: Callable[[], bool] = lambda: True,
         server: "ForkServer | None" = None,
     ) -> None:
-        """With a `server`, agents are forked from it where that is possible."""
+        """Prepare to start agents. With a `server`, they are forked from it where that is possible."""
         self._job = job
         self._server = server if job.hosts is None else None
         self._mailbox = mailbox.Mailbox()  # of all agents
@@ -268,6 +274,7 @@ class Agents:
             os.close(writer)
 
     def _on_signal(self, number: int, _frame: FrameType | None) -> None:
+        """Begin a graceful stop at the first signal, and forward it to the agents. A repeated signal kills them."""
         is_first = self._notice.signal is None
         if self._notice.record(number):
             self._kill_deadline = Deadline(0.0)
@@ -296,13 +303,17 @@ class RunObserver:
         self._unmet_faults: list[str] = []
 
     def _follow(self) -> None:
+        """Read new events into the queue, and print the progress if there is a console."""
         try:
             self._unseen_events += self._console.tick() if self._console is not None else self._follower.poll()
         except OSError:  # the output is closed: continue without printing
             self._console = None
 
     def tick(self) -> Sequence[RawEvent]:
-        """Returns the new events. Signals must be forwarded also while their storage stalls."""
+        """Read the new events, inject the faults that are due, and return the events.
+
+        It doesn't wait for stalled storage beyond a short time, as signals must still be forwarded.
+        """
         outages.attempt(self._follow, None)
         events = [self._unseen_events.popleft() for _ in range(len(self._unseen_events))]
         for event in events:
@@ -313,12 +324,16 @@ class RunObserver:
         return events
 
     def find_unmet_faults(self) -> bool:
-        """At the end of a job: whether a fault never came or was never found, so that the run has proved nothing."""
+        """Record the faults that never came or were never detected, and return whether there are any.
+
+        Call it at the end of a job: with such a fault, the run has proved nothing.
+        """
         self._missed_faults = [] if self._nemesis is None else self._nemesis.missed_faults()
         self._unmet_faults = [*self._missed_faults, *self._run.unmet_faults]
         return bool(self._unmet_faults)
 
     def finish(self, status: int | None, *, table: bool, trace: Mapping[str, float] | None = None) -> None:
+        """Record the exit status, undo lasting faults, and print the end of the progress and any unmet faults."""
         if status is not None:
             self._recorder.emit(Ended, status=status, missed_faults=self._missed_faults or None, trace=trace)
         if self._nemesis is not None:

@@ -57,7 +57,7 @@ class Parser(argparse.ArgumentParser):
         return arguments, rest + settings
 
     def given_options(self, arguments: argparse.Namespace, *, besides: Collection[str]) -> list[str]:
-        """The options with values that differ from their defaults, as words; without settings."""
+        """Return the options whose values differ from their defaults, as words of a command line, without settings."""
         words = list[str]()
         for action in self._actions:
             value = getattr(arguments, action.dest, action.default)
@@ -67,7 +67,10 @@ class Parser(argparse.ArgumentParser):
         return words
 
     def _get_option_tuples(self, option_string: str) -> list[Any]:
-        """Settings can't be abbreviated: argparse would call a script's own `--checkpoint` ambiguous."""
+        """Return the options that an abbreviation matches, except settings and those in `NEVER_ABBREVIATED`.
+
+        Otherwise argparse would call a script's own `--checkpoint` ambiguous.
+        """
         matches = super()._get_option_tuples(option_string)
         return [match for match in matches if "." not in match[1] and match[1] not in NEVER_ABBREVIATED]
 
@@ -81,7 +84,7 @@ class Parser(argparse.ArgumentParser):
         self.exit(2, f"elaswave: error: {text.removeprefix('argument ')}\n")
 
     def _unknown(self, words: Sequence[str]) -> list[tuple[str, str]]:
-        """Unknown options, each with the most similar known one, or an empty text."""
+        """Return the unknown options among the words, each with the most similar known one or an empty text."""
         names = (word.partition("=")[0] for word in words if word.startswith("--") and word != "--")
         options = [*self._option_string_actions]
         unknown = [name for name in names if name not in options]
@@ -90,7 +93,7 @@ class Parser(argparse.ArgumentParser):
         return [(name, self._closest(name.removeprefix("--"))) for name in unknown]
 
     def _closest(self, name: str) -> str:
-        """A setting with that name in any section, otherwise the most similar option or setting."""
+        """Return a setting with this name in any section, or else the most similar option or setting, if any."""
         options = [option[2:] for option in self._option_string_actions if option.startswith("--")]
         settings = [setting for setting in setting_names() if "." in setting] if self._accepts_settings else []
         same_name = [setting for setting in settings if setting.endswith(f".{name.replace('-', '_')}")]
@@ -99,7 +102,7 @@ class Parser(argparse.ArgumentParser):
 
 
 def int_at_least(least: int) -> Callable[[str], int]:
-    """The type of an argument that is a whole number from `least` on; its default may be below."""
+    """Return an argparse type for a whole number of at least `least`. The argument's default may be lower."""
 
     def read(word: str) -> int:
         if (number := _number_type(int, "a whole number")(word)) < least:

@@ -24,7 +24,10 @@ Results = Mapping[str, Sequence[tuple[int, int]]]  # by core or device, each rou
 
 
 def run_rounds(seconds: float) -> dict[str, Results]:
-    """Keep all cores busy at once, and then all accelerators, as some faults need heat; returns results by kind."""
+    """Compute test rounds on all cores and accelerators for `seconds`, and return their digests by kind of device.
+
+    All cores are kept busy at once, and then all accelerators, as some faults need heat.
+    """
     pin_threads(1)
     accelerators = [device.choose(device.AUTO, number) for number in range(len(device.kinds_and_sizes()))]
     places = {device.CPU.type: {f"core {core}": (device.CPU, core) for core in sorted(os.sched_getaffinity(0))}}
@@ -39,7 +42,10 @@ def run_rounds(seconds: float) -> dict[str, Results]:
 
 
 def count_wrong(results: Results) -> dict[str, int]:
-    """By core or device, its rounds with another digest than most; all count where no digest has a majority."""
+    """Count for each core or device the rounds whose digest differs from the majority's, if there are any.
+
+    Where no digest has a majority, all rounds count as wrong.
+    """
     votes = Counter(result for rounds in results.values() for result in rounds)
     totals = Counter(operands for rounds in results.values() for operands, _ in rounds)
     wrong = {name: sum(2 * votes[result] <= totals[result[0]] for result in rounds) for name, rounds in results.items()}
@@ -47,6 +53,7 @@ def count_wrong(results: Results) -> dict[str, int]:
 
 
 def _rounds_on(deadline: Deadline, place: tuple[torch.device, int]) -> list[tuple[int, int]]:
+    """Compute rounds on one core or device until the deadline, and return each round's operand set and digest."""
     own_device, core = place
     if own_device == device.CPU:
         os.sched_setaffinity(0, {core})  # of this thread

@@ -38,6 +38,7 @@ def run(argv: Sequence[str]) -> int:
 
 
 def show_result(wounded: Path, unharmed: Path) -> int:
+    """Print the report of the run with the kill, compared with the run without faults, and return the exit status."""
     result = write_report(wounded, unharmed)
     report.show(result, Path(os.path.relpath(wounded)))
     print()

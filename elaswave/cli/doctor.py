@@ -71,7 +71,7 @@ class Finding:
 
 
 def _finding_if(level: Level, what: str, problem: str, remedy: str, good: str) -> Finding:
-    """A finding of this level if there is a `problem`; otherwise one that is OK, with the text `good`."""
+    """Return a finding of this level if there is a `problem`, or else one that is OK, with the text `good`."""
     return Finding(what, level, problem, remedy) if problem else Finding(what, Level.OK, good)
 
 
@@ -80,11 +80,15 @@ _warning_if = partial(_finding_if, Level.WARNING)
 
 
 def judge(machine: Machine) -> tuple[Finding, ...]:
+    """Evaluate the facts about a machine, and return the findings of all checks."""
     return (*_software(machine), *_kernel(machine), *_network(machine), *_resources(machine), *_storage(machine))
 
 
 def patch_findings() -> Iterator[Finding]:
-    """Only a release that a patch was not tested with is imported; the sources of all are compared."""
+    """Yield a warning for each way in which an installed release doesn't fit a patch, or one OK finding.
+
+    Only a release that a patch was not tested with is imported; the sources of all releases are compared.
+    """
     problems = []
     patches = [(patch, version) for _, patch in declared_patches() if (version := installed(patch.package))]
     for patch, version in patches:
@@ -237,7 +241,10 @@ def _resources(machine: Machine) -> Iterator[Finding]:
 
 
 def _storage(machine: Machine) -> Iterator[Finding]:
-    """Whether other nodes see these folders can only be tried by a job, which does so before its first step."""
+    """Yield the findings about what the storage of runs and of checkpoints can do.
+
+    Whether other nodes see these folders can only be tried by a job, which does so before its first step.
+    """
     if machine.abilities is not None and machine.free_bytes is not None:
         yield _judge_storage("storage of runs", machine.folder, machine.abilities)
     if machine.checkpoint_abilities is not None:
@@ -311,7 +318,7 @@ def _print_findings(findings: Sequence[Finding]) -> None:
 
 
 def _script_words(args: argparse.Namespace) -> Sequence[str]:
-    """Empty without a script; raises ConfigError for wrong use."""
+    """Return the command of the script to try, or nothing without a script. Raises ConfigError for wrong use."""
     if args.workers is not None and args.script is None:
         raise ConfigError("--workers", args.workers, "needs a SCRIPT to try")
     if args.workers is not None:
@@ -333,6 +340,7 @@ def _program_of(args: argparse.Namespace) -> str | None:
 
 
 def _try_script(args: argparse.Namespace, words: Sequence[str], findings: Sequence[Finding]) -> int:
+    """Print the machine's warnings, try the script's first steps in a new folder, and return the exit status."""
     from elaswave.cli.doctor_script import run_trial  # these need torch
     from elaswave.cli.trial_runs import Trial
 

@@ -48,7 +48,10 @@ CREDENTIALS = re.compile(r"(?<=://)[^/\s@]+(?=@)|\bhf_[A-Za-z0-9]{20,}|(?<=Beare
 def run_trial(
     typed: Trial, findings: Sequence[Mapping[str, Any]], *, is_command: bool, workers: int | None, as_json: bool
 ) -> int:
-    """`workers` is None unless the user has chosen their number."""
+    """Run all trials of a script, write and print the report, and return the exit status.
+
+    `workers` is None unless the user has chosen their number.
+    """
     runs: dict[str, TrialRun] = {}
     rows: list[Row] = []
     trial = typed
@@ -84,7 +87,7 @@ def run_trial(
 
 
 def _examine(trial: Trial, runs: dict[str, TrialRun]) -> Iterator[Row]:
-    """Adds each run to `runs`."""
+    """Run the script under torchrun and under elaswave, and yield the table's rows. Each run is added to `runs`."""
     stock = None
     if StartedScript(trial.words).imports.uses_elaswave:
         yield Row("runs", "-", "", "the script uses elaswave, so it has no run under torchrun")
@@ -106,6 +109,7 @@ def _examine(trial: Trial, runs: dict[str, TrialRun]) -> Iterator[Row]:
 
 
 def _elastic_rows(trial: Trial, runs: dict[str, TrialRun], stock: Training | None) -> Iterator[Row]:
+    """Run the script under elaswave, then with fast numerics and with kills, and yield the rows for these runs."""
     healthy = runs["elaswave"] = trial.under_elaswave()
     if healthy.problem:
         yield Row("runs", "", "no", describe_failure(healthy.problem, healthy.output), is_problem=True)
@@ -142,6 +146,10 @@ def _elastic_rows(trial: Trial, runs: dict[str, TrialRun], stock: Training | Non
 def _training_rows(
     trial: Trial, runs: dict[str, TrialRun], stock: Training | None, fast: Training | None
 ) -> Iterator[Row]:
+    """Yield the rows that compare the training under elaswave, and its cost, with that under torchrun (`stock`).
+
+    If the two differ, the script runs under torchrun again, to see what it leaves to chance.
+    """
     ours = runs["elaswave"].training
     if ours is None:
         if stock is not None:
@@ -164,7 +172,10 @@ def _training_rows(
 
 
 def _lines_to_report(run: TrialRun) -> list[str]:
-    """What the script prints may be private, and is kept only around an error."""
+    """Return the lines of a run's output that go into the report: elaswave's own, and those around an error.
+
+    The rest of what the script prints may be private.
+    """
     lines = run.output.splitlines()
     start = next((number for number, line in enumerate(lines) if "Traceback (most" in line), len(lines))
     of_errors = {*range(start, start + ERROR_LINES)}
@@ -174,7 +185,7 @@ def _lines_to_report(run: TrialRun) -> list[str]:
 
 
 def without_secrets(text: str, words: Sequence[str], environment: Mapping[str, str]) -> str:
-    """Without the values of secret arguments and variables, credentials in addresses, and the user's home folder."""
+    """Mask the values of secret arguments and variables, credentials, and the user's home folder in a text."""
     hidden = [(word, shown) for word, shown in zip(words, redacted(words), strict=True) if word != shown]
     values = [word.removeprefix(shown.removesuffix("SECRET")) for word, shown in hidden]
     values += [value for name, value in environment.items() if is_secret(name)]

@@ -38,7 +38,7 @@ no NCCL: where workers share a GPU. failure: at most, until a replacement joins.
 
 
 def parse_amount(word: str) -> float:
-    """A number as people write it, such as 1e9, 7B, 350M or 80GB."""
+    """Parse a positive number as people write it, such as 1e9, 7B, 350M or 80GB."""
     match = re.fullmatch(r"([\d._]+(?:E\+?\d+)?) ?([KMGT]?)(B?)", word.upper())
     try:
         value = float(match[1]) * UNITS[match[2] or match[3]] if match else 0.0
@@ -74,7 +74,10 @@ def add_degrees(parser: argparse.ArgumentParser) -> None:
 
 
 def degrees_of(arguments: argparse.Namespace, workers: int) -> dict[str, int]:
-    """Raises ConfigError unless so many workers form whole model-parallel groups."""
+    """Return the degrees of tensor, context and expert parallelism, by the names of their options.
+
+    Raises ConfigError unless `workers` workers form whole model-parallel groups.
+    """
     degrees = {name: getattr(arguments, name) for name in DEGREES}
     for name, degree in degrees.items():
         if degree < 1:
@@ -85,6 +88,7 @@ def degrees_of(arguments: argparse.Namespace, workers: int) -> dict[str, int]:
 
 
 def show(arguments: argparse.Namespace, config: Config, workers: int, per_node: int) -> int:
+    """Print the estimated memory, traffic and step time of each way to train the model, as a table or as JSON."""
     assumed = {field.name: getattr(arguments, field.name) for field in ASSUMPTION_OPTIONS.values()}
     job = JobSize(
         model_parameters=arguments.model_parameters,
@@ -141,6 +145,7 @@ def _about_determinism(cost: Cost) -> str:
 
 
 def _about_waits(job: JobSize, cost: Cost) -> str:
+    """Describe how long a step waits for snapshots, and what a failure costs."""
     text = "Sharded, snapshots travel behind the next step's batches."
     if cost.snapshot_s:
         text += f" These are too short for that, so each step waits {duration(cost.snapshot_s)}."
@@ -179,6 +184,7 @@ def _gb(size: float) -> str:
 
 
 def advice(job: JobSize) -> str:
+    """Say whether the model fits unsharded or sharded, and what to change if it doesn't fit."""
     unsharded = whole(job, nccl=False)
     shard = sharded(job, nccl=False)
     compact = replace(job, is_exact=False, is_compact=True)

@@ -106,6 +106,7 @@ class Injection:
             send_order(folder, self._order_name, Scenario(fault=self_inflicted))
 
     def run(self) -> int:
+        """Follow the job until all faults have happened and return 0, or return 1 if the job ends before."""
         try:
             while not (self._nemesis.done and self._self_inflicted_left <= 0):
                 events = self._follower.poll()
@@ -122,6 +123,7 @@ class Injection:
             self._recorder.close()
 
     def _show(self, events: Iterable[RawEvent]) -> None:
+        """Print the faults among the events, and count off those that workers have injected into themselves."""
         for event in events:
             if event["kind"] != Kind.FAULT:
                 continue

@@ -151,7 +151,10 @@ def _parser() -> Parser:
 
 
 def _resume_override(config: Config) -> tuple[str, ...]:
-    """The checkpoint to resume from, as an override with its real path, as `latest` will soon point to this run."""
+    """Check the checkpoint to resume from, and return an override of `checkpoint.resume` with its real path.
+
+    The real path is needed, as `latest` will soon point to this run. Without a named checkpoint there is no override.
+    """
     if config.checkpoint.resume in ("", folders.AUTO):
         return ()
     wanted = folders.parse_path(config.checkpoint.resume, "checkpoint.resume")
@@ -165,6 +168,7 @@ def _resume_override(config: Config) -> tuple[str, ...]:
 
 
 def space_needed(config: Config) -> int:
+    """Estimate the bytes of disk that the run folder needs, with all checkpoints that exist at once."""
     if config.checkpoint.every_steps == 0:
         return run_folder.SPACE_BYTES
     model = config.model
@@ -177,7 +181,7 @@ def space_needed(config: Config) -> int:
 
 
 def _environment(config: Config, folder: Path, faults: str | None, *, is_single_host: bool) -> dict[str, str]:
-    """Environment variables of the agents; `is_single_host`: no hosts are emulated."""
+    """Return the environment variables of the agents. `is_single_host` means that no hosts are emulated."""
     variables = {
         run_folder.RUN_FOLDER_VARIABLE: str(folder),
         launch_settings.ELASTICITY_VARIABLE: json.dumps(config.elasticity.model_dump(mode="json", exclude_unset=True)),
@@ -192,6 +196,7 @@ def _environment(config: Config, folder: Path, faults: str | None, *, is_single_
 
 
 def _describe_shortage(config: Config, job: JobSpec, workers: int) -> str:
+    """Say that the job waits for `elasticity.min_workers`, and give the command that adds a worker."""
     wait_s = config.elasticity.wait_for_workers_s
     variable = run_folder.RUN_FOLDER_VARIABLE
     torchrun = [*program_words("torchrun", "torch.distributed.run"), "--nnodes=1:1000", "--nproc-per-node=1"]

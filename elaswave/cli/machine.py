@@ -53,7 +53,7 @@ sys.exit(not (ok and found.tobytes() == probe[-16:]))
 
 
 def _fact(look: Callable[[], Any]) -> Any:
-    """A field whose default value is found by calling `look` on this machine."""
+    """Return a dataclass field whose default value is found by calling `look` on this machine."""
     return field(default_factory=look)
 
 
@@ -130,7 +130,7 @@ def inspect_machine(folder: Path, port: int | None, seeds: Sequence[Address] = (
 
 
 def _torch_facts() -> dict[str, Any]:
-    """What is known of torch and its devices."""
+    """Return the fields of `Machine` that describe torch and its devices, as far as torch can be imported."""
     try:
         import torch
         import torch.distributed as dist
@@ -183,6 +183,7 @@ def _can_open(opens: Callable[[], int]) -> bool:
 
 
 def _error_of(action: Callable[[], object]) -> str:
+    """Call `action`, and return the text of its OSError, or an empty text if it succeeds."""
     try:
         action()
     except OSError as error:
@@ -196,7 +197,7 @@ def _connect_to_loopback() -> None:
 
 
 def _problem_of_seed(seed: Address) -> str:
-    """Why a node can't be reached; empty if something listens there."""
+    """Return why a node can't be reached, or an empty text if something listens there."""
     if problem := _error_of(lambda: socket.getaddrinfo(*seed, type=socket.SOCK_STREAM)):
         return f"its name has no address: {problem}"
     if not tcp.own_address([seed]):
@@ -229,6 +230,7 @@ def _can_read_peer_memory() -> bool:
 
 
 def _synchronized() -> bool | None:
+    """Return whether the kernel considers the wall clock synchronized, or None if it doesn't tell."""
     try:
         state = ctypes.CDLL(None, use_errno=True).adjtimex(ctypes.create_string_buffer(_TIMEX_BYTES))
     except (AttributeError, OSError):

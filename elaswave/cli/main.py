@@ -86,7 +86,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _ensure_utf8() -> None:
-    """If the locale isn't UTF-8, restart in Python's UTF-8 mode, which child processes inherit."""
+    """Restart in Python's UTF-8 mode if the locale isn't UTF-8. Child processes inherit that mode."""
     if not sys.flags.utf8_mode and codecs.lookup(locale.getencoding()).name != "utf-8":
         words = [sys.executable, "-X", "utf8", *sys.orig_argv[1:]]
         os.execve(sys.executable, words, {**os.environ, "PYTHONUTF8": "1"})

@@ -31,6 +31,8 @@ from elaswave.state.zero.layout import Layout, cut, diff
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Forecast:
+    """The plan for one view, with the simulated time of its step and the memory of its workers."""
+
     view: View  # its members
     plan: Plan  # the assignment of work
     step: float  # time of a step, in units of the layers' costs; includes the effect of clocks
@@ -50,6 +52,7 @@ class DataToMove:
 
 
 def view_of(ranks: Iterable[int], per_node: int, epoch: int) -> View:
+    """Make up a view with these ranks, with `per_node` consecutive ranks on each node."""
     members = tuple(
         ViewMember(rank=rank, worker_id=f"{rank:012x}", node_id=f"node {rank // per_node}", host_id="", pid=0)
         for rank in sorted(ranks)
@@ -91,7 +94,7 @@ def forecast(config: Config, footprint: Footprint, view: View, previous: View | 
 
 
 def data_to_move(config: Config, footprint: Footprint, before: Forecast, after: Forecast) -> DataToMove:
-    """The data that survivors must exchange for the new plan, without new snapshots of shards."""
+    """Return how much data the survivors must exchange for the new plan, without new snapshots of shards."""
     old = before.layout
     new = after.layout
     survivors = set(after.plan.worker_ids)
@@ -119,6 +122,7 @@ def _surviving_holders(before: Forecast, survivors: Collection[str]) -> list[tup
 
 
 def _new_elements(profile: Profile, before: Plan, after: Plan) -> int:
+    """Count the parameter elements that workers hold under the plan `after`, but didn't hold `before`."""
     layers_before = dict(zip(before.worker_ids, before.layers, strict=True))
 
     @cache
@@ -229,7 +233,7 @@ def _plan_table(title: str, forecast: Forecast, workers: int, lost: frozenset[in
 
 
 def _cell(forecast: Forecast, rank: int, member: int, usual: tuple[int, ...]) -> Text:
-    """The cell of a worker; names its layers if they differ from those of most workers in its stage."""
+    """Return a worker's cell in the table. It names the worker's layers if most workers of its stage have others."""
     busy = forecast.busy[member]
     level = BAR_LEVELS[min(int(busy * len(BAR_LEVELS)), len(BAR_LEVELS) - 1)]
     layers = forecast.plan.layers[member]
@@ -250,6 +254,7 @@ def _stage_summary(forecast: Forecast, members: Sequence[int], lost: int) -> Tex
 
 
 def _facts(config: Config, before: Forecast, after: Forecast, moved: DataToMove) -> list[Text]:
+    """Return the lines that sum up a failure: throughput, data to move or lost state, memory, and any pause."""
     survivors = len(after.view.members)
     total = len(before.view.members)
     speed = before.step / after.step

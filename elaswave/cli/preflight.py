@@ -68,7 +68,7 @@ def check_config(config: Config) -> None:
 
 
 def data_sources(config: Config) -> list[tuple[str, str, str]]:
-    """For all data of a config: the setting's key, the source and the path."""
+    """Return the setting's key, the source and the path for the config's data, and for each later task."""
     switches = ((f"data.switches.{number}.path", task) for number, task in enumerate(config.data.switches))
     return [(key, task.source, task.path) for key, task in (("data.path", config.data), *switches)]
 
@@ -128,6 +128,7 @@ def check_faults(path: str, config: Config, workers: int, agents: int, hosts: in
 
 
 def read_scenario(path: str, option: str) -> scenario.Scenario:
+    """Load a scenario of faults. Raises ConfigError, which names `option`, for a trace, a config or an empty file."""
     if scenario.replay_in(Path(path), option) is not None:
         raise ConfigError(option, path, "is a trace, which starts machines; give it to --faults of `run` or `launch`")
     values = read_toml(Path(path), option)
@@ -144,7 +145,10 @@ def check_port(port: int) -> None:
 
 
 def usable_port(port: int) -> int:
-    """The port itself, or a free one for 0; raises ConfigError that names who holds it, if visible."""
+    """Return `port` if it is free, or any free port for 0.
+
+    Raises ConfigError for a port in use, with the process that holds it if that is visible.
+    """
     if port == 0:
         return launch_settings.free_port()
     check_port(port)

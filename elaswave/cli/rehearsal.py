@@ -25,7 +25,10 @@ AS_IN_A_WORKER = {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", "LOCAL_WORL
 
 
 def rehearse(config: Config, say: Callable[[str], None]) -> None:
-    """Raise ConfigError for an error with data and classes that every worker would have; `say` prints a line."""
+    """Try the config's data and classes once, and raise ConfigError for an error that every worker would have.
+
+    `say` prints a line.
+    """
     texts = [entry for entry in data_sources(config) if entry[1] in ("text", "tokens", "datasets")]
     for key, source, path in texts:
         if not _is_slow(config, source):
@@ -38,11 +41,12 @@ def rehearse(config: Config, say: Callable[[str], None]) -> None:
 
 
 def _is_slow(config: Config, source: str) -> bool:
-    """Whether opening such data imports large packages, and may take long."""
+    """Return whether opening data of this source imports large packages, and may take long."""
     return source == "datasets" or (source == "text" and bool(config.data.tokenizer))
 
 
 def _try_out_in_child(config: Config, patience_s: float | None, say: Callable[[str], None]) -> None:
+    """Run `try_out` in a new process, and raise its ConfigError. Give up silently after `patience_s`, if set."""
     context = multiprocessing.get_context("spawn")
     receiver, sender = context.Pipe(duplex=False)
     process = context.Process(target=_child_main, args=(config, os.getcwd(), sender))

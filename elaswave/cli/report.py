@@ -89,6 +89,7 @@ def _wrapped_row(name: str, value: str, width: int) -> str:
 
 
 def facts(report: RunReport) -> list[tuple[str, str]]:
+    """Return the name and text of each line in the report's list of facts, which ends with the verdict."""
     ledger = report.ledger
     run = report.history.run
     if run.script is not None:

@@ -61,6 +61,7 @@ def run(argv: Sequence[str]) -> int:
 
 
 def _run_script(parser: Parser, arguments: argparse.Namespace) -> int:
+    """Check the arguments, create the run folder, run the job to its end, and return the exit status."""
     command = script_command(arguments)
     started_by = _as_typed(parser, arguments, command)
     settings = {SETTINGS_VARIABLE: shlex.join(Given(*pair).word for pair in started_by.settings.items())}
@@ -114,11 +115,15 @@ def _has_events_of_ranks(folder: Path) -> bool:
 
 
 def _has_steps(folder: Path) -> bool:
-    """Whether a worker has joined a job. The lack of a mark alone says nothing: agents record those a moment later."""
+    """Return whether a worker has joined a job, and no script is marked as keeping its own processes.
+
+    The lack of such a mark alone says nothing: agents record marks a moment later.
+    """
     return _has_events_of_ranks(folder) and not marks.any_keeps_processes(folder)
 
 
 def _say_how_it_ended(script: str, folder: Path, workers: int) -> None:
+    """Print how a successful run has ended. Raises ConfigError if its workers have each run on their own."""
     if _has_events_of_ranks(folder) and not (workers > 1 and marks.have_run_alone(folder)):
         say_finished(folder)
     elif outcome := marks.describe_end(folder):
@@ -129,6 +134,7 @@ def _say_how_it_ended(script: str, folder: Path, workers: int) -> None:
 
 
 def script_command(arguments: argparse.Namespace) -> tuple[str, ...]:
+    """Return the workers' command: the script or `-m` module, and its arguments. Raises ConfigError if it is wrong."""
     if arguments.module:
         if not _is_module(arguments.script):
             raise ConfigError("-m", arguments.script, "there is no such module; run it where `python -m` finds it")
@@ -143,7 +149,7 @@ def script_command(arguments: argparse.Namespace) -> tuple[str, ...]:
 
 
 def _is_module(name: str) -> bool:
-    """Whether workers can run a module; doesn't import its packages, unless it can't be found without."""
+    """Return whether workers can run a module. Its packages are imported only if it can't be found otherwise."""
     sys.path.insert(0, os.getcwd())  # as `python -m` does
     try:
         top, *inner = name.split(".")
@@ -160,7 +166,10 @@ def _is_module(name: str) -> bool:
 
 
 def default_workers(devices: Path = Path("/dev")) -> int:
-    """One for each accelerator. torch counts them, but takes seconds to import: not where the kernel shows none."""
+    """Return the default number of workers: one for each accelerator, or `DEFAULT_WORKERS` without any.
+
+    torch counts them, but takes seconds to import, so it isn't asked where the kernel shows none.
+    """
     if not any(any(devices.glob(name)) for name in ACCELERATOR_FILES):
         return DEFAULT_WORKERS
     import torch
@@ -169,7 +178,10 @@ def default_workers(devices: Path = Path("/dev")) -> int:
 
 
 def _as_typed(parser: Parser, arguments: argparse.Namespace, script: Sequence[str]) -> Command:
-    """The command with all its settings, also those of the environment; raises ConfigError for a wrong one."""
+    """Return the command that the user has typed, with all its settings, also those of the environment.
+
+    Raises ConfigError for a wrong setting.
+    """
     options = parser.given_options(arguments, besides=["faults", "module", "resume_args"])
     if arguments.resume_args is not None:  # as one word, since its value begins with a dash
         options.append(f"--resume-args={arguments.resume_args}")
@@ -181,12 +193,16 @@ def _as_typed(parser: Parser, arguments: argparse.Namespace, script: Sequence[st
 
 
 def _section(command: Command, name: str) -> dict[str, str]:
+    """Return the command's settings of one section, by their keys within it."""
     pairs = command.settings.items()
     return {key.removeprefix(f"{name}."): value for key, value in pairs if key.startswith(f"{name}.")}
 
 
 def _take_options_from_settings(arguments: argparse.Namespace, settings: Mapping[str, str]) -> None:
-    """Some options are short names of settings."""
+    """Copy settings into the options that are short names for them, such as `run.name` into `--name`.
+
+    Raises ConfigError if both are given, with different values.
+    """
     defaults = _parser()
     for key, option in OPTION_OF_SETTING.items():
         if key not in settings:
@@ -211,7 +227,10 @@ def job_variables(folder: Path, spares: int | None, faults: str | None) -> dict[
 
 
 class _Setting(argparse.Action):
-    """Checks its value at once: a setting without one has taken the name of the script."""
+    """The argparse action that stores a setting.
+
+    It checks the value at once, as a setting without a value has taken the name of the script for one.
+    """
 
     def __call__(self, _parser: object, namespace: argparse.Namespace, value: Any, _option: str | None = None) -> None:  # type: ignore[override]
         check_overrides([Given(self.dest, value).word])

@@ -37,6 +37,7 @@ def address_of(text: str) -> tuple[str, int]:
 
 
 def _open(pages: RunPages, address: tuple[str, int], *, patient: bool) -> LiveServer:
+    """Open the server at an address. If that fails, keep trying if `patient`, or else raise ConfigError."""
     pause = threading.Event()
     while True:
         try:

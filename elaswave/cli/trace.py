@@ -55,6 +55,7 @@ class WorkLedger:
     _last_commits: dict[str, RawEvent] = field(default_factory=dict)  # by worker id
 
     def go_back(self) -> None:
+        """Note that the job goes back to a checkpoint, so that earlier work on the repeated steps counts as lost."""
         self._attempt += 1
         self._last_commits = {}
 
@@ -75,6 +76,7 @@ class WorkLedger:
         self._by_step[event["step"]] = self._attempt, earlier_s + seconds
 
     def kept(self, last_step: int) -> list[float]:
+        """Return the workers' seconds for each step up to `last_step`, counting only its last attempt."""
         return [seconds for step, (_, seconds) in self._by_step.items() if step <= last_step]
 
 
@@ -116,16 +118,21 @@ class Player:
         self._change(agents)
 
     def status_of_run(self, status_of_agents: int) -> int:
-        """No agent is left. If the trace has taken them all, the run has been stopped."""
+        """Return the exit status of a run that has no agent left.
+
+        If the trace has taken all machines, the run counts as stopped by SIGTERM.
+        """
         if not self._period.machines:
             return 128 + signal.SIGTERM
         return 0 if self._run.status(over=True) is RunStatus.FINISHED else status_of_agents
 
     def skip_to_machines(self) -> None:
+        """Skip the periods without any machine, up to the end of the trace."""
         while not (self.is_over or self._period.machines):
             self._next_period()
 
     def tick(self, agents: Agents, events: Iterable[RawEvent]) -> None:
+        """Take in new events, kill agents whose notice has run out, and move to the next period when it is due."""
         for event in events:
             if event["kind"] == Kind.STEP_COMMITTED and not self._run.event_counts[Kind.STEP_COMMITTED]:
                 self._starts_s.append(event["t"] - self._began_t)
@@ -147,6 +154,10 @@ class Player:
             self._change(agents)
 
     def _is_change_due(self) -> bool:
+        """Return whether the period's time is over, and the job has absorbed the last change of machines.
+
+        After `elasticity.start_timeout_s`, the next change is due even if the job has not.
+        """
         run = self._run
         elasticity = self._config.elasticity
         passed_s = SYSTEM.monotonic() - self._began_s
@@ -173,7 +184,10 @@ class Player:
         self.has_played_all = self.is_over = not self._period.ticks
 
     def _change(self, agents: Agents) -> None:
-        """At the end of the trace all machines get a notice, so that the job saves its step."""
+        """Start and stop agents, so that exactly the machines of the present period run.
+
+        At the end of the trace all machines get a notice, so that the job saves its step.
+        """
         machines = self._period.machines
         notice_s = self._config.elasticity.collective_timeout_s if self.is_over else self._replay.notice_s
         if not self.is_over:
@@ -187,7 +201,7 @@ class Player:
             self._running[machine] = agents.start(machine)
 
     def _kill_agents_without_members(self) -> None:
-        """They would start the job again."""
+        """Kill the running agents that have no member in the job, as they would start the job again."""
         run = self._run
         with_members = {run.agents[member.node_id].pid for member in run.members if member.node_id in run.agents}
         for process in self._running.values():
@@ -195,7 +209,7 @@ class Player:
                 process.kill()
 
     def results(self) -> dict[str, float] | None:
-        """The field `trace` of the event `ended`; None before the first step."""
+        """Return goodput and other figures for the field `trace` of the event `ended`; None before the first step."""
         kept = self._ledger.kept(self._run.step)
         offered_s = sum(seconds * workers for seconds, workers in self._capacity)
         if not (sum(kept) and offered_s):
@@ -246,7 +260,7 @@ def run_on_trace(config: Config, job: JobSpec, folder: Path, replay: TraceReplay
 
 
 def _run_once(config: Config, job: JobSpec, folder: Path, player: Player, server: "ForkServer") -> int:
-    """Until no agent is left; returns the exit status of the command, if no further run follows."""
+    """Run the job until no agent is left, and return the command's exit status in case no further run follows."""
     observer = RunObserver(config, folder, None)
     agents = Agents(job, partial(StopDeadline, config.elasticity, folder, STOP_MARGIN_S), server=server)
     status = None

@@ -54,6 +54,7 @@ def is_worker_itself(start: Start, command: Sequence[str]) -> bool:
 
 
 def why_unusable(start: Start) -> str:
+    """Return why the script that a command has started can't be tried, or an empty text if it can."""
     if start.other_python:
         return f"runs {start.other_python}; install elaswave in that environment, and use its `elaswave doctor`"
     if not start.words:
@@ -74,6 +75,7 @@ def _row_of(name: str, start: Start) -> Row:
 
 
 def _variables_for_site(trial: Trial, folder: Path) -> dict[str, str]:
+    """Copy `trial_site` into `folder` as sitecustomize, and return the variables that make the command load it."""
     shutil.copy(trial_site.__file__, folder / "sitecustomize.py")
     prefix = os.path.realpath(sys.prefix)
     plan = {"folder": str(folder), "prefix": prefix, "doctor": os.getpid(), "timeout_s": trial.timeout_s}
@@ -86,7 +88,11 @@ def _variables_for_site(trial: Trial, folder: Path) -> dict[str, str]:
 
 
 def _run_until_start(trial: Trial, folder: Path, environment: Mapping[str, str]) -> Start | None:
-    """Return None for a Python script that ends before: it may need torchrun's variables."""
+    """Run the command until it calls torchrun or begins to train, then end it, and return what it was starting.
+
+    The result is None for a Python script that ends before: it may need torchrun's variables. Any other command that
+    doesn't come that far raises ConfigError.
+    """
     program = trial.words[0]
     found = folder / trial_site.START_FILE
     log_file = folder / "output.log"
@@ -143,6 +149,7 @@ def _as_changed(given: Mapping[str, str], found: Mapping[str, str], site: str) -
 
 @contextlib.contextmanager
 def _variables(environment: Mapping[str, str]) -> Iterator[None]:
+    """Replace all of `os.environ` by `environment` within the block."""
     before = dict(os.environ)
     os.environ.clear()
     os.environ.update(environment)

@@ -1,4 +1,4 @@
-"""Whether a script trains under elaswave what it trains under torchrun, and what can't be told (pure)."""
+"""Compares what a script trains under elaswave and under torchrun, and says what can't be compared (pure)."""
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -27,6 +27,8 @@ Pick = Callable[[Training], Series]
 
 @dataclass(frozen=True, slots=True)
 class Row:
+    """One row of the doctor's table: a subject, its value under torchrun (`stock`) and under elaswave (`ours`)."""
+
     what: str
     stock: str
     ours: str
@@ -37,7 +39,10 @@ class Row:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Trainings:
-    """A further run of either kind tells what the script itself leaves to chance."""
+    """The trainings to compare: under torchrun (`stock`) and under elaswave (`ours`).
+
+    A further run of either kind tells what the script itself leaves to chance.
+    """
 
     stock: Training
     ours: Training
@@ -56,7 +61,7 @@ class Trainings:
 
     @property
     def excuse(self) -> str:
-        """For small differences; empty if there is none."""
+        """The reason why small differences between the runs are to be expected; empty if there is none."""
         if self.has_unseeded_model:
             return "the model has no seed"
         if self.stock.draws or (self.stock_again is not None and not self.is_repeatable):
@@ -65,7 +70,10 @@ class Trainings:
 
 
 def needs_second_stock_run(stock: Training, ours: Training) -> bool:
-    """Other first weights may also be the same ones in other shards."""
+    """Return whether the runs differ, so that a second run under torchrun must show what is left to chance.
+
+    Different first weights count as a difference, though they may be the same weights in other shards.
+    """
     rows = _rows_of_values(Trainings(stock=stock, ours=ours))
     return stock.first_weights != ours.first_weights or any(row.is_problem for row in rows)
 
@@ -85,6 +93,7 @@ def _rows_of_values(runs: Trainings) -> Iterator[Row]:
 
 
 def _number_of_updates(stock: Training, ours: Training) -> Row:
+    """Compare the numbers of updates: as counted if a run has ended, or else as planned."""
     what = "number of updates"
     counts = stock.final_updates, ours.final_updates
     if counts != (None, None):
@@ -112,7 +121,7 @@ def _loss_of(name: str, training: Training) -> Series:
 
 
 def _evaluations(runs: Trainings) -> Iterator[tuple[str, Row]]:
-    """Each on its own."""
+    """Yield a name and a comparison row for each evaluated number, at each step on its own."""
     for name, series in runs.stock.evaluations.items():
         for step in series:
             row = _compared_report(runs, partial(_evaluation_of, name, step), runs.excuse, has_steps=False)
@@ -125,7 +134,10 @@ def _evaluation_of(name: str, step: int, training: Training) -> Series:
 
 
 def _gravest(what: str, rows: Mapping[str, Row], without_rows: str) -> Row:
-    """One row for many numbers, by their names."""
+    """Sum up the rows of many named numbers in one row, which shows the gravest result.
+
+    Without any rows, its remark is `without_rows`.
+    """
     if not rows:
         return Row(what, "-", "-", without_rows, is_compared=False)
     name, row = min(rows.items(), key=lambda item: _harmlessness(item[1]))
@@ -139,7 +151,10 @@ def _harmlessness(row: Row) -> tuple[bool, bool, bool]:
 
 
 def _compared_report(runs: Trainings, pick: Pick, excuse: str, *, has_steps: bool = True) -> Row:
-    """A number that the script has chosen may be anything, such as a time or the share of rare hits."""
+    """Compare a number that the script reports, and call it not comparable if chance may explain a difference.
+
+    A number that the script has chosen may be anything, such as a time or the share of rare hits.
+    """
     stock = pick(runs.stock)
     row = _compared(runs, pick, excuse, has_steps=has_steps)
     if not row.is_problem or not _has_finite_counterparts(stock, pick(runs.ours)):
@@ -152,7 +167,10 @@ def _compared_report(runs: Trainings, pick: Pick, excuse: str, *, has_steps: boo
 
 
 def _compared(runs: Trainings, pick: Pick, excuse: str, *, has_steps: bool = True) -> Row:
-    """Other samples and other dropout change each step, but the mean of all far less than a wrong scale does."""
+    """Compare a series step by step or, if it differs and there is an `excuse`, by its mean.
+
+    Other samples and other dropout change each step, but change the mean of all steps far less than a wrong scale does.
+    """
     stock = pick(runs.stock)
     ours = pick(runs.ours)
     row = _step_by_step(stock, ours, TOLERANCE, has_steps=has_steps)
@@ -171,7 +189,10 @@ def _compared(runs: Trainings, pick: Pick, excuse: str, *, has_steps: bool = Tru
 
 
 def _is_steady(runs: Trainings, pick: Pick) -> bool:
-    """Whether other first weights hardly change the mean. One pair of runs would too often agree by chance."""
+    """Return whether other first weights hardly change a series' mean, both under torchrun and under elaswave.
+
+    One pair of runs would too often agree by chance.
+    """
     for run, again in ((runs.stock, runs.stock_again), (runs.ours, runs.ours_again)):
         if again is None or not (steps := _common_steps(pick(run), pick(again))):
             return False
@@ -185,7 +206,7 @@ def _not_comparable(row: Row, why: str) -> Row:
 
 
 def _step_by_step(stock: Series, ours: Series, tolerance: float, *, has_steps: bool = True) -> Row:
-    """Shows the first step that differs, or else the last one."""
+    """Compare two series in their common steps. The row shows the first step that differs, or else the last one."""
     steps = _common_steps(stock, ours)
     if not steps:
         return Row("", f"{stock[min(stock)]:.3g}", "-", "DIFFERS, as only torchrun has it", is_problem=True)

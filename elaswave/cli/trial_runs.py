@@ -55,6 +55,8 @@ EXIT_S = 60.0  # for the workers of a run, whose GPUs the next run needs
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TrialRun:
+    """The result of one trial run: what it has trained, its events and output, and how far it has come."""
+
     training: Training | None  # None without two steps of an optimizer
     history: History
     output: str
@@ -67,6 +69,8 @@ class TrialRun:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Trial:
+    """A script to try, with the methods that run its first steps under torchrun and under elaswave."""
+
     words: Sequence[str]  # the script and its arguments
     workers: int
     folder: Path
@@ -106,12 +110,16 @@ class Trial:
         return {**self._variables_for_cpus(), **os.environ, **self._own_variables()}
 
     def end_processes(self, launcher: subprocess.Popen[bytes]) -> None:
+        """Kill the launcher and all processes that this trial has started, except the fork server."""
         _end_processes_with(f"{OWNER_VARIABLE}={self.folder}", None if self.server is None else self.server.pid)
         launcher.kill()
         launcher.wait()
 
     def under_torchrun(self, name: str = "torchrun") -> TrialRun:
-        """Run it with new interpreters, which shows a script that trains differently in a fork."""
+        """Run the script under plain torchrun.
+
+        Its workers are new interpreters, which exposes a script that trains differently in a fork.
+        """
         options = [f"--nproc-per-node={self.workers}", "--master-addr=127.0.0.1", f"--master-port={free_port()}"]
         options.append("--rdzv-backend=static")  # whatever PET_RDZV_BACKEND says
         command = [TORCHRUN_MODULE, *options, "-m", "--", started_script.__name__, *self.words]
@@ -129,14 +137,17 @@ class Trial:
         return self._run_job(replace(self._plan("killed"), kill=kill))
 
     def with_kill_of_main(self, kill: Kill) -> TrialRun:
-        """Let the others wait for the replacement, as they might do the few steps before it has started."""
+        """Run the script under elaswave, with the main worker killed.
+
+        The others wait for the replacement, as they might otherwise do the few steps before it has started.
+        """
         return self._run_job(replace(self._plan("main-killed"), kill=kill), f"--elasticity.min_workers={self.workers}")
 
     def _plan(self, name: str) -> TrialPlan:
         return TrialPlan(folder=str(self.folder / name), timeout_s=self.timeout_s)
 
     def _run_job(self, plan: TrialPlan, setting: str = "") -> TrialRun:
-        """Start the agent that `elaswave run` would start."""
+        """Run the script with the agent that `elaswave run` would start, and return the result."""
         with self.sandbox(Path(plan.folder)) as sandbox:
             folder = run_folder.create(Path(plan.folder), "trial", option="--runs")
             variables = job_variables(folder, spares=0, faults=None)
@@ -164,7 +175,10 @@ class Trial:
         return variables | OFFLINE_TRACKERS | variables_on_one_machine()
 
     def _variables_for_cpus(self) -> dict[str, str]:
-        """Unless they are told, frameworks leave each process on a CPU alone. So they do after a fallback."""
+        """Return the variables that make frameworks train across processes on CPUs; none with an accelerator.
+
+        Unless they are told, frameworks let each process on a CPU train alone. They also do so after a fallback.
+        """
         if torch.accelerator.is_available():
             return {}
         return {"ACCELERATE_USE_CPU": "1", "PL_TRAINER_DEVICES": str(self.workers)}
@@ -193,6 +207,7 @@ class Trial:
         )
 
     def _wait(self, launcher: subprocess.Popen[bytes], plan: TrialPlan) -> str:
+        """Wait until a run has done what its plan asks, and return its problem, or an empty text if it has none."""
         folder = Path(plan.folder)
         deadline = Deadline(self.timeout_s)
         search: Deadline | None = None
@@ -243,6 +258,7 @@ def further_failure(history: History, output: str) -> str:
 
 
 def _past_compared_updates(measurements: Sequence[Measurement]) -> set[int]:
+    """Return the pids of the processes that have done all `STEPS` compared updates."""
     return {measurement.pid for measurement in measurements if measurement.step >= STEPS}
 
 
@@ -259,13 +275,17 @@ def _history(folder: Path) -> History:
 
 
 def _datasets_cache() -> str:
-    """It stays writable, so that data are prepared once."""
+    """Return the cache folder of Hugging Face's datasets. It stays writable, so that data are prepared only once."""
     caches = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
     return os.environ.get("HF_DATASETS_CACHE") or f"{os.environ.get('HF_HOME') or f'{caches}/huggingface'}/datasets"
 
 
 def _end_processes_with(variable: str, spared_group: int | None = None) -> None:
-    """All that a run has started, in whichever session: a process that outlived the sandbox would write real files."""
+    """Kill all processes whose environment has `variable`, a `NAME=value`, and wait for their end.
+
+    That is all that a run has started, in whichever session: a process that outlived the write sandbox would write real
+    files. The process group `spared_group` is left alone.
+    """
     deadline = Deadline(EXIT_S)
     processes = {}
     for path in Path("/proc").glob("[0-9]*"):

@@ -1,4 +1,4 @@
-"""What the runs of `elaswave doctor SCRIPT` say about the script (pure)."""
+"""Builds the table rows that say what the runs of `elaswave doctor SCRIPT` have shown about the script (pure)."""
 
 import re
 from collections.abc import Iterator, Sequence
@@ -19,7 +19,10 @@ FALLBACK_SIGNS = (AGAIN, "not elastic", " processes: ")  # in the lines with whi
 
 
 def why_not_elastic(run: TrialRun) -> str:
-    """The events decide; the output only has the words for the reason."""
+    """Return why a run wasn't elastic, or an empty text if it was.
+
+    The events decide; the output only supplies the words for the reason.
+    """
     if run.history.commits and run.history.run.script is None:
         return ""
     lines = (line.partition("elaswave: ")[2] for line in run.output.splitlines())
@@ -28,7 +31,10 @@ def why_not_elastic(run: TrialRun) -> str:
 
 
 def describe_failure(problem: str, output: str) -> str:
-    """With the error of the first traceback, which later ones follow from; or else with the last line."""
+    """Describe a run's problem, with the error of the output's first traceback, or else with its last line.
+
+    Later tracebacks follow from the first.
+    """
     _, has_trace, trace = output.partition("Traceback (most recent call last):\n")
     lines = [re.sub(r"^\[rank\d+\]: ", "", line) for line in trace.splitlines()]
     errors = [line for line in lines if re.match(r"[\w.]+(: |$)", line)] if has_trace else output.splitlines()[-1:]
@@ -50,7 +56,7 @@ def fast_row(stock: Training | None, fast: Training) -> Row:
 
 
 def uncompared_rows(ours: Training) -> Iterator[Row]:
-    """Without a run under torchrun."""
+    """Yield the last learning rate and update size under elaswave, for a script without a run under torchrun."""
     last_step = max(ours.updates)
     yield Row("learning rate", "-", f"{ours.rates[last_step]:.3g}")
     yield Row("size of an update", "-", f"{ours.updates[last_step]:.3g}")
@@ -70,7 +76,10 @@ def cost_rows(stock: Training | None, ours: Training, fast: Training | None) -> 
 
 
 def step_to_kill(committed: Sequence[int]) -> int:
-    """As far into the trial as `KILLED_STEP` is into `STEPS`, also if the job commits several steps for an update."""
+    """Choose the committed step that is as far into the trial as `KILLED_STEP` is into `STEPS`.
+
+    That also holds if the job commits several steps for an update.
+    """
     return committed[: max(KILLED_STEP, len(committed) * KILLED_STEP // STEPS)][-1]
 
 
@@ -92,6 +101,7 @@ def checkpoint_to_follow(healthy: TrialRun) -> Milestone | None:
 
 
 def kill_of_main(healthy: TrialRun) -> Kill:
+    """Plan a kill of the main worker shortly after a checkpoint of the script, or an early kill if there is none."""
     kill = early_kill(healthy, 0)
     if (checkpoint := checkpoint_to_follow(healthy)) is None:
         return kill
@@ -124,6 +134,7 @@ def main_worker_row(healthy: TrialRun, killed: TrialRun, kill: Kill) -> Row:
 
 
 def _problem_after(kill: Kill, healthy: TrialRun, killed: TrialRun) -> str:
+    """Return what has gone wrong after a kill, compared with the healthy run, or an empty text if nothing has."""
     if line := further_failure(killed.history, killed.output):
         return line
     if killed.problem:
@@ -178,6 +189,7 @@ def conclusion(rows: Sequence[Row], logs: str) -> str:
 
 
 def failure_rows(healthy: TrialRun, killed: TrialRun, killed_step: int) -> Iterator[Row]:
+    """Yield the rows for the run with a kill: the time to recover, and whether the result is bitwise identical."""
     if line := further_failure(killed.history, killed.output):
         yield Row("time to recover", "", "-", line, is_problem=True)
         return

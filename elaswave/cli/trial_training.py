@@ -1,4 +1,4 @@
-"""What one run of `elaswave doctor SCRIPT` has trained, summed up over its processes (pure)."""
+"""Sums up what one run of `elaswave doctor SCRIPT` has trained, over all its processes (pure)."""
 
 import math
 from bisect import bisect_right
@@ -35,7 +35,10 @@ class Training:
 def training_of(
     measurements: Sequence[Measurement], observations: Sequence[Observation], *, has_ended: bool
 ) -> Training | None:
-    """After a fallback, that of the second start. Optimizers that only try a few steps don't count."""
+    """Sum up the measurements and observations of a run's processes. Return None without any measured step.
+
+    After a fallback, only the second start counts. Optimizers that only try a few steps don't count.
+    """
     measurements, observations = _of_compared_updates(measurements, observations)
     lengths = Counter((entry.pid, entry.series) for entry in measurements)
     lasting = [entry for entry in measurements if 2 * lengths[entry.pid, entry.series] > max(lengths.values())]
@@ -87,7 +90,10 @@ def _root_mean_square(entries: Sequence[Measurement]) -> float:
 
 
 def _with_steps(observations: Sequence[Observation], counted: Sequence[Measurement]) -> list[Observation]:
-    """Those of the counted processes. A loss that is given to `backward` belongs to the next step of the optimizer."""
+    """Return the observations of the counted processes, each with the optimizer step that it belongs to.
+
+    A loss that is given to `backward` belongs to the next step of the optimizer.
+    """
     by_series = defaultdict[tuple[int, int], list[Measurement]](list)
     for entry in counted:
         by_series[entry.pid, entry.series].append(entry)
@@ -105,7 +111,7 @@ def _with_steps(observations: Sequence[Observation], counted: Sequence[Measureme
 
 
 def _without_repeats(losses: Sequence[Observation]) -> list[Observation]:
-    """An elastic job computes some batches twice, with the same bits."""
+    """Drop repeated losses: an elastic job computes some batches twice, with the same bits."""
     return [*{(entry.pid, entry.name, entry.step, entry.value): entry for entry in losses}.values()]
 
 
@@ -130,7 +136,7 @@ def _series_by_name(observations: Sequence[Observation]) -> dict[str, Series]:
 
 
 def _combined(entries: Sequence[Observation]) -> float:
-    """The mean over all elements, however they were batched; counts are added up."""
+    """Return the mean over all elements of the observations, however they were batched. Counts are added up."""
     elements = sum(entry.elements for entry in entries)
     if not elements:
         return sum(entry.value for entry in entries)
