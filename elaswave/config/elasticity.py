@@ -22,7 +22,11 @@ class Transport(StrEnum):
 
 
 class Collectives(StrEnum):
-    """`links`: the permanent connections between workers, which take over from a process group after a failure."""
+    """The collective backend.
+
+    `links` is the built-in transport: the permanent connections between workers, which take over from a process group
+    after a failure.
+    """
 
     AUTO = "auto"
     LINKS = "links"

@@ -13,7 +13,7 @@ SETTINGS_VARIABLE = "ELASWAVE_SETTINGS"
 
 
 class Given(NamedTuple):
-    """A setting on a command line; `positions`: of its one or two words there."""
+    """A setting on a command line. `positions` are the indices of its one or two words there."""
 
     key: str
     value: str
@@ -30,7 +30,7 @@ class Given(NamedTuple):
 
 @dataclass(slots=True)
 class LoadedSettings:
-    """What this process has asked `load` for."""
+    """A record of whether this process has called `load`, and with which overrides."""
 
     was_called: bool = False
     overrides: set[tuple[str, str]] = field(default_factory=set)  # keys and values
@@ -46,7 +46,7 @@ def is_setting(key: str) -> bool:
 
 
 def settings_among(words: Sequence[str]) -> Iterator[Given]:
-    """Those of some arguments that have the name of a setting; one without a value has an empty one."""
+    """Yield the settings among the words of a command line. A setting without a value gets an empty one."""
     for position, word in enumerate(words):
         name, has_value, value = word.partition("=")
         key = name.removeprefix("--").replace("-", "_")
@@ -60,7 +60,10 @@ def settings_among(words: Sequence[str]) -> Iterator[Given]:
 
 
 def given_to_launcher(environ: Mapping[str, str]) -> list[Given]:
-    """In order, so that a later one wins; raises ConfigError for a word that is no setting."""
+    """Return the settings in `ELASWAVE_SETTINGS` in order, so that a later one wins.
+
+    Raises ConfigError for a word that is no setting.
+    """
     text = environ.get(SETTINGS_VARIABLE, "")
     try:
         words = shlex.split(text)
@@ -75,5 +78,8 @@ def given_to_launcher(environ: Mapping[str, str]) -> list[Given]:
 
 
 def launcher_overrides(environ: Mapping[str, str]) -> list[str]:
-    """The words for a script's config; without `[elasticity]`, on which the agent acts, and which it passes on."""
+    """Return the launcher's settings as overrides for a script's config.
+
+    `[elasticity]` is left out: the agent acts on that section, and passes it on.
+    """
     return [given.word for given in given_to_launcher(environ) if given.section != "elasticity"]

@@ -154,7 +154,7 @@ class Dvfs(Section):
 
     @model_validator(mode="after")
     def _check_order(self) -> Self:
-        """Clocks in ascending order; those that are 0 are known only once the device is."""
+        """Raise ConfigError unless the clocks ascend. Clocks of 0 are skipped, as they depend on the device."""
         clocks = [(key, getattr(self, key)) for key in ("min_mhz", "nominal_mhz", "max_mhz")]
         for (key, mhz), (above, limit) in pairwise([(key, mhz) for key, mhz in clocks if mhz]):
             if mhz > limit:

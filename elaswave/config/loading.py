@@ -99,7 +99,10 @@ def check_overrides(overrides: Sequence[str]) -> None:
 
 
 def load_command(argv: Sequence[str], program: str) -> Config:
-    """The config of `--config FILE [--section.key value ...]`; without a file, prints the usage and exits with 2."""
+    """Load the config that `--config FILE [--section.key value ...]` describes.
+
+    Without a file, this prints the usage and exits with 2.
+    """
     parser = argparse.ArgumentParser(prog=program, allow_abbrev=False)
     parser.add_argument("--config", required=True, metavar="FILE", help="TOML file")
     arguments, overrides = parser.parse_known_args(argv)
@@ -130,7 +133,7 @@ def read_toml(path: Path, option: str) -> dict[str, Any]:
 
 
 def _line_of(text: str, error: str) -> str:
-    """The line that a TOML error names, with a hint if a typographic character stands there."""
+    """Quote the line that a TOML error names, with a hint if a typographic character stands there."""
     position = re.search(r"at line (\d+), column (\d+)", error)
     if position is None:
         return ""
@@ -142,7 +145,7 @@ def _line_of(text: str, error: str) -> str:
 
 
 def setting_names() -> list[str]:
-    """All settings as `section.key`, and the sections."""
+    """Return the names of all sections, and of all settings as `section.key`."""
     sections = Config.model_fields
     return [*sections, *(f"{name}.{key}" for name, field in sections.items() for key in field.default.model_fields)]
 
@@ -178,7 +181,7 @@ def apply_overrides(values: Mapping[str, Any], overrides: Sequence[str]) -> dict
 
 
 def _is_list(section: str, key: str) -> bool:
-    """Whether a setting is a list, which the command line takes as `a,b` or as a TOML list."""
+    """Return whether a setting is a list, which the command line takes as `a,b` or as a TOML list."""
     section_field = Config.model_fields.get(section)
     field = section_field.default.__class__.model_fields.get(key) if section_field else None
     return field is not None and get_origin(field.annotation) is tuple
@@ -219,7 +222,10 @@ def _known_keys(location: tuple[int | str, ...]) -> str:
 
 
 def settings_in(config: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
-    """Settings of a run by section, with the former behaviour for those that are newer than the run."""
+    """Return all settings of a run's stored config, by section.
+
+    A setting that is newer than the run gets the value that matches the former behaviour.
+    """
     default = Config().model_dump(mode="json")
     return {
         section: default[section] | FORMER_DEFAULTS.get(section, {}) | dict(config.get(section) or {})

@@ -41,13 +41,17 @@ class Checkpoint(Section):
 
     @model_validator(mode="after")
     def _follow_explicit_zero(self) -> Self:
+        """Turn `save_last` off if the user has set `every_steps` to 0, and has not set `save_last`."""
         if not self.every_steps and self.model_fields_set & {"every_steps", "save_last"} == {"every_steps"}:
             self.__dict__["save_last"] = False  # remains a default: not added to the fields that were set
         return self
 
     @property
     def num_older(self) -> int:
-        """Who has said how many checkpoints there is room for gets no further ones unasked."""
+        """The number of older checkpoints to keep for a rollback: `keep_older`, or 0 if only `keep` was set.
+
+        A user who has said how many checkpoints there is room for gets no further ones unasked.
+        """
         is_wanted = "keep_older" in self.model_fields_set or "keep" not in self.model_fields_set
         return self.keep_older if is_wanted else 0
 
@@ -95,6 +99,7 @@ class Config(Section):
 
     @model_validator(mode="after")
     def _check_sections(self) -> Self:
+        """Check the rules between sections, and shorten a default warm-up that is longer than the run."""
         steps = self.training.steps  # no task may begin or end after the last one
         if self.data.switches and self.data.switches[-1].step > steps:
             remedy = f"begins after the last step; raise training.steps = {steps}"
