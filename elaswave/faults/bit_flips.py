@@ -23,7 +23,10 @@ class Region(NamedTuple):
 
 
 def flip(member: Member, fault: Flip, salt: str) -> Harm | None:
-    """Choose the bit by seed and `salt`; None without such memory yet. Raises PeerLost if a copy on its way is lost."""
+    """Choose a bit of the worker's memory by the fault's seed and `salt`, and return the harm that flips it.
+
+    The result is None while the worker has no such memory. Raises PeerLost if a snapshot on its way is lost.
+    """
     from elaswave.engines.layers.engine import LayersEngine
 
     if not isinstance(member.engine, LayersEngine):
@@ -63,6 +66,7 @@ def _regions(job: "LayersEngine", fault: Flip) -> list[Region]:
 
 
 def _shards(job: "LayersEngine") -> list[Region]:
+    """Return the newest version of the worker's own optimizer shard as a region; none before it has one."""
     from elaswave.state.zero.optimizer import DeviceOptimizer
 
     for held in job.state.kept_shards():
@@ -77,7 +81,9 @@ def _shards(job: "LayersEngine") -> list[Region]:
 
 
 def _copies(job: "LayersEngine") -> list[Region]:
-    """Of the newest layout that has any; one that is being received is waited for, so that a flip has one outcome.
+    """Return this worker's snapshots of other shards as regions, from the newest layout that has any.
+
+    A snapshot that is being received is waited for, so that a flip has one outcome.
 
     Copies of a new layout are not waited for: others send them when they have their own shards, which may be after a
     reduction that waits for this worker.

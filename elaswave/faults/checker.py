@@ -74,6 +74,7 @@ def _count(items: Sized, noun: str, plural: str = "") -> str:
 
 
 def digests(folder: str | Path) -> dict[int, str]:
+    """Return the state digest of each committed step of a run, for use as a `reference`."""
     return {event["step"]: event["digest"] for event in read_record(Path(folder)).trusted_commits}
 
 
@@ -82,6 +83,7 @@ def violations(verdicts: Sequence[RuleVerdict]) -> list[str]:
 
 
 def _ledger(record: RunRecord) -> Iterator[str]:
+    """Yield the violations of the rule that every micro-batch of every step counts once, and no commit is lost."""
     commits = record.commits
     yield from _missing_steps(record, sorted({event["step"] for event in commits}))
     ballots: dict[tuple[int, int], dict[str, Event]] = {}
@@ -109,12 +111,12 @@ def _missing_steps(record: RunRecord, steps: Sequence[int]) -> Iterator[str]:
 
 
 def _steps_after_loading(record: RunRecord) -> set[int]:
-    """Those that follow a checkpoint which the script has loaded itself."""
+    """Return the steps that follow a checkpoint which the script has loaded itself."""
     return {event["step"] for event in record.commits if event.get("loaded")}
 
 
 def _miscounted(ballots: Sequence[Event], num_micro_batches: int, num_layers: int) -> Iterator[str]:
-    """Losses, and gradients of layers, that a step's sums lack or contain repeatedly."""
+    """Yield a message for each loss, and for the gradients of layers, that a step's sums lack or contain repeatedly."""
     losses = Counter(micro_batch for ballot in ballots for micro_batch in ballot["losses"])
     gradients = Counter(
         (micro_batch, layer)
@@ -132,7 +134,10 @@ def _miscounted(ballots: Sequence[Event], num_micro_batches: int, num_layers: in
 
 
 def _lost_commits(record: RunRecord) -> Iterator[str]:
-    """A worker commits every step in order, and a recovery takes back at most one step."""
+    """Yield the violations of the rule that a worker commits every step in order.
+
+    A recovery may take back at most one step.
+    """
     loaded = _steps_after_loading(record)
     newest: dict[int, int] = {}
     for event in record.commits:
@@ -160,13 +165,23 @@ def _lost_commits(record: RunRecord) -> Iterator[str]:
 
 
 def _is_starting_again(record: RunRecord, recovery: Event) -> bool:
-    """Whether a worker that resumes or goes back enters its first view, where it has not read the checkpoint yet."""
+    """Return whether a recovery is the first view of a worker that resumes or goes back to a checkpoint.
+
+    In that view, the worker has not read the checkpoint yet.
+    """
     goes_back = any(back["epoch"] < recovery["epoch"] for back in record.all(Kind.WENT_BACK))
     return recovery["step"] == 0 and (goes_back or bool(record.settings.checkpoint.resume))
 
 
 def _digests(record: RunRecord, reference: Mapping[int, str] | None) -> Iterator[str]:
-    """With exact numerics, every execution of a step has the same bits on every worker."""
+    """Yield a message for each step in which workers differ in digest or loss, or differ from the reference.
+
+    With exact numerics, every execution of a step has the same bits on every worker. Without a reference, steps that a
+    faulty worker may have corrupted are reported, too.
+
+    With exact numerics, every execution of a step has the same bits on every worker. Without a reference, steps that a
+    faulty worker may have corrupted are reported, too.
+    """
     exact = record.settings.training.numerics != "fast"
     workers_by_bits: dict[tuple[int, int], dict[tuple[str, str], str]] = {}
     for event in record.all(Kind.REVIEWED):
@@ -185,7 +200,7 @@ def _digests(record: RunRecord, reference: Mapping[int, str] | None) -> Iterator
 
 
 def _survivors(record: RunRecord) -> Iterator[str]:
-    """A worker id belongs to one process with one memory, from its first view to its last."""
+    """Yield the violations of the rule that a worker keeps its rank, process and memory in all its views."""
     ranks: dict[str, tuple[int, int]] = {}
     for epoch, published in record.views.items():
         for rank, worker_id, pid in published[0]["members"]:
@@ -205,7 +220,7 @@ def _survivors(record: RunRecord) -> Iterator[str]:
 
 
 def _views(record: RunRecord) -> Iterator[str]:
-    """Workers continue together only in views that follow from one another."""
+    """Yield the violations of the rule that workers continue together only in views that follow from one another."""
     follows = {epoch: published[0]["follows"] for epoch, published in record.views.items()}
     members = {epoch: _worker_ids(published[0]) for epoch, published in record.views.items()}
     for epoch, published in record.views.items():
@@ -231,6 +246,7 @@ def _worker_ids(view: Event) -> set[str]:
 
 
 def _branches(lived: Sequence[int], follows: Mapping[int, int]) -> Iterator[str]:
+    """Yield a message for each view with commits (`lived`) that doesn't descend from the previous such view."""
     for earlier, later in pairwise(epoch for epoch in lived if epoch in follows):
         at = later
         while at > earlier:
@@ -240,6 +256,7 @@ def _branches(lived: Sequence[int], follows: Mapping[int, int]) -> Iterator[str]
 
 
 def _primaries(record: RunRecord) -> Iterator[str]:
+    """Yield the violations of the rule that one primary leads at a time: a view published twice, or an older term."""
     for epoch, published in record.views.items():
         if len(published) > 1:
             nodes = ", ".join(str(view["node_id"]) for view in published)
@@ -252,7 +269,7 @@ def _primaries(record: RunRecord) -> Iterator[str]:
 
 
 def _deadlines(record: RunRecord) -> Iterator[str]:
-    """Every member writes events in time: no wait is longer than its limit."""
+    """Yield the violations of the rule that no wait is longer than its limit, judged by gaps in members' events."""
     elastic = record.settings.elasticity
     operation_s = elastic.collective_timeout_s
     recovery_s = operation_s + elastic.wait_for_workers_s + elastic.start_timeout_s

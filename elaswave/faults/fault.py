@@ -1,4 +1,4 @@
-"""What all faults of a scenario have in common: whom they hit, and when. `kinds` defines what they do."""
+"""The base of all faults of a scenario, which says whom they hit, and when. `kinds` defines what they do."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -33,7 +33,7 @@ MISSING_POINTS: dict[str, tuple[str, ...]] = {
 
 
 class Victim(StrEnum):
-    """Which process is hit when a worker is chosen."""
+    """The kind of process that a fault hits when a worker is chosen."""
 
     WORKER = "worker"
     AGENT = "agent"  # of the worker's node: its workers die with it
@@ -50,7 +50,7 @@ class Process:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Worker:
-    """The victim, as a fault sees it that the worker injects into itself."""
+    """The victim of a fault that a worker injects into itself, as the fault sees it."""
 
     job: "Member"
     name: str  # unique name of the fault in this run, and the rank; seeds random choices
@@ -59,12 +59,16 @@ class Worker:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Harm:
+    """The action that a victim is about to do to itself, with further fields for the fault's event."""
+
     do: Callable[[], None]  # does it; the event is written before
     fields: HarmFields = field(default_factory=HarmFields)  # added to the event
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
+    """The sizes and abilities of a job, against which the faults of a scenario are checked."""
+
     workers: int  # number at the start, or now
     agents: int  # of torchrun
     hosts: int  # with a network of their own; 0 if the job uses the network of this machine
@@ -85,7 +89,7 @@ def _known_kind(what: str) -> str:
 
 
 class Fault(Section):
-    """Whom a fault hits, and when.
+    """One fault of a scenario: whom it hits, and when.
 
     With a `phase`, the victim does it to itself at exactly that point. Without one, it is done from outside, once the
     step before `step` is committed; see `awaited_in_step`.
@@ -153,7 +157,7 @@ class Fault(Section):
     """Whether an agent that is hit is lost."""
 
     def in_worker(self, worker: Worker) -> Harm | None:
-        """What the victim does to itself at `phase`; None if that is not possible yet."""
+        """Return the harm that the victim does to itself at `phase`, or None if that is not possible yet."""
         raise NotImplementedError
 
     @classmethod
@@ -162,31 +166,34 @@ class Fault(Section):
         raise NotImplementedError
 
     def from_outside(self, run_folder: Path, victims: Sequence[Process]) -> Undo:
-        """Do it to a running job from another process, and return what ends it."""
+        """Inject the fault into a running job from another process, and return the function that ends it."""
         raise NotImplementedError
 
     def undo_for(self, victims: Sequence[Process]) -> Undo | None:
-        """Ends what a victim has done to itself, if it cannot do so; called after `lasts_s`."""
+        """Return the function that ends what a victim has done to itself and cannot undo, or else None.
+
+        That function is called after `lasts_s`.
+        """
         return None
 
     @property
     def hits(self) -> Victim:
-        """The process that it is done to from outside."""
+        """The kind of process that the fault hits when it is injected from outside."""
         return self.victim
 
     @property
     def lasts_s(self) -> float | None:
-        """Seconds until it is undone from outside; infinity: at the end of the job; None: never."""
+        """The seconds until the fault is undone from outside; infinity: at the end of the job; None: never."""
         return None
 
     def refusals(self) -> Iterator[Refusal]:
-        """Keys that make no sense in any job, each with the remedy."""
+        """Yield the keys of this fault that make no sense in any job, each with the remedy."""
         yield from self._victim_refusals()
         yield from self._point_refusals()
         yield from self._timing_refusals()
 
     def refusals_for(self, job: Limits) -> Iterator[Refusal]:
-        """Keys that this job cannot satisfy, each with the remedy."""
+        """Yield the keys of this fault that the given job cannot satisfy, each with the remedy."""
         yield from beyond("ranks", max(self.ranks, default=0) if not self.newcomer else None, job.workers, "workers")
         yield from beyond("holder", self.holder, job.workers, "workers")
         if self.random is not None and self.random > job.workers:
@@ -203,7 +210,10 @@ class Fault(Section):
             yield "what", "would end the job with its only agent: launch with --agents 2 or more"
 
     def refusals_for_engine(self, model_name: str) -> Iterator[Refusal]:
-        """The part of `refusals_for` that the launcher of a script can't know: only the script chooses an engine."""
+        """Yield a refusal if the job's engine never reaches this fault's `phase`.
+
+        The launcher of a script can't check this part of `refusals_for`, as only the script chooses an engine.
+        """
         missing = MISSING_POINTS.get(model_name, ())
         if self.phase in missing:
             points = ", ".join(point for point in POINTS if point not in missing)
@@ -213,7 +223,7 @@ class Fault(Section):
 
     @property
     def inside(self) -> bool:
-        """The victim does it to itself."""
+        """Whether the victim injects the fault into itself."""
         return self.phase is not None or not self._defines("from_outside")
 
     @property
@@ -222,16 +232,19 @@ class Fault(Section):
 
     @property
     def timed(self) -> bool:
-        """The time depends on events of the job, which are watched from outside."""
+        """Whether the fault waits for an event or repeats, so that its time is decided by watching from outside."""
         return self.after is not None or self.repeated
 
     @property
     def awaited_in_step(self) -> int | None:
-        """The step that its victims don't finish before it has come from outside; None if it has no fixed step."""
+        """The step that the victims don't finish until the fault has come from outside; None without a fixed step."""
         return None if self.inside or self.timed or self.delay_s else self.spare_by or self.step
 
     def for_unedited_script(self) -> Self | None:
-        """The same from outside, as the steps of such a script have no phases; None if that is not possible."""
+        """Return this fault as one that is injected from outside, or None if that is not possible.
+
+        An unedited script needs that form, as its steps have no phases.
+        """
         if self.phase is None:
             return None if self.inside else self
         if self.phase not in list(StepPart) or not self._defines("from_outside"):
@@ -239,15 +252,15 @@ class Fault(Section):
         return self.model_copy(update={"phase": None, "micro_batch": None, "nth": self.nth if self.after else 1})
 
     def lasts_in(self, step: int) -> bool:
-        """Whether it is one of those that last for whole steps, and `step` is among them."""
+        """Return whether this fault lasts for whole steps, and `step` is among them."""
         return self._defines("in_steps") and self._in_time(step)
 
     def acts_in(self, step: int) -> bool:
-        """Whether a victim may do it to itself at some point of `step`; see `own_point`."""
+        """Return whether a victim may inject this fault into itself at some point of `step`; see `own_point`."""
         return self._defines("in_worker") and (self.newcomer or self._in_time(step))
 
     def own_point(self, step: int, point: str, nth: int = 1, *, newcomer: bool = False) -> bool:
-        """Whether a victim acts when it reaches `point` of `step` for the `nth` time.
+        """Return whether a victim acts when it reaches `point` of `step` for the `nth` time.
 
         Args:
             newcomer: it joined a running job; until its first recovery is complete, it counts from step 1.
@@ -266,21 +279,22 @@ class Fault(Section):
         phase: str | None = None,
         **more: Unpack[HarmFields],
     ) -> None:
-        """Write the event that tells whom it hits, and where."""
+        """Write the event that tells whom the fault hits, and where."""
         fields = {"what": self.what, "name": name, "target_rank": rank, "target_pid": pid, "more": self.extra_fields()}
         recorder.emit(event_fields.FaultInjected, step=step, phase=phase, **fields, **more)
 
     def extra_fields(self) -> dict[str, object]:
-        """Fields of the scenario that the event has in `more`: all but who was meant, and when."""
+        """Return the fault's keys for the field `more` of its event: all but those that say who was meant, and when."""
         return self.model_dump(mode="json", exclude_defaults=True, exclude=_NOT_IN_EXTRA_FIELDS)
 
     @classmethod
     def own_keys(cls) -> list[str]:
-        """Keys that not all kinds have."""
+        """Return the keys that this kind adds to those that all faults have."""
         return [key for key in cls.model_fields if key not in Fault.model_fields]
 
     @classmethod
     def _defines(cls, method: str) -> bool:
+        """Return whether this kind overrides the named method of `Fault`."""
         return any(method in vars(kind) for kind in cls.__mro__[: cls.__mro__.index(Fault)])
 
     def _in_time(self, step: int) -> bool:
@@ -349,12 +363,13 @@ class Fault(Section):
     @model_validator(mode="wrap")
     @classmethod
     def _of_its_kind(cls, values: Any, validate: ModelWrapValidatorHandler[Self]) -> Any:
+        """Validate a table that is given for a plain `Fault` as the kind that its `what` names."""
         kind = KINDS.get(str(values.get("what", "kill"))) if cls is Fault and isinstance(values, Mapping) else None
         return validate(values) if kind is None else kind.model_validate(values)
 
     @classmethod
     def model_json_schema(cls, *arguments: Any, **options: Any) -> dict[str, Any]:
-        """JSON schema of a [[fault]] table, with the keys of all kinds if called on `Fault` itself."""
+        """Return the JSON schema of a [[fault]] table, with the keys of all kinds if called on `Fault` itself."""
         schema = super().model_json_schema(*arguments, **options)
         if cls is Fault:
             for kind in KINDS.values():
@@ -370,7 +385,7 @@ _NOT_IN_EXTRA_FIELDS |= {"after", "delay_s", "every_steps", "every_s", "times"}
 
 
 def beyond(key: str, value: int | None, size: int, noun: str) -> Iterator[Refusal]:
-    """Refuse a number that counts from 0 and is too large for the job."""
+    """Yield a refusal if `value`, an index that counts from 0, is too large for a job with `size` such things."""
     if value is not None and value >= size:
         yield key, f"{_there_are(size, noun)}, counted from 0"
 

@@ -26,7 +26,7 @@ _CLONE_NEWNET = 0x40000000
 
 
 def problem() -> str | None:
-    """Why this machine cannot create virtual hosts; None if it can."""
+    """Return why this machine cannot create virtual hosts, or None if it can."""
     if os.geteuid():
         return "hosts with a network of their own need root"
     if missing := [program for program in PROGRAMS if shutil.which(program) is None]:
@@ -40,7 +40,7 @@ def problem() -> str | None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Router:
-    """Connects the hosts. Other processes than their creator can use it, too."""
+    """The network namespace that connects the virtual hosts. Other processes than its creator can use it, too."""
 
     path: str  # of its namespace; valid while the creator lives
     hosts: int  # how many there are
@@ -67,11 +67,12 @@ class Router:
         )
 
     def keep(self, run_folder: Path) -> None:
+        """Write the router's address into the run folder, where `find_router` reads it."""
         (run_folder / FILE).write_text(json.dumps({"path": self.path, "hosts": self.hosts}))
 
 
 def find_router(run_folder: Path) -> Router | None:
-    """The router of a running job; None if the job uses this machine's network, or has ended."""
+    """Return the router of a running job, or None if the job uses this machine's network, or has ended."""
     try:
         stored = json.loads((run_folder / FILE).read_text())
         router = Router(path=str(stored["path"]), hosts=int(stored["hosts"]))
@@ -100,6 +101,7 @@ class Hosts:
         return f"/proc/{os.getpid()}/fd/{self._namespaces[number]}"
 
     def _wire(self, count: int) -> None:
+        """Connect each host to the router by a veth pair, with addresses and a default route."""
         for host in range(count):
             gate = f"{NETWORK}.{host}.1"
             port = f"host{host}"
@@ -109,6 +111,7 @@ class Hosts:
             _ip(self._path(host), ["link set lo up", *on_host])
 
     def command(self, host: int, command: Sequence[str]) -> list[str]:
+        """Return a command line that runs `command` in the network of a virtual host."""
         return ["nsenter", f"--net={self._path(host)}", "--", *command]
 
     def close(self) -> None:
@@ -128,7 +131,10 @@ def address(host: int) -> str:
 
 
 def _new_namespace() -> int:
-    """A descriptor of a new network namespace, created in a thread, as the rest of this process must not move."""
+    """Create a network namespace, and return its descriptor.
+
+    A separate thread creates it, as the rest of this process must not move into it.
+    """
 
     def make() -> int:
         if ctypes.CDLL(None, use_errno=True).unshare(_CLONE_NEWNET):
@@ -144,6 +150,7 @@ def _new_namespace() -> int:
 
 
 def _ip(namespace: str, lines: Iterable[str]) -> None:
+    """Run a batch of `ip` commands in a network namespace. Raises LaunchError if one fails."""
     done = subprocess.run(
         ["nsenter", f"--net={namespace}", "--", "ip", "-batch", "-"],
         input="\n".join(lines) + "\n",

@@ -1,4 +1,4 @@
-"""The worker's half of a scenario: it hurts itself at an exact point of a step or of a recovery."""
+"""The worker's half of a scenario: injects faults into this worker at an exact point of a step or of a recovery."""
 
 import os
 import time
@@ -25,7 +25,7 @@ AWAIT_POLL_S = 0.005
 
 
 class Injector:
-    """Called with (step, point, job) at every point that a fault may name.
+    """The probe that injects faults into this worker, called with (step, point, job) at every point a fault may name.
 
     Each fault hits each of its victims once in the life of the run, whatever process holds the rank: claims are files,
     so that a replacement that repeats the step is spared. The run folder may bring more: see `orders`.
@@ -94,7 +94,10 @@ class Injector:
             self._watch_backward(step, job)
 
     def _check_engine(self, job: Member) -> None:
-        """At the first point, before any step: the script has chosen its engine by then."""
+        """Raise LaunchError if a fault names a phase that the job's engine lacks.
+
+        This runs at the first point, before any step: the script has chosen its engine by then.
+        """
         assert self._unchecked is not None
         path, faults = self._unchecked
         self._unchecked = None
@@ -107,9 +110,10 @@ class Injector:
             raise LaunchError(str(error)) from None
 
     def _watch_backward(self, step: int, job: Member) -> None:
-        """Where the script calls `backward` itself, that point is its batch's first gradient of a parameter.
+        """Register hooks on the parameters, so that the batch's first gradient counts as the point `backward`.
 
-        Only a victim has these hooks, and only until its fault has come.
+        That is needed where the script calls `backward` itself. Only a victim has these hooks, and only until its fault
+        has come.
         """
         is_awaited = any(
             self._is_victim(name, fault, job) and not is_claimed(self._run_folder, name, self._rank())
@@ -127,7 +131,10 @@ class Injector:
         self._backward_hooks = [parameter.register_hook(reach_backward) for parameter in trained]
 
     def _await_from_outside(self, faults: Iterable[tuple[str, Fault]], job: Member) -> None:
-        """The launcher looks at the job a few times a second: short steps would outrun it, even to the job's end."""
+        """Wait up to `AWAIT_S` until the faults from outside that are meant for this worker have been injected.
+
+        The launcher looks at the job a few times a second: short steps would outrun it, even to the job's end.
+        """
         deadline = Deadline(AWAIT_S)
         for name, fault in faults:
             if self._is_victim(name, fault, job):
@@ -135,7 +142,10 @@ class Injector:
                     time.sleep(AWAIT_POLL_S)
 
     def _is_victim(self, name: str, fault: Fault, job: Member) -> bool:
-        """This worker is a victim. If the scenario does not name them, the first worker that gets here chooses."""
+        """Return whether this worker is a victim of a fault.
+
+        If the scenario does not name the victims, the first worker that gets here chooses them.
+        """
         if fault.ranks and fault.random is None:
             return self._rank() in fault.ranks
         if name not in self._victims:
@@ -146,6 +156,7 @@ class Injector:
         return self._rank() in self._victims[name]
 
     def _inject(self, name: str, fault: Fault, step: int, point: str, job: Member) -> None:
+        """Claim a fault for this rank, record it, and do its harm, unless it is claimed already or not possible yet."""
         if is_claimed(self._run_folder, name, self._rank()):
             return
         released = lambda: is_released(self._run_folder, name)  # noqa: E731
@@ -155,6 +166,7 @@ class Injector:
             harm.do()
 
     def _apply_lasting(self, job: Member) -> None:
+        """Begin and end this worker's faults that last for whole steps, as the current step requires."""
         for name, fault in self._lasting_in_step:
             is_victim = name not in self._begun and self._is_victim(name, fault, job)
             if is_victim and claim(self._run_folder, name, self._rank()):
@@ -167,7 +179,10 @@ class Injector:
 
 
 def roles(job: Member) -> list[RankState]:
-    """What every member does; empty while that is being decided."""
+    """Return each member's rank, node and stage, and the ranks whose snapshots it holds.
+
+    The list is empty while these roles are being decided.
+    """
     from elaswave.engines.layers.engine import LayersEngine  # few jobs have faults that need it
     from elaswave.state.zero import ring
 
@@ -196,7 +211,7 @@ def roles(job: Member) -> list[RankState]:
 
 
 def open_probe(recorder: Recorder) -> Probe | None:
-    """What injects the faults of this run, as its environment names them; None without a run folder."""
+    """Return the injector for the faults of this run, as its environment names them; None without a run folder."""
     path = os.environ.get(FAULTS, "")
     folder = os.environ.get(RUN_FOLDER_VARIABLE)
     if not folder:

@@ -14,6 +14,7 @@ _MEMORY = "shared memory {}"
 
 
 def left_over(record: RunRecord) -> Iterator[str]:
+    """Yield a message for each process of a run that still lives, and each socket or shared memory still open."""
     known = {(event["pid"], event["started_ticks"]) for event in record.processes}
     owners = {_SOCKET.format(inode): event["pid"] for event in record.processes for inode in event["listeners"]}
     owners |= {_MEMORY.format(event["memory"]): event["pid"] for event in record.all(Kind.JOINED)}
@@ -38,7 +39,10 @@ def _command(path: str) -> str:
 
 
 def _open_files(path: str) -> set[str]:
-    """Sockets and shared memory that a process has open; inodes are unique among each."""
+    """Return the names of the sockets and shared memory that a process has open.
+
+    A name has the inode, which is unique among sockets, and among shared memory.
+    """
     names = set()
     links = list[str]()
     with suppress(OSError):

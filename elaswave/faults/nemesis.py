@@ -22,7 +22,10 @@ NEEDS_ELASTIC_JOB = "needs an elastic job, and all processes of this script rest
 
 
 def choose_victims(fault: Fault, members: Sequence[RankState], salt: str) -> tuple[int, ...]:
-    """Ranks of the victims, ascending; none if too few members match. The salt tells faults of one seed apart."""
+    """Return the ranks of a fault's victims in ascending order, or none if too few members match.
+
+    The salt tells faults of one seed apart.
+    """
     nodes = list(dict.fromkeys(member.node_id for member in members))
     candidates = [
         member.rank
@@ -40,7 +43,7 @@ def choose_victims(fault: Fault, members: Sequence[RankState], salt: str) -> tup
 
 
 def describe_miss(fault: Fault, number: int, hit_ranks: Collection[int]) -> str | None:
-    """A sentence if the fault has not come, or not to all the workers that it names."""
+    """Return a sentence that says that a fault has not come, or not to all the workers that it names; else None."""
     names_workers = fault.random is None and fault.hits is Victim.WORKER
     spared = [rank for rank in fault.ranks if rank not in hit_ranks] if names_workers else []
     if hit_ranks and not spared:
@@ -66,6 +69,7 @@ class Timing:
     at_step: float | None = None  # the same as a step
 
     def due(self, run: RunState, now: float) -> bool:
+        """Return whether the fault is due at `now`. This also fixes its time, once its step or event has come."""
         fault = self.fault
         if run.script is not None and not run.script.has_stepped and run.step:  # it will go back to a checkpoint
             return False
@@ -92,7 +96,7 @@ class Timing:
         self.at_step = (self.at_step or run.step) + gap * (self.fault.every_steps or 0.0)
 
     def count_injection(self, run: RunState, now: float) -> bool:
-        """Record that it has happened; returns whether that was the last time."""
+        """Record that the fault has happened, and return whether that was the last time."""
         self.times_injected += 1
         if not self.fault.repeated:
             return True
@@ -100,6 +104,7 @@ class Timing:
         return self.over(run)
 
     def over(self, run: RunState) -> bool:
+        """Return whether a repeated fault has reached its last step, or its number of repetitions."""
         late = self.fault.until is not None and run.step >= self.fault.until
         return self.fault.repeated and (late or self.times_injected == self.fault.times)
 
@@ -138,7 +143,10 @@ class Nemesis:
         self._timings.append(Timing(name, fault, Random(f"{fault.seed} {name} when")))
 
     def _adapt_to_unedited_script(self) -> None:
-        """Its workers inject nothing into themselves."""
+        """Schedule the faults from outside, as the workers of an unedited script inject nothing into themselves.
+
+        A fault that can't come from outside gets a warning.
+        """
         self._is_for_unedited_script = True
         self._timings = [timing for timing in self._timings if not timing.fault.inside]
         for number, fault in enumerate(self.scenario.fault):
@@ -148,6 +156,7 @@ class Nemesis:
                 self._add_timing(f"{self.name}{number}", outside)
 
     def _open_gate(self, name: str) -> None:
+        """Remove the gate file that holds an unedited script's workers in a step until this fault has come."""
         if (gate := self._gates.pop(name, None)) is not None:
             with contextlib.suppress(OSError):
                 gate.unlink()
@@ -172,7 +181,7 @@ class Nemesis:
             self._undo(active)
 
     def missed_faults(self) -> list[str]:
-        """A sentence for each fault that has not come so far, neither from outside nor within a worker."""
+        """Return a sentence for each fault that has not come so far, neither from outside nor within a worker."""
         misses = (
             describe_miss(fault, number, ranks_hit(self.run_folder, f"{self.name}{number}"))
             for number, fault in enumerate(self.scenario.fault)
@@ -180,6 +189,7 @@ class Nemesis:
         return [miss for miss in misses if miss is not None]
 
     def close(self) -> None:
+        """Drop the faults that are still to come, open all gates, and undo the faults that still last."""
         self._timings.clear()
         for name in list(self._gates):
             self._open_gate(name)
@@ -227,7 +237,7 @@ class Nemesis:
         return timing.count_injection(self.run, now)
 
     def _victims(self, fault: Fault, name: str) -> tuple[int, ...] | None:
-        """Ranks of the victims; None as long as they are not all there."""
+        """Return the ranks of a fault's victims, or None as long as they are not all there."""
         if not fault.has_victims:
             return ()
         if fault.victim is Victim.COORDINATOR:
@@ -239,7 +249,7 @@ class Nemesis:
         return ranks if ranks and len(ranks) >= wanted else None
 
     def _hand_over(self, fault: Fault, name: str, ranks: tuple[int, ...]) -> None:
-        """Have the victims do it to themselves, as soon as they read the order."""
+        """Order the victims to inject a fault into themselves, as soon as they read the order."""
         here_and_now = {"ranks": ranks, "step": self.run.step + 1, "nth": 1 if fault.after else fault.nth}
         cleared = ("stage", "node", "holder", "random", "after", "every_s", "every_steps", "times", "until")
         order = fault.model_copy(update=here_and_now | dict.fromkeys(cleared) | {"delay_s": 0.0})
@@ -248,7 +258,7 @@ class Nemesis:
     def _targets(
         self, fault: Fault, ranks: tuple[int, ...]
     ) -> Iterator[tuple[int, Sequence[int | None], Sequence[Process]]]:
-        """What is hit separately: the rank that claims it, the ranks that are hit with it, and its processes."""
+        """Yield each target that a fault hits separately: the rank that claims it, all ranks hit, and its processes."""
         slots = self.run.rank_states
         if not fault.has_victims:
             yield -1, [None], []

@@ -1,4 +1,4 @@
-"""What the processes of a run tell each other about faults, as files in the run folder."""
+"""Files in the run folder through which the processes of a run claim, order and release faults."""
 
 import contextlib
 import json
@@ -22,7 +22,10 @@ def _path_of(run_folder: Path, name: str) -> Path:
 
 
 def claim(run_folder: Path, name: int | str, rank: int) -> bool:
-    """True for the first caller of the run only, so that a fault hits a rank once, whatever process holds it."""
+    """Claim a fault for a rank, and return whether this caller is the first of the run to do so.
+
+    So a fault hits a rank once, whatever process holds that rank.
+    """
     try:
         _path_of(run_folder, f"{name}-rank-{rank}").touch(exist_ok=False)
     except FileExistsError:
@@ -35,14 +38,17 @@ def is_claimed(run_folder: Path, name: int | str, rank: int) -> bool:
 
 
 def ranks_hit(run_folder: Path, name: int | str) -> set[int]:
-    """The ranks that have claimed a fault or one of its repetitions, whose names go on after a dot."""
+    """Return the ranks that have claimed a fault or one of its repetitions, whose names go on after a dot."""
     folder = run_folder / FOLDER
     claims = [*folder.glob(f"{name}-rank-*"), *folder.glob(f"{name}.*-rank-*")]
     return {int(path.name.rpartition("-rank-")[2]) for path in claims}
 
 
 def agree_on_victims(run_folder: Path, name: str, ranks: Sequence[int]) -> tuple[int, ...]:
-    """The victims of a fault that are chosen at run time: those that the first caller names."""
+    """Propose `ranks` as the victims of a fault, and return the victims that the run's first caller has proposed.
+
+    This is for victims that are chosen at run time.
+    """
     path = _path_of(run_folder, f"{name}-victims")
     write_file(path, json.dumps(list(ranks)), overwrites=False)
     return tuple(json.loads(path.read_text()))
@@ -65,6 +71,8 @@ def send_order(run_folder: Path, name: str, scenario: Scenario) -> None:
 
 
 class Orders:
+    """A worker's reader of the scenarios that `send_order` puts into the run folder."""
+
     def __init__(self, run_folder: Path, clock: Clock = SYSTEM) -> None:
         self._folder = run_folder / FOLDER / "orders"
         self._clock = clock
@@ -72,7 +80,10 @@ class Orders:
         self._next_poll_s = 0.0
 
     def new(self) -> list[tuple[str, Fault]]:
-        """Faults that were given since the last call, by name; looks at most every `POLL_S`."""
+        """Return the faults that were ordered since the last call, with their names.
+
+        The folder is read at most every `POLL_S`.
+        """
         now = self._clock.monotonic()
         if now < self._next_poll_s:
             return []

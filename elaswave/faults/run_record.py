@@ -28,6 +28,8 @@ class _Strict(BaseModel):
 
 
 class Statement(_Strict):
+    """The fields that the checker validates in an event of any kind."""
+
     kind: str
     t: Seconds
     pid: Number = 0
@@ -41,7 +43,7 @@ class _ByWorker(Statement):
 
 
 def _bounded(hint: Any) -> Any:
-    """A type of `event_fields`, with bounds for numbers."""
+    """Return a type of `event_fields` with bounds added to its numbers, and adapted to JSON's lists."""
     origin = get_origin(hint)
     parts: Any = tuple(map(_bounded, get_args(hint)))
     if origin is tuple:
@@ -54,7 +56,10 @@ def _bounded(hint: Any) -> Any:
 def _event_model(
     kind: Kind, base: type[Statement], *names: str, **others: tuple[Any, Any]
 ) -> tuple[str, type[Statement]]:
-    """A kind of event with the fields that the checker needs; `others` have a type and a default of their own."""
+    """Return the name of a kind of event, and a model that validates the fields which the checker needs.
+
+    The fields in `names` get their types from `event_fields`; `others` have a type and a default of their own.
+    """
     hints = get_type_hints(EVENT_CLASSES[kind])
     fields: Any = {name: (_bounded(hints[name]), ...) for name in names} | others
     return str(kind), create_model(kind, __base__=base, **fields)
@@ -102,6 +107,7 @@ class Settings(_Strict):
 
 
 def wrong_with(event: Mapping[str, Any]) -> str | None:
+    """Return what is wrong with an event's fields, or None if they are valid."""
     try:
         _KINDS.get(str(event.get("kind")), Statement).model_validate(event)
     except ValidationError as error:
@@ -125,6 +131,7 @@ class RunRecord:
 
     @cached_property
     def workers(self) -> Mapping[str, Sequence[Event]]:
+        """The events of each worker that has joined, by its id."""
         by_worker = {}
         for events in self.files.values():
             joined = next((event for event in events if event["kind"] == Kind.JOINED), None)
@@ -134,6 +141,7 @@ class RunRecord:
 
     @cached_property
     def views(self) -> Mapping[int, Sequence[Event]]:
+        """The events that have published each view, by its epoch in ascending order."""
         by_epoch: dict[int, list[Event]] = {}
         for event in self.all(Kind.VIEW):
             by_epoch.setdefault(event["epoch"], []).append(event)
@@ -141,7 +149,7 @@ class RunRecord:
 
     @cached_property
     def commits(self) -> list[Event]:
-        """Without those of steps that were repeated after going back."""
+        """The commit events, without those that were discarded when the job went back to a checkpoint."""
         commits = self.all(Kind.STEP_COMMITTED)
         for back in self.all(Kind.WENT_BACK):
             commits = [event for event in commits if event["step"] <= back["to"] or event["epoch"] > back["epoch"]]
@@ -149,13 +157,14 @@ class RunRecord:
 
     @cached_property
     def trusted_commits(self) -> list[Event]:
-        """Also without those of workers that were left out for the weights that they have committed."""
+        """The `commits`, without those of workers that were excluded for the wrong weights that they committed."""
         wrong = [event for event in self.all(Kind.WRONG) if (event["what"], event["cause"]) == ("weights", "processor")]
         refuted = {(event["step"], event["target_worker_id"]) for event in wrong}
         return [event for event in self.commits if (event["step"], event["worker_id"]) not in refuted]
 
     @property
     def processes(self) -> list[Event]:
+        """The event with which each agent and each worker has announced its process."""
         return [*self.all(Kind.NODE), *self.all(Kind.JOINED)]
 
     def until(self, t: float) -> "RunRecord":
@@ -163,6 +172,7 @@ class RunRecord:
         return replace(self, files=files)
 
     def all(self, kind: str) -> list[Event]:
+        """Return the events of one kind from all processes, in order of time."""
         return sorted(self._by_kind.get(kind, ()), key=lambda event: event["t"])
 
     @cached_property
@@ -215,7 +225,7 @@ def _parsed(line: bytes) -> object:
 
 
 def _in_true_time(events: Sequence[Event]) -> list[Event]:
-    """The events of a process with correct times, also after a fault has set its clock."""
+    """Return the events of a process with correct times, also after a fault has set its clock."""
     corrected = []
     ahead_s = 0.0
     for event in events:

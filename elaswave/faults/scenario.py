@@ -45,7 +45,7 @@ class Scenario(Section):
     fault: tuple[SerializeAsAny[Fault], ...] = ()
 
     def moved(self, *, steps: int = 0, seed: int = 0) -> "Scenario":
-        """The same, this many steps later, and with other random choices."""
+        """Return a copy whose faults come `steps` steps later, with `seed` added to their seeds for other choices."""
 
         def later(fault: Fault) -> Fault:
             step_keys = {key: getattr(fault, key) for key in ("step", "until", "spare_by")}
@@ -60,7 +60,7 @@ def load(path: str | Path) -> Scenario:
 
 
 def replay_in(path: Path, option: str = "--faults") -> TraceReplay | None:
-    """How to replay the trace that this file is, or that its table `[trace]` names; None for a list of faults."""
+    """Return how to replay the trace that a file is, or names in its table `[trace]`; None for a list of faults."""
     if path.suffix.lower() == TRACE_SUFFIX:
         return TraceReplay(file=str(path))
     values = read_toml(path, option)
@@ -80,7 +80,7 @@ def replay_in(path: Path, option: str = "--faults") -> TraceReplay | None:
 
 
 def from_values(values: Mapping[str, Any], source: str) -> Scenario:
-    """Raises ConfigError, which names the `source` of the values."""
+    """Build and check a scenario from parsed TOML. Raises ConfigError, which names the `source` of the values."""
     try:
         scenario = Scenario.model_validate(values)
     except ValidationError as error:
@@ -132,7 +132,10 @@ def _refuse(path: str, faults: Sequence[Fault], refusals_by_fault: Iterable[Iter
 
 
 def limits_of(config: Config, run_folder: Path, workers: int, agents: int, hosts: int) -> Limits:
-    """What a job of this config and size offers; the run folder, or its parent, need not exist yet."""
+    """Return the limits that a job of this config and size sets for faults.
+
+    The run folder, or its parent, need not exist yet.
+    """
     existing = next(folder for folder in (run_folder.absolute(), *run_folder.absolute().parents) if folder.exists())
     return Limits(
         workers=workers,

@@ -52,7 +52,10 @@ class Trace(BaseModel):
     counts: list[Annotated[int, Field(ge=0)]] = Field(validation_alias="data")
 
     def periods(self, num_machines: int, seed: int) -> Iterator[Period]:
-        """Scaled so that the peak is `num_machines`, and rounded up. Which ones come and go is drawn at random."""
+        """Yield the trace's periods, with its counts scaled so that the peak is `num_machines`, and rounded up.
+
+        Which machines come and go is drawn at random.
+        """
         import numpy as np  # every command reads scenarios, and few need it
 
         random = np.random.default_rng(seed)
@@ -68,7 +71,7 @@ class Trace(BaseModel):
 
 
 def read_trace(path: Path, option: str) -> Trace:
-    """Raises ConfigError, which names the `option` that has given the path."""
+    """Read and check a trace file. Raises ConfigError, which names the `option` that has given the path."""
     try:
         if path.stat().st_size > TRACE_BYTES_MAX:
             raise ValueError(f"it is larger than {TRACE_BYTES_MAX >> 20} MiB")
@@ -98,7 +101,9 @@ class FixedSizeJob:
 def best_fixed_size(
     capacity: Sequence[tuple[float, int]], checkpoint_s: Callable[[int], float], restart_s: float, *, has_notice: bool
 ) -> FixedSizeJob:
-    """The job of the size that turns out best. In its favour, its own machines are always the last to be taken.
+    """Return the result of the fixed-size job that gets the most done with this capacity.
+
+    In its favour, its own machines are always the last to be taken.
 
     Args:
         capacity: seconds, and the number of machines during them.
@@ -113,6 +118,7 @@ def best_fixed_size(
 def _fixed_size(
     capacity: Sequence[tuple[float, int]], size: int, checkpoint_s: float, restart_s: float, has_notice: bool
 ) -> FixedSizeJob:
+    """Work out what a job gets done that trains only while `size` machines are there, and restarts each time."""
     trained_s = 0.0
     lost_s = 0.0
     restarts = 0

@@ -36,7 +36,7 @@ _installed = ExitStack()
 
 
 def set_faults(device: torch.device, faults: Sequence["Wrong"]) -> None:
-    """These faults act from now on, and no others."""
+    """Make these faults corrupt results from now on, in place of any earlier ones."""
     if [*faults] == _faults:
         return
     FAULTY_PROCESSOR.check()
@@ -65,7 +65,10 @@ def _replace_products(device: torch.device, spoil: Callable[[torch.Tensor], None
 
 
 def _replace_step_of_shards(spoil: Callable[[torch.Tensor], None]) -> None:
-    """Layers have an AdamW of their own, which calls no hook."""
+    """Patch `ShardedOptimizer.step` to corrupt the new master weights.
+
+    The pipeline engine has an AdamW of its own, which calls no hook.
+    """
     right_step = ShardedOptimizer.step
 
     def step(*arguments: Any) -> ShardSlot:
@@ -77,7 +80,10 @@ def _replace_step_of_shards(spoil: Callable[[torch.Tensor], None]) -> None:
 
 
 def _hook_optimizers(spoil: Callable[[torch.Tensor], None]) -> None:
-    """During each step, an optimizer gets a hook before all its others: none of them sees the right results."""
+    """Make every torch optimizer corrupt its parameters after each step.
+
+    During each step, an optimizer gets a hook before all its other hooks, so that none of them sees the right results.
+    """
     hooks = list[Any]()
 
     def add_hook(optimizer: torch.optim.Optimizer, *_: object) -> None:
@@ -95,6 +101,7 @@ def _after_optimizer(spoil: Callable[[torch.Tensor], None], optimizer: torch.opt
 
 
 def _spoil(fault: "Wrong", chance: random.Random, results: torch.Tensor) -> None:
+    """Multiply the fault's share of the results by `FACTOR` in place, in a random share `fault.rate` of the calls."""
     if not results.is_floating_point() or chance.random() >= fault.rate:
         return
     period = round(1 / fault.values) | 1  # odd, as the last bits of rounded values are zero
