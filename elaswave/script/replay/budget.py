@@ -1,4 +1,4 @@
-"""When a worker inspects its script, so that this takes a small share of its time (pure).
+"""Decides when a worker inspects its script, so that this takes a small share of its time (pure).
 
 A replay repeats all steps between two inspections that differ, and those before the first and after the last one of a
 loop. So inspections are most useful at both ends of a loop, and early in a training, when scripts make their objects.
@@ -17,18 +17,24 @@ REMEMBERED = 3
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Budget:
+    """The time that a worker has spent on inspections, which decides when the next one is due."""
+
     began_s: float
     last_s: float = 0.0  # when the last inspection ended
     spent_s: float = 0.0
     costs_s: tuple[float, ...] = ()  # of the last inspections
 
     def after(self, began_s: float, ended_s: float) -> Self:
+        """Return the budget with one more inspection, which has run from `began_s` to `ended_s`."""
         cost_s = ended_s - began_s
         costs_s = (*self.costs_s, cost_s)[-REMEMBERED:]
         return replace(self, last_s=ended_s, spent_s=self.spent_s + cost_s, costs_s=costs_s)
 
     def is_due(self, now_s: float, *, is_useful: bool) -> bool:
-        """`is_useful`: the worker is at one end of a loop or of its first epoch, or at a step that `is_early`."""
+        """Return whether the budget allows an inspection, and one is useful or due by the clock.
+
+        `is_useful`: the worker is at one end of a loop or of its first epoch, or at a step that `is_early`.
+        """
         if not self.costs_s:
             return True
         cost_s = min(self.costs_s)  # the first one fills caches
@@ -38,7 +44,7 @@ class Budget:
 
 
 def is_early(step: int) -> bool:
-    """Whether a step is a power of `EARLY_FACTOR`."""
+    """Return whether a step number is a power of `EARLY_FACTOR`."""
     while step > 1 and step % EARLY_FACTOR == 0:
         step //= EARLY_FACTOR
     return step == 1

@@ -42,7 +42,7 @@ CANNOT_RESTART = (
 
 
 class Fallback:
-    """One training's part."""
+    """Handles a failed replay in one training, by ending this process so that a new one replays in another mode."""
 
     def __init__(
         self, member: Member, workers: ActiveWorkers, replay: Replay, has_open_step: Callable[[], bool]
@@ -56,18 +56,19 @@ class Fallback:
         self._start_environment = dict(os.environ)  # a replay may change both
 
     def watch(self) -> None:
-        """Also handle the errors of a script without `with job:`."""
+        """Handle uncaught errors through `sys.excepthook`, which also covers a script without `with job:`."""
         global _watching
         _watching = self
         _install_excepthook()
 
     def close(self) -> None:
+        """Stop handling uncaught errors."""
         global _watching
         if _watching is self:
             _watching = None
 
     def on_error(self, error: BaseException | None) -> None:
-        """The script ends with an error. If another replay may help, this process ends here."""
+        """Handle the error that ends the script. If a replay in another mode may help, this process ends here."""
         replay = self._replay
         if error is None or error is self._handled or not _may_come_from_replay(error):
             return
@@ -88,7 +89,10 @@ class Fallback:
             self._give_way(f"a new worker has failed {where} ({problem})")
 
     def _give_way(self, problem: str) -> None:
-        """The others go on."""
+        """End this new worker, so that the next one replays all steps; the other workers go on.
+
+        Returns if this process is no launcher's worker, or the mode can't be marked in the run folder.
+        """
         if exit_report.is_worker() and mark(Mode.ALL):
             self._tell(f"{problem}; from now on, new workers replay all steps")
             exit_report.exit_with(Fenced(STARTS_AGAIN))
@@ -97,12 +101,12 @@ class Fallback:
 
     @property
     def _can_restart_job(self) -> bool:
-        """Whether no step has been committed since the workers were started."""
+        """Whether the job may restart, because no step has been committed since the workers were started."""
         request = self._member.restart.request
         return not has_begun(arrival.first_folder()) or (request is not None and not request.review)
 
     def restart_job(self, problem: str) -> None:
-        """End this process, for one with the next mode; returns if none can be started."""
+        """End this process, and start the run again in the next replay mode. Returns if that is impossible."""
         mode = Mode(self._replay.mode + 1)
         how = "replays all steps" if mode is Mode.ALL else "replays no step: it gets the stored values only"
         message = f"{problem}. The run starts again, and {how}"
@@ -127,6 +131,7 @@ class Fallback:
         worker_log.warning(message)
 
     def _execute_anew(self, mode: Mode) -> NoReturn:
+        """Replace this process by a new start of its script, which replays in `mode`."""
         self._member.recorder.close()
         for child in multiprocessing.active_children():
             child.kill()
@@ -138,21 +143,24 @@ class Fallback:
 
 
 def _may_come_from_replay(error: BaseException) -> bool:
-    """The script's errors may; of the job's, those that say that the script does something else than it should."""
+    """Return whether a wrong replay may have caused an error.
+
+    That holds for the script's errors, and for those errors of the job that say that the script misbehaves.
+    """
     if isinstance(error, ElasWaveError):
         return isinstance(error, Differs | ConfigError) and not isinstance(error, Faulty | WorkersDiffer)
     return isinstance(error, Exception)
 
 
 def _start_folder() -> str:
-    """The working directory in which the path of the script leads to it: the script may have left that."""
+    """Return the working directory from which `sys.argv[0]` leads to the script, which may have changed directory."""
     path = getattr(sys.modules["__main__"], "__file__", None) or ""
     folder = path.removesuffix(f"/{sys.argv[0]}") if sys.argv else path
     return folder if folder != path else os.getcwd()
 
 
 def _is_plain_script() -> bool:
-    """Whether to execute this process anew repeats the script, and nothing else: not so in a notebook or a test."""
+    """Return whether executing this process anew repeats the script and nothing else, unlike in a notebook or test."""
     path = Path(getattr(sys.modules["__main__"], "__file__", None) or "")
     return path.suffix == ".py" and is_user_code(str(path)) and not sys.flags.interactive
 

@@ -47,7 +47,10 @@ class Inspection(NamedTuple):
 
 
 class Report(NamedTuple):
-    """What a worker has found since its inspection before `line`; None for the first one of a loop."""
+    """What a worker tells the others about the changes since its inspection before the journal's `line`.
+
+    `line` is None for the first inspection of a loop.
+    """
 
     line: int | None
     has_other_structure: bool
@@ -75,8 +78,10 @@ class Findings(NamedTuple):
 
 
 class Inspector:
-    """Attributes:
-    causes: the paths for which steps can't be skipped, with the number of these steps.
+    """Inspects the script between steps, records the steps that a replay can skip, and applies such skips.
+
+    Attributes:
+        causes: the paths for which steps can't be skipped, with the number of these steps.
     """
 
     def __init__(self, loop: "Loop") -> None:
@@ -99,7 +104,10 @@ class Inspector:
             new_code.start_counting()  # before the replay, whose code isn't new afterwards
 
     def follow_framework(self, structure: Callable[[], Structure] = dict) -> None:
-        """A framework asks for the steps; the job keeps its state. `structure`: of that, what only a replay makes."""
+        """Note that a framework asks for the steps, and that the job keeps the framework's state.
+
+        `structure` returns the part of that state which only a replay can make.
+        """
         self._framework_structure = structure
 
     @property
@@ -107,18 +115,21 @@ class Inspector:
         return self._framework_structure is not None
 
     def note_entry(self) -> None:
-        """The script begins to iterate over the steps. If it does so again in the same loop, an outer loop advances."""
+        """Count that the script begins to iterate over the steps.
+
+        If it does so again in the same loop, an outer loop has advanced.
+        """
         self._num_entries += 1
 
     def begin_loop(self) -> None:
-        """This worker has the state, and trains from here on."""
+        """Start the inspections of a loop, once this worker has the state and begins to train."""
         self._last = None
         if self._is_on:
             self._budget = self._budget or Budget(began_s=self._clock.monotonic())
 
     @property
     def num_settled_lines(self) -> int:
-        """The lines of the journal that no later inspection lets a replay skip, if it can't already."""
+        """The number of the journal's first lines that no later inspection will add to a skip."""
         return self._loop.engine.num_final_lines if self._last is None else self._last.line
 
     @property
@@ -134,7 +145,7 @@ class Inspector:
     # -- all workers together, between two steps -----------------------------------------------------------------
 
     def is_due(self) -> bool:
-        """Whether this worker wants an inspection; all do one if any does."""
+        """Return whether this worker wants an inspection. All workers do one if any wants it."""
         step = self._loop.member.step
         if self._budget is None or (self._last is not None and self._last.step == step):
             return False
@@ -146,7 +157,10 @@ class Inspector:
 
     @property
     def _is_at_end_of_first_epoch(self) -> bool:
-        """Before or after its last step, in which scripts evaluate for the first time, and so make objects."""
+        """Whether the script is right before or after the last step of its first epoch.
+
+        In that step scripts evaluate for the first time, and so make objects.
+        """
         loop = self._loop
         epoch, number = loop.epochs.next_batch
         first_epoch = loop.request.first_epoch
@@ -155,7 +169,9 @@ class Inspector:
         return (epoch, number) == (first_epoch + 1, 0)
 
     def inspect(self) -> None:
-        """Collective; raises PeerLost, and can be repeated then.
+        """Inspect the script, and record a skip if the steps since the last inspection have changed only values.
+
+        Collective. Raises PeerLost, and can be repeated then.
 
         What only some workers have changed doesn't count: a replay is never the main worker, so it would not make that.
         """
@@ -198,6 +214,7 @@ class Inspector:
         reports: Sequence[Report],
         present: Values | None,
     ) -> None:
+        """Add a skip to the journal if the workers' reports allow it; otherwise note what prevents the skip."""
         num_steps = self._loop.member.step - last.step
         self._num_inspected_steps += num_steps
         if present is None or any(report.has_failed for report in reports):
@@ -215,6 +232,7 @@ class Inspector:
         self._loop.replay.journal.add_skip(self._skip_since(last, inspection, paths, present))
 
     def _note_causes(self, paths: Sequence[str], num_steps: int) -> None:
+        """Count the paths that keep `num_steps` steps from being skipped, and warn once if a path keeps doing so."""
         for path in [path for path in paths if path not in self._only_here.structure][:CAUSES_MAX]:
             if path in self.causes or len(self.causes) < ALL_CAUSES_MAX:
                 self.causes[path] += num_steps
@@ -236,7 +254,10 @@ class Inspector:
     # -- one worker, for a checkpoint ----------------------------------------------------------------------------
 
     def skip_to_here(self) -> Skip | None:
-        """For the steps since the last inspection, if they can be skipped, as far as this worker alone can tell."""
+        """Return a skip for the steps since the last inspection, or None if they can't be skipped.
+
+        This worker decides that alone, without the reports of the others.
+        """
         self._may_be_replayed = True
         last = self._last
         if last is None or last.line == self._loop.replay.journal.position or not self._can_inspect:
@@ -261,6 +282,7 @@ class Inspector:
         return None, Inspection(loop.replay.journal.position, loop.member.step, {UNINSPECTED: True}, {}, [])
 
     def _read_script(self) -> tuple[Values, Inspection]:
+        """Return the script's present values, and an inspection with their structure and digests."""
         loop = self._loop
         with loop.replay.unrecorded():
             present = loop.script.small_values(VALUE_MAX)
@@ -277,7 +299,7 @@ class Inspector:
         return Findings(differing_paths(last.structure, inspection.structure), changed_values)
 
     def _structure_of_job(self) -> Structure:
-        """What a replay learns only from the lines themselves, or from the script's calls."""
+        """Return the structure that a replay gets only by reading the journal's lines, or from the script's calls."""
         loop = self._loop
         return {
             "job.keep": len(loop.kept.objects),
@@ -287,7 +309,10 @@ class Inspector:
         }
 
     def _inspect_loop(self, present: Values) -> tuple[Structure, Positions]:
-        """Around a call of `next`, any loop of any running function may advance."""
+        """Return the structure of the loops around the steps, and the positions of their counters.
+
+        Around a call of `next`, any loop of any running function may advance.
+        """
         if self._framework_structure is not None:
             return self._framework_structure(), []
         if stack.is_plain_for(place := stack.asking_place()):
@@ -298,14 +323,20 @@ class Inspector:
         return structure, [*map(counters.position_of, stacks.counters)]
 
     def _structure_of_for(self, place: stack.Place) -> Structure:
-        """An iterator around the steps advances in each; only the count of `enumerate` can be set."""
+        """Return the structure of a plain `for` loop over the steps.
+
+        An iterator that wraps the steps advances in each step, and only the count of `enumerate` can be set.
+        """
         step = self._loop.member.step
         others = [kind for kind in self._wrappers_at(place) if kind is not enumerate]
         advancing = {f"{kind.__name__}() around the steps": step for kind in others}
         return {"the loop over the steps": (place, self._num_entries), **advancing}
 
     def has_iterators_around_steps(self) -> bool:
-        """The script asks for a step: whether something may advance with each, which no repeated step puts back."""
+        """Return whether an iterator may advance with each step, which a repeated step would not put back.
+
+        Call it while the script asks for a step.
+        """
         if self.follows_framework or self._loop.script.is_explicit:
             return False
         if not self._is_on:
@@ -313,6 +344,7 @@ class Inspector:
         return not stack.is_plain_for(place := stack.asking_place()) or bool(self._wrappers_at(place))
 
     def _wrappers_at(self, place: stack.Place) -> list[type]:
+        """Return the types of the iterators, such as `zip`, that wrap the steps at a place in the script."""
         if place not in self._wrappers:
             self._wrappers[place] = [*map(type, stack.running_wrappers(Steps, _is_running_steps))]
         return self._wrappers[place]
@@ -320,6 +352,7 @@ class Inspector:
     # -- skips ---------------------------------------------------------------------------------------------------
 
     def _skip_since(self, last: Inspection, inspection: Inspection, paths: Collection[str], present: Values) -> Skip:
+        """Return the skip from the `last` inspection to here, merged with a skip that ends where it begins."""
         loop = self._loop
         journal = loop.replay.journal
         assert loop.cursor.next_batch is not None
@@ -333,9 +366,9 @@ class Inspector:
         return Skip.of(first, journal.position, content)
 
     def apply(self, skipped: SkippedSteps, *, has_own_start: bool) -> None:
-        """In a replay: let the script be where it would be after the skipped steps. Raises Differs.
+        """Move a replay past skipped steps, by setting the step number, the changed values and the loops' counters.
 
-        `has_own_start`: it has loaded a checkpoint of its own, and may count from there.
+        Raises Differs. `has_own_start`: the script has loaded a checkpoint of its own, and may count from there.
         """
         loop = self._loop
         num_steps = skipped.step - loop.member.step
@@ -355,6 +388,7 @@ class Inspector:
 
 
 def _move_counters(skipped: SkippedSteps, *, by_rest: bool) -> None:
+    """Set the counters of the loops around `next` to their positions after a skip; raises Differs if they don't fit."""
     stacks = stack.read_stacks()
     fits = stacks is not None and len(stacks.counters) == len(skipped.positions)
     pairs = zip(stacks.counters if stacks else (), skipped.positions, strict=False)

@@ -30,7 +30,7 @@ class Block(NamedTuple):
 
 
 class Skip(NamedTuple):
-    """The lines from `first` to before `stop` have changed only values, which `data` has as compressed JSON."""
+    """A range of lines, from `first` to before `stop`, that have changed only values; `data` is compressed JSON."""
 
     first: int
     stop: int
@@ -46,13 +46,15 @@ class Skip(NamedTuple):
 
 
 class MissingLines(Exception):
-    """The journal had grown too large to keep them."""
+    """The lines to be read were dropped, as the journal had grown too large."""
 
 
 class Journal:
-    """Attributes:
-    position: number of the lines that this process has written or replayed, or has begun to.
-    size: bytes that the journal takes, compressed.
+    """One process's copy of the journal: compressed blocks of lines, and the skips that cover them.
+
+    Attributes:
+        position: number of the lines that this process has written or replayed, or has begun to.
+        size: bytes that the journal takes, compressed.
     """
 
     def __init__(self) -> None:
@@ -81,7 +83,10 @@ class Journal:
         self._append_line(_as_json(events))
 
     def truncate(self, count: int) -> None:
-        """Keep only the first so many lines. No skip covers the others, and their blocks are too new to be dropped."""
+        """Keep only the first `count` lines.
+
+        No skip may cover the later lines, and their blocks must not have been dropped; both hold for recent lines.
+        """
         while count < self._tail_first:
             block = self._blocks.pop()
             self.size -= len(block.data)
@@ -98,6 +103,7 @@ class Journal:
             self._close_tail()
 
     def _close_tail(self) -> None:
+        """Compress the lines after the last block into a new block."""
         if self._tail:
             block = Block(self._tail_first, len(self), _compress(self._tail))
             self._tail = []
@@ -112,6 +118,10 @@ class Journal:
             self._drop_old_blocks()
 
     def _drop_old_blocks(self) -> None:
+        """Drop the data of the oldest blocks while the journal is too large, first of those that a skip covers.
+
+        Lines that this process has not read yet are never dropped.
+        """
         for needs_skip, size_max in ((True, SKIPPED_BYTES_MAX), (False, BYTES_MAX)):
             for index, block in enumerate(self._blocks):
                 if self.size <= size_max or block.stop > self.position:
@@ -123,7 +133,7 @@ class Journal:
         self._next_cleanup = max(self.size, SKIPPED_BYTES_MAX) + SKIPPED_BYTES_MAX // 4
 
     def add_skip(self, skip: Skip) -> None:
-        """It replaces the skips that lie within it."""
+        """Add a skip, which replaces the skips that lie within it."""
         while self._skips and self._skips[-1].first >= skip.first:
             self.size -= len(self._skips.pop().data)
         if self._skips and self._skips[-1].stop > skip.first:  # another worker has merged its skips otherwise
@@ -142,12 +152,12 @@ class Journal:
         return bool(self._skips)
 
     def skip_at(self, number: int) -> Skip | None:
-        """The skip that covers a line."""
+        """Return the skip that covers a line, or None."""
         index = bisect_right(self._skips, number, key=_FIRST) - 1
         return self._skips[index] if index >= 0 and number < self._skips[index].stop else None
 
     def read(self) -> list[Any]:
-        """The events of the next line; raises MissingLines."""
+        """Return the events of the next line, and advance past it. Raises MissingLines."""
         number = self.position
         if number >= self._tail_first:
             line = self._tail[number - self._tail_first]
@@ -164,9 +174,10 @@ class Journal:
     # -- from one process to another -----------------------------------------------------------------------------
 
     def excerpt(self, first: int, stop: int, last_skip: Skip | None = None) -> Excerpt:
-        """The lines of a range and their skips, numbered from 0. `last_skip`: a further one, as for `add_skip`.
+        """Return the lines of a range and their skips, numbered from 0, to be sent or stored.
 
-        `lines` is a gzip file. `blocks` and `skips` give each one's range, and its bytes in `lines` and `skipped`.
+        `last_skip` is a further skip, which replaces others as in `add_skip`. In the result, `lines` is a gzip file.
+        `blocks` and `skips` give each one's range, and its bytes in `lines` and `skipped`.
         """
         blocks = [*self._blocks_in(first, stop)]
         skips = [skip for skip in self._skips if last_skip is None or skip.first < last_skip.first]
@@ -209,7 +220,7 @@ def without_skips(excerpt: Excerpt) -> Excerpt:
 
 
 def excerpt_of_lines(lines: torch.Tensor) -> Excerpt:
-    """Of an older checkpoint, which has nothing but the gzip file."""
+    """Return the excerpt for the journal of an older checkpoint, which has nothing but the gzip file."""
     count = gzip.decompress(lines.numpy().tobytes()).count(b"\n")
     return without_skips({"count": count, "lines": lines, "blocks": [(0, count, len(lines))]})
 
@@ -229,7 +240,7 @@ def _lines_of(block: Block) -> list[bytes]:
 
 
 def _cut(block: Block, first: int, stop: int) -> Block:
-    """The part of a block that lies in a range."""
+    """Return the part of a block that lies in a range of lines."""
     first = max(first, block.first)
     stop = min(stop, block.stop)
     if (first, stop) == (block.first, block.stop) or not block.data:
@@ -243,6 +254,7 @@ def _as_tensor(parts: Sequence[Block | Skip]) -> torch.Tensor:
 
 
 def _parts_of(joined: torch.Tensor, index: Sequence[Sequence[int]]) -> Iterator[tuple[int, int, bytes]]:
+    """Yield the first line, the stop and the data of each block or skip that `_as_tensor` has joined."""
     data = joined.numpy()
     offset = 0
     for first, stop, num_bytes in index:

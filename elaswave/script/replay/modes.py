@@ -1,4 +1,4 @@
-"""Which steps a replay runs. Marks in the run folder ask for another mode; see `fallback`."""
+"""Chooses which steps a replay runs. Marks in the run folder ask for another mode; see `fallback`."""
 
 import os
 from enum import IntEnum
@@ -13,7 +13,7 @@ MODE_VARIABLE = "ELASWAVE_REPLAY_MODE"  # for the next start of a process withou
 
 
 class Mode(IntEnum):
-    """Which steps a replay runs; in the order in which they are tried."""
+    """The modes of a replay, named by which steps it runs, in the order in which they are tried."""
 
     FEW = 0
     ALL = 1
@@ -24,13 +24,13 @@ _MARKS = {Mode.ALL: REPLAY_ALL_FILE, Mode.NONE: REPLAY_NONE_FILE}
 
 
 def requested_mode() -> Mode:
-    """The one that failed replays of this job have asked for."""
+    """Return the mode that failed replays of this job have asked for; `FEW` if none has failed."""
     marked = filter(_is_marked, _MARKS)
     return max([Mode(int(os.environ.get(MODE_VARIABLE, "0"))), *marked])
 
 
 def mode_for(setting: ScriptState, *, is_resuming: bool) -> Mode:
-    """The mode of a replay that begins now."""
+    """Return the mode for a replay that is about to begin."""
     mode = requested_mode()
     if mode is Mode.NONE and not is_resuming:  # the journal begins at the checkpoint
         mode = Mode.ALL if _is_marked(Mode.ALL) else Mode.FEW
@@ -39,7 +39,7 @@ def mode_for(setting: ScriptState, *, is_resuming: bool) -> Mode:
 
 
 def are_skips_doubtful() -> bool:
-    """Whether a replay with the skips of this job has gone wrong."""
+    """Return whether a replay with the skips of this job has gone wrong."""
     return _is_marked(Mode.ALL) or requested_mode() is Mode.ALL
 
 
@@ -49,6 +49,7 @@ def _is_marked(mode: Mode) -> bool:
 
 
 def mark(mode: Mode) -> bool:
+    """Ask later processes to replay in `mode`, by a file in the run folder, and return whether that has worked."""
     folder = arrival.first_folder()
     try:
         if folder is not None:

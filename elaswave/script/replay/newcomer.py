@@ -33,6 +33,8 @@ WRITER_MODULES = ("torch.utils.tensorboard.writer", "tensorboardX.writer")
 
 
 class Newcomer:
+    """Gets the journal's lines and the state for a process that lacks them, and keeps it in the job meanwhile."""
+
     def __init__(self, loop: "Loop") -> None:
         self._loop = loop
         self._member = loop.member
@@ -55,10 +57,14 @@ class Newcomer:
 
     @property
     def is_for_real(self) -> bool:
+        """Whether this replacement has passed its rank's safe point, and runs the script with the true values."""
         return self._loop.ranks.catch_up.is_for_real
 
     def wait(self, *, can_join: bool) -> None:
-        """Do the next thing that brings lines, or the state; `can_join`: the script is between two steps."""
+        """Do the next thing that brings this process further lines of the journal, or the state.
+
+        `can_join`: the script is between two steps.
+        """
         member = self._member
         if member.view is None and as_successor.get_events(self._loop):
             return
@@ -74,7 +80,10 @@ class Newcomer:
             self._loop.move_to(step)
 
     def keep_up(self) -> None:
-        """Between two lines: nobody must wait for this process for long, or take it for hung."""
+        """Report the replay's progress and follow new views, between two lines of the journal.
+
+        So no worker waits for this process for long, or takes it for hung.
+        """
         member = self._member
         now_s = self._clock.monotonic()
         if member.view is None or now_s < self._report_at_s:
@@ -101,7 +110,10 @@ class Newcomer:
         self._print_at_s = now_s + PRINT_EVERY_S
 
     def _stand_by(self, client: NodeClient) -> None:
-        """Wait before the first step for a rank, and leave a fork that does the same; raises Dismissed."""
+        """Wait as a standby for a rank, and then leave a fork that does the same. Raises Dismissed.
+
+        The standby waits before the first step.
+        """
         _close_writers()
         if self._loop.replay.is_recorded:
             self._loop.replay.shortcuts.prepare()
@@ -114,7 +126,7 @@ class Newcomer:
                 return
 
     def _becomes_copy(self, client: NodeClient) -> bool:
-        """This spare is about to take its rank, and forks the next spare; true in that one."""
+        """Fork the next standby before this one takes its rank, and return whether this process is the fork."""
         member = self._member
 
         def let_go() -> None:
@@ -131,7 +143,10 @@ class Newcomer:
 
 
 def _close_writers() -> None:
-    """A fork would lack the thread of a `SummaryWriter`. A closed one opens a new file when it is used again."""
+    """Close all TensorBoard writers, as a fork would lack their threads.
+
+    A closed `SummaryWriter` opens a new file when it is used again.
+    """
     STANDBY_WRITERS.check()
     kinds = tuple(sys.modules[name].SummaryWriter for name in WRITER_MODULES if name in sys.modules)
     for writer in live_instances(*kinds) if kinds else ():
@@ -139,7 +154,7 @@ def _close_writers() -> None:
 
 
 def _prepare_fork() -> str:
-    """Returns why this process can't be forked; nothing if it can."""
+    """End the thread pools for a fork, and return why this process can't be forked; an empty string if it can."""
     if torch.accelerator.current_accelerator(check_available=True) is not None:
         return "torch has an accelerator here, whose threads a fork would lack"
     return "" if threads.end_pools() else "it computes with several threads, which a fork would lack"

@@ -45,8 +45,10 @@ Noted = Mapping[str, list[Any]]  # values by call site, in the order in which th
 
 
 class Numbers:
-    """Attributes:
-    is_active: the script's code runs, outside of the loop over batches, where each worker has other numbers.
+    """Notes the numbers that tensors give the script, or gives it the noted ones in a replay.
+
+    Attributes:
+        is_active: the script's code runs, outside of the loop over batches, where each worker has other numbers.
     """
 
     def __init__(self) -> None:
@@ -61,16 +63,21 @@ class Numbers:
         return self._noted
 
     def take_noted(self) -> Noted:
+        """Return the numbers that were noted since the last call, and start a new list."""
         noted = self._noted
         self._noted = {}
         self._elements_left = ELEMENTS_MAX
         return noted
 
     def give(self, noted: Noted | None) -> None:
-        """Let tensors give these numbers from now on; None: their own, which are noted."""
+        """Make tensors give the script the `noted` numbers; with None, they give their own, which are noted."""
         self._given = None if noted is None else {call_site: deque(values) for call_site, values in noted.items()}
 
     def ask(self, tensor: torch.Tensor, caller: FrameType, compute: Callable[[], Any]) -> Any:
+        """Return the result of reading a tensor: the next given number of the call site, or else that of `compute`.
+
+        Outside of a replay, the computed result is noted.
+        """
         if threading.get_ident() != self._thread or caller.f_globals.get("__name__") == DEVICE_MESHES:
             return compute()
         self.is_active = False  # a subclass or mode of torch calls the method again
@@ -88,13 +95,14 @@ class Numbers:
 
 
 def _encoded(value: Any) -> Any:
-    """As JSON, and apart from a list or array that the script may change."""
+    """Return a tensor's value in a form for JSON, as a copy, since the script may change its list or array."""
     if isinstance(value, np.ndarray):
         return [value.dtype.str, value.shape, base64.b64encode(value.tobytes()).decode()]
     return json.dumps(value, default=str) if isinstance(value, list) else value
 
 
 def _decoded(noted: Any, compute: Callable[[], Any]) -> Any:
+    """Return the value that `_encoded` has noted. If the tensor's own array is equal, return that one."""
     if not isinstance(noted, list):
         return json.loads(noted) if isinstance(noted, str) else noted
     dtype, shape, data = noted
@@ -107,7 +115,10 @@ _lines: dict[tuple[int, int], tuple[CodeType, int]] = {}  # the code keeps its i
 
 
 def call_site_of(frame: FrameType | None) -> str:
-    """By the text of the lines, not by their numbers: a script may be edited before its run is resumed."""
+    """Return a digest of the lines that a frame and its nearest callers are running.
+
+    It uses the text of the lines and not their numbers, as a script may be edited before its run is resumed.
+    """
     call_site = 0
     for _ in range(DEPTH):
         if frame is None:
@@ -128,7 +139,7 @@ _is_installed = False
 
 
 def activate(numbers: Numbers | None) -> None:
-    """Let tensors ask these numbers from now on."""
+    """Route the reads of all tensors, such as `item()`, through `numbers`; None ends that."""
     global _active, _is_installed
     _active = numbers
     if numbers is not None and not _is_installed:
@@ -139,6 +150,7 @@ def activate(numbers: Numbers | None) -> None:
 
 
 def _intercepted(method: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a method of `Tensor`, so that its calls go through the active `Numbers`."""
     warns_of_gradients = method.__name__ in ("__float__", "__int__")
 
     @wraps(method)

@@ -46,11 +46,13 @@ LEFT_OUT = "the new rank {rank} ends step {step} without its {paths}, which are 
 
 
 class RankCatchUp:
-    """Attributes:
-    is_announced: the others wait for this process, and it knows their events.
-    is_for_real: it has passed the safe point, and has not joined yet.
-    wants_values: it is at the safe point.
-    is_behind: it has joined, and has still to begin the pass in which the others wait.
+    """Brings a rank's replacement from its replay, by way of the safe point, to the place where the survivors wait.
+
+    Attributes:
+        is_announced: the others wait for this process, and it knows their events.
+        is_for_real: it has passed the safe point, and has not joined yet.
+        wants_values: it is at the safe point.
+        is_behind: it has joined, and has still to begin the pass in which the others wait.
     """
 
     def __init__(self, loop: "Loop") -> None:
@@ -70,7 +72,10 @@ class RankCatchUp:
     # -- the side of the first survivor ------------------------------------------------------------------------
 
     def announcement(self) -> list[Any]:
-        """A replacement comes to a pass or a step by itself; anywhere else it needs the newest events."""
+        """Return what a replacement is told first: the safe point, and the events of the journal's unfinished line.
+
+        The events are left out in a pass and between steps, as a replacement comes to those places by itself.
+        """
         loop = self._loop
         is_between_steps = loop.status.is_computing or loop.boundaries.is_between_steps
         return [
@@ -79,7 +84,7 @@ class RankCatchUp:
         ]
 
     def place_of_wait(self) -> dict[str, Any]:
-        """What a replacement needs there beside the state."""
+        """Return what a replacement needs besides the state, to join at the place where the survivors wait."""
         loop = self._loop
         is_in_tail = loop.present_step is not None and not loop.status.is_computing
         return {
@@ -99,6 +104,7 @@ class RankCatchUp:
         return self._loop.member.step + 1 if step is None else step.number
 
     def note_announcement(self, point: Sequence[Any] | None, events: str) -> None:
+        """Take the safe point and the events that the first survivor's `announcement` has returned, only once."""
         if not self.is_announced:
             self.is_announced = True
             self._point = None if point is None else SafePoint(*point)
@@ -106,7 +112,10 @@ class RankCatchUp:
                 self._loop.replay.follow_unfinished(events)
 
     def abandon(self) -> None:
-        """The others have gone on without this rank, so it replays their steps as any new worker."""
+        """End the catch-up, because this process has joined or the others have gone on without its rank.
+
+        In the second case it replays their steps like any new worker.
+        """
         self.is_announced = False
         self.is_for_real = False
         self.wants_values = False
@@ -114,7 +123,10 @@ class RankCatchUp:
         self._loop.ranks.step_copies.end_use()
 
     def pass_meeting(self, meeting: Meeting) -> None:
-        """The script is at a meeting that the others have passed, and that may be the safe point."""
+        """Fetch the weights and this rank's variables, if the meeting that the replay has reached is the safe point.
+
+        The other workers have passed that meeting already.
+        """
         loop = self._loop
         point = self._point
         if point is None or self.is_for_real or (point.meeting, *point.place) != (meeting, *loop.replay.place):
@@ -122,6 +134,7 @@ class RankCatchUp:
         self._fetch_values()
 
     def _fetch_values(self) -> None:
+        """Pause the replay, and meet the survivors until they have sent the weights and this rank's variables."""
         replay = self._loop.replay
         replay.pause()
         self.wants_values = True
@@ -129,7 +142,10 @@ class RankCatchUp:
             replay.meet_others()
 
     def before_evaluation(self) -> None:
-        """It may use what the script has updated once more since the safe point, such as an average of the weights."""
+        """Fetch the survivors' state again before the first evaluation behind the safe point, if that is in a step.
+
+        The evaluation may use what the script has updated once more since the safe point, such as averaged weights.
+        """
         if self.is_for_real and not self._has_evaluated:
             self._has_evaluated = True
             if self._loop.is_in_step:
@@ -137,7 +153,10 @@ class RankCatchUp:
                 self._loop.replay.resume()
 
     def take_result(self, call: str, value: Any) -> Any:
-        """Of a collective that all have passed since the safe point; `value`: what this process would give to it."""
+        """Return the logged values, by rank, of the next collective that all have passed since the safe point.
+
+        `value` is what this process would give to it. With exact numerics, warns if the failed worker gave another.
+        """
         loop = self._loop
         pairs = copy_of(self._results.popleft())
         texts = {states.as_text(given, sys.maxsize) for given in (value, dict(pairs)[loop.ranks.own])}
@@ -146,7 +165,10 @@ class RankCatchUp:
         return pairs
 
     def take_norm(self, call_site: str, computed: Any) -> Any:
-        """The one that the survivors got there, as this process has their gradients only as they are now."""
+        """Return the gradient norm that the survivors have logged at a call site, or else the `computed` one.
+
+        This process may have only their present gradients, which they may have clipped since.
+        """
         for index, (logged_site, norm) in enumerate(self._norms):
             if logged_site == call_site:
                 del self._norms[index]
@@ -154,7 +176,10 @@ class RankCatchUp:
         return computed
 
     def join_here(self, operand: Any = None) -> bool:
-        """The script is at a collective, or ends its training: join, if the others wait here."""
+        """Join the job if the others wait at this place of the script, and return whether this process has joined.
+
+        The script is at a collective, or ends its training.
+        """
         replay = self._loop.replay
         if replay.peek(takes_pending=True) is None or not (self.is_announced and replay.is_at_pending):
             return False
@@ -168,7 +193,7 @@ class RankCatchUp:
         return True
 
     def paths_of_own(self, package: Mapping[str, Any]) -> set[str]:
-        """Those that must not be taken from the others, who are further in the script."""
+        """Return the paths of the variables that must not be taken from the others, who are further in the script."""
         loop = self._loop
         paths = {*package["changed"], *package["differing"]}
         if (stored := package["values"].get(loop.ranks.own)) is not None:
@@ -176,7 +201,10 @@ class RankCatchUp:
         return paths | {*(loop.ranks.snapshots.capture().paths if self.is_for_real else ())}
 
     def go_on_for_real(self, package: Mapping[str, Any], place: Mapping[str, Any]) -> None:
-        """At the safe point; the kept objects have their state."""
+        """Take this rank's variables and gradients at the safe point, and leave the write sandbox.
+
+        The kept objects have their state already. Behind the safe point, a further call only sets the weights back.
+        """
         loop = self._loop
         self.wants_values = False
         if self.is_for_real:
@@ -200,6 +228,7 @@ class RankCatchUp:
             loop.ranks.step_copies.take(place["copies"], self._step)
 
     def _take_values(self, package: Mapping[str, Any]) -> None:
+        """Restore this rank's variables from its snapshot; if that is lost, those that are the same on all ranks."""
         loop = self._loop
         rank = loop.ranks.own
         snapshots = loop.ranks.snapshots
@@ -216,14 +245,20 @@ class RankCatchUp:
                 worker_log.warning(LOST.format(rank=rank, paths=format_paths(package["differing"])))
 
     def _take_gradients(self, place: Mapping[str, Any]) -> None:
-        """If the others have dropped theirs, the script keeps those of its stand-in batch."""
+        """Set the parameters' gradients to those of the survivors.
+
+        If the survivors have dropped theirs, a process without the state keeps those of its stand-in batch.
+        """
         gradients: Sequence[torch.Tensor | None] = place["gradients"] or ()
         if any(gradient is not None for gradient in gradients) or self._loop.workers.has_state:
             for parameter, gradient in zip(self._loop.kept.parameters(), gradients, strict=False):
                 parameter.grad = None if gradient is None else gradient.to(parameter.device)
 
     def before_update(self) -> None:
-        """What the script has made of the gradients since the safe point, the others have made of the true ones."""
+        """Take the survivors' values of the variables that all ranks share, once before the step's update.
+
+        The script may have computed them from the gradients since the safe point, and the survivors had the true ones.
+        """
         loop = self._loop
         if not self.is_for_real or self._has_passed_update or not loop.is_in_step:
             return
@@ -242,12 +277,16 @@ class RankCatchUp:
             worker_log.warning(UNPROVEN.format(rank=loop.ranks.own, paths=names, step=self._step))
 
     def _paths_of_operand(self) -> set[str]:
+        """Return the paths of the tensors that share memory with the operand of the collective at the join."""
         addresses = {*map(_address_of, tree_leaves(self._operand))} - {0}
         holders = self._loop.script.reachable_objects() if addresses else ()
         return {path for holder in holders for path, _, part in holder.parts() if _address_of(part) in addresses}
 
     def _name_unlike(self, package: Mapping[str, Any]) -> None:
-        """It can't be told whether such a value is the rank's own, and it may have gone into an operand."""
+        """Warn of variables that differ from the survivors' here, though they never differed between the ranks.
+
+        Nothing tells whether such a value is the rank's own, and it may have gone into a collective's operand.
+        """
         loop = self._loop
         snapshots = loop.ranks.snapshots
         alike_so_far = snapshots.changed_paths() - {*package["differing"]}
@@ -256,6 +295,7 @@ class RankCatchUp:
             worker_log.warning(UNLIKE.format(rank=loop.ranks.own, paths=format_paths(sorted(paths)), step=step))
 
     def note_joined(self, package: Mapping[str, Any], place: Mapping[str, Any]) -> None:
+        """Finish the catch-up once this process has joined: take the survivors' snapshots, gradients and logs."""
         loop = self._loop
         if not self.is_for_real:
             self._take_values(package)
@@ -275,6 +315,6 @@ class RankCatchUp:
 
 
 def _address_of(value: Any) -> int:
-    """Of a tensor's memory; 0 for all else."""
+    """Return the address of a plain tensor's memory, or 0 for any other value."""
     is_tensor = type(value) is torch.Tensor and is_plain(value.detach())
     return value.untyped_storage().data_ptr() if is_tensor else 0

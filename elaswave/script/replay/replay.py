@@ -31,6 +31,8 @@ REMEDY = "Decide by what is the same on all workers, such as step['loss'], and n
 
 
 class ReplayKind(StrEnum):
+    """The kinds of events in the journal."""
+
     TRAINING = "training"  # a later training of the script begins
     RESUMED = "resumed"  # so many lines follow that an earlier run has written
     LOOP = "loop"
@@ -61,7 +63,7 @@ ACTIVITIES = {
 
 
 class ReplayEvent(NamedTuple):
-    """`noted`: the numbers that tensors have given the script since the event before."""
+    """An event of the journal; `noted` has the numbers that tensors have given the script since the event before."""
 
     kind: str
     noted: Noted
@@ -137,6 +139,7 @@ class Replay:
         self._stored_until = 0
 
     def begin_training(self, workers: ActiveWorkers, newcomer: Follower, *, is_later: bool) -> None:
+        """Attach the replay to a training. If that `is_later` than the script's first, record or replay its start."""
         self._workers = workers
         self._newcomer = newcomer
         self._training_index = newcomer.training_index
@@ -155,7 +158,7 @@ class Replay:
         self._stored_until = self.journal.position
 
     def end_training(self, *, is_last: bool) -> None:
-        """`is_last`: no other training can follow in this job."""
+        """Detach the replay from its training. `is_last`: no other training can follow in this job."""
         self._workers = None
         self.__dict__.pop("_newcomer", None)  # both would keep the training in memory
         seal.file_history.end_training()
@@ -172,7 +175,7 @@ class Replay:
 
     @property
     def is_following(self) -> bool:
-        """Whether `take` has what the others were told here."""
+        """Whether `take` returns what the other workers were told at this place of the script."""
         return self.is_on and not self.is_skipping and not self._is_off
 
     @property
@@ -183,12 +186,15 @@ class Replay:
     # -- between the job's code and the script's -----------------------------------------------------------------
 
     def pause(self) -> None:
-        """Code of the job follows, or the loop over batches."""
+        """Stop noting or replaying numbers, and end the shortcuts, before the job's code or the loop over batches."""
         self.numbers.is_active = False
         self.shortcuts.end()
 
     def resume(self) -> None:
-        """Code of the script follows. In a replay, it does so only when the others have come to its end."""
+        """Note or replay the numbers of tensors again, before the script's code runs.
+
+        In a replay, first wait until the others have come to the end of that code.
+        """
         event = self.peek(takes_pending=True) if self.is_on else None
         is_repeated = event is not None and not self.is_for_real
         self.numbers.give(event.noted if event is not None and is_repeated else None)
@@ -198,7 +204,10 @@ class Replay:
         self.numbers.is_active = not self._is_unrecorded
 
     def repeat_code(self) -> None:
-        """The script runs code whose effects it has had elsewhere, or in an earlier run."""
+        """Mark this process as replaying, and tighten the write sandbox.
+
+        The script is about to run code that has had its effects in another process, or in an earlier run.
+        """
         assert self._workers is not None
         self.has_replayed = True
         this_worker.is_replaying = not self._workers.has_state
@@ -207,7 +216,7 @@ class Replay:
             seal.tighten(arrival.job_paths(), may_create=successor.setup.is_running and successor.setup.is_of_main)
 
     def end(self) -> None:
-        """This process has the state, and is where the others are."""
+        """End the replay and leave the write sandbox, as this process has the state and is where the others are."""
         self.is_skipping = False
         self.has_replayed = False
         this_worker.is_replaying = False
@@ -217,7 +226,10 @@ class Replay:
 
     @contextmanager
     def unrecorded(self) -> Iterator[None]:
-        """For work of the members that a new worker doesn't repeat, or does in another way."""
+        """Record no events and no numbers within the block.
+
+        This is for work of the members that a new worker doesn't repeat, or does in another way.
+        """
         before = self._is_unrecorded, self.numbers.is_active
         self._is_unrecorded = True
         self.numbers.is_active = False
@@ -229,7 +241,10 @@ class Replay:
     # -- recording -----------------------------------------------------------------------------------------------
 
     def record(self, kind: ReplayKind, values: Callable[[], Any] = lambda: None, *, is_stored: bool = False) -> None:
-        """Note an event; all members do, once they agree on it. `is_stored`: a resumed run can go on behind it."""
+        """Add an event to the journal; all members do so, once they agree on the event.
+
+        `is_stored`: a resumed run can go on behind this event.
+        """
         if self._is_unrecorded or (self._is_off and kind not in (ReplayKind.TRAINING, ReplayKind.LOOP)):
             return
         if kind is ReplayKind.STEP:
@@ -242,12 +257,15 @@ class Replay:
             self._stored_until = self.journal.position
 
     def forget_from(self, line: int) -> None:
-        """The step of this line is offered again."""
+        """Drop the journal's lines from `line` on, as the step of that line is offered again."""
         self.journal.truncate(line)
         self._stored_until = min(self._stored_until, line)
 
     def hold_back_events(self) -> None:
-        """The training ends. No other process is to run the rest of the script, unless a further training follows."""
+        """Keep further events out of the journal, as the training ends.
+
+        No other process is to run the rest of the script, unless a further training follows.
+        """
         self._is_ending = True
 
     def _end_line(self) -> None:
@@ -257,11 +275,11 @@ class Replay:
             self._new_events = []
 
     def limit_of(self, bytes_max: int) -> int:
-        """How large a value may be in the journal: smaller, once that has grown large."""
+        """Return how many bytes a value may take in the journal: `bytes_max`, or fewer once the journal is large."""
         return bytes_max if self.journal.size < JOURNAL_MAX else SMALL_VALUE_MAX
 
     def encode(self, value: Any, bytes_max: int = VALUE_MAX) -> Any:
-        """A value for an event, with tensors and arrays; see `decode`."""
+        """Encode a value for an event, also tensors and arrays; of too large a value, only the shapes. See `decode`."""
         if value is None or (type(value) is list and not value):
             return value
         return states.as_text_or_shapes(value, self.limit_of(bytes_max))
@@ -272,7 +290,9 @@ class Replay:
     # -- taking --------------------------------------------------------------------------------------------------
 
     def peek(self, *, can_join: bool = False, takes_pending: bool = False) -> ReplayEvent | None:
-        """The next event; waits for it. None if there is none to replay, and this process has the state.
+        """Return the next event without taking it, and wait for it if necessary.
+
+        Returns None if there is nothing to replay, and this process has the state.
 
         `can_join`: the script is between two steps, where the others admit new workers.
         `takes_pending`: code of the script follows, of which the others need only have run a part.
@@ -299,7 +319,7 @@ class Replay:
                 self._newcomer.wait(can_join=can_join)
 
     def _read_events(self) -> list[ReplayEvent]:
-        """Those of the next line, or one for the skip that covers it."""
+        """Read the events of the journal's next line, or return one event for the skip that covers that line."""
         may_skip = self.mode is not Mode.ALL and not self._must_read_line and not self._num_borrowed
         self._must_read_line = False
         if may_skip and (skip := self.journal.skip_at(self.journal.position)) is not None:
@@ -317,7 +337,7 @@ class Replay:
         return events[num_replayed:]
 
     def enter_skip(self, num_steps: int) -> None:
-        """The next event is a skip: replay the first of its last steps after all, and skip only the rest."""
+        """Split the skip that is the next event: replay the first of its last `num_steps` steps, and skip the rest."""
         self._events.clear()
         self.journal.position -= num_steps
         self._must_read_line = True
@@ -328,10 +348,11 @@ class Replay:
                 self.once_samples.update(event.values)
 
     def lacks_sample(self, key: str) -> bool:
+        """Return whether the journal still needs a sample of what `step.once` returns for `key`."""
         return not self._is_off and key not in self.once_samples
 
     def expect(self, kind: ReplayKind) -> bool:
-        """Whether the next event is of this kind; false if the others were told nothing here.
+        """Return whether the next event is of this kind; false if the others were told nothing here.
 
         Raises Differs if their script has done something else, unless it was that of an earlier run.
         """
@@ -348,7 +369,7 @@ class Replay:
         return event is not None
 
     def take(self, kind: ReplayKind) -> Any:
-        """The values of the next event, or None; see `expect`."""
+        """Take the next event and return its values, or None if it is not of this kind; see `expect`."""
         return self._events.popleft().values if self.expect(kind) else None
 
     def _describe_activity(self, kind: ReplayKind) -> str:
@@ -375,6 +396,7 @@ class Replay:
 
     @property
     def is_recorded(self) -> bool:
+        """Whether the journal records the steps, which `elasticity.script_state` can switch off."""
         return not self._is_off
 
     @property
@@ -388,10 +410,14 @@ class Replay:
         return self.journal.position - 1, self._line_length - num_left
 
     def lend(self, *, has_ended: bool) -> tuple[Excerpt, str]:
-        """All lines, and the events of the one that is being made; `has_ended`: the training is over."""
+        """Return all lines of the journal, and the events of the unfinished line, for another process to `borrow`.
+
+        `has_ended`: the training is over.
+        """
         return self.journal.excerpt(0, len(self.journal)), self.unfinished_events(has_ended=has_ended)
 
     def unfinished_events(self, *, has_ended: bool = False) -> str:
+        """Return the events of the line that is being made as JSON, with a `PENDING` event at the end."""
         return json.dumps([*self._new_events, ReplayEvent(ReplayKind.PENDING, self.numbers.noted, has_ended)])
 
     def borrow(self, excerpt: Excerpt, events: str) -> None:
@@ -400,13 +426,14 @@ class Replay:
         self.follow_unfinished(events)
 
     def follow_unfinished(self, events: str) -> None:
+        """Queue another worker's `unfinished_events`, to be replayed behind the journal's last line."""
         line = [*map(ReplayEvent._make, json.loads(events))]
         self._note_samples(line)
         self._unfinished_line = _without_samples(line)
         self._borrowed_line = line[:-1]
 
     def continue_unfinished(self) -> None:
-        """This process has joined the others behind the events that they have lent, and makes the rest of the line."""
+        """Make the borrowed events the start of this process's own line, once it has joined the others behind them."""
         self._new_events = self._borrowed_line if self._num_borrowed else []
         self._borrowed_line = []
         self._num_borrowed = 0
@@ -414,21 +441,24 @@ class Replay:
         self._is_in_step = ReplayKind.STEP in kinds and ReplayKind.COMMIT not in kinds
 
     def meet_others(self) -> None:
-        """Where this process can't join."""
+        """Meet the other workers once, to get lines or values, at a place where this process can't join."""
         self._newcomer.wait(can_join=False)
 
     @property
     def is_at_pending(self) -> bool:
-        """Whether the others have not come to their next event."""
+        """Whether the replay has caught up with the other workers, who have not come to their next event yet."""
         return bool(self._events) and self._events[0].kind == ReplayKind.PENDING
 
     def wait_for_more(self) -> None:
-        """When `is_at_pending`: wait until the others have gone on."""
+        """Wait until the others have gone on to their next event. Call it only if `is_at_pending`."""
         self._events.popleft()
         self.peek(takes_pending=True)
 
     def expect_end(self) -> None:
-        """As `expect`, at the end of a training; the others have begun the next one, or wait for a main worker."""
+        """Check, as `expect` does, that the others have ended this training, too.
+
+        They have then begun the next training, or wait for a main worker.
+        """
         while (event := self.peek(takes_pending=True)) is not None and event.kind == ReplayKind.PENDING:
             if event.values:
                 return
@@ -436,7 +466,7 @@ class Replay:
         self.expect(ReplayKind.TRAINING)
 
     def stored(self, skip_to_here: Callable[[], Skip | None]) -> dict[str, Any]:
-        """The lines of this training, for a checkpoint; none if they are too many."""
+        """Return this training's part of the journal for a checkpoint; no lines if they are too large."""
         if self._is_off or self._stored_until == self._first_line:
             return {"journal": None}
         last_skip = skip_to_here() if self._stored_until == self.journal.position else None
@@ -448,7 +478,7 @@ class Replay:
         return {"journal": excerpt["lines"], "journal_index": {**excerpt, "lines": None}}
 
     def inherit(self, checkpoint: Mapping[str, Any]) -> None:
-        """This training resumes from a checkpoint: first replay the steps before it, if it has their lines."""
+        """Add a checkpoint's lines to the journal, if it has any, so that a resumed run first replays its steps."""
         self.was_resumed = True
         self.is_resuming = True
         self._choose_mode()

@@ -25,7 +25,7 @@ REPLAY_SLEEP = Patch(
 
 
 class Shortcuts:
-    """Taken while the script's code runs: no sleeps, and no compiler."""
+    """Switches off sleeps and `torch.compile` while a replay runs the script's code."""
 
     def __init__(self) -> None:
         self._taken: ExitStack | None = None
@@ -49,7 +49,7 @@ class Shortcuts:
 
 
 class _Sleep:
-    """Takes the place of `time.sleep`."""
+    """A stand-in for `time.sleep`, which doesn't wait in the main thread while `is_skipped` is set."""
 
     is_skipped = False
 
@@ -62,6 +62,7 @@ class _Sleep:
 
     @staticmethod
     def skip(is_skipped: bool) -> None:
+        """Switch the skipping of sleeps on or off; the first call replaces `time.sleep` everywhere."""
         _Sleep.is_skipped = is_skipped
         if not isinstance(time.sleep, _Sleep):
             REPLAY_SLEEP.check()
@@ -69,7 +70,7 @@ class _Sleep:
 
 
 def give_zero_gradients(parameters: Iterable[torch.Tensor]) -> None:
-    """In place of a batch that isn't computed: the script may read the gradients."""
+    """Give trained parameters zero gradients in place of a batch that isn't computed, as the script may read them."""
     for parameter in parameters:
         if parameter.requires_grad:
             parameter.grad = _zeros_like(parameter)

@@ -16,12 +16,16 @@ PARTS_MAX = 1_000  # of one object
 
 
 def form_of(value: Any) -> Any:
+    """Return what shows whether a loop counts: the value of an int, bool or str; else the type, and any length."""
     kind = type(value)
     return value if kind in COUNTED else (kind, len(value)) if kind in CONTAINERS else kind
 
 
 def forms_in(frame: FrameType | None) -> list[Any]:
-    """Of a frame's own variables. It is quick, so that workers can compare them around every loop over batches."""
+    """Return the `form_of` each of a frame's own variables.
+
+    It is quick, so that workers can compare the forms around every loop over batches.
+    """
     return [] if frame is None else [*map(form_of, attributes_of(frame).values())]
 
 
@@ -38,10 +42,14 @@ class CountingProbe:
         self._codes: dict[int, CodeType] = {}  # by id, as the hash of a code object takes longer the larger it is
 
     def may_count(self, loop: FrameType) -> bool:
+        """Return whether the loop that a frame is running may count; true until the probe has shown otherwise."""
         return self._is_counting.get((id(loop.f_code), loop.f_lasti)) is not False
 
     def hand_out(self, batches: Iterator[Any], loop: FrameType) -> Iterator[Any]:
-        """Let the loop run. Its second run is looked at, as the first one makes its variables."""
+        """Yield the batches to the script's loop, and find out in the loop's second run whether it counts.
+
+        The first run doesn't tell, as it makes the loop's variables.
+        """
         self._codes[id(loop.f_code)] = loop.f_code
         loop_key = id(loop.f_code), loop.f_lasti
         before = self._forms() if self._is_counting.get(loop_key, True) is None else None

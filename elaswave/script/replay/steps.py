@@ -33,8 +33,11 @@ NO_BATCH = object()
 
 
 class ReplayedSteps:
-    """Attributes:
-    needs_batches: a framework's loop over batches runs code of the script, which may need to have run in every step.
+    """Offers the script the steps of the journal, with stand-in batches and the recorded results.
+
+    Attributes:
+        needs_batches: a framework's loop over batches runs code of the script, which may need to have run in every
+            step.
     """
 
     def __init__(self, loop: "Loop") -> None:
@@ -81,6 +84,10 @@ class ReplayedSteps:
         return True
 
     def _skip(self, skipped: SkippedSteps, last_done: int, *, has_replayed_step: bool) -> None:
+        """Handle a skip of the journal: apply it, pass over it, or replay one of its steps first.
+
+        `last_done` is the step of a checkpoint that the script has loaded itself, or 0.
+        """
         loop = self._loop
         replay = loop.replay
         if skipped.step <= last_done:
@@ -95,7 +102,7 @@ class ReplayedSteps:
             loop.inspector.apply(skipped, has_own_start=last_done > 0)
 
     def report(self) -> None:
-        """The replay is over."""
+        """Record how many steps were replayed in a `Replayed` event, when the replay is over."""
         member = self._loop.member
         if self._num_steps:
             member.recorder.emit(Replayed, step=member.step, replayed=self._num_steps)
@@ -128,7 +135,7 @@ class ReplayedSteps:
         return True
 
     def _lies_before(self, kind: str, values: Any) -> bool:
-        """Whether an event is of a loop that the script leaves out, as it has loaded a checkpoint of its own."""
+        """Return whether an event is of a loop that the script leaves out, as it has loaded a checkpoint of its own."""
         loop = self._loop
         if loop.replay.has_replayed:
             return False
@@ -137,7 +144,7 @@ class ReplayedSteps:
         return values["index"] < loop.status.index or (values["epoch"] or 0) < loop.request.first_epoch
 
     def _is_at(self, beginning: Mapping[str, Any]) -> bool:
-        """Whether the script's first loop is a later one of the others, by its epoch."""
+        """Return whether the script's first loop is, by its epoch, the later loop of the others that begins here."""
         loop = self._loop
         return (
             not loop.replay.has_replayed
@@ -156,6 +163,7 @@ class ReplayedSteps:
         main_rank: int | None = None,
         had_all_shards: bool = False,
     ) -> Iterator["Step"]:
+        """Yield one recorded step to the script, and commit it afterwards; the arguments are its event's values."""
         loop = self._loop
         loop.ranks.follow_journal(main_rank)
         loop.ranks.sharded.had_all = had_all_shards
@@ -178,7 +186,7 @@ class ReplayedSteps:
     # -- within a step -------------------------------------------------------------------------------------------
 
     def batches(self, step: "Step", caller: FrameType) -> Iterator[Any]:
-        """A pass over the batches of a step: the script may compute a stand-in, and gets the results of the others."""
+        """Replay a pass over a step's batches: yield stand-in batches if needed, then take the recorded results."""
         loop = self._loop
         replay = self._loop.replay
         step.passes += 1
@@ -210,6 +218,7 @@ class ReplayedSteps:
         return arrival.EVERY_OPERATION in os.environ or modes.are_skips_doubtful()
 
     def _script_needs_batch(self, caller: FrameType) -> bool:
+        """Return whether the script's loop over batches must run in this replayed pass, as it may count."""
         event = self._loop.replay.peek()
         findings = event.values[3:5] if event is not None and event.kind == ReplayKind.PASS else []
         has_counted = findings[:1] != [False]
@@ -217,7 +226,10 @@ class ReplayedSteps:
         return has_counted or may_count or self._is_thorough
 
     def probed(self, batches: Iterator[Any], caller: FrameType | None) -> Iterator[Any]:
-        """On a worker: its batches of a pass. If it probes the script's loop, a replay needs no batch for that."""
+        """Return a worker's batches of a pass, wrapped in the `CountingProbe` if the script's loop can be probed.
+
+        If the workers probe the loop, a replay needs no batch for that.
+        """
         loop = self._loop
         if caller is None or is_of_product(caller.f_globals.get("__name__")) or not loop.replay.is_recorded:
             return batches
@@ -227,7 +239,10 @@ class ReplayedSteps:
         return caller is None or self._probes.may_count(caller)
 
     def _stand_ins(self, step: "Step") -> Iterator[Any]:
-        """The loop's first batch, as often as a script sees one: its variables exist then, and no list is empty."""
+        """Yield the loop's first batch as often as the script sees a batch in this step.
+
+        Then the variables of the loop over batches exist, and no list that it fills is empty.
+        """
         loop = self._loop
         if self._batch is NO_BATCH:
             loop.replay.shortcuts.end()
@@ -246,7 +261,10 @@ class ReplayedSteps:
             loop.status.open_batch = None
 
     def before_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
-        """Let an optimizer step once, so that it has a state that scripts may look at; later it finds no gradients."""
+        """Hide the gradients from an optimizer, so that its step does nothing in a replay.
+
+        Each optimizer steps once with gradients, so that it has a state that scripts may look at.
+        """
         self._loop.ranks.catch_up.before_update()
         if id(optimizer) not in self._stepped_optimizers and not self._loop.ranks.catch_up.is_for_real:
             self._stepped_optimizers.add(id(optimizer))
@@ -258,11 +276,15 @@ class ReplayedSteps:
                     parameter.grad = None
 
     def after_optimizer(self) -> None:
+        """Put back the gradients that `before_optimizer` has hidden."""
         while self._hidden_gradients:
             parameter, parameter.grad = self._hidden_gradients.pop()
 
     def check_reached(self) -> None:
-        """The script of a resumed run has ended its training, or begun a loop, beyond the place of its checkpoint."""
+        """Raise ConfigError, as the script of a resumed run has missed the place of its checkpoint.
+
+        It has ended its training, or begun a loop, beyond that place.
+        """
         loop = self._loop
         why = (
             f"was saved in training loop {loop.workers.loop_index + 1}, which the script does not come to in the same "
@@ -273,5 +295,5 @@ class ReplayedSteps:
 
 
 def _shallow_copy(part: Any) -> Any:
-    """Scripts take entries out of a batch, such as its labels."""
+    """Return a copy of a mapping, and anything else as it is: scripts take entries such as labels out of a batch."""
     return copy.copy(part) if isinstance(part, Mapping) else part

@@ -29,7 +29,10 @@ Reference = Mapping[str, Any]  # the content of that file
 
 
 def read_reference(checkpoint: Path) -> Reference | None:
-    """None if the run has ended with this checkpoint, or the file is left over from another one of this name."""
+    """Return the number, digest and setup of the step that followed a checkpoint, from `next_step.json`.
+
+    Returns None if the run has ended with this checkpoint, or the file is left over from another one of this name.
+    """
     with suppress(OSError, ValueError, KeyError, TypeError), (checkpoint / NEXT_STEP_FILE).open("rb") as file:
         stored = json.loads(file.read(FILE_BYTES_MAX))
         if stored["run"] == folders.run_of(checkpoint):
@@ -38,8 +41,10 @@ def read_reference(checkpoint: Path) -> Reference | None:
 
 
 class Verification:
-    """Attributes:
-    reference: what the next step must give; all workers of a resumed run have it.
+    """Writes the digest of the step after each checkpoint, and compares a resumed run's first step with it.
+
+    Attributes:
+        reference: what the next step must give; all workers of a resumed run have it.
     """
 
     def __init__(
@@ -55,20 +60,20 @@ class Verification:
         self._digest = ""  # of the step after it
 
     def _setup(self) -> dict[str, str]:
-        """Digests of all that is known to decide the bits."""
+        """Return digests of all that is known to decide the bits of a step, by name."""
         setup = {**self._member.identity, **versions(self._member.device_kind)}
         return {name: digest_of(value) for name, value in setup.items() if not name.startswith(NO_EFFECT)}
 
     # -- the run that writes checkpoints -------------------------------------------------------------------------
 
     def note_checkpoint(self) -> None:
-        """A checkpoint of the last step was written, or is being written."""
+        """Note that a checkpoint of the last step was written, or is being written, and so needs a reference."""
         if self._member.is_exact and self._member.step != self._checkpoint_step:
             self._checkpoint_step = self._member.step
             self._digest = ""
 
     def record(self, *, is_noisy: bool) -> None:
-        """After each step: write the reference of the last checkpoint, once that is complete."""
+        """Write the reference of the last checkpoint, once that checkpoint is complete. Call it after each step."""
         step = self._checkpoint_step
         checkpoints = self._member.checkpoints
         if step is None or not self._workers.is_first or is_noisy:
@@ -89,7 +94,11 @@ class Verification:
     # -- the resumed run -----------------------------------------------------------------------------------------
 
     def check(self, step: int) -> None:
-        """The script's code of a step has run, and the step is about to count. This process may end here."""
+        """Compare the weights after a resumed run's first step with the reference, before the step is committed.
+
+        If they differ and skips may be the cause, this process ends for a restart, or raises ConfigError. Any other
+        difference gives at most a warning.
+        """
         reference = self.reference
         self.reference = None
         if reference is None or reference["step"] != step or not self._member.is_exact:
