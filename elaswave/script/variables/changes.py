@@ -47,6 +47,7 @@ class Change(NamedTuple):
 
 
 def change_of(path: str, value: Value, kept: Collection[int]) -> Change:
+    """Return the `Change` that tells another process of a value, with the value itself if that can be sent."""
     assert value.holder is not None
     sent = values.to_send(value.thing, kept)
     is_entry = isinstance(value.name, Key)
@@ -58,7 +59,7 @@ def change_of(path: str, value: Value, kept: Collection[int]) -> Change:
 
 
 def differing_columns(survivors: Sequence[Sequence[int]], newcomers: Sequence[Sequence[int]]) -> list[int]:
-    """Columns of digests in which all survivors agree, and a new worker doesn't."""
+    """Return the columns of digests in which all survivors agree, and a new worker doesn't."""
     return [
         column
         for column, digest in enumerate(survivors[0])
@@ -69,7 +70,10 @@ def differing_columns(survivors: Sequence[Sequence[int]], newcomers: Sequence[Se
 
 
 def without_paths(changes: Sequence[Any], paths: Collection[str], but_for: Collection[str] = ()) -> list[Any]:
-    """Without the changes of these paths and their parts. A change begins with its path."""
+    """Return the changes without those of `paths` and their parts; the parts in `but_for` stay.
+
+    A change is a sequence that begins with its path.
+    """
 
     def is_left_out(path: str) -> bool:
         return path in paths or (path not in but_for and any(holder in paths for holder in holders_of(path)))
@@ -78,7 +82,7 @@ def without_paths(changes: Sequence[Any], paths: Collection[str], but_for: Colle
 
 
 def holders_of(path: str) -> list[str]:
-    """A path, and all that it may lead through."""
+    """Return a path, and all its prefixes that may be the paths of its holders."""
     return [path, *(path[:stop] for stop, character in enumerate(path) if character in ".[")]
 
 
@@ -107,7 +111,10 @@ class Changes:
         self.resumed_arrays = set[str]()
 
     def begin(self, roots: Roots, kept: Collection[int]) -> None:
-        """A loop begins; `kept`: ids of the objects whose contents new workers get with the state."""
+        """Take the baseline when the script's first loop begins.
+
+        `kept`: ids of the objects whose contents new workers get with the state.
+        """
         if self._baseline is None and not self._setting.is_off:
             self._baseline = Values(roots, kept).as_baseline()
 
@@ -123,9 +130,10 @@ class Changes:
         own_paths: Collection[str] = (),
         too_large: Collection[str] = (),
     ) -> None:
-        """Give new workers what differs, but for their `own_paths`; within those, what is `too_large` to be a rank's.
+        """Send new workers the values that are the same on all survivors, and differ in a new worker.
 
-        Every member of a group calls this; the lists have numbers in it.
+        Collective: every member of `group` calls this, and `survivors` and `newcomers` are ranks in that group. A new
+        worker keeps its `own_paths`, except for the parts that are `too_large` to be a rank's own.
         """
         if self._baseline is None:
             return
@@ -162,7 +170,7 @@ class Changes:
         self.changed_elsewhere = paths.union(*map(holders_of, counted))
 
     def stored(self, roots: Roots, kept: Collection[int], *, is_in_step: bool = False) -> list[Any] | None:
-        """For a checkpoint: all that has changed, as nobody knows what a replay will come to.
+        """Return all changed values for a checkpoint, as nobody knows which of them a replay will get right.
 
         `is_in_step`: for a process that goes on at this very line, and so needs all results, of any size.
         """
@@ -184,7 +192,7 @@ class Changes:
     def restore(
         self, stored: Sequence[Any] | None, roots: Roots, kept: Collection[int], recorder: Recorder | None
     ) -> None:
-        """Go on with what `stored` has returned, after the replay of a resumed run; one worker has a `recorder`."""
+        """Set the values that `stored` has returned, after the replay of a resumed run. One worker has a `recorder`."""
         if stored and self._baseline is not None:
             present = Values(roots, kept, self._baseline)
             self._note_changed_elsewhere({change[0] for change in stored}, present)
@@ -192,7 +200,7 @@ class Changes:
             self._apply(present, [Change(*change) for change in stored], "the resumed run", recorder, witnesses=1)
 
     def take_over(self, stored: Sequence[Any] | None, roots: Roots, kept: Collection[int], recorder: Recorder) -> None:
-        """In the main worker's successor: go on with what `stored` has returned for the midst of a step."""
+        """Set the values that `stored` has returned in the midst of a step, in the main worker's successor."""
         if stored and self._baseline is not None:
             present = Values(roots, kept, self._baseline, reads_results=True)
             self._apply(present, [Change(*change) for change in stored], "the new main worker", recorder, witnesses=1)
@@ -200,12 +208,15 @@ class Changes:
     # -- steps that a replay skips -------------------------------------------------------------------------------
 
     def small_values(self, roots: Roots, kept: Collection[int], read_max: int) -> Values:
-        """Quick enough for an inspection. An optimizer comes with the state: it may be a wrapper of a kept one."""
+        """Read the script's values quickly enough for an inspection: only a sample of arrays above `read_max` bytes.
+
+        Optimizers aren't read. They come with the state, and one may be a wrapper of a kept one.
+        """
         assert self._baseline is not None
         return Values(roots, kept, self._baseline, read_max, reads_optimizers=False)
 
     def settable_changes(self, present: Values, digests_before: Mapping[str, int]) -> set[str]:
-        """The paths to set for all that has changed: that of a tuple in place of its entry's."""
+        """Return the paths to set for all that differs from `digests_before`; for a tuple's entry, the tuple's path."""
         assert self._baseline is not None
         paths = set[str]()
         for path, value in present.by_path.items():
@@ -224,7 +235,10 @@ class Changes:
         return self._baseline.has_array(value.thing) or issubclass(type(value.thing), rng.GENERATOR_TYPES)
 
     def note_skipped(self, present: Values, paths: Collection[str], bytes_max: int) -> list[str]:
-        """These paths have changed in skipped steps; returns their values as texts, but for larger ones."""
+        """Note that paths have changed in skipped steps, and return their values as texts of at most `bytes_max`.
+
+        Larger values are left out.
+        """
         self.skipped_paths.update(paths)
         too_long = {path for path in paths if path in present.by_path and _is_longer(present.by_path[path], bytes_max)}
         changes = map(Change._make, _changes_of(present, {*paths} - too_long))
@@ -275,21 +289,30 @@ class Changes:
             worker_log.warning(f"{who} keeps its own {format_paths(warned_of)}, which differ and aren't sent; {remedy}")
 
     def _is_equal(self, change: Change, value: Value) -> bool:
-        """The digest of a tuple with objects tells only its length, and its entries can't be set one by one."""
+        """Return whether this process has the value of a change already.
+
+        A skipped tuple with objects never counts as equal: its digest tells only its length, and its entries can't be
+        set one by one.
+        """
         is_whole_tuple = change.is_sent and type(change.value) is tuple and change.path in self.skipped_paths
         return value.digest == change.digest and (not is_whole_tuple or states.is_immutable(change.value))
 
     def _may_be_own(self, change: Change, value: Value, witnesses: int) -> bool:
-        """A single other worker can't show what is the same on all, of what was made since the first loop began."""
+        """Return whether a differing value may be each process's own: new bookkeeping in a library's object.
+
+        This holds with one witness only, as a single worker can't show what is the same on all, of what was made since
+        the first loop began.
+        """
         assert self._baseline is not None
         is_new = change.path not in self._baseline.digests and change.path not in self.skipped_paths
         return witnesses <= 1 and is_new and _is_bookkeeping_of_library(change, value)
 
 
 def _is_bookkeeping_of_library(change: Change, value: Value) -> bool:
-    """In a library's object, what differs after the same code is rather a process id, a file name or an open file.
+    """Return whether a differing value lies in a library's object, and is no result of computing.
 
-    Computing leads to tensors and floats.
+    Computing leads to tensors and floats. What else differs there after the same code is rather a process id, a file
+    name or an open file.
     """
     assert value.holder is not None
     holder = value.holder.thing
@@ -299,12 +322,18 @@ def _is_bookkeeping_of_library(change: Change, value: Value) -> bool:
 
 
 def _is_longer(value: Value, length: int) -> bool:
-    """Saves the work of encoding a long history only to find it too large."""
+    """Return whether a value is a container of more than `length` entries.
+
+    This saves the work of encoding a long history only to find it too large.
+    """
     return type(value.thing) in objects.CONTAINERS and len(value.thing) > length
 
 
 def _changes_of(present: Values, paths: Collection[str], *, is_part_of_whole: bool = True) -> list[Any]:
-    """Holders come before their parts. Those of a container that is sent are left out if `is_part_of_whole`."""
+    """Return the changes of these paths as tuples, each holder before its parts.
+
+    With `is_part_of_whole`, the parts of a container that is sent are left out.
+    """
     changes = list[Any]()
     covered = set[str]()
     for path, value in present.by_path.items():
@@ -320,12 +349,12 @@ def _changes_of(present: Values, paths: Collection[str], *, is_part_of_whole: bo
 
 
 def _compact(tensor: torch.Tensor) -> torch.Tensor:
-    """A copy on the host: with a view, such as a batch, torch would store the whole data set."""
+    """Return a copy of a tensor on the host; with a view, such as a batch, torch would store the whole data set."""
     return tensor.detach().to("cpu", copy=True)
 
 
 def _counterpart(present: Values, change: Change) -> Value | None:
-    """What this process has at the path of a change, or the empty place; None if it isn't compared here."""
+    """Return this process's value at the path of a change, or the empty place for it; None if it isn't compared."""
     value = present.by_path.get(change.path)
     if value is not None:
         return value if value.digest != UNKNOWN else None

@@ -10,7 +10,10 @@ Position = Sequence[int]  # the next number; of a range, also how many are left
 
 
 def count_of(counter: Any) -> ctypes.c_ssize_t | None:
-    """Python has no call that sets an `enumerate` or a `count`. It is the object's first field; None if it isn't."""
+    """Return the writable field that holds the count of an `enumerate` or a `count`; None if it isn't found.
+
+    Python has no call that sets these iterators. The count is expected in the object's first field.
+    """
     field = ctypes.c_ssize_t.from_address(id(counter) + object.__basicsize__)
     if type(counter) is itertools.count:
         return field if repr(counter) == f"count({field.value})" else None
@@ -23,7 +26,7 @@ def is_counter(thing: Any) -> bool:
 
 
 def rest_of(counter: Any) -> range | None:
-    """The numbers that are left; None if it has no end."""
+    """Return the numbers that a range's iterator has left, or None for a counter without an end."""
     if type(counter) is not RangeIterator:
         return None
     _, (numbers,), index = counter.__reduce__()
@@ -39,7 +42,10 @@ def position_of(counter: Any) -> Position:
 
 
 def move(counter: Any, position: Position, *, by_rest: bool) -> bool:
-    """False if it never has that position. `by_rest`: a range is to have as many numbers left, whichever they are."""
+    """Set a counter to a position, and return False if it can never have that position.
+
+    `by_rest`: a range is to have as many numbers left as the position says, whichever they are.
+    """
     if len(position) != len(position_of(counter)):
         return False
     if (rest := rest_of(counter)) is None:
@@ -52,7 +58,11 @@ def move(counter: Any, position: Position, *, by_rest: bool) -> bool:
 
 
 def _advance(iterator: Any, rest: range, distance: int) -> bool:
-    """Also backward, for an inner loop. From Python 3.12 on, an iterator has forgotten the numbers behind it."""
+    """Move a range's iterator by `distance` numbers, and return whether that has worked.
+
+    It also moves backward, for an inner loop. From Python 3.12 on, an iterator has forgotten the numbers behind it, so
+    its fields are written directly.
+    """
     index = iterator.__reduce__()[2]
     if index is not None:
         iterator.__setstate__(index + distance)

@@ -16,8 +16,10 @@ Resets = Mapping[str, Change | None]
 
 
 class RankHistory:
-    """Attributes:
-    is_outdated: its rank has computed a later step, and left no note.
+    """A rank's variables, with the changes of the last steps kept apart, as these steps may be undone.
+
+    Attributes:
+        is_outdated: its rank has computed a later step, and left no note.
     """
 
     def __init__(self, data: bytes, step: int) -> None:
@@ -28,7 +30,7 @@ class RankHistory:
         self._messages = deque[tuple[int, bytes]]()
 
     def add(self, step: int, message: bytes) -> set[str]:
-        """Returns the paths that it changes."""
+        """Apply a step's changes to the variables, and return the changed paths."""
         while self._messages and self._messages[0][0] < step - UNDONE_MAX:
             self._settled_step, settled = self._messages.popleft()
             _apply(self._settled, settled)
@@ -36,7 +38,7 @@ class RankHistory:
         return _apply(self.newest, message)
 
     def after(self, last_step: int) -> tuple[RankValues, int]:
-        """The values after the batches of the last step that counts, and its number."""
+        """Return the values after the batches of the last known step up to `last_step`, and that step's number."""
         values = values_of(self._settled.encode())
         step = self._settled_step
         messages = [*self._messages]
@@ -69,7 +71,10 @@ class FailedRank:
     outdated: set[str] = field(default_factory=set)
 
     def follow(self, step: int, resets: Resets) -> None:
-        """Code outside of batches has made these changes after a step."""
+        """Apply the resets that the survivors' code has made after a step, outside of batches.
+
+        A path that this code has changed in any other way becomes `outdated`.
+        """
         if step < self.followed_step:
             return
         self.followed_step = step
@@ -86,7 +91,10 @@ class FailedRank:
 
 
 def new_changes(capture: Capture, committed: RankValues, earlier: Changed) -> Changed:
-    """Those that alter a value, beyond the `earlier` ones; a scan also reports tensors that only may have changed."""
+    """Return the changes of a capture that alter a value, beyond the `earlier` changes.
+
+    A scan also reports tensors that only may have changed.
+    """
 
     def is_new(path: str, change: Change | None) -> bool:
         if path in earlier:
@@ -108,7 +116,10 @@ def _alters(record: Record, change: Change) -> bool:
 
 
 def resets_among(paths: Iterable[str], values: RankValues) -> Resets:
-    """An empty value is the same whatever a rank has had before; any other one may follow from that."""
+    """Return for each changed path its value if that is empty or zero, and otherwise None.
+
+    An empty value is the same whatever a rank has had before; any other one may follow from that.
+    """
     records = ((path, values.records[path]) for path in paths if path in values.records)
     return {path: record.as_change() if _is_empty(record) else None for path, record in records}
 
@@ -123,12 +134,15 @@ def _is_empty(record: Record) -> bool:
 
 
 def within(paths: Iterable[str], holders: Collection[str]) -> list[str]:
-    """The paths that are among the holders, or lead through one."""
+    """Return the paths that are among the holders, or lead through one."""
     return [path for path in paths if any(holder in holders for holder in holders_of(path))]
 
 
 def add_outermost(holders: set[str], paths: Iterable[str]) -> None:
-    """A list of tensors has a new path in each step."""
+    """Add the paths to `holders`, except those that lead through a holder.
+
+    The set would grow otherwise, as a list of tensors has a new path in each step.
+    """
     for path in sorted({*paths} - holders, key=len):
         if holders.isdisjoint(holders_of(path)):
             holders.add(path)

@@ -1,4 +1,4 @@
-"""Where an iterator of the script stands. It can't be put back, so code that runs twice must not advance it."""
+"""Reads where an iterator of the script stands. It can't be put back, so code that runs twice must not advance it."""
 
 import ctypes
 import gc
@@ -15,17 +15,20 @@ DEPTH_MAX = 8  # of iterators that take their items from each other
 
 @cache
 def is_iterator_type(kind: type) -> bool:
-    """Files don't count: a script writes to them, too."""
+    """Return whether a class defines `__next__`. Files don't count, as a script writes to them, too."""
     return any("__next__" in vars(base) for base in kind.__mro__) and not issubclass(kind, IOBase)
 
 
 def is_native_iterator_type(kind: type) -> bool:
-    """Whether a class defines `__next__` in C, so that no frame shows it running."""
+    """Return whether a class defines `__next__` in C, so that no frame shows it running."""
     return type(vars(kind).get("__next__")) is WrapperDescriptorType
 
 
 def position_of(thing: Any, depth: int = DEPTH_MAX) -> Any:
-    """Only for comparison with an earlier one of the same object. No code of the object runs."""
+    """Return a value that changes when an iterator advances, without running code of the iterator.
+
+    It serves only for comparison with an earlier position of the same object.
+    """
     kind = type(thing)
     if kind in SIMPLE_TYPES:
         return hash(thing)

@@ -41,13 +41,14 @@ FRAMEWORKS += ("lightning.", "pytorch_lightning.", "lightning_fabric.")
 
 @cache
 def is_named_in(beginnings: tuple[str, ...], kind: type) -> bool:
+    """Return whether the full name of a class, or of one of its bases, starts with one of the `beginnings`."""
     bases = [base for base in kind.__mro__ if base is kind or module_of(base) != "typing"]  # `Generic` says nothing
     return any(f"{module_of(base)}.{base.__qualname__}".startswith(beginnings) for base in bases)
 
 
 @cache
 def has_native_state(kind: type) -> bool:
-    """Whether its objects have fields in C, besides attributes."""
+    """Return whether a type's objects have fields in C, besides their attributes."""
     if issubclass(kind, TRANSPARENT):
         return False
     members = (member for base in kind.__mro__ if "__slots__" in vars(base) for member in vars(base).values())

@@ -47,6 +47,8 @@ class Role(Enum):
 
 
 class Verdict(Enum):
+    """Whether a library's object is copied (`PLAIN`), or else why it isn't."""
+
     PLAIN = auto()
     LARGE = auto()
     OPAQUE = auto()
@@ -54,9 +56,10 @@ class Verdict(Enum):
 
 
 def has_variables_of_script(frame: FrameType) -> bool:
-    """Return whether those of a running function count. An installed toolkit has the training loop in its own.
+    """Return whether a running function's variables count as the script's.
 
-    A library's generators only feed that loop.
+    Those of an installed toolkit do, as it has the training loop in its own functions. A library's generators don't, as
+    they only feed that loop.
     """
     module = frame.f_globals.get("__name__", "")
     return objects.is_of_script(module) or (_may_train(module) and not frame.f_code.co_flags & CO_GENERATOR)
@@ -64,6 +67,7 @@ def has_variables_of_script(frame: FrameType) -> bool:
 
 @cache
 def _may_train(module: str) -> bool:
+    """Return whether a module may run a training loop: it is neither Python's, nor TRL's, nor in `MACHINERY`."""
     is_of_python = module.partition(".")[0] in sys.stdlib_module_names
     return bool(module) and not (is_of_python or f"{module}.".startswith((*MACHINERY, "trl.")))
 
@@ -144,6 +148,7 @@ class Outline:
 
 
 def _marks_of(thing: Any) -> dict[str, Any]:
+    """Return a cheap mark for each attribute: a simple value itself, else its id, with a container's length."""
     marks = dict[str, Any]()
     for name, part in objects.attributes_of(thing).items():
         if type(part) in objects.SIMPLE_TYPES:

@@ -31,10 +31,12 @@ REMEDY = "change them on all workers, see docs/new_workers.md#the-main-worker"
 
 
 class MainValues:
-    """Args:
-    roots: modules and running functions, also those of libraries.
-    kept_ids: of the objects whose contents all workers have.
-    tells: whether this is the worker that names what is too large.
+    """Passes the variables that only the main worker changes to the other workers, for the next main worker.
+
+    Args:
+        roots: modules and running functions, also those of libraries.
+        kept_ids: of the objects whose contents all workers have.
+        tells: whether this is the worker that names what is too large.
     """
 
     def __init__(self, roots: Callable[[], Roots], kept_ids: Callable[[], Collection[int]], *, tells: bool) -> None:
@@ -62,11 +64,14 @@ class MainValues:
 
     @property
     def paths(self) -> Collection[str]:
-        """Those of which the main worker has told."""
+        """The paths of the values that the main worker has reported."""
         return self._outbox.committed.paths
 
     def note_question(self, *, is_main: bool) -> None:
-        """The script asks whether this is the main worker."""
+        """Note that the script asks whether this is the main worker; later changes may be the main worker's alone.
+
+        A worker that becomes the main one here takes over the last one's values.
+        """
         if not self._is_asked:
             self.begin_step()
             self._scan()
@@ -77,7 +82,10 @@ class MainValues:
             self._take_over()
 
     def begin_step(self) -> None:
-        """All workers have got the last report; until then, a failure may have hidden it from some."""
+        """Confirm the last report, which all workers have got when a step begins.
+
+        Until then, a failure may have hidden the report from some workers.
+        """
         if self._reported is not None and self._is_report_taken:
             self._outbox.confirm(self._reported)
             self._must_send_all = False
@@ -89,6 +97,7 @@ class MainValues:
         return variables_among(self._script_roots()) | {**self._held}
 
     def _begin(self) -> None:
+        """Take the baseline, and find the callbacks and other objects of the script that only libraries hold."""
         self._watch.kept = self._kept_ids()
         self._on_device.add(copy_on_devices(self._watch.scan(self._roots())))
         numbers = Counter[str]()
@@ -108,11 +117,12 @@ class MainValues:
         return len(reached.entries or ()) <= LONG_CONTAINER and not self._is_held_by_library(reached.thing)
 
     def _is_held_by_library(self, thing: Any) -> bool:
-        """Such as a callback."""
+        """Return whether an object has a class of the script, but no watched variable leads to it, as to a callback."""
         kind = type(thing)
         return is_of_script(module_of(kind)) and bool(kind.__weakrefoffset__) and not self._watch.known_node(thing)
 
     def _scan(self, *, is_limited: bool = True) -> None:
+        """Note which variables this worker has changed; the main worker also queues the changes for its report."""
         if not self._watch.has_baseline:
             self._begin()
             return
@@ -132,7 +142,10 @@ class MainValues:
             self._on_device.add(copy_on_devices(scan))
 
     def _disown(self, scan: Scan) -> None:
-        """What this worker has changed is its own. A new container has none of the main worker's entries."""
+        """Stop counting the paths that this worker has changed as the main worker's.
+
+        A new container has none of the main worker's entries, so their paths go, too.
+        """
         changed = self._of_main.intersection(scan.changes)
         self._of_main -= changed
         if self._is_main:
@@ -145,9 +158,10 @@ class MainValues:
             self._of_main = {path for path in self._of_main if not path.startswith(replaced)}
 
     def _changed_by_all(self, scan: Scan) -> list[str]:
-        """The paths of a scan before the question, but for what the others need to know nevertheless.
+        """Return the paths of a scan that need no report, as they changed before the script asked for the main worker.
 
-        That is the end of a value, one that is too large, one that no other path shares any more, and a callback's.
+        The other workers still need to know of a value that is gone, one that is too large, one that no other path
+        shares any more, and a callback's.
         """
         records = self._outbox.committed.records
         shared = tuple(f"{address}," for path, address in scan.released.items() if path in records)
@@ -167,6 +181,7 @@ class MainValues:
                 node.forget()
 
     def _leave_out_batches(self, scan: Scan) -> None:
+        """Leave out the large values that each step binds anew, as they are probably batches."""
         for path in self._last_changed & scan.changes.keys():
             change = scan.changes[path]
             if change is not None and change.size > REBOUND_BYTES_MAX and _is_passing(scan.nodes.get(path), scan):
@@ -174,6 +189,7 @@ class MainValues:
                 scan.nodes[path].leave_out(scan)
 
     def _take_over(self) -> None:
+        """Become the main worker: set the values that only the last one has changed, and warn of lost ones."""
         values = self._outbox.committed
         if self._of_main:
             self._scan(is_limited=False)
@@ -195,7 +211,10 @@ class MainValues:
             worker_log.warning(f"the new main worker has {paths} as of one step earlier, being on a device; {REMEDY}")
 
     def report(self) -> dict[str, Any]:
-        """Between two steps, as JSON: what the main worker has changed since the script asked; empty on others."""
+        """Return what the main worker has changed since the script asked, in a form for JSON; empty on other workers.
+
+        Call it between two steps.
+        """
         if self._reported is not None or not (self._is_asked or self._callbacks or self._on_device.is_busy):
             return self._report
         for changes in self._on_device.finish():
@@ -251,7 +270,7 @@ class MainValues:
             worker_log.warning(f"only the main worker changes {paths}: too large to pass to the next one; {REMEDY}")
 
     def state(self) -> dict[str, Any]:
-        """The main worker's values, and which of them this worker hasn't set anew since."""
+        """Return, for a new worker, the main worker's values, and which of them this worker hasn't set anew since."""
         values = self._outbox.committed
         if not values.paths:
             return {}
@@ -260,7 +279,7 @@ class MainValues:
         return {"values": torch.frombuffer(bytearray(values.encode()), dtype=torch.uint8), "paths": [*self._of_main]}
 
     def load(self, state: Mapping[str, Any]) -> None:
-        """In a new worker, after its replay."""
+        """Take a survivor's `state` in a new worker, after its replay."""
         if self._is_main:  # a successor, which has got them before it joined
             self._must_send_all = True
             return
@@ -275,28 +294,29 @@ class MainValues:
 
 
 def _may_be_callback(thing: Any) -> bool:
-    """Of an entry of a library's list."""
+    """Return whether an entry of a library's list may be a callback: an object of the script that is no module."""
     return is_of_script(module_of(type(thing))) and not issubclass(type(thing), torch.nn.Module)
 
 
 def _has_kept_keys(node: Node | None) -> bool:
-    """Whether a container is still the same dict."""
+    """Return whether a node's container is still the same dict, changed in place."""
     return node is not None and node.is_lasting and issubclass(node.kind, dict)
 
 
 def _is_passing(node: Node | None, scan: Scan) -> bool:
+    """Return whether a node's object is short-lived: it doesn't last, and no container collects it."""
     return node is not None and not (node.is_lasting or node.parent.collects(scan))
 
 
 def _device() -> torch.device:
-    """The one that this worker computes on."""
+    """Return the device that this worker computes on."""
     if (accelerator := torch.accelerator.current_accelerator(check_available=True)) is None:
         return devices.CPU
     return torch.device(accelerator.type, torch.accelerator.current_device_index())
 
 
 class OnDevice:
-    """Changes with tensors on a device. They are reported after the next step, so that the host waits for nothing."""
+    """Holds back changes with tensors on a device until after the next step, so that the host waits for nothing."""
 
     def __init__(self) -> None:
         self._copies = list[DeviceCopy]()
@@ -317,7 +337,7 @@ class OnDevice:
         self._copies += copies
 
     def hold_back(self, scan: Scan) -> None:
-        """Take such changes out of a scan, with those of the containers and objects that hold them."""
+        """Take the changes with tensors on a device out of a scan, with those of the objects that hold them."""
         if not scan.on_device and not self._changes:
             return
         held = dict[str, Change | None]()
@@ -335,6 +355,7 @@ class OnDevice:
         self.add(copy_on_devices(scan))
 
     def start(self) -> None:
+        """Begin to copy the held tensors to the host, without waiting for the device."""
         blocks = [(copy.block, copy) for copy in self._copies if copy.block is not None and copy.is_awaited]
         self._reads = [(devices.begin_to_fetch(block), copy.receive) for block, copy in blocks]
         self._events = [devices.record_event(device) for device in {block.device for block, _ in blocks}]
@@ -343,7 +364,10 @@ class OnDevice:
         self._changes = []
 
     def finish(self) -> list[Mapping[str, Change | None]]:
-        """A step after `start`, when the device has long done the copies."""
+        """Complete the copies that `start` has begun, and return their changes.
+
+        Call it a step after `start`, when the device has long done the copies.
+        """
         for event in self._events:
             if not event.query():
                 event.synchronize()

@@ -66,7 +66,7 @@ _counter = _Counter()
 
 
 def start_counting() -> None:
-    """From now on, also in the script's functions that are running."""
+    """Start to count the script's instructions that run for the first time, also in its running functions."""
     NEW_CODE.check()
     _counter.start()
     frame = sys._getframe(1)
@@ -77,5 +77,5 @@ def start_counting() -> None:
 
 
 def num_instructions() -> int:
-    """How many have run for the first time; always 0 before Python 3.12."""
+    """Return how many of the script's instructions have run for the first time; always 0 before Python 3.12."""
     return _counter.num_instructions

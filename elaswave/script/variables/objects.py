@@ -55,22 +55,26 @@ Roots = Mapping[str, Any]  # modules and running functions, by the beginning of 
 
 @cache
 def is_of_script(module: str) -> bool:
-    """Whether a module is neither installed nor built in."""
+    """Return whether a module belongs to the script: it is neither installed nor built in."""
     path = getattr(sys.modules.get(module), "__file__", None) or ""
     return module == "__main__" or (path.startswith("/") and is_user_code(path))  # `torch.ops` makes up a file
 
 
 def class_of_script(thing: Any) -> type | None:
-    """Its own or the nearest base, as FSDP derives a class from that of a module."""
+    """Return an object's class or nearest base that the script defines, or None.
+
+    Bases count because FSDP derives a class from that of a module.
+    """
     return next((kind for kind in type(thing).__mro__ if is_of_script(module_of(kind))), None)
 
 
 def is_of_product(module: Any) -> bool:
+    """Return whether a module's name is that of elaswave, or of one of its submodules."""
     return type(module) is str and (module.startswith(PRODUCT_PREFIX) or module == PRODUCT)
 
 
 def frames_above(depth: int) -> Iterator[types.FrameType]:
-    """The frame that is `depth` calls above the one that asks, and then its callers."""
+    """Return an iterator over the frame that is `depth` calls above the caller, and then that frame's callers."""
     SCRIPT_VARIABLES.check()
     return _callers(sys._getframe(depth + 1))
 
@@ -82,7 +86,10 @@ def _callers(frame: types.FrameType | None) -> Iterator[types.FrameType]:
 
 
 def running_frames() -> Iterator[tuple[str, types.FrameType]]:
-    """The functions that are running, wherever they are defined, with names that are the same on all workers."""
+    """Yield the running functions outside of elaswave, innermost first, with names that all workers share.
+
+    Functions of libraries count like those of the script.
+    """
     names = list[str]()
     main = vars(sys.modules["__main__"])
     for frame in frames_above(0):
@@ -106,6 +113,7 @@ def _names_of_modules(_imported: int) -> list[str]:
 
 
 def roots_of_script() -> dict[str, Any]:
+    """Return where the script's paths begin, by prefix: `__main__`, the running functions and the script's modules."""
     return {"": sys.modules["__main__"], **dict(reversed([*running_frames()])), **script_modules()}
 
 
@@ -114,11 +122,12 @@ def roots_of_script() -> dict[str, Any]:
 
 @cache
 def base_of(kind: type) -> type | None:
+    """Return the built-in container type that a class derives from, or None."""
     return next((base for base in CONTAINERS if issubclass(kind, base)), None)
 
 
 def entries_of(thing: Any) -> dict[Any, Any] | list[Any] | None:
-    """A copy of the entries of a container; None for other objects.
+    """Return a copy of the entries of a container, or None for other objects.
 
     Only copies are iterated, each made by one call in C: a thread of the script may change the container at any time.
     """
@@ -132,7 +141,7 @@ def entries_of(thing: Any) -> dict[Any, Any] | list[Any] | None:
 
 
 def with_entries(container: Any, entries: Any) -> Any:
-    """A new container like this one; of the script's own classes, only the base remains."""
+    """Return a new container like this one with other entries; of the script's own classes, only the base remains."""
     kind = type(container)
     if issubclass(kind, deque):
         return deque(entries, container.maxlen)
@@ -156,7 +165,7 @@ def set_entries(container: Any, entries: Any) -> None:
 
 
 def attributes_of(thing: Any) -> dict[str, Any]:
-    """A copy of what an object holds by name: attributes, or the variables of a module, function or closure."""
+    """Return a copy of what an object holds by name: attributes, or the variables of a module, function or closure."""
     kind = type(thing)
     if kind in CONTAINERS:
         return {}
@@ -188,7 +197,7 @@ def attributes_of(thing: Any) -> dict[str, Any]:
 
 
 def set_attribute(thing: Any, name: str, value: Any) -> None:
-    """The inverse of `attributes_of`; no property and no check of the object's class runs."""
+    """Set an attribute or variable that `attributes_of` reads. No property and no check of the object's class runs."""
     kind = type(thing)
     if kind is types.FrameType:
         variables = thing.f_locals
@@ -207,7 +216,7 @@ def set_attribute(thing: Any, name: str, value: Any) -> None:
 
 
 def remove_attribute(thing: Any, name: str) -> None:
-    """Of an instance, class or function; no code of the object's class runs."""
+    """Remove an attribute of an instance, class or function, without running code of the object's class."""
     kind = type(thing)
     if issubclass(kind, type):
         type.__delattr__(thing, name)
@@ -240,7 +249,7 @@ def _slots(kind: type) -> tuple[tuple[str, Any], ...]:
 
 @cache
 def is_elaswave_class(kind: type) -> bool:
-    """Whether a class is elaswave's alone, and not one of a framework that elaswave has made elastic."""
+    """Return whether a class is elaswave's alone, and not one of a framework that elaswave has made elastic."""
     packages = {module_of(base).partition(".")[0] for base in kind.__mro__}
     return PRODUCT in packages and packages - sys.stdlib_module_names == {PRODUCT}
 
@@ -257,7 +266,7 @@ class Reached(NamedTuple):
     attributes: dict[str, Any]
 
     def parts(self) -> Iterator[tuple[str, Any, Any]]:
-        """Path, name or key, and value of all that the object holds."""
+        """Yield the path, the name or key, and the value of each part that the object holds."""
         separator = "" if self.path[-1:] in ("", ":") else "."
         for name, value in self.attributes.items():
             yield f"{self.path}{separator}{name}", name, value
@@ -270,7 +279,7 @@ class Reached(NamedTuple):
 
 
 class Key(NamedTuple):
-    """Of an entry of a container, where other parts have a name."""
+    """The key or index of a container's entry, wrapped to tell it from the name of an attribute."""
 
     key: Any
 
@@ -290,7 +299,7 @@ def walk(
     is_early: Callable[[str], bool] = lambda _: True,
     on_skipped: Callable[[Reached], None] = lambda _: None,
 ) -> Iterator[Reached]:
-    """The objects that can be reached from some roots, each once, the nearest first.
+    """Yield the objects that can be reached from some roots, each once, the nearest first.
 
     Args:
         parts_left: how many parts are looked at in all.
@@ -345,6 +354,7 @@ def _objects_in(reached: Reached, parts_left: int) -> list[tuple[str, Any]]:
 
 @cache
 def _can_be_reached(kind: type) -> bool:
+    """Return whether `walk` visits the objects of a type, if they are no roots."""
     is_closed = issubclass(kind, (types.ModuleType, types.FrameType, Enum, np.generic, *SYSTEM_RESOURCES))
     is_closed |= kind is logging.Manager  # leads from any logger to all of the process
     # Groups, meshes and shards differ by rank, and the engine makes them anew.
@@ -356,11 +366,15 @@ def _can_be_reached(kind: type) -> bool:
 
 @cache
 def _results_of(kind: type) -> tuple[str, ...]:
-    """A script may hold a step or an evaluation, and read these attributes later; see `SharedBatches.RESULTS`."""
+    """Return the attributes of an elaswave class that count as the script's values; see `SharedBatches.RESULTS`.
+
+    A script may hold a step or an evaluation, and read these attributes later.
+    """
     return getattr(kind, "RESULTS", ()) if is_elaswave_class(kind) else ()
 
 
 def _belongs_to_process(reached: Reached) -> bool:
+    """Return whether an object is a library's, and holds one of `SYSTEM_RESOURCES`."""
     if is_of_script(module_of(type(reached.thing))):  # such as a trainer of the script's, with a log
         return False
     return any(map(_is_system_resource, set(map(type, reached.attributes.values()))))
@@ -372,7 +386,7 @@ def _is_system_resource(kind: type) -> bool:
 
 
 def readable(path: str) -> str:
-    """A path as a script would write it: torch keeps the attributes of modules in dicts."""
+    """Return a path as a script would write it, without the dicts in which torch keeps the attributes of modules."""
     for holder in ("_modules", "_parameters", "_buffers"):
         first, *rest = path.split(f".{holder}['")
         path = ".".join([first, *(part.replace("']", "", 1) for part in rest)])

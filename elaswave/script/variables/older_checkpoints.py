@@ -28,6 +28,7 @@ MADE_BY = {np.random.Generator: np.random.default_rng, np.random.RandomState: np
 
 
 def restore(stored: Sequence[Any], roots: Roots, *, tells: bool) -> None:
+    """Set the script's objects to what such a checkpoint lists; with `tells`, warn of those that can't be set."""
     listing = stored[0]
     lacking = list(stored[1])
     by_path = dict[str, Any]()
@@ -50,6 +51,7 @@ def restore(stored: Sequence[Any], roots: Roots, *, tells: bool) -> None:
 
 
 def _follow(roots: Roots, path: str) -> Any:
+    """Return the object that a stored path leads to in this process."""
     root = max((name for name in roots if path.startswith(name)), key=len)
     thing = roots[root]
     for attribute, cell, key in STEP.findall(path[len(root) :]):
@@ -64,6 +66,7 @@ def _follow(roots: Roots, path: str) -> Any:
 
 
 def _present_or_new(roots: Roots, path: str, kind: Sequence[Any], *, is_renewed: bool) -> Any:
+    """Return this process's object at a path if it fits `kind` and wasn't made anew; otherwise a new, empty one."""
     if kind[0] == "there":  # a module, a running function, or what is defined in one
         return _follow(roots, path)
     new = _new(*kind)
@@ -78,7 +81,7 @@ def _present_or_new(roots: Roots, path: str, kind: Sequence[Any], *, is_renewed:
 
 
 def _named(module: str, name: str) -> Any:
-    """A class or function of a module that is imported already."""
+    """Return a class or function by its name, from a module that is imported already."""
     thing: Any = sys.modules[module]
     for part in name.split("."):
         thing = getattr(thing, part)
@@ -86,6 +89,7 @@ def _named(module: str, name: str) -> Any:
 
 
 def _new(kind: str, *body: Any) -> Any:
+    """Make an empty object of a stored kind; for the kind "code", return the named class or function itself."""
     if kind in ("Tensor", "Parameter"):
         tensor = torch.zeros(body[1], dtype=getattr(torch, body[0]), device=body[2])
         return tensor if kind == "Tensor" else nn.Parameter(tensor, requires_grad=tensor.is_floating_point())
@@ -105,6 +109,7 @@ def _new(kind: str, *body: Any) -> Any:
 
 
 def _read(value: Any, by_path: Mapping[str, Any]) -> Any:
+    """Decode a stored value, in which references to objects are paths of `by_path`."""
     if isinstance(value, torch.Tensor):  # entries of a list that are all numbers
         return value.tolist()
     if isinstance(value, list):
@@ -122,6 +127,7 @@ def _read(value: Any, by_path: Mapping[str, Any]) -> Any:
 
 
 def _put(thing: Any, how: str, name: Any, value: Any) -> None:
+    """Set one stored part of an object; `how` tells which kind of part it is."""
     if how in ("variable", "attribute", "cell"):
         objects.set_attribute(thing, name, value)
     elif how in OF_MODULES:

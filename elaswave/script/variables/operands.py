@@ -21,14 +21,17 @@ _LAST_OF_BLOCK = ("JUMP_FORWARD", "JUMP_BACKWARD", "RETURN_VALUE", "RETURN_CONST
 
 
 class Operands(NamedTuple):
-    """`offset`: of the instruction that the function is in. `values` are what it will use afterwards."""
+    """The `values` on a waiting function's stack, which it will use after the instruction at `offset`."""
 
     offset: int
     values: list[Any]
 
 
 def instruction_of(frame: FrameType) -> int:
-    """Once Python 3.12 has specialized a loop over a generator, its frame points into the caches of the instruction."""
+    """Return the offset of the instruction that a frame is in.
+
+    Once Python 3.12 has specialized a loop over a generator, its frame points into the caches of the instruction.
+    """
     offset = frame.f_lasti
     while dis.opname[frame.f_code.co_code[offset]] == "CACHE":
         offset -= 2
@@ -36,9 +39,10 @@ def instruction_of(frame: FrameType) -> int:
 
 
 def operands_of(frame: FrameType, callee: FrameType) -> Operands | None:
-    """Of a frame of this thread that waits for `callee`.
+    """Return the values on the stack of a frame of this thread that waits for `callee`.
 
-    None if they are unknown, or if code in C lies between the two that may have a state of its own, as `sum` has.
+    Returns None if they are unknown, or if code in C lies between the two frames that may have a state of its own, as
+    `sum` has.
     """
     code = frame.f_code
     header_words = _header_words()
@@ -54,7 +58,10 @@ def operands_of(frame: FrameType, callee: FrameType) -> Operands | None:
 
 
 def _calls_directly(addresses: list[int], header_of_callee: list[int]) -> bool:
-    """A call begins with two words. If both are set, they are a method and its object, which may have been freed."""
+    """Return whether a call on the stack goes to Python code or to `next`, with no other code in C between.
+
+    A call begins with two words. If both are set, they are a method and its object, which may have been freed.
+    """
     if all(addresses):
         return addresses[0] in header_of_callee
     function = _object_at(max(addresses))
@@ -65,7 +72,10 @@ def _calls_directly(addresses: list[int], header_of_callee: list[int]) -> bool:
 
 
 def _words_of(frame: FrameType, start: int, count: int) -> list[int]:
-    """A frame object has the address of the interpreter's frame as its second field."""
+    """Return `count` words of the interpreter's frame from word `start` on, without their tag bits.
+
+    A frame object has the address of the interpreter's frame as its second field.
+    """
     address = ctypes.c_size_t.from_address(id(frame) + object.__basicsize__ + WORD_BYTES).value
     return [word & ~TAG_BITS for word in (ctypes.c_size_t * count).from_address(address + start * WORD_BYTES)]
 
@@ -76,7 +86,7 @@ def _object_at(address: int) -> Any:
 
 @cache
 def _header_words() -> int:
-    """0 if frames can't be read."""
+    """Return how many words the interpreter's frame has before its variables; 0 if frames can't be read."""
 
     def find_first_variable(first: object) -> int:
         words = _words_of(sys._getframe(), 0, HEADER_WORDS_MAX)
@@ -97,6 +107,7 @@ class Waiting(NamedTuple):
 
 @lru_cache(maxsize=64)
 def _waiting_instructions(code: CodeType) -> Mapping[int, Waiting]:
+    """Return, by offset, the instructions in which a function waits for other code: calls, `for` and `yield from`."""
     instructions = [*dis.get_instructions(code)]
     depths = _depths_of(code, instructions)
     waiting: dict[int, Waiting] = {}
@@ -116,7 +127,7 @@ def _waiting_instructions(code: CodeType) -> Mapping[int, Waiting]:
 
 
 def _depths_of(code: CodeType, instructions: list[dis.Instruction]) -> dict[int, int]:
-    """By offset, of the stack before each instruction; empty if they conflict."""
+    """Return the depth of the stack before each instruction, by offset; empty if the depths conflict."""
     indices = {instruction.offset: index for index, instruction in enumerate(instructions)}
     first = next(instruction.offset for instruction in instructions if instruction.opname == "RESUME")
     depths = {first: 0}
@@ -136,7 +147,7 @@ def _depths_of(code: CodeType, instructions: list[dis.Instruction]) -> dict[int,
 
 
 def _successors(instructions: list[dis.Instruction], index: int) -> Iterator[tuple[int, int]]:
-    """Their offsets, and by how much the stack has grown there."""
+    """Yield the offset of each instruction that may follow this one, and by how much the stack has grown there."""
     instruction = instructions[index]
     if instruction.opcode in _JUMPS and instruction.opname != "END_ASYNC_FOR":  # whose target is only for debuggers
         yield instruction.argval, _effect_of(instruction, jump=True)

@@ -15,10 +15,12 @@ __all__ = ["Capture", "OwnValues", "RankValues", "message_of", "values_of"]
 
 
 class OwnValues:
-    """Args:
-    roots: modules and running functions; those of frameworks don't count.
-    left_out: ids of the objects whose contents new workers get with the state.
-    further_roots: objects of the script to which no variable leads.
+    """Captures the changes of this rank's variables, and restores a rank's variables in its replacement.
+
+    Args:
+        roots: modules and running functions; those of frameworks don't count.
+        left_out: ids of the objects whose contents new workers get with the state.
+        further_roots: objects of the script to which no variable leads.
     """
 
     def __init__(
@@ -35,7 +37,7 @@ class OwnValues:
 
     @property
     def committed(self) -> RankValues:
-        """This rank's, as of the last commit."""
+        """The values of this rank as of the last commit."""
         return self._outbox.committed
 
     @property
@@ -47,7 +49,10 @@ class OwnValues:
         return variables_among(self._script_roots()) | {**self._further_roots()}
 
     def begin(self) -> None:
-        """A loop begins; what never changes after the first one began is never captured."""
+        """Note the kept objects when a loop begins, and take the baseline at the first loop.
+
+        What never changes after the baseline is never captured.
+        """
         self._watch.kept = self._kept_ids()
         self._make_baseline()
 
@@ -60,25 +65,31 @@ class OwnValues:
         self._outbox.take(self._watch.scan(self._roots(), is_limited=is_limited))
 
     def compared_in_part(self) -> list[str]:
-        """Paths of the containers and arrays in which a limited capture may miss a change."""
+        """Return the paths of the containers and arrays in which a limited capture may miss a change."""
         return self._watch.compared_in_part()
 
     def arrays_compared_in_part(self) -> list[str]:
-        """The same for changes that no tensor's version tells of, and for those in objects of libraries."""
+        """Return the paths of the arrays and the objects of libraries in which a limited capture may miss a change.
+
+        For arrays, these are the changes that no tensor's version tells of.
+        """
         return [*self._watch.arrays_compared_in_part(), *self.library_objects_compared_in_part()]
 
     def library_objects_compared_in_part(self) -> list[str]:
-        """Only the latter."""
+        """Return the paths of the objects of libraries in which a limited capture may miss a change."""
         return self._watch.library_objects_compared_in_part()
 
     def capture(self, *, is_limited: bool = True) -> Capture:
-        """Never waits for a device. The result may be dropped, or encoded much later; see `Scan` for `is_limited`."""
+        """Scan the variables, and return what has changed since the last commit. Never waits for a device.
+
+        The result may be dropped, or encoded much later. See `Scan` for `is_limited`.
+        """
         if self._watch.has_baseline:
             self._scan(is_limited=is_limited)
         return self._outbox.capture()
 
     def commit(self, capture: Capture) -> None:
-        """All ranks have got a capture, and none that was made after it."""
+        """Apply a capture to the committed values, once all ranks have got it, and none that was made after it."""
         self.committed.update(capture.on_host(), capture.left_out)
         self._outbox.confirm(capture)
 
@@ -97,7 +108,7 @@ class OwnValues:
         return failed
 
     def _continue_from(self, data: bytes) -> None:
-        """Let the next capture have only what differs here from some values."""
+        """Make the encoded values the committed ones, so that the next capture has only what differs here from them."""
         capture = self._outbox.capture()
         finish_reads(capture.pending_reads())
         present = RankValues()

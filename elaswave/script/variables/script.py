@@ -34,12 +34,14 @@ NOT_PUT_BACK = "the repeated step changes {paths} a second time, which can't be 
 
 
 class Script:
-    """Attributes:
-    is_explicit: no frame of the script is read.
-    loader: of the present loop.
-    visible_every: a script that gets a step's batches one by one sees only one of so many in a row, those that all
-        workers had at the start: so it counts the same on each of them, also when others are lost. 0: it sees all.
-    shown_rows: numbers of such rows of which it has seen a batch in this step.
+    """One training's access to the script's variables, to put them back, compare them, store them and restore them.
+
+    Attributes:
+        is_explicit: no frame of the script is read.
+        loader: of the present loop.
+        visible_every: a script that gets a step's batches one by one sees only one of so many in a row, those that all
+            workers had at the start: so it counts the same on each of them, also when others are lost. 0: it sees all.
+        shown_rows: numbers of such rows of which it has seen a batch in this step.
         moved_iterators: by id, the paths of iterators that such a script has advanced in code that was put back.
     """
 
@@ -71,12 +73,12 @@ class Script:
         self._left_roots: Roots | None = None  # see `return_to_step`
 
     def begin(self, loader: Any) -> None:
-        """A loop begins."""
+        """Note the loader of a loop that begins; the first loop also takes the baseline of the script's values."""
         self.loader = loader
         self.changes.begin(self._roots(), self._kept_ids())
 
     def note_held(self, things: Sequence[Any]) -> None:
-        """A framework holds them, such as callbacks. They count as variables, even if none leads to them."""
+        """Count objects that a framework holds, such as callbacks, as variables, even if no variable leads to them."""
         if self._is_off or not things:
             return
         reached = {id(reached.thing) for reached in self.reachable_objects()}
@@ -95,11 +97,11 @@ class Script:
         return {} if self._is_off else self._roots() | self._held_by_framework
 
     def frames(self) -> Iterator[FrameType]:
-        """The caller of the function that asks, and then its callers; none if the script's state is explicit."""
+        """Return the frames of the callers of the function that asks; none if the script's state is explicit."""
         return iter(()) if self.is_explicit else frames_above(2)
 
     def _kept_ids(self) -> set[int]:
-        """Of the objects whose contents new workers get with the state."""
+        """Return the ids of the objects whose contents new workers get with the state."""
         kept = self._kept
         whole = [
             thing.values if isinstance(thing, KeptValues) else thing for thing in kept.objects if not _has_more(thing)
@@ -114,7 +116,7 @@ class Script:
         return objects_of_script(self._undone_roots(), self._kept_ids())
 
     def note_answer(self, is_main: bool) -> bool:
-        """The script has asked whether this is the main worker, and gets this answer."""
+        """Note that the script has asked whether this is the main worker, and return the answer `is_main`."""
         if not self._is_off:
             self.main_values.note_question(is_main=is_main)
         return is_main
@@ -139,14 +141,17 @@ class Script:
         return paths
 
     def hides(self, number: int) -> bool:
-        """Whether the script is not to see that it computes this batch of the step."""
+        """Return whether the script is not to see that it computes this batch, and mark the batch's row as shown."""
         row = number // (self.visible_every or self._row_size)
         was_shown = row in self.shown_rows
         self.shown_rows.add(row)
         return was_shown if self.visible_every or self._row_size > 1 else number in self._repeated_batches
 
     def begin_pass(self, row_size: int) -> None:
-        """`row_size`: of so many batches in a row, which share the results of collectives, the script sees one."""
+        """Start a pass over a step's batches, of which the script has seen none yet.
+
+        `row_size`: of so many batches in a row, which share the results of collectives, the script sees one.
+        """
         self.main_values.begin_step()
         self.changes.resumed_arrays.clear()
         self._show_anew(row_size)
@@ -160,7 +165,10 @@ class Script:
         self._before_pass = self._snapshot()
 
     def undo_pass(self, row_size: int) -> None:
-        """Its batches have got wrong values: if there is a snapshot, the script sees those of the next pass instead."""
+        """Undo a pass whose batches have got wrong values, so that the script sees those of the next pass instead.
+
+        Does nothing without `snapshot_before_pass`.
+        """
         if self._before_pass is None:
             return
         self._before_batch = None
@@ -174,11 +182,11 @@ class Script:
         self._before_pass = None
 
     def repeat_pass(self) -> None:
-        """The batches that the script has seen in this pass are computed again, such as with other scales."""
+        """Hide the batches that the script has seen in this pass when they are computed again, as with other scales."""
         self._repeated_batches |= self.shown_rows
 
     def snapshot_before_batch(self, *, is_first_batch: bool = False) -> None:
-        """The batch that follows is to leave no trace.
+        """Take a snapshot of the variables, so that the batch that follows leaves no trace.
 
         A script that gets batches one by one ends each in the middle of its loop's body. So what is put back reaches
         from there to there; but for the first batch of a step, from the top of the body to `end_iteration`.
@@ -189,7 +197,7 @@ class Script:
             self._before_batch = self._snapshot()
 
     def end_iteration(self) -> None:
-        """A script that gets batches one by one asks for the next."""
+        """Put back this iteration's snapshot, if any, when a script that gets batches one by one asks for the next."""
         undo = self._before_iteration
         self._before_iteration = None
         if undo is not None:
@@ -201,21 +209,24 @@ class Script:
         return self._before_batch is not None or self._before_iteration is not None
 
     def carried_values(self) -> list[str]:
-        """A batch has been computed twice: paths of the values that the second time has left otherwise."""
+        """Return the paths of the values that a batch's second computation has left different from its first."""
         return [] if self._before_batch is None else self._before_batch.other_values()
 
     def put_back(self) -> list[str]:
-        """The script has computed a batch; returns the paths of what it had changed, if that is put back."""
+        """Undo what the script has changed in a batch with a snapshot, and return the changed paths."""
         undo = self._before_batch
         self._before_batch = None
         return [] if undo is None else self._put_back(undo)
 
     def snapshot_before_step(self) -> None:
-        """A step follows that is offered again if a member is lost in it."""
+        """Take a snapshot of the variables before a step that is offered again if a member fails in it."""
         self._before_step = self._snapshot(is_of_step=True)
 
     def end_step(self, *, is_offered_again: bool) -> None:
-        """Its code has run; if it is offered again, what that code has changed is put back."""
+        """Drop a step's snapshot when its code has run; if the step is offered again, first put its changes back.
+
+        Warns of changes that can't be put back.
+        """
         undo = self._before_step
         self._before_step = None
         if is_offered_again and undo is not None:
@@ -232,12 +243,16 @@ class Script:
         return self._before_step
 
     def find_iterators(self) -> None:
-        """In a step, for `can_repeat_steps`."""
+        """Collect the script's iterators from the snapshot of the present step, for `can_repeat_steps`."""
         if self._before_step is not None and self._can_repeat_steps:
             self._iterators = [iterator for _, iterator in self._before_step.iterators()]
 
     def can_repeat_steps(self) -> bool:
-        """Behind a step: false for good once any has changed something that can't be put back."""
+        """Return whether the script's steps can be undone and repeated. Call it behind a step.
+
+        It is false for good once a step has changed something that can't be put back, and false for a step that has a
+        new iterator.
+        """
         positions = {id(iterator): position_of(iterator) for iterator in self._iterators}
         before = self._positions
         self._positions = positions
@@ -248,28 +263,34 @@ class Script:
         return self._can_repeat_steps and positions.keys() <= before.keys()
 
     def note_forward(self, *, is_in_next_step: bool) -> None:
-        """A step is to be computed again that has ended: keep what it has left, on a worker that has run it."""
+        """Keep the variables as a finished step has left them, before that step is computed again; see `go_forward`.
+
+        Only a worker that has run the step keeps them.
+        """
         if self._before_step is None:
             self._after_step = self._snapshot(is_of_step=True) if is_in_next_step else None
         else:
             self._after_step = self._before_step if is_in_next_step else self._snapshot(is_of_step=True)
 
     def go_back(self, undo: Undo | None) -> None:
-        """To the start of an earlier step: at once, or when the code of the present one has run."""
+        """Put the variables back to the start of an earlier step: at once, or when the present step's code has run."""
         if self._before_step is not None:
             self._before_step = undo
         elif undo is not None:
             self._put_back(undo)
 
     def go_forward(self) -> None:
-        """That step has been computed again: see `note_forward`."""
+        """Set the variables to what `note_forward` has kept, after the step has been computed again."""
         undo = self._after_step
         self._after_step = None
         if undo is not None:
             undo.put_back()
 
     def return_to_step(self) -> None:
-        """For a last checkpoint: look as at the start of the step, also if an error has left the script's functions."""
+        """Put the variables back to the start of the step, for a last checkpoint.
+
+        This also works if an error has left the script's functions.
+        """
         self._left_roots = self._before_step.roots if self._before_step else None
         self.end_step(is_offered_again=True)
 
@@ -283,7 +304,10 @@ class Script:
         device: torch.device,
         own_paths: Collection[str] = (),
     ) -> None:
-        """`own_paths`: a new worker keeps what it has there."""
+        """Send new workers the script's values that differ there, and the main worker's values. Collective.
+
+        A new worker keeps what it has at its `own_paths`.
+        """
         roots = self._roots()
         self.changes.compare(
             group,
@@ -303,7 +327,10 @@ class Script:
             self.main_values.load(of_main)
 
     def overlooked_library_objects(self) -> list[str]:
-        """Paths of those that have changed in other workers, and in which this rank's changes may have been missed."""
+        """Return the paths of the objects of libraries in which this rank's changes may have been missed.
+
+        Only objects that have changed in other workers count.
+        """
         paths = self.own_values.library_objects_compared_in_part()
         return [path for path in paths if path in self.changes.changed_elsewhere]
 
@@ -317,12 +344,12 @@ class Script:
         self.changes.restore(stored, self._roots(), self._kept_ids(), self._recorder if tells else None)
 
     def restore_older(self, stored: Any, *, tells: bool) -> None:
-        """Go on with the values of a checkpoint that has no journal."""
+        """Set the script's values from a checkpoint that has no journal."""
         if stored is not None and not self._is_off:
             older_checkpoints.restore(stored, self._roots(), tells=tells)
 
 
 def _has_more(kept: Any) -> bool:
-    """Whether a kept object may hold more than its state, as scripts put their own values there."""
+    """Return whether a kept object may hold more than its state, as scripts put their own values there."""
     is_filled = isinstance(kept, FILLED_BY_SCRIPTS) and not isinstance(kept, CONTAINERS)
     return is_filled or is_of_script(module_of(type(kept)))

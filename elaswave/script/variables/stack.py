@@ -37,7 +37,7 @@ Place = tuple[tuple[CodeType, int], ...]  # the instructions that are asking for
 
 
 def asking_place() -> Place:
-    """Generators such as tqdm's, and then the function with the loop."""
+    """Return the instructions that are asking for a step: in generators such as tqdm's, then in the loop's function."""
     LOOP_INSPECTION.check()
     place = list[tuple[CodeType, int]]()
     frame: FrameType | None = sys._getframe()
@@ -52,7 +52,10 @@ def asking_place() -> Place:
 
 
 def is_plain_for(place: Place) -> bool:
-    """`for` and `yield from` hold nothing but their iterator. A `next()` may stand in a loop over anything."""
+    """Return whether all instructions of a place are `for` or `yield from`, which hold nothing but their iterator.
+
+    A `next()`, in contrast, may stand in a loop over anything.
+    """
     return all(dis.opname[code.co_code[offset]] in ("FOR_ITER", "SEND") for code, offset in place)
 
 
@@ -70,7 +73,7 @@ class Stacks(NamedTuple):
 
 
 def read_stacks() -> Stacks | None:
-    """None if something is hidden."""
+    """Return what the running functions hold on their stacks, or None if one of the stacks can't be read."""
     LOOP_INSPECTION.check()
     stacks = Stacks([], [], [])
     main = vars(sys.modules["__main__"])
@@ -89,6 +92,7 @@ def read_stacks() -> Stacks | None:
 
 
 def _add_operand(value: Any, stacks: Stacks, depth: int) -> None:
+    """Add a value of a stack to `stacks`: as a counter or wrapper with its sources, or else to the `others`."""
     sources = _sources_of(value) if depth else None
     if sources is None:
         stacks.others.append(value)
@@ -103,7 +107,10 @@ def _add_operand(value: Any, stacks: Stacks, depth: int) -> None:
 
 
 def _sources_of(value: Any) -> list[Any] | None:
-    """Of an iterator that keeps nothing but these and a count; None for other values."""
+    """Return the iterators that a counter, a `zip` or a progress bar takes items from; None for other values.
+
+    Such an iterator keeps nothing but its sources and a count.
+    """
     kind = type(value)
     if is_counter(value):
         return [value.__reduce__()[1][0]] if kind is enumerate else []
@@ -116,7 +123,7 @@ def _sources_of(value: Any) -> list[Any] | None:
 
 
 def running_wrappers(source_kind: type, is_source: Callable[[Any], bool]) -> list[Any]:
-    """The `WRAPPERS` that are asking a source or a generator for an item. It takes a pass over all objects."""
+    """Return the `WRAPPERS` that are asking a source or a generator for an item. It takes a pass over all objects."""
 
     def is_running(thing: Any, depth: int) -> bool:
         if type(thing) is GeneratorType:
@@ -132,7 +139,10 @@ def running_wrappers(source_kind: type, is_source: Callable[[Any], bool]) -> lis
 def objects_around(
     source_kind: type, is_source: Callable[[Any], bool], wrappers: Collection[type] = WRAPPERS, num_sources: int = 1
 ) -> list[Any]:
-    """Objects among which are a running iterator and all that wraps it, also if `gc.freeze()` has hidden these."""
+    """Return all live objects of `source_kind` and `wrappers`, among them a running iterator and all that wraps it.
+
+    It also finds them if `gc.freeze()` has hidden them.
+    """
     candidates = live_instances(source_kind, *wrappers)
     if sum(map(is_source, candidates)) < num_sources and gc.get_freeze_count():  # which walks all frozen objects
         gc.unfreeze()

@@ -50,7 +50,7 @@ _unique_numbers = count()
 
 
 def structure_of(present: Values, models: Iterable[torch.nn.Module], *, has_framework: bool) -> Structure:
-    """What must be equal at two moments, if values alone are to lead from the first to the second.
+    """Return what must be equal at two moments, if setting values alone is to lead from the first to the second.
 
     Args:
         models: those that are kept. The walk may end before it has seen all modules of a large one.
@@ -102,9 +102,10 @@ def structure_of(present: Values, models: Iterable[torch.nn.Module], *, has_fram
 
 
 def forms_of_operands(operands: Iterable[Any], present: Values) -> list[Any]:
-    """The same for what running functions hold beside their variables. An object counts by its path, if it has one.
+    """Return the structure of what running functions hold on their stacks, as `structure_of` does for variables.
 
-    A skip may bind the path of a number, an array or an entry anew, and the function would go on with the old one.
+    An object counts by its path, if it has one. A number, an array or an entry doesn't: a skip may bind its path anew,
+    and the function would go on with the old object.
     """
     by_path = reversed(present.by_path.items())
     paths = {id(value.thing): path for path, value in by_path if type(value.name) is not objects.Key}
@@ -131,12 +132,12 @@ def _module_name_of(thing: Any) -> str:
 
 
 def _is_of_training(thing: Any) -> bool:
-    """Whether an object counts, whichever library holds it."""
+    """Return whether an object counts whichever library holds it: it is the script's, a torch module or a data set."""
     return is_of_script(_module_name_of(thing)) or issubclass(type(thing), (torch.nn.Module, Dataset))
 
 
 def _is_data(thing: Any, kept: Collection[int], depth: int = DATA_DEPTH) -> bool:
-    """Whether a value arrives in another process as what it is: a named tuple doesn't."""
+    """Return whether a value arrives in another process as what it is; a named tuple, for example, doesn't."""
     kind = type(thing)
     if is_immutable(thing):
         return True
@@ -158,7 +159,7 @@ def _is_data(thing: Any, kept: Collection[int], depth: int = DATA_DEPTH) -> bool
 
 
 def _form_of(value: Value, seen: Seen) -> Any:
-    """Of an object that is no plain data: all of it that the values of its parts don't restore."""
+    """Return the structure of an object that is no plain data: all that the values of its parts don't restore."""
     thing = value.thing
     kind = type(thing)
     if issubclass(kind, torch.Tensor):
@@ -185,7 +186,7 @@ def _form_of(value: Value, seen: Seen) -> Any:
 
 
 def _form_of_code(thing: Any, seen: Seen) -> Any:
-    """Of functions, classes and modules; NotImplemented for other objects."""
+    """Return the structure of a function, class or module; NotImplemented for other objects."""
     kind = type(thing)
     if kind is types.FunctionType:
         defaults = (*(thing.__defaults__ or ()), *(thing.__kwdefaults__ or {}).values())
@@ -209,7 +210,7 @@ def _form_of_code(thing: Any, seen: Seen) -> Any:
 
 
 def _attributes_of(thing: Any) -> Any:
-    """A copy, made without running code of the object."""
+    """Return a copy of an object's `__dict__`, made without running code of the object."""
     try:
         return dict(object.__getattribute__(thing, "__dict__"))
     except Exception:  # it has none, or a proxy has a property in its place
@@ -221,12 +222,16 @@ def _functions_of(kind: type) -> list[int]:
 
 
 def _methods_of(kinds: Collection[type]) -> set[int]:
-    """Scripts patch classes, too. The types of data have no functions, so they may come and go."""
+    """Return the ids of the methods of these classes and their bases, as scripts patch classes, too.
+
+    The types of data add no functions, so they may come and go.
+    """
     bases = {base for kind in kinds if not issubclass(kind, (*ARRAYS, *DATA_CONTAINERS)) for base in kind.__mro__}
     return {function for base in bases if not objects.is_elaswave_class(base) for function in _functions_of(base)}
 
 
 def _modules_of(model: torch.nn.Module) -> int:
+    """Return a hash of the types, the replaced `forward` methods and the hooks of a model's modules."""
     forms = []
     for module in model.modules():
         tables = module._forward_hooks, module._forward_pre_hooks, module._backward_hooks, module._backward_pre_hooks
@@ -236,7 +241,7 @@ def _modules_of(model: torch.nn.Module) -> int:
 
 
 def _beside_state(kept: Any, seen: Seen) -> Any:
-    """Of a kept object, what its state lacks: attributes of a parameter, and functions."""
+    """Return what a kept object's state lacks: a tensor's attributes, an optimizer's parameters, or its functions."""
     attributes = _attributes_of(kept)
     if issubclass(type(kept), torch.Tensor):
         return _inner_state(attributes, seen, 2)
@@ -251,7 +256,7 @@ def _parameters_of(optimizer: torch.optim.Optimizer) -> list[list[int]]:
 
 
 def _hooks_of(thing: Any) -> list[int]:
-    """The numbers of the script's hooks on a tensor or an optimizer; torch gives each new hook the next one."""
+    """Return the numbers of the script's hooks on a tensor or an optimizer; torch gives each new hook the next one."""
     if issubclass(type(thing), torch.Tensor):
         tables = [thing._backward_hooks, thing._post_accumulate_grad_hooks]
     else:
@@ -265,7 +270,10 @@ def _module_of_function(function: Any) -> Any:
 
 
 def _inner_state(thing: Any, seen: Seen, depth: int = INNER_DEPTH) -> Any:
-    """Of an object that values can't restore; a new number each time if it can't be seen into."""
+    """Return a comparable form of the state of an object that values can't restore.
+
+    An object that can't be seen into gets a new number each time, and so counts as changed.
+    """
     kind = type(thing)
     if is_immutable(thing):
         return repr(thing)
@@ -296,7 +304,7 @@ def _inner_state(thing: Any, seen: Seen, depth: int = INNER_DEPTH) -> Any:
 
 
 def _fields_and_parts(thing: Any) -> tuple[Any, list[Any]]:
-    """What an object holds in its own memory, and the objects that it refers to."""
+    """Return what an object holds in its own memory, and the objects that it refers to."""
     kind = type(thing)
     if issubclass(kind, CONTAINERS):
         entries: Any = objects.entries_of(thing)
@@ -314,7 +322,7 @@ def _fields_and_parts(thing: Any) -> tuple[Any, list[Any]]:
 
 
 def _checksum_of(array: np.ndarray) -> int:
-    """Of an array of objects, that of their addresses."""
+    """Return a checksum of an array, or of a sample of a large one. In an array of objects, their addresses count."""
     sample = array if array.nbytes <= MEMORY_MAX else array.flat[:: 1 + array.size // SAMPLE]
     return zlib.crc32(sample.tobytes())
 
@@ -327,7 +335,7 @@ def _is_readable(file: Any) -> bool:
 
 
 def _process_state() -> Structure:
-    """What no variable of the script leads to."""
+    """Return the structure that no variable of the script leads to, such as the environment and torch's settings."""
     tables = [table for name, table in vars(torch.nn.modules.module).items() if name.startswith("_global_")]
     return {
         "os.environ": hash(frozenset(os.environb.items())),
@@ -347,5 +355,8 @@ def _process_state() -> Structure:
 
 
 def _matmul_precision() -> Any:
-    """From torch 2.9 on the older call raises if the script has used the newer setting."""
+    """Return torch's precision for matrix products in float32.
+
+    From torch 2.9 on, the older call raises if the script has used the newer setting.
+    """
     return getattr(torch.backends.cuda.matmul, "fp32_precision", None) or torch.get_float32_matmul_precision()

@@ -37,6 +37,7 @@ FILLED_BY_SCRIPTS = (*CONTAINERS, nn.Module, Dataset, Sampler, DataLoader, types
 
 
 def belongs_to_script(thing: Any) -> bool:
+    """Return whether an object is the script's own, or of a kind that scripts fill, such as a container or module."""
     kind = type(thing)
     if kind is types.FrameType:
         return has_variables_of_script(thing)
@@ -46,7 +47,10 @@ def belongs_to_script(thing: Any) -> bool:
 
 
 def is_training_state(thing: Any, kept: Collection[int]) -> bool:
-    """Whether a library's object has a `state_dict()`, as a scheduler or a metric has; `kept`: ids of parameters."""
+    """Return whether a library's object has a `state_dict()`, as a scheduler or a metric has.
+
+    An optimizer counts only if its parameters are plain, and none is among the `kept` ids.
+    """
     if not _is_stateful(type(thing)):
         return False
     if issubclass(type(thing), Optimizer):  # that of kept parameters gets its state with them
@@ -57,14 +61,17 @@ def is_training_state(thing: Any, kept: Collection[int]) -> bool:
 
 @cache
 def _is_stateful(kind: type) -> bool:
-    """Sources of data read ahead, and a framework that has been made elastic restores itself."""
+    """Return whether a class has `state_dict` and `load_state_dict`, and is neither iterable nor elaswave's.
+
+    Sources of data read ahead, and a framework that has been made elastic restores itself.
+    """
     if issubclass(kind, Iterable) or any(objects.is_of_product(module_of(base)) for base in kind.__mro__):
         return False
     return all(any(name in vars(base) for base in kind.__mro__) for name in ("state_dict", "load_state_dict"))
 
 
 class Undo:
-    """What the script holds now. Of a long container, only which objects are in it.
+    """A snapshot of what the script holds, which can be put back. Of a long container, only which objects are in it.
 
     Args:
         left_out: ids of objects.
@@ -97,7 +104,7 @@ class Undo:
             seen.difference_update(map(id, roots.values()))
 
     def _note_all(self, roots: Roots, seen: set[int]) -> list[Reached]:
-        """Returns the objects of libraries at which the walk has stopped."""
+        """Note all that the roots lead to, and return the objects of libraries at which the walk has stopped."""
         of_libraries = list[Reached]()
 
         def note_skipped(reached: Reached) -> None:
@@ -122,6 +129,7 @@ class Undo:
         return of_libraries
 
     def _is_state(self, thing: Any) -> bool:
+        """Return whether a library's object is put back, as part of a plain object or as training state."""
         if id(thing) in self._inner and not _is_stateful(type(thing)):
             return True
         return self._has_training_state and is_training_state(thing, self._left_out)
@@ -131,6 +139,7 @@ class Undo:
         return is_short and (belongs_to_script(reached.thing) or self._is_state(reached.thing))
 
     def _plain_among(self, of_libraries: Iterable[Reached]) -> Roots:
+        """Return the plain ones among objects of libraries as further roots, and note an `Outline` of uncopied ones."""
         plain = dict[str, Any]()
         for reached in of_libraries:
             inner = dict[int, Any]()
@@ -144,10 +153,14 @@ class Undo:
         return plain
 
     def _no_longer_plain(self, *verdicts: Verdict) -> list[str]:
-        """Paths of such objects of libraries, as of one that has opened its file since."""
+        """Return the paths of the objects of libraries that were plain, and have one of these verdicts since.
+
+        An object may have opened its file, for example.
+        """
         return [path for path, thing, *_ in self._library_objects if verdict_on(thing, self._left_out) in verdicts]
 
     def _copy(self, reached: Reached) -> None:
+        """Copy a plain tensor or array while there is room; of a larger tensor, note only its version."""
         array = reached.thing
         if not is_plain(array):
             return
@@ -158,7 +171,7 @@ class Undo:
             self._versions.append((reached, array._version))
 
     def _candidates(self) -> list[Reached]:
-        """The objects that may hold something else now."""
+        """Return the noted objects that may hold something else by now."""
         return [*self._objects, *(reached for reached in self._empty_dicts if reached.thing)]
 
     def put_back(self) -> list[str]:
@@ -180,46 +193,49 @@ class Undo:
         return [*map(objects.readable, changed)]
 
     def other_values(self) -> list[str]:
-        """Paths of numbers, tensors and containers that hold something else now; an equal new tensor doesn't count."""
+        """Return the paths of numbers, tensors and containers that have changed; an equal new tensor doesn't count."""
         paths = [path for reached in self._candidates() for path in _parts_with_other_values(reached)]
         paths += [reached.path for reached, before in self._copies if _is_other_value(before, reached.thing)]
         return [*dict.fromkeys(map(objects.readable, paths))]
 
     def note_iterators(self) -> None:
-        """For `moved_iterators`."""
+        """Note the positions of the script's iterators, for `moved_iterators`."""
         self._iterators = [(path, iterator, position_of(iterator)) for path, iterator in self.iterators()]
 
     def iterators(self) -> list[tuple[str, Any]]:
-        """With their paths. One whose class is the script's is put back like its other objects."""
+        """Return the iterators that the script holds, each with its path.
+
+        An iterator whose class is the script's is left out, as it is put back like the script's other objects.
+        """
         holders = (reached for reached in self._objects if _is_entered(reached) and _holds_iterator(reached))
         parts = [(path, part) for reached in holders for path, _, part in reached.parts()]
         return [(path, part) for path, part in parts if is_iterator_type(type(part)) and not belongs_to_script(part)]
 
     def moved_iterators(self) -> dict[int, str]:
-        """By id, the paths of those that have advanced, and that `put_back` leaves as they are."""
+        """Return, by id, the paths of the iterators that have advanced, which `put_back` leaves as they are."""
         moved = [(path, iterator) for path, iterator, before in self._iterators if position_of(iterator) != before]
         return {id(iterator): objects.readable(path) for path, iterator in reversed(moved)}
 
     def changed_library_objects(self) -> list[str]:
-        """Paths of those that have changed, and that `put_back` leaves as they are."""
+        """Return the paths of the objects of libraries that have changed, and that `put_back` leaves as they are."""
         changed = [reached.path for reached, outline in self._outlines if outline.differs_from(reached.thing)]
         return [*changed, *self._no_longer_plain(Verdict.OPAQUE)]
 
     def too_large(self) -> list[str]:
-        """Paths of tensors that have changed, and that `put_back` leaves as they are."""
+        """Return the paths of the changed tensors that were too large to copy, which `put_back` leaves as they are."""
         return [
             objects.readable(reached.path) for reached, version in self._versions if reached.thing._version != version
         ]
 
 
 def objects_of_script(roots: Roots, left_out: Collection[int]) -> Iterator[Reached]:
-    """Its own, without tensors and generators."""
+    """Return an iterator over the reachable objects that belong to the script, without tensors and generators."""
     reached = objects.walk(roots, PARTS_MAX, left_out, is_entered=_is_entered)
     return (candidate for candidate in reached if belongs_to_script(candidate.thing))
 
 
 def is_plain(array: Any) -> bool:
-    """Whether a tensor or array has all its numbers here, one after another, and isn't part of a batch's graph."""
+    """Return whether a tensor or array is dense, has all its numbers here, and isn't part of a batch's graph."""
     if isinstance(array, np.ndarray):
         return not array.dtype.hasobject
     is_dense = type(array) in (torch.Tensor, nn.Parameter) and array.layout is torch.strided
@@ -246,12 +262,13 @@ def _are_equal(now: Any, before: Any) -> bool:
 
 
 def _is_one_block(tensor: torch.Tensor) -> bool:
-    """Whether a plain tensor's values are the bytes at its address."""
+    """Return whether a plain tensor's values are the bytes at its address."""
     has_memory = tensor.untyped_storage().nbytes() >= tensor.nbytes > 0
     return has_memory and tensor.is_cpu and tensor.is_contiguous() and not (tensor.is_conj() or tensor.is_neg())
 
 
 def _is_other_value(before: Any, now: Any) -> bool:
+    """Return whether a number, tensor or array has another value than `before`; false for other kinds of values."""
     if type(before) in (int, float):
         return type(now) is not type(before) or (now != before and now == now)
     if issubclass(type(before), np.number):
@@ -274,6 +291,7 @@ def _parts_with_other_values(reached: Reached) -> list[str]:
 
 
 def _put_back_parts(reached: Reached) -> list[str]:
+    """Set an object's entries and attributes to the noted ones, and return the paths that had changed."""
     changed = list[str]()
     thing = reached.thing
     before = reached.entries
@@ -297,7 +315,9 @@ def _put_back_parts(reached: Reached) -> list[str]:
 
 
 def _remove_new_attributes(reached: Reached, now: dict[str, Any]) -> list[str]:
-    """A new attribute hides that of the class, as in `self.steps += 1`, or the default of a `getattr`.
+    """Remove the attributes that an object has got since the snapshot, and return their paths.
+
+    A new attribute hides that of the class, as in `self.steps += 1`, or the default of a `getattr`.
 
     New variables of modules and running functions stay: an import binds its name only once.
     """
@@ -310,6 +330,7 @@ def _remove_new_attributes(reached: Reached, now: dict[str, Any]) -> list[str]:
 
 
 def _differ(before: Any, now: Any) -> bool:
+    """Return whether two lists or dicts differ in their length, or in the identity of a key or an entry."""
     if len(before) != len(now) or any(map(is_not, before, now)):
         return True
     return isinstance(before, dict) and any(map(is_not, before.values(), now.values()))

@@ -89,7 +89,10 @@ class Values:
         self._leave_out_addresses()
 
     def _leave_out_addresses(self) -> None:
-        """A dict by `id()`, as Lightning has one of its metrics, means nothing in another process."""
+        """Exclude the dicts whose keys are `id()`s from comparison, as they mean nothing in another process.
+
+        Lightning has such a dict of its metrics.
+        """
         addresses = {id(value.thing) for value in self.by_path.values()}
         for value in self.by_path.values():
             if type(value.name) is Key and type(value.name.key) is int and value.name.key in addresses:
@@ -98,7 +101,7 @@ class Values:
                 self.by_path[value.holder.path].digest = UNKNOWN
 
     def changed(self) -> dict[str, Value]:
-        """What is new since the first loop began, or holds something else."""
+        """Return the values that are new since the first loop began, or have another digest, by path."""
         before = self._baseline.digests
         return {path: value for path, value in self.by_path.items() if value.digest not in (UNKNOWN, before.get(path))}
 
@@ -124,7 +127,7 @@ class Values:
             self.by_path[path] = Value(part, reached, name, short_digest(repr(part)) if is_immutable(part) else UNKNOWN)
 
     def _digest_of_whole(self, reached: Reached) -> int | None:
-        """Of an object that is one value; None for others."""
+        """Return the digest of an object that counts as one value, such as a tensor; None for other objects."""
         thing = reached.thing
         if reached.path.endswith(HOOK_OPTIONS):
             return UNKNOWN
@@ -146,7 +149,7 @@ class Values:
 
 
 def short_digest(text: str | bytes) -> int:
-    """A digest that fits into an int64, and is never `UNKNOWN`."""
+    """Return a digest that fits into an int64, and is never `UNKNOWN`."""
     data = text.encode("utf-8", "surrogatepass") if isinstance(text, str) else text
     return int.from_bytes(hashlib.blake2b(data, digest_size=7).digest()) | 1
 
@@ -160,14 +163,17 @@ def has_state(generator: Any) -> bool:
 
 
 def _shape_of(reached: Reached) -> str:
-    """The keys of functions don't count: those of hooks are numbers that each process counts for itself."""
+    """Return a text with an object's class, its number of entries and its keys.
+
+    The keys of functions don't count: those of hooks are numbers that each process counts for itself.
+    """
     entries = reached.entries.items() if isinstance(reached.entries, dict) else ()
     keys = [key if is_immutable(key) and not callable(value) else None for key, value in entries]
     return f"{type(reached.thing).__qualname__} {len(reached.entries or ())} {keys}"
 
 
 def _digest_of_entries(entries: Any) -> int | None:
-    """None if a long container holds objects."""
+    """Return one digest for the entries of a long container, or None if it holds objects."""
     listed = [*entries.items()] if isinstance(entries, dict) else entries
     try:
         return short_digest(marshal.dumps([len(listed), listed[:: 1 + len(listed) // ENTRIES_MAX]], 2))
@@ -189,7 +195,10 @@ def _digest_of_array(array: Any, read_max: int) -> int:
 
 
 def _digest_of_optimizer(optimizer: Optimizer, read_max: int, left_out: Collection[int]) -> int:
-    """Unknown for a wrapper that adds nothing to the state of a kept optimizer: new workers get that anyway."""
+    """Return the digest of an optimizer's state, or `UNKNOWN` if that isn't compared.
+
+    A wrapper that adds nothing to the state of a kept optimizer isn't, as new workers get that state anyway.
+    """
     tensors = list[torch.Tensor]()
     try:
         state = optimizer.state_dict()
@@ -202,7 +211,7 @@ def _digest_of_optimizer(optimizer: Optimizer, read_max: int, left_out: Collecti
 
 
 def digest_of_state(state: Any) -> int:
-    """Of a `state_dict()`. Tensors that aren't plain count only by their form."""
+    """Return the digest of a `state_dict()`. Tensors that aren't plain count only by their form."""
     tensors = list[torch.Tensor]()
     skeleton = states.pack(state, tensors)
     return _digest_of_packed(skeleton, [*filter(is_plain, tensors)], READ_MAX)
@@ -213,7 +222,10 @@ def _digest_of_packed(skeleton: Any, tensors: list[torch.Tensor], read_max: int)
 
 
 def digest_of(roots: Roots) -> str:
-    """Tells quickly whether some objects have changed in this process; what generators have drawn doesn't count."""
+    """Return a quick digest that tells whether some objects have changed in this process.
+
+    What random generators have drawn doesn't count.
+    """
     values = Values(roots, read_max=0).by_path
     digests = [
         (path, value.digest) for path, value in values.items() if not issubclass(type(value.thing), rng.GENERATOR_TYPES)
@@ -226,7 +238,10 @@ def digest_of(roots: Roots) -> str:
 
 
 def to_send(thing: Any, kept: Collection[int]) -> Any:
-    """What another process needs to hold the same; `UNSENDABLE` if that takes pickle, or copies of `kept` objects."""
+    """Return what another process needs to hold the same value.
+
+    Returns `UNSENDABLE` if that would take pickle, or copies of `kept` objects.
+    """
     if issubclass(type(thing), rng.GENERATOR_TYPES):
         return rng.state_of(thing)
     if issubclass(type(thing), Optimizer):
@@ -236,9 +251,10 @@ def to_send(thing: Any, kept: Collection[int]) -> Any:
 
 
 def _data_of(thing: Any, kept: Collection[int], depth: int = 16) -> Any:
-    """`UNSENDABLE` unless a value holds nothing but numbers, texts and plain tensors, and not itself.
+    """Return a copy of a value for sending, or `UNSENDABLE`.
 
-    Its containers are new ones: a thread of the script may put something else into them before they are sent.
+    The value must hold nothing but numbers, texts and plain tensors, and not itself. Only its containers are copied: a
+    thread of the script may put something else into them before they are sent.
     """
     if id(thing) in kept:
         return UNSENDABLE
@@ -258,7 +274,7 @@ def _data_of(thing: Any, kept: Collection[int], depth: int = 16) -> Any:
 
 
 def assign(value: Value, sent: Any, baseline: Baseline) -> None:
-    """Let a path of this process lead to what another one has sent; objects stay the same ones where they can."""
+    """Set a path of this process to what another process has sent; objects stay the same ones where they can."""
     thing = value.thing
     kind = type(value.thing)
     if issubclass(kind, rng.GENERATOR_TYPES):

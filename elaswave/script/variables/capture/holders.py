@@ -39,7 +39,9 @@ NO_PARTS: Any = ()
 
 
 class Holder(Node):
-    """Parts are compared by their ids. The values that can't change are kept alive, so that no other gets their id.
+    """The node for an object with attributes or entries, which it compares by their ids.
+
+    It keeps immutable values alive, so that no other value gets their id.
 
     Attributes:
         base: the built-in type of a container.
@@ -102,7 +104,7 @@ class Holder(Node):
 
     @property
     def is_flat(self) -> bool:
-        """Whether a `QuietBranch` can read its parts."""
+        """Whether a `QuietBranch` can read the object's parts."""
         if self.base is None:
             return _has_only_dict(self.kind)
         return self.kind in (dict, list, tuple) and not (self.is_long or self.is_given_up)
@@ -116,11 +118,12 @@ class Holder(Node):
         return has_many_objects or self.has_unwatched_objects or is_windowed
 
     def collects(self, scan: Scan) -> bool:
-        """Whether its entries are meant to last."""
+        """Return whether the container's entries are meant to last, as in a growing list or one of the baseline."""
         is_growing_list = self.base is list and self.is_lasting and self.has_outlasted_step(scan)
         return is_growing_list or (self.base is not None and self.born == BASELINE)
 
     def check(self, thing: Any, scan: Scan) -> None:
+        """Report the parts that have changed. A branch that has long been unchanged is compared as a whole."""
         if self.branch is not None:
             if scan.is_limited and self.branch.is_unchanged(thing, scan):
                 return
@@ -144,7 +147,10 @@ class Holder(Node):
             self.branch = QuietBranch(self)
 
     def wake(self) -> None:
-        """It has other children, though its object is the same."""
+        """Discard the `QuietBranch` of this holder and of all above it, as its children have changed.
+
+        Its object is still the same, so a quick comparison would not notice that.
+        """
         holder = self
         while holder is not None:
             holder.branch = None
@@ -170,12 +176,14 @@ class Holder(Node):
             self.drop_part(step, scan)
 
     def drop_part(self, step: Any, scan: Scan) -> None:
+        """Remove the node or the reported value of one part, and report that its path has no value."""
         if (child := self.children.pop(step, None)) is not None:
             child.drop(scan)
         elif (path := self.reported.pop(step, None)) is not None:
             scan.set(path, None)
 
     def _visit(self, step: Any, child: Node, thing: Any, scan: Scan) -> None:
+        """Check a child node, or replace it if the part is another object."""
         if child.watches(thing):
             child.check(thing, scan)
         else:  # a new object with the id of an old one
@@ -185,13 +193,17 @@ class Holder(Node):
     # -- attributes ----------------------------------------------------------------------------------------------
 
     def _report_object(self, thing: Any, scan: Scan) -> None:
-        """The record of a library's object lists its attributes, so that none is made that lacks one."""
+        """Report that the path has an object of this class.
+
+        The record of a library's object lists its attributes, so that a restore makes no object that lacks one.
+        """
         if self.parent is not None:
             names = filter(self._is_watched, _attributes_of(thing)) if self.library_object else None
             head = _head_of_object(self.kind, names and tuple(sorted(names)))
             self.report(scan, Change(self.address, self.is_lasting, head))
 
     def _compare_attributes(self, thing: Any, scan: Scan, *, is_first: bool) -> None:
+        """Report the attributes that are new, gone or bound to another object, and check the nodes of the others."""
         attributes = _attributes_of(thing)
         if self.parent is None:
             scan.root_variables[self] = attributes
@@ -226,7 +238,7 @@ class Holder(Node):
         return type(name) is str and not (name.startswith("__") and issubclass(self.kind, ModuleType))
 
     def _changed_attributes(self, names: list[str], identities: list[int], kinds: list[type], scan: Scan) -> list[int]:
-        """Their positions; those that are gone are dropped."""
+        """Return the positions of the new and changed attributes, and drop the attributes that are gone."""
         positions = range(len(names))
         if names == self.names:
             changed = compress(positions, map(ne, identities, self.identities))
@@ -268,6 +280,7 @@ class Holder(Node):
     # -- entries -------------------------------------------------------------------------------------------------
 
     def _compare_entries(self, thing: Any, scan: Scan, *, is_first: bool) -> None:
+        """Report the container's changed entries, and check the nodes of the objects in it."""
         known = len(self.values)
         if self._has_only_grown(thing):
             values = list.__getitem__(thing, slice(known, None))
@@ -291,7 +304,10 @@ class Holder(Node):
             self._visit_entries(thing, values, scan)
 
     def _has_only_grown(self, thing: Any) -> bool:
-        """The quickest comparison. A short list of objects needs that of their types, too."""
+        """Return whether a long list still begins with all known entries, which is the quickest comparison.
+
+        A short list of objects needs a comparison of their types, too.
+        """
         is_comparable = self.base is list and self.short_max < len(self.values) <= LIST_COMPARED_MAX
         return is_comparable and begins_with_ids(thing, self.value_identities)
 
@@ -306,6 +322,7 @@ class Holder(Node):
         *,
         is_first: bool,
     ) -> None:
+        """Store and report the entries at the `changed` positions, or give up on a container that costs too much."""
         if not is_first:
             known = len(self.values)
             length = start + len(values)
@@ -323,6 +340,10 @@ class Holder(Node):
                 self._report_value(position, self.values[position], scan)
 
     def _first_compared(self, thing: Any, scan: Scan) -> int:
+        """Return the position from which a limited scan compares a long container.
+
+        Of a very long one, that is only the end, unless a moving window over the rest shows a change.
+        """
         known = min(len(self.values), self.base.__len__(thing))
         if known <= self._compared_max:
             return 0
@@ -344,7 +365,7 @@ class Holder(Node):
         return REWRITTEN_COMPARED_MAX if self.is_rewritten else self.short_max if is_data_set else COMPARED_MAX
 
     def _differing(self, start: int, keys: list[Any], values: list[Any]) -> list[int]:
-        """Positions with another key or value, and new ones."""
+        """Return the positions from `start` on that are new, or have another key or value."""
         positions = range(start, start + len(values))
         changed: list[int] = []
         for entries, known in (values, self.value_identities), (keys, self.key_identities):
@@ -358,7 +379,7 @@ class Holder(Node):
         return changed
 
     def _is_rewritten_too_often(self, changed: list[int], known: int, length: int, scan: Scan) -> bool:
-        """Whether it would cost each step too much to follow."""
+        """Return whether the container changes so much before its end that following it would slow each step."""
         if not changed or changed[0] >= known - END or length <= self.short_max or not scan.is_limited:
             return False
         self.is_rewritten = True
@@ -369,11 +390,13 @@ class Holder(Node):
         return was_costly
 
     def was_costly(self, step: Any, scan: Scan) -> bool:
+        """Return whether a part has cost much within the last `COSTLY_SCANS` scans; None stands for the entries."""
         return step in self.costly and scan.number - self.costly[step] < COSTLY_SCANS
 
     def _set_entries(
         self, start: int, changed: list[int], keys: list[Any], values: list[Any], scan: Scan, *, is_first: bool
     ) -> None:
+        """Update the known entries from `start` on, and ask for nodes for the new objects among them."""
         length = start + len(values)
         for position in [*changed, *range(length, len(self.values))] if self.children or self.reported else ():
             self.drop_part(position, scan)
@@ -410,7 +433,10 @@ class Holder(Node):
         self.report(scan, Change(self.address, self.is_lasting, _head_of_container(thing), len(self.values), entries))
 
     def _visit_entries(self, thing: Any, values: list[Any], scan: Scan) -> None:
-        """`values` are the last ones, or all."""
+        """Check the nodes of the objects in the container; of many, only the last ones and one in turn.
+
+        `values` are the container's last entries, or all of them.
+        """
         length = len(self.values)
         is_history = self.has_grown and self.base is list and not scan.is_in_quiet_branch
         is_busy = self.is_rewritten and len(self.children) <= OBJECTS_MAX
@@ -440,7 +466,7 @@ class Holder(Node):
     # -- parts ---------------------------------------------------------------------------------------------------
 
     def part_of(self, thing: Any, step: Any) -> Any:
-        """What its object has there now, or `MISSING`."""
+        """Return the attribute or entry that the holder's object has at `step`, or `MISSING`."""
         if type(step) is str:
             return _attributes_of(thing).get(step, MISSING)
         if self.base is not dict:
@@ -450,7 +476,7 @@ class Holder(Node):
         return next(islice(dict.values(thing), step, None), MISSING)
 
     def locate(self, step: Any) -> tuple[str, str]:
-        """Path and address of a part."""
+        """Return the path and the address of a part."""
         if type(step) is str:
             separator = "" if self.path[-1:] in ("", ":") else "."
             return f"{self.path}{separator}{step}", f"{self.address},{text_of(step)}"
@@ -462,12 +488,14 @@ class Holder(Node):
 
 
 def _without_objects(values: list[Any]) -> list[Any]:
+    """Return the values with `MISSING` in place of each mutable object."""
     if SIMPLE_TYPES.issuperset(map(type, values)):
         return values
     return [value if is_immutable(value) else MISSING for value in values]
 
 
 def _without_ids(keys: list[Any], scan: Scan) -> list[Any]:
+    """Return the keys with `MISSING` in place of each one that is the `id` of an object."""
     return [MISSING if scan.is_id(key) else key for key in keys] if int in map(type, keys) else keys
 
 
@@ -479,7 +507,10 @@ def _texts_at(values: list[Any], positions: Sequence[int]) -> Iterable[str]:
 
 
 def _entries_from(base: Any, container: Any, start: int) -> tuple[list[Any], list[Any]]:
-    """Keys and values, each read by one call in C: a thread of the script may change the container at any time."""
+    """Return a container's keys and values from position `start` on.
+
+    Each is read by one call in C, as a thread of the script may change the container at any time.
+    """
     count = max(0, base.__len__(container) - start)
     if base is not dict:
         if base is tuple:
@@ -515,7 +546,7 @@ def _head_with_option(kind: type, option: Any) -> str:
 
 @cache
 def _has_only_dict(kind: type) -> bool:
-    """Whether `vars` gives all attributes of an object, and runs no code of it."""
+    """Return whether `vars` gives all attributes of this type's objects, and runs no code of theirs."""
     has_slots = any(vars(base).get("__slots__") for base in kind.__mro__)
     is_special = issubclass(kind, type | FrameType | ModuleType) or isinstance(kind.__getattribute__, FunctionType)
     return bool(kind.__dictoffset__) and not (has_slots or is_special or objects.is_elaswave_class(kind))

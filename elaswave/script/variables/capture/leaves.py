@@ -37,7 +37,9 @@ MEMBERS_PER_SCAN = 1_024
 
 
 class Array(Node):
-    """A tensor's version tells of most changes. Those through `.data`, and those of numpy, show only in its bytes.
+    """The node for a tensor or a numpy array.
+
+    A tensor's version tells of most changes. Those through `.data`, and those of numpy, show only in the bytes.
 
     Attributes:
         content: the bytes that it is known to have; of a large one, those of some elements.
@@ -52,7 +54,7 @@ class Array(Node):
 
     @property
     def is_compared_in_part(self) -> bool:
-        """Of a tensor with a version, see `may_hide_changes`."""
+        """Whether a limited scan may miss a change of an array without a version; else see `may_hide_changes`."""
         return self.version is None and self._is_rarely_read
 
     @property
@@ -110,6 +112,7 @@ class Array(Node):
         super().give_up(scan)
 
     def _is_due(self, scan: Scan) -> bool:
+        """Return whether this scan reads the array's bytes, though no version tells of a change."""
         if self.is_sampled and not self.has_outlasted_step(scan):
             return False
         if self.parent.hides_changes or self.is_far or scan.is_in_turn or not scan.is_limited:
@@ -117,7 +120,10 @@ class Array(Node):
         return not self._is_rarely_read or (scan.number + hash(self.step)) % READ_EVERY == 0
 
     def _compare(self, thing: Any, scan: Scan) -> bool:
-        """Whether it has other bytes. Those on a device are known only later, so they go with the capture."""
+        """Return whether the array is known to have other bytes than before; the first call only notes them.
+
+        The bytes on a device are known only later, so they go with the capture.
+        """
         content = self.content
         if type(content) is bytes and not self.is_sampled:
             if (
@@ -153,6 +159,7 @@ class Array(Node):
         return False
 
     def _report(self, thing: Any, scan: Scan) -> None:
+        """Report the array with its bytes, or leave it out if it is too large or can't be read."""
         self.probe = None
         self.content = None
         self.is_reported = True
@@ -167,6 +174,7 @@ class Array(Node):
             self.leave_out(scan)
 
     def _read(self, part: Any, scan: Scan) -> bytes | Staged:
+        """Note and return the bytes of an array or of its sample. Those on a device are `Staged` for a later read."""
         self.memory = 0
         if type(part) is np.ndarray:
             self.content = part.tobytes()
@@ -195,7 +203,7 @@ def _is_on_host(array: Any) -> bool:
 
 
 def _has_data_on_host(array: Any) -> bool:
-    """Of one that was readable: libraries free the memory of gathered weights."""
+    """Return whether an array that was readable still has memory on the host; libraries free gathered weights."""
     return type(array) is np.ndarray or (array.is_cpu and array.untyped_storage().nbytes() > 0)
 
 
@@ -227,6 +235,8 @@ def _data_of(array: Any) -> bytes:
 
 
 class Generator(Node):
+    """The node for a random generator, which it compares by its state."""
+
     __slots__ = ("state",)
 
     def begin(self, thing: Any, scan: Scan) -> None:
@@ -255,7 +265,9 @@ def _comparable_state(generator: Any) -> Any:
 
 
 class Uncopied(Node):
-    """A library's object that isn't plain. A change gives it a record that can't be restored, and so is named.
+    """The node for a library's object that isn't plain, and so isn't copied.
+
+    A change gives it a record that can't be restored, so that a restore names the object.
 
     The object's own path has no record, so a new worker still gets what is the same in it on all others.
     """
@@ -285,7 +297,7 @@ class Uncopied(Node):
 
 
 class Members(Node):
-    """A set. Its record has the members in the order in which they were found, which means nothing."""
+    """The node for a set. Its record has the members in the order in which they were found, which means nothing."""
 
     __slots__ = ("is_recorded", "members")
 
@@ -315,6 +327,10 @@ class Members(Node):
         self.is_recorded = False
 
     def _report(self, thing: Any, scan: Scan) -> None:
+        """Report the set's new members, or all of them if one was removed.
+
+        A set that is too large or holds objects isn't copied.
+        """
         if _length_of(thing) > MEMBERS_MAX:
             self.members = set()
             self.is_lasting |= self.has_outlasted_step(scan)
@@ -336,5 +352,5 @@ class Members(Node):
 
 
 def _length_of(members: Any) -> int:
-    """No code of a derived class runs."""
+    """Return the length of a set or frozenset, without running code of a derived class."""
     return set.__len__(members) if issubclass(type(members), set) else frozenset.__len__(members)

@@ -14,6 +14,7 @@ _memcmp.argtypes = ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t
 
 
 def _has_ids_in_memory(entries: list[Any], ids: "array[int]") -> bool:
+    """Return whether a list begins with the objects of these ids, by comparing its memory with them."""
     count = len(ids)
     known = ids.buffer_info()[0]
     length = ctypes.c_ssize_t.from_address(id(entries) + _LENGTH_OFFSET)
@@ -27,6 +28,7 @@ def _has_ids(entries: list[Any], ids: "array[int]") -> bool:
 
 
 def _is_layout_known() -> bool:
+    """Return whether this interpreter's lists are laid out as `_has_ids_in_memory` expects, and it has a GIL."""
     has_gil = "t" not in getattr(sys, "abiflags", "")
     has_three_fields = list.__basicsize__ == _ENTRIES_OFFSET + 2 * ID_BYTES
     return has_gil and has_three_fields and _has_ids_in_memory([sys, array], array("Q", [id(sys), id(array)]))

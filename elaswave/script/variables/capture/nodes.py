@@ -33,7 +33,7 @@ class NewPart(NamedTuple):
 
 
 class Scan:
-    """One look at the variables.
+    """One pass over the tree of the script's variables, with the changes that it finds.
 
     Attributes:
         changes: None for a path that has no value any more.
@@ -66,10 +66,14 @@ class Scan:
         self.dropped_lasting: dict[str, int] = {}  # by path, the ids of their objects
 
     def is_id(self, key: Any) -> bool:
-        """Whether a key is the `id` of an object. It then stands for that object, which has another id elsewhere."""
+        """Return whether a key is the `id` of a watched or kept object.
+
+        Such a key stands for that object, which has another id in another process.
+        """
         return type(key) is int and (key in self.owners or key in self._kept)
 
     def add_part(self, holder: "Node", step: str | int, thing: Any, *, is_first: bool) -> None:
+        """Queue an object that needs a node; `is_first`: its holder is being scanned for the first time."""
         self.activity += 1
         is_baseline = is_first and holder.born == BASELINE
         self.new_parts.append(NewPart(holder, step, thing, is_baseline, self.work if is_first else None))
@@ -82,7 +86,7 @@ class Scan:
 
 
 class Place(NamedTuple):
-    """Where a node is; a step is the name of an attribute, or the position of an entry."""
+    """A node's place in the tree; a step is the name of an attribute, or the position of an entry."""
 
     parent: Any
     step: str | int
@@ -123,7 +127,7 @@ class Node:
 
     @property
     def is_compared_in_part(self) -> bool:
-        """Whether a limited scan may miss a change; also of the node for an equal object in another process."""
+        """Whether a limited scan may miss a change, here or in the node for an equal object in another process."""
         return False
 
     def begin(self, thing: Any, scan: Scan) -> None:
@@ -133,7 +137,7 @@ class Node:
         """Report what has changed since the last call."""
 
     def forget(self) -> None:
-        """What it has reported was not taken, so its next report has to be whole."""
+        """Make the node's next report a whole one, as what it has reported was not taken."""
 
     def report(self, scan: Scan, change: Change) -> None:
         scan.set(self.path, change)
@@ -143,13 +147,19 @@ class Node:
         return self.born == BASELINE or scan.number - self.born >= LASTING_SCANS
 
     def leave_out(self, scan: Scan) -> None:
-        """The object has changed, but is too large. Nobody misses one that each step binds anew."""
+        """Report that the object has changed but is too large, and whether it lasts.
+
+        Nobody misses an object that each step binds anew.
+        """
         scan.set(self.path, None)
         is_collected = self.parent is not None and self.parent.collects(scan)
         scan.too_large[self.path] = is_collected or (self.is_lasting and self.has_outlasted_step(scan))
 
     def refuse(self, scan: Scan) -> None:
-        """There was no room for its report. One that keeps changing would cost each scan the same in vain."""
+        """Leave out the node's report, for which there was no room.
+
+        Gives up on an object that keeps changing, as it would cost each scan the same in vain.
+        """
         self.forget()
         self.refusals += 1
         if self.refusals > 1 and self.has_outlasted_step(scan):
@@ -158,13 +168,14 @@ class Node:
             self.leave_out(scan)
 
     def give_up(self, scan: Scan) -> None:
+        """Stop watching the object for good, and report it as too large."""
         self.is_given_up = True
         self.leave_out(scan)
         if self.parent is not None:
             self.parent.wake()
 
     def drop(self, scan: Scan) -> None:
-        """The path doesn't lead to the object any more."""
+        """Remove the node, as its path doesn't lead to the object any more; its aliases become orphans."""
         scan.set(self.path, None)
         if self.is_lasting:
             scan.dropped_lasting[self.path] = self.identity
@@ -178,11 +189,12 @@ class Node:
 
 
 class Alias(Node):
-    """A further path to an object."""
+    """The node for a further path to an object that has a node already."""
 
     __slots__ = ("target",)
 
     def follow(self, target: Node, scan: Scan) -> None:
+        """Make this node an alias of `target`, and report that unless both belong to the baseline."""
         self.target = target
         target.aliases = target.aliases or {}
         target.aliases[self] = None

@@ -21,10 +21,12 @@ from elaswave.script.variables.capture.records import (
 
 
 class Outbox:
-    """Attributes:
-    committed: what the others have.
-    pending: what differs from that; None for a path that has no value any more.
-    left_out: paths of changed values that are too large, and whether each is lasting.
+    """Collects the changes of scans until the other workers are known to have them.
+
+    Attributes:
+        committed: what the others have.
+        pending: what differs from that; None for a path that has no value any more.
+        left_out: paths of changed values that are too large, and whether each is lasting.
     """
 
     def __init__(self) -> None:
@@ -75,6 +77,7 @@ class Outbox:
         self.add(scan.changes, scan.too_large)
 
     def _is_full(self) -> bool:
+        """Return whether the values would exceed `TOTAL_BYTES_MAX`, after computing the pending growth exactly."""
         records = self.committed.records
         self._growth_max = 0
         for path, change in self.pending.items():
@@ -86,7 +89,7 @@ class Outbox:
         return Capture(dict(self.pending), [*self.left_out], self._copies, self._commits)
 
     def confirm(self, capture: Capture) -> None:
-        """The committed values have a capture's changes now."""
+        """Remove a capture's changes from the pending ones, once the committed values have them."""
         if capture.commits < self._commits:  # it may undo what the last commit has set, and what is true again
             merged = {path: _merged(self._confirmed.get(path), change) for path, change in self.pending.items()}
             self.pending = self._confirmed | merged
@@ -105,6 +108,7 @@ class Outbox:
 
 
 def _merged(earlier: Change | None, later: Change | None) -> Change | None:
+    """Return one change that has the effect of two successive changes of a path."""
     if earlier is None or later is None or not earlier.entries or len(later.entries) == later.length:
         return later
     entries = {position: text for position, text in earlier.entries.items() if position < later.length}
@@ -136,6 +140,7 @@ def _refuse(path: str, change: Change, scan: Scan) -> None:
 
 
 def _outermost_long(node: Node) -> Node:
+    """Return the node of the outermost long container that a node lies in, or else the node itself."""
     while node.is_far:
         node = node.parent
     return node

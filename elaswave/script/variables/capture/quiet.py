@@ -33,7 +33,10 @@ class Level(NamedTuple):
 
 
 class QuietBranch:
-    """What the nodes below a holder know. It is void as soon as one of them gets other children."""
+    """What the nodes below a holder know, arranged by level for a quick comparison.
+
+    It is void as soon as one of these nodes gets other children.
+    """
 
     __slots__ = ("_arrays", "_levels", "_references", "_versions")
 
@@ -47,7 +50,7 @@ class QuietBranch:
         self._versions = [node.version for node in self._arrays]
 
     def _add_level(self, holders: Sequence[Any]) -> list[Any]:
-        """Returns the holders of the next one."""
+        """Add the `Level` of these holders, and return the holders of the next level."""
         lengths: list[int] = []
         mask: list[bool] = []
         identities: list[int] = []
@@ -87,7 +90,7 @@ class QuietBranch:
         return next_holders
 
     def is_unchanged(self, top: Any, scan: Scan) -> bool:
-        """If not, its holders have to compare their parts one by one."""
+        """Return whether the branch is unchanged. If not, its holders have to compare their parts one by one."""
         things = [top]
         others: list[tuple[Node, Any]] = []
         for num_objects, num_tables, lengths, mask, identities, picks, kinds, num_holders, nodes in self._levels:
@@ -116,7 +119,10 @@ class QuietBranch:
         return True
 
     def _has_other_arrays(self, scan: Scan) -> bool:
-        """An array that lives is the one at its id."""
+        """Return whether a tensor of the branch was freed or has changed, by all versions and the bytes of a few.
+
+        A tensor that is still alive is the object at its id, so weak references suffice.
+        """
         arrays = [*map(call, self._references)]
         if type(None) in map(type, arrays) or [*map(_version, arrays)] != self._versions:
             return True
@@ -133,11 +139,12 @@ OBJECT, DICT, SEQUENCE, OTHER, QUIET_ARRAY, UNWATCHED = range(6)
 
 
 def _is_quiet_array(node: Any) -> bool:
-    """Whether its version is expected to tell of its changes."""
+    """Return whether a node watches a tensor whose version is expected to tell of its changes."""
     return type(node) is Array and node.version is not None and not (node.hides_changes or node.is_given_up)
 
 
 def _rank_of(node: Any) -> int:
+    """Return the group by which a node is sorted within its `Level`, from `OBJECT` to `UNWATCHED`."""
     if node is None or type(node) is Alias:
         return UNWATCHED
     if not getattr(node, "is_flat", False):

@@ -33,7 +33,7 @@ _ENCODER = json.JSONEncoder(separators=(",", ":"), check_circular=False)
 
 
 def text_of(value: Any) -> str:
-    """Of a value that can't change; the text has no line break."""
+    """Return an immutable value as JSON without a line break; `UNKNOWN` if it can't be restored."""
     kind = type(value)
     if kind is float and value - value == 0:
         return repr(value)
@@ -56,6 +56,7 @@ def texts_of(values: Sequence[Any]) -> list[str]:
 
 
 def value_of(text: str) -> Any:
+    """Return the value that `text_of` has encoded. Raises ValueError for `UNKNOWN`."""
     value = json.loads(text)
     if type(value) is not list:
         return value
@@ -65,12 +66,15 @@ def value_of(text: str) -> Any:
 
 
 def address_of_data(tensor: torch.Tensor) -> int:
-    """0 if its memory isn't its elements, one after another."""
+    """Return the address of a tensor's elements; 0 if its memory isn't these elements, one after another."""
     return tensor.data_ptr() if tensor.is_contiguous() and not (tensor.is_conj() or tensor.is_neg()) else 0
 
 
 def data_of(tensor: torch.Tensor) -> bytes:
-    """Of one on the host. What `numpy` returns would be noted for replays, like the numbers that the script reads."""
+    """Return the bytes of a tensor on the host.
+
+    It avoids `numpy()`, whose result would be noted for replays, like the numbers that the script reads.
+    """
     if not address_of_data(tensor):
         tensor = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu").copy_(tensor.detach())
     return ctypes.string_at(tensor.data_ptr(), tensor.nbytes)
@@ -95,7 +99,7 @@ class Staged:
 
     @property
     def is_different(self) -> bool:
-        """Whether it is known not to be as expected."""
+        """Whether the bytes have arrived, and differ from the `earlier` ones."""
         expected = self.earlier and self.earlier.data
         return self.data is not None and expected is not None and self.data != expected
 
@@ -109,9 +113,11 @@ class DeviceCopy:
 
     @property
     def is_awaited(self) -> bool:
+        """Whether the block has not been received yet, and one of its `Staged` parts is still alive."""
         return self.block is not None and any(reference() is not None for reference, _ in self._parts)
 
     def receive(self, block: torch.Tensor) -> None:
+        """Give each `Staged` part its bytes from the host's copy of the block, and free the block on the device."""
         data = data_of(block)
         start = 0
         for reference, size in self._parts:
@@ -122,7 +128,7 @@ class DeviceCopy:
 
 
 class Change(NamedTuple):
-    """What a path leads to now.
+    """The new value of a path, as a scan has found it.
 
     Attributes:
         address: as JSON, the root and the steps from there: names of attributes, and lists with the text of a key.
@@ -147,11 +153,12 @@ class Change(NamedTuple):
 
     @property
     def is_probe(self) -> bool:
-        """Whether it has a tensor on a device that is not known to have changed."""
+        """Whether the change has a tensor on a device that is read only in case it has changed."""
         return isinstance(self.data, Staged) and self.data.earlier is not None
 
 
 def message_of(changes: Mapping[str, Change | None], left_out: Collection[str]) -> bytes:
+    """Encode changes and the paths that are left out, as a message for `RankValues.apply`."""
     rows: list[Any] = []
     blocks: list[Any] = []
     dropped: list[str] = []
@@ -169,6 +176,7 @@ def message_of(changes: Mapping[str, Change | None], left_out: Collection[str]) 
 
 
 def _framed(skeleton: Any, blocks: Iterable[bytes]) -> bytes:
+    """Return a message: the length of the skeleton's JSON in 4 bytes, that JSON, and the blocks of data."""
     text = _ENCODER.encode(skeleton).encode()
     return b"".join([len(text).to_bytes(4), text, *blocks])
 
@@ -190,7 +198,10 @@ class Capture:
 
     @property
     def paths(self) -> Collection[str]:
-        """Until the reads are finished, also those of tensors on a device that may have changed."""
+        """The paths that have new values.
+
+        Until the reads are finished, they include those of tensors on a device that only may have changed.
+        """
         return [path for path, change in self.changes.items() if change is not None and not _is_unchanged(change)]
 
     @property
@@ -201,11 +212,11 @@ class Capture:
         return [(copy.block, copy.receive) for copy in self._copies if copy.block is not None]
 
     def encode(self) -> bytes:
-        """After the reads are finished."""
+        """Return the capture as a message for `RankValues.apply`. The pending reads must be finished."""
         return message_of(self.on_host(), self.left_out)
 
     def on_host(self) -> Mapping[str, Change | None]:
-        """The changes with the bytes that the reads have brought."""
+        """Return the changes with the bytes that the finished reads have brought from the device."""
         return {path: _on_host(change) for path, change in self.changes.items()}
 
 
@@ -217,6 +228,7 @@ def _on_host(change: Change | None) -> Change | None:
 
 
 def _is_unchanged(change: Change | None) -> bool:
+    """Return whether a change has a tensor on a device that has turned out to be as at the baseline."""
     staged = change and change.data
     return isinstance(staged, Staged) and staged.is_optional and staged.data is not None and not staged.is_different
 
@@ -263,7 +275,7 @@ class Record:
         return self._pages_digest
 
     def growth_by(self, change: Change) -> int:
-        """In bytes."""
+        """Return by how many bytes a change would enlarge the record."""
         known = self.entries
         replaced = known[change.length :] + [known[position] for position in change.entries if position < len(known)]
         return change.size - (self.size - self.entries_bytes) - sum(map(len, replaced)) - len(replaced)
@@ -315,7 +327,7 @@ class RankValues:
 
     @property
     def left_out(self) -> Collection[str]:
-        """Paths of what has changed, but is too large."""
+        """The paths of the values that have changed, but are too large."""
         return self._left_out
 
     @property
@@ -341,7 +353,7 @@ class RankValues:
         return {*changes}
 
     def update(self, changes: Mapping[str, Change | None], left_out: Collection[str]) -> None:
-        """With changes that are known to fit."""
+        """Apply changes without checking them; they must be known to fit the records."""
         records = self.records
         for path, change in changes.items():
             record = records.get(path)
@@ -357,7 +369,7 @@ class RankValues:
         self._left_out = left_out
 
     def encode(self) -> bytes:
-        """Everything; applying it replaces all that a `RankValues` held."""
+        """Return a message with all values; applying it replaces all that a `RankValues` held."""
         records = self.records
         rows = [
             (path, record.address, record.is_lasting, record.head, len(record.entries), None, record.entries, size)
@@ -367,7 +379,7 @@ class RankValues:
         return _framed([True, [], [*self._left_out], rows], (record.data for record in records.values()))
 
     def differing(self, other: "RankValues", paths: Iterable[str] | None = None) -> set[str]:
-        """The paths with another value there, or that only one of the two has."""
+        """Return the paths that have another value in `other`, or that only one of the two has."""
         paths = self.records.keys() | other.records.keys() if paths is None else paths
         own, others = self.records, other.records
         return {path for path in paths if not own.get(path, NO_RECORD).has_value_of(others.get(path, NO_RECORD))}
@@ -381,7 +393,7 @@ def values_of(*messages: bytes) -> RankValues:
 
 
 def _parse(data: bytes, records: Mapping[str, Record]) -> tuple[bool, list[str], dict[str, Change | None]]:
-    """Whether a message is whole, the paths that are left out, and its changes to these records."""
+    """Return whether a message is whole, the paths that it leaves out, and its changes to these records."""
     start = 4 + int.from_bytes(data[:4])
     if not start <= len(data) <= MESSAGE_BYTES_MAX:
         raise ValueError("a wrong size")
@@ -408,6 +420,7 @@ def _parse(data: bytes, records: Mapping[str, Record]) -> tuple[bool, list[str],
 
 
 def _parse_entries(num_known: int, length: int, positions: Any, texts: Any) -> dict[int, str]:
+    """Return a container's entries by position. Raises ValueError if one is invalid, or a new one is missing."""
     if not (type(texts) is list and "".join(texts).isascii() and len(texts) <= length):
         raise ValueError("wrong entries")
     if positions and not (_are(int, positions) and min(positions) >= 0 and max(positions) < length):

@@ -33,10 +33,12 @@ class NotRestorableError(Exception):
 
 
 class Restoration:
-    """Args:
-    watch: of this process, right after a scan without limits.
-    copies_passing_objects: a chosen path may refer to a passing object whose own path is not chosen. It then gets a
-        copy of that, and not what this process has at the other path.
+    """Sets this process's variables from a rank's records, in place where that is safe.
+
+    Args:
+        watch: of this process, right after a scan without limits.
+        copies_passing_objects: a chosen path may refer to a passing object whose own path is not chosen. It then gets a
+            copy of that, and not what this process has at the other path.
     """
 
     def __init__(
@@ -57,7 +59,7 @@ class Restoration:
         self._attribute_names = dict[Address, list[str]]()  # of the objects of libraries
 
     def run(self, values: RankValues, paths: Collection[str]) -> list[str]:
-        """Returns the paths that couldn't be set."""
+        """Set the chosen paths to their recorded values, and return the paths that couldn't be set."""
         chosen = {*paths}
         for path, record in values.records.items():
             if path in chosen or self._copies_passing_objects:
@@ -77,7 +79,7 @@ class Restoration:
             self._steps[address[:length]][address[length]] = None
 
     def _target(self, address: Address) -> Any:
-        """What an alias refers to."""
+        """Return the object that an alias of this address refers to; a copy if it is passing and not chosen."""
         if address not in self._unchosen or self._unchosen[address][1].is_lasting:
             return self._resolve(address)
         if address not in self._copies:
@@ -89,7 +91,7 @@ class Restoration:
         return self._copies[address]
 
     def _resolve(self, address: Address) -> Any:
-        """What an address leads to when it is restored; MISSING if there is nothing."""
+        """Restore the objects along an address, and return the one that it leads to; MISSING if there is none."""
         if address not in self._results:
             if len(address) == 1:
                 return self.restore(address, self._roots.get(address[0], MISSING))
@@ -99,6 +101,7 @@ class Restoration:
         return self._results[address]
 
     def restore(self, address: Address, present: Any) -> Any:
+        """Restore the object at an address with its parts, and return it. On a failure, return the `present` one."""
         if address in self._results:
             return self._results[address]
         self._results[address] = present
@@ -130,6 +133,7 @@ class Restoration:
         return new
 
     def _restore_parts(self, address: Address, holder: Any, *, has_entries: bool) -> None:
+        """Restore the parts of a holder that lead to records; its entries only with `has_entries`."""
         for step in self._steps[address]:
             if type(step) is not str and not has_entries:
                 path, record = self._records.get((*address, step), ("", None))
@@ -146,6 +150,7 @@ class Restoration:
                 self._done.discard(self._records[*address, step][0])
 
     def _build(self, address: Address, record: Record, present: Any) -> Any:
+        """Return the value that a record describes, written into the `present` object if that can be reused."""
         kind, *details = json.loads(record.head)
         if kind == "value":
             return value_of(json.dumps(details[0]))
@@ -176,7 +181,7 @@ class Restoration:
         return thing
 
     def _is_free(self, present: Any, record: Record) -> bool:
-        """Whether writing into an object changes nothing that belongs to another path, or to a data set."""
+        """Return whether writing into an object changes nothing that belongs to another path, or to a data set."""
         if id(present) in self._claimed or self._watch.is_kept(present):
             return False
         node = self._watch.known_node(present)
@@ -185,6 +190,7 @@ class Restoration:
         return not _is_view(present)
 
     def _object(self, details: list[Any], record: Record, present: Any) -> Any:
+        """Return the object that gets the recorded attributes: the present one, a shallow copy of it, or a new one."""
         if isinstance(present, type) and record.is_lasting:
             return present
         if [*name_of_class(type(present))] != details:
@@ -199,11 +205,13 @@ class Restoration:
         return thing
 
     def _is_copied(self, part: Any) -> bool:
+        """Return whether a value is of a kind that captures copy."""
         if is_of_library(type(part)):
             return verdict_on(part, self._watch.kept) is Verdict.PLAIN
         return states.is_immutable(part) or node_type_of(part) is not None
 
     def _container(self, address: Address, details: list[Any], record: Record, present: Any, *, is_reused: bool) -> Any:
+        """Return a container with the recorded entries; a mutable `present` one is filled in place if `is_reused`."""
         kind = _class(details[0], details[1], present)
         base: Any = base_of(kind)
         is_mutable = base is not tuple
@@ -256,6 +264,7 @@ def _is_view(thing: Any) -> bool:
 
 
 def _array(details: list[Any], data: bytes, present: Any) -> np.ndarray:
+    """Return the recorded numpy array, written into the `present` one if that has the same shape and dtype."""
     descr, shape, is_by_columns = details
     dtype = np.dtype(descr if isinstance(descr, str) else [*map(tuple, descr)])
     restored = np.frombuffer(data, dtype).reshape(shape).copy("F" if is_by_columns else "C")
@@ -266,6 +275,7 @@ def _array(details: list[Any], data: bytes, present: Any) -> np.ndarray:
 
 
 def _tensor(details: list[Any], data: bytes, present: Any, device: torch.device) -> torch.Tensor:
+    """Return the recorded tensor, written into the `present` one if that is a leaf on the same device."""
     name, shape, was_on_device, is_parameter, is_trained = details
     dtype = getattr(torch, name)
     with torch.inference_mode(mode=False):
@@ -350,7 +360,7 @@ def _set_part(holder: Any, step: Any, value: Any) -> None:
 
 
 def _class(module: str, name: str, present: Any = None) -> Any:
-    """A class that this process knows: nothing is imported."""
+    """Return the class of a module and a name, without importing anything. Raises NotRestorableError."""
     if name_of_class(type(present)) == (module, name):
         return type(present)
     if not isinstance(kind := _named(module, name), type):
@@ -359,7 +369,10 @@ def _class(module: str, name: str, present: Any = None) -> Any:
 
 
 def _named(module: str, name: str) -> Any:
-    """A class, or a function of the script; a class may be defined in a function."""
+    """Return the class, or the function of the script, that has this name. Raises NotRestorableError.
+
+    A class may be defined in a function.
+    """
     thing: Any = sys.modules.get(module)
     for part in name.split("."):
         thing = vars(thing).get(part) if hasattr(thing, "__dict__") else None
@@ -372,6 +385,7 @@ def _named(module: str, name: str) -> Any:
 
 @lru_cache(maxsize=16)
 def _local_class(module: str, name: str) -> type:
+    """Find a class that is defined in a function, by searching all subclasses of `object`."""
     kinds: list[type] = [object]
     while kinds:
         if name_of_class(kind := kinds.pop()) == (module, name):
@@ -381,6 +395,7 @@ def _local_class(module: str, name: str) -> type:
 
 
 def _new_object(kind: Any) -> Any:
+    """Make an empty object of a class, without running the class's own `__new__` or `__init__`."""
     base = next(base for base in kind.__mro__ if "__new__" in vars(base) and not base.__flags__ & IS_HEAP_TYPE)
     thing = base.__new__(kind)
     if node_type_of(thing) is None:

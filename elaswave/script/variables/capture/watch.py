@@ -34,7 +34,7 @@ NODE_TYPES = {Verdict.PLAIN: Holder, Verdict.LARGE: Uncopied, Verdict.OPAQUE: Un
 
 
 def variables_among(roots: Roots) -> dict[str, Any]:
-    """The script's modules and running functions."""
+    """Return the roots whose variables are watched: the script's modules and running functions."""
     return {
         name: root for name, root in roots.items() if issubclass(type(root), ModuleType) or _is_frame_of_script(root)
     }
@@ -45,7 +45,9 @@ def _is_frame_of_script(root: Any) -> bool:
 
 
 class Watch:
-    """Its first scan is the baseline, which has no changes.
+    """A tree of nodes that mirrors the script's variables, and finds their changes in scans.
+
+    Its first scan is the baseline, which has no changes.
 
     Args:
         is_selective: for one who takes only some changes. Each value in a short dict then has a record of its own, too,
@@ -71,7 +73,10 @@ class Watch:
         return self._scans > BASELINE
 
     def scan(self, roots: Roots, *, is_limited: bool = True, old_roots: Collection[str] = ()) -> Scan:
-        """Without `is_limited`, it compares everything. `old_roots`: names of new ones that belong to the baseline."""
+        """Compare the variables with the tree, update the tree, and return the scan with the changes.
+
+        Without `is_limited`, it compares everything. `old_roots`: names of new roots that belong to the baseline.
+        """
         scan = Scan(self._scans, self.owners, self.kept, is_limited=is_limited, splits_dicts=self._is_selective)
         self._scans += 1
         self._root_things = roots
@@ -93,30 +98,40 @@ class Watch:
         return scan
 
     def owner_of(self, thing: Any, scan: Scan) -> Node | None:
-        """The node of the first path to an object."""
+        """Return the node of the first path to an object, if that path still leads to it. For use during a scan."""
         owner = self.owners.get(id(thing))
         return owner if owner is not None and self._thing_of(owner, scan) is thing else None
 
     def known_node(self, thing: Any) -> Node | None:
-        """The same right after a scan."""
+        """Return the node of the first path to an object, or None. For use right after a scan."""
         owner = self.owners.get(id(thing))
         return owner if owner is not None and owner.watches(thing) else None
 
     def compared_in_part(self) -> list[str]:
-        """The outermost paths within which a limited scan may miss a change, but for those of the next two methods."""
+        """Return the outermost paths within which a limited scan may miss a change.
+
+        Those of `arrays_compared_in_part` and `library_objects_compared_in_part` are left to these methods.
+        """
         nodes = _outermost(self._roots.values(), lambda node: _is_made_by_library(node) or node.is_compared_in_part)
         return [*(node.path for node in nodes if not _is_made_by_library(node)), *self._beyond_limits]
 
     def arrays_compared_in_part(self) -> list[str]:
+        """Return the paths of the arrays in which a change without a new version may be found late, or never."""
         return [node.path for node in self.owners.values() if isinstance(node, Array) and node.may_hide_changes]
 
     def library_objects_compared_in_part(self) -> list[str]:
-        """Most are only read, so they are worth a line only if they are known to change."""
+        """Return the paths of the objects of libraries in which a limited scan may miss a change.
+
+        Most such objects are only read, so they are worth a warning only if they are known to change.
+        """
         nodes = _outermost(self._roots.values(), _is_made_by_library)
         return [node.path for node in nodes if _outermost([node], lambda part: part.is_compared_in_part)]
 
     def take_charge_of(self, records: Mapping[str, Record]) -> set[str]:
-        """Of another process's records, returns the paths that fit this tree; they then end with its nodes."""
+        """Adopt another process's records that fit this tree, and return their paths.
+
+        Such a record is then removed when its node or value here is dropped.
+        """
         paths: set[str] = set()
         nodes: list[Node] = [*self._roots.values()]
         while nodes:
@@ -131,6 +146,7 @@ class Watch:
         return paths
 
     def _thing_of(self, node: Node, scan: Scan) -> Any:
+        """Return a node's object, found by following its path during a scan; `MISSING` if another one is there."""
         if node.parent is None:
             thing = self._root_things.get(node.path, MISSING) if self._roots.get(node.path) is node else MISSING
         elif (variables := scan.root_variables.get(node.parent)) is not None and type(node.step) is str:
@@ -142,7 +158,7 @@ class Watch:
         return thing if node.watches(thing) else MISSING
 
     def _adopt_new_parts(self, scan: Scan) -> None:
-        """After all known paths, so that an object keeps its own.
+        """Give nodes to the scan's new objects, after all known paths are checked, so that an object keeps its path.
 
         Tensors come late, as some are views of kept ones. Objects of libraries come last, so that what the script
         shares with them is known by the script's path.
@@ -185,6 +201,7 @@ class Watch:
             scan.add_part(holder, alias.step, thing, is_first=False)
 
     def _adopt(self, part: NewPart, scan: Scan) -> None:
+        """Give a new object a node of its kind, or an alias; none if it is kept, not watched, or beyond the limits."""
         holder, step, thing, is_baseline, _ = part
         if holder.is_given_up or self.is_kept(thing):
             return
@@ -224,7 +241,10 @@ class Watch:
             node.begin(thing, scan)
 
     def _stop_copying(self, node: Node, born: int, scan: Scan, *, is_named: bool) -> None:
-        """A library's object turns out not to be plain, as when it opens its file at the first use."""
+        """Replace the node of a library's object that turns out not to be plain, as when it opens its file late.
+
+        With `is_named` it becomes `Uncopied`, whose changes are named; otherwise its changes are ignored.
+        """
         holder = node.parent
         thing = self._thing_of(node, scan)
         holder.drop_part(node.step, scan)
@@ -235,7 +255,7 @@ class Watch:
         successor.begin(thing, scan)
 
     def is_kept(self, thing: Any) -> bool:
-        """Also of a view of a kept tensor that a scan has met."""
+        """Return whether an object is kept, or is a view of a kept tensor that a scan has met."""
         if type(thing) not in (torch.Tensor, nn.Parameter) or not (address := _address_of_memory(thing)):
             return id(thing) in self.kept
         if id(thing) in self.kept:
@@ -245,7 +265,7 @@ class Watch:
         return kept is not None and _address_of_memory(kept) == address
 
     def _is_plain_library_module(self, module: nn.Module) -> bool:
-        """Whether it is a library's, with its layers, and they hold no tensors but kept ones."""
+        """Return whether a module and all its layers are a library's, and hold no tensors but kept ones."""
         if id(module) in self._library_modules:
             return True
         attributes = vars(module)
@@ -262,6 +282,7 @@ class Watch:
 
 
 def _outermost(roots: Iterable[Node], is_wanted: Callable[[Node], bool]) -> list[Node]:
+    """Return the wanted nodes that lie below no other wanted one, without those that are given up."""
     found: list[Node] = []
     nodes = deque(roots)
     while nodes:
@@ -276,7 +297,7 @@ def _outermost(roots: Iterable[Node], is_wanted: Callable[[Node], bool]) -> list
 
 
 def _is_made_by_library(node: Node) -> bool:
-    """Whether it is a library's object of the baseline, or an unchanged long container of such."""
+    """Return whether a node is a library's object of the baseline, or an unchanged long container of such."""
     if isinstance(node, Holder) and node.is_long and node.children and not node.is_recorded:
         return all(map(_is_made_by_library, node.children.values()))
     return node.library_object is node and node.born == BASELINE
@@ -305,7 +326,7 @@ def _costs_too_much(part: NewPart, scan: Scan) -> bool:
 
 
 def node_type_of(thing: Any) -> type[Node] | None:
-    """None for what isn't watched."""
+    """Return the class of node that watches an object, or None if such an object isn't watched."""
     node_type = _node_type_for(type(thing))
     if node_type is Array:
         return Array if is_readable(thing) else None
