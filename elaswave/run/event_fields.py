@@ -26,19 +26,19 @@ EVENT_CLASSES: dict[Kind, type] = {}
 
 
 def recorded(*, init: Literal[False] = False) -> Any:
-    """A field that the recorder adds. So the type checker, which goes by `init`, does not want it from writers."""
+    """Declare a field that the recorder adds. The type checker goes by `init`, so it doesn't ask writers for it."""
     return field()
 
 
 @dataclass_transform(kw_only_default=True, frozen_default=True, field_specifiers=(recorded,))
 def shared_fields(plain: type[T]) -> type[T]:
-    """Makes a frozen dataclass of fields that several kinds of events have."""
+    """Make a frozen dataclass of fields that several kinds of events have."""
     return dataclass(frozen=True, slots=True, kw_only=True)(plain)
 
 
 @dataclass_transform(kw_only_default=True, frozen_default=True, field_specifiers=(recorded,))
 def event(kind: Kind) -> Callable[[type[T]], type[T]]:
-    """Makes a frozen dataclass of the fields of a kind of event."""
+    """Return a decorator that makes a frozen dataclass of an event's fields, and registers it for `kind`."""
 
     def make(plain: type[T]) -> type[T]:
         event_class: Any = shared_fields(plain)
@@ -295,7 +295,7 @@ class SnapshotFields(TypedDict, total=False):
 
 
 class CommitFields(TypedDict, total=False):
-    """Fields of `Commit`: if the config does not know the last step, clocks are set, or not the links carry tensors."""
+    """Fields of `Commit` if the config lacks the last step, clocks are set, or a collective backend carries tensors."""
 
     last: int
     loop: int

@@ -36,7 +36,9 @@ def _encode(event: RawEvent) -> str:
 
 
 class JsonlSink:
-    """A sink that never raises: the next event retries a failed write, and the first error is printed to stderr.
+    """A sink that appends events to this process's file, one line of JSON each.
+
+    It never raises: the next event retries a failed write, and the first error is printed to stderr.
 
     The first event creates the file. That of a worker without a rank (a spare) is `worker-<worker_id>.jsonl`, and is
     renamed to `rank-<rank>-<worker_id>.jsonl` by the first event with a rank; a node writes `node-<id>.jsonl`.
@@ -117,6 +119,7 @@ class JsonlSink:
             self._complain(error)
 
     def _open_or_rename(self, folder: Path, rank: object) -> None:
+        """Open this process's file, or rename it once the worker has a rank."""
         if self._node_id is not None:
             path = folder / f"node-{self._node_id}.jsonl"
         else:
@@ -157,22 +160,26 @@ class Follower:
         self._offsets: dict[tuple[int, int], int] = {}
 
     def poll(self) -> list[dict[str, Any]]:
-        """New events by time, at most `CHUNK_BYTES` of each file; an incomplete last line waits for the next call."""
+        """Return the new events in order of time, from at most `CHUNK_BYTES` of each file.
+
+        An incomplete last line waits for the next call.
+        """
         return sorted((event for path in self.files() for event in self._read(path) or ()), key=time_of)
 
     def stream(self) -> Iterator[dict[str, Any]]:
-        """All events so far, in order of time; holds only a part of each file in memory."""
+        """Return an iterator over all unread events, in order of time; it holds only a part of each file in memory."""
         return heapq.merge(*map(self._events_of, self.files()), key=time_of)
 
     def drain(self) -> list[dict[str, Any]]:
+        """Return all unread events as a list, in order of time."""
         return sorted(self.stream(), key=time_of)
 
     def skip(self, status: os.stat_result, offset: int) -> None:
-        """Go on with a file at the beginning of a later line."""
+        """Continue reading the file with this `status` at `offset`, which must be the beginning of a line."""
         self._offsets[status.st_dev, status.st_ino] = offset
 
     def _events_of(self, path: Path) -> Iterator[dict[str, Any]]:
-        """All events of a file. Sorts each part, as events are out of order after a clock was set back."""
+        """Yield the unread events of a file. Each part is sorted, as a clock that was set back disorders events."""
         while (more := self._read(path)) is not None:
             yield from sorted(more, key=time_of)
 
@@ -183,7 +190,7 @@ class Follower:
             return []
 
     def _read(self, path: Path) -> list[dict[str, Any]] | None:
-        """The next part of a file; None when there is nothing new."""
+        """Return the events in the next part of a file, or None if there is nothing new."""
         try:
             with path.open("rb") as file:
                 status = os.fstat(file.fileno())
@@ -209,7 +216,7 @@ class Follower:
 
 
 def parse_lines(data: bytes) -> tuple[list[dict[str, Any]], int]:
-    """The events in some complete lines, and the number of lines that are no JSON objects."""
+    """Return the events in some complete lines, and the number of lines that are no JSON objects."""
     has_no_long_integers = LONG_INTEGER.search(data) is None
     values = [_parse_line(line, has_no_long_integers) for line in data.splitlines() if line]
     events = [value for value in values if isinstance(value, dict)]
@@ -217,7 +224,10 @@ def parse_lines(data: bytes) -> tuple[list[dict[str, Any]], int]:
 
 
 def _parse_line(line: bytes, may_use_fast_parser: bool) -> Any:
-    """The value in a line, None if it is not JSON; the fast parser refuses some text, such as half surrogate pairs."""
+    """Return the value in a line, or None if it is not JSON.
+
+    The fast parser refuses some text, such as half surrogate pairs, so `json` gets a second try.
+    """
     if may_use_fast_parser:
         try:
             return from_json(line)

@@ -14,12 +14,12 @@ TIME_MAX_S = 1e11
 
 
 def is_time(value: object) -> TypeGuard[float]:
-    """Whether it is a plausible time, in seconds since 1970."""
+    """Return whether a value is a plausible time, in seconds since 1970."""
     return isinstance(value, (int, float)) and not isinstance(value, bool) and 0 <= value < TIME_MAX_S
 
 
 def time_of(event: RawEvent) -> float:
-    """Sort key; events without a time come first."""
+    """Return an event's time as a sort key; 0 if it has no valid one, so that such events come first."""
     t = event.get("t")
     return float(t) if is_time(t) else 0.0
 
@@ -37,7 +37,7 @@ def as_mapping(value: object) -> Mapping[str, Any]:
 
 
 def read(kind: type[T], event: RawEvent) -> T:
-    """An event as an object of its class; raises ValueError if a field is missing or impossible.
+    """Return an event as an object of its class. Raises ValueError if a field is missing or impossible.
 
     Unknown fields are ignored, absent texts are empty.
     """
@@ -47,7 +47,10 @@ def read(kind: type[T], event: RawEvent) -> T:
 
 @cache
 def _reader(kind: type) -> tuple[Any, dict[str, Any]]:
-    """What checks and converts the fields; and values for those that have no default, but can do without a value."""
+    """Return the validator for a class of events, and values for its required fields that may be absent.
+
+    These are the fields without a default that are texts or may be None.
+    """
     from pydantic import TypeAdapter
 
     hints = get_type_hints(kind)

@@ -39,7 +39,10 @@ class _WorkerFile:
         self.bytes_taken = 0  # around changes
 
     def _read(self, start: int, stop: int) -> bytes:
-        """Keeps no descriptor: a run may have more files than a process may open."""
+        """Read a range of the file's bytes; nothing if that fails.
+
+        It keeps no descriptor, as a run may have more files than a process may open.
+        """
         try:
             with self._path.open("rb", buffering=0) as file:
                 return os.pread(file.fileno(), max(0, stop - start), start)
@@ -55,7 +58,7 @@ class _WorkerFile:
         return least
 
     def lines_from(self, offset: int, bytes_max: int) -> Iterator[tuple[int, bytes]]:
-        """The complete lines that begin at an offset or behind it, with their offsets."""
+        """Yield the complete lines that begin at an offset or behind it, each with its offset."""
         position = max(0, offset - 1)
         stop = min(self.size, position + bytes_max)
         is_at_line_start = offset <= 0
@@ -73,10 +76,11 @@ class _WorkerFile:
             yield from ((position, event) for event in parse_lines(line)[0])
 
     def take(self, offset: int, bytes_max: int) -> None:
+        """Add the events of at most `bytes_max` from an offset on to `events`."""
         self.events.update(self.events_from(offset, bytes_max))
 
     def offset_at(self, t: float) -> int:
-        """A little before the first line that is not older."""
+        """Return an offset a little before the first line that is not older than `t`, found by bisection."""
         low = 0
         high = self.size
         while high - low > BLOCK_BYTES:
@@ -86,7 +90,7 @@ class _WorkerFile:
         return max(0, low - BLOCK_BYTES)
 
     def take_change(self, view: Event) -> None:
-        """From before a view until the worker has committed steps in it."""
+        """Take the events from shortly before a view until the worker has committed steps in that view."""
         start = self.offset_at(time_of(view))
         epoch = as_integer(view.get("epoch")) or 0
         num_commits = 0
@@ -105,6 +109,7 @@ class _WorkerFile:
                 return
 
     def take_last(self, kind: Kind, bytes_max: int) -> None:
+        """Take the last event of a kind, if it lies within about `bytes_max` of the file's end."""
         for stop in range(self.size, max(0, self.size - bytes_max), -CHANGE_BYTES_MAX):
             start = max(0, stop - CHANGE_BYTES_MAX - BLOCK_BYTES)
             data = self._read(start, stop)
@@ -115,7 +120,7 @@ class _WorkerFile:
 
 
 def skim(follower: Follower) -> list[Event]:
-    """A sample of the events so far, in order of time; the follower, a new one, goes on with later events.
+    """Return a sample of the events so far, in order of time. The follower must be new, and goes on with later ones.
 
     It has all events of nodes; and of workers the first and the last, those around changes, and steps in between.
     """
@@ -142,7 +147,10 @@ def skim(follower: Follower) -> list[Event]:
 
 
 def events_since(follower: Follower, t: float, worker_ids: Collection[str]) -> list[Event]:
-    """All events of nodes, and those of some workers from a few steps before a time on; the follower goes on, too."""
+    """Return all events of nodes, and those of some workers from a few steps before the time `t` on.
+
+    As with `skim`, the follower goes on with later events.
+    """
     files = _files_of_workers(follower)
     of_nodes = _events_of_nodes(follower, files)
     wanted = [file for file in files if file.worker_id in worker_ids]
@@ -161,6 +169,7 @@ def _files_of_workers(follower: Follower) -> list[_WorkerFile]:
 
 
 def _events_of_nodes(follower: Follower, files: Sequence[_WorkerFile]) -> list[Event]:
+    """Move the follower to the ends of the workers' files, and return the events of all other files."""
     for file in files:
         follower.skip(file.status, file.size)
     return follower.drain()

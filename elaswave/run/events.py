@@ -120,7 +120,10 @@ class Recorder:
         self._deferred = list[Callable[[], None]]()
 
     def defer(self, record: Callable[[], None]) -> None:
-        """Have something recorded before all later events, except spans: what it tells isn't known yet."""
+        """Postpone a call that records an event, because its content isn't known yet.
+
+        The call runs before any later event is recorded, except for spans.
+        """
         self._deferred.append(record)
 
     def flush_deferred(self) -> None:

@@ -51,28 +51,28 @@ SPACE_BYTES = 64 * 2**20  # free space that a run's events, logs and reports may
 
 
 def utc_stamp(wall_s: float) -> str:
-    """UTC time as in the folders' names: `20260131-235959`."""
+    """Format a time in UTC as in the folders' names: `20260131-235959`."""
     return time.strftime(STAMP, time.gmtime(wall_s))
 
 
 def name_of(folder: Path | None) -> str:
-    """The `name` given to `create` for this folder; empty for any other folder."""
+    """Return the `name` that `create` got for this folder; empty for any other folder."""
     match = None if folder is None else RUN_NAME.fullmatch(folder.name)
     return match["name"] if match else ""
 
 
 def of_first_training(folder: Path) -> Path:
-    """The run folder of a script's first training, from that of any of its trainings."""
+    """Return the run folder of a script's first training, given that of any of its trainings."""
     return folder.parent / re.sub(rf"{LATER_TRAINING}\d+$", "", folder.name)
 
 
 def parent_of_runs(environ: Mapping[str, str]) -> Path:
-    """Where jobs create their run folders by default; must be on shared storage when a job spans hosts."""
+    """Return the default parent of run folders. It must be on shared storage when a job spans hosts."""
     return Path(environ.get(PARENT_VARIABLE) or RUNS).absolute()
 
 
 def known_before_start(run_id: str, environ: Mapping[str, str]) -> Path | None:
-    """The run folder that `elaswave launch` created, from the environment or the job's name; None for other jobs."""
+    """Return the run folder that `elaswave launch` created, by the environment or the job's name; else None."""
     if environ.get(RUN_FOLDER_VARIABLE):
         return Path(environ[RUN_FOLDER_VARIABLE]).absolute()
     if RUN_NAME.fullmatch(run_id):
@@ -81,7 +81,7 @@ def known_before_start(run_id: str, environ: Mapping[str, str]) -> Path | None:
 
 
 def of_torchrun(run_id: str, started: str, environ: Mapping[str, str]) -> Path:
-    """The run folder of a job that torchrun started; every node derives the same path from the job's start time."""
+    """Return the run folder of a job that torchrun started; every node derives it from the job's start time."""
     return parent_of_runs(environ) / f"{_safe_name(started)}-{_safe_name(run_id)}"
 
 
@@ -129,7 +129,10 @@ def reserve_start(wall_s: float, folder_of: Callable[[str], Path]) -> str:
 
 
 def _not_before_earlier_runs(wall_s: float, folder: Path) -> float:
-    """A resume tells the newest run by its name, and the host of an earlier one may have had a clock that is ahead."""
+    """Return `wall_s`, or a second after the start of an earlier run of this name if that seems to be later.
+
+    A resume tells the newest run by its name, and the host of an earlier one may have had a clock that is ahead.
+    """
     with contextlib.suppress(OSError, ValueError):
         runs = filter(None, map(RUN_NAME.fullmatch, os.listdir(folder.parent)))
         newest = max(run["began"] for run in runs if run["name"] == name_of(folder))
@@ -169,6 +172,7 @@ def point_latest(folder: Path) -> None:
 
 
 def _make_new(parent: Path, name: str) -> Path:
+    """Create and return a new folder of this name, with a number as a suffix if the name is taken."""
     for suffix in ("", *(f"-{n}" for n in range(2, 1000))):
         folder = parent / (name + suffix)
         try:
@@ -189,13 +193,13 @@ def _check_writable(folder: Path) -> None:
 
 
 def current_run_folder() -> Path | None:
-    """The run folder of this worker's training; None without a launcher."""
+    """Return the run folder of this worker's training; None without a launcher."""
     folder = os.environ.get(RUN_FOLDER_VARIABLE)
     return Path(folder) if folder else None
 
 
 def first_run_folder() -> Path | None:
-    """The run folder that the launcher knows: that of the script's first training."""
+    """Return the run folder that the launcher knows: that of the script's first training."""
     folder = os.environ.get(FIRST_RUN_FOLDER)
     return Path(folder) if folder else current_run_folder()
 
@@ -220,7 +224,7 @@ def find_run(name: str | Path, parent: str | Path = RUNS) -> Path:
 
 
 def of_all_trainings(folder: Path) -> list[Path]:
-    """The run folders of the trainings that a script has begun, from that of its first."""
+    """Return the run folders of all trainings that a script has begun, given that of its first."""
     later = (folder.with_name(f"{folder.name}{LATER_TRAINING}{number}") for number in count(2))
     return [folder, *takewhile(Path.is_dir, later)]
 
@@ -230,7 +234,7 @@ def of_newest_training(folder: Path) -> Path:
 
 
 def describe_trainings(folder: Path) -> str:
-    """A line with the run folders of all trainings of the same script; empty if it has only this one."""
+    """Return a line that names the run folders of all trainings of the same script; empty if it has only one."""
     first = of_first_training(folder.resolve())
     last = next(n for n in count(1) if not first.with_name(f"{first.name}{LATER_TRAINING}{n + 1}").is_dir())
     if last == 1 or not first.is_dir():
@@ -256,7 +260,10 @@ def write_config(folder: str | Path, config: Mapping[str, Any]) -> None:
 
 
 def fix_places(folder: Path | None) -> None:
-    """The job's scripts may remember their places in a model-parallel group, so a spare must wait for its rank."""
+    """Mark in the run folder that a standby must wait for its rank.
+
+    The job's scripts may remember their places in a model-parallel group.
+    """
     if folder is not None:
         patient_reads.wait_out((folder / FIXED_PLACES_FILE).touch)
 
@@ -266,7 +273,7 @@ def has_fixed_places(folder: Path | None) -> bool:
 
 
 def has_begun(folder: Path | None) -> bool:
-    """Whether some worker of the job has committed a step; false when there is no run folder.
+    """Return whether some worker of the job has committed a step; false when there is no run folder.
 
     Waits while the storage is down: after a wrong no, the caller would start over.
     """
@@ -274,6 +281,7 @@ def has_begun(folder: Path | None) -> bool:
 
 
 def end_probation(folder: Path | None) -> None:
+    """Remove the `probation` file, so that a job that fails later doesn't fall back."""
     if folder is not None:
         with contextlib.suppress(OSError):
             (of_first_training(folder) / PROBATION_FILE).unlink()

@@ -9,7 +9,7 @@ COUNTS_SHOWN_MAX = 4  # a stage with more workers is shown by its smallest and l
 
 
 class Share(NamedTuple):
-    """One worker computes this part of every step."""
+    """The part of every step that one worker computes."""
 
     rank: int
     stage: int | None = None  # None if the model isn't cut into layers, or the worker is idle

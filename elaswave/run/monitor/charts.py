@@ -43,7 +43,7 @@ class Bar:
 def _row(
     name: str, boxes: Iterable[Box], x: Axis, top: float, height: float, *, note: str = "", lost: float | None = None
 ) -> Markup:
-    """Boxes beside a name; `note` stands behind them, and a cross where a worker was `lost`."""
+    """Draw a row of boxes beside a name, with `note` behind them, and a cross where a worker was `lost`."""
     middle = top + height / 2
     end = 0.0
     pieces = [el("text", name, x=x.start - 10, y=middle + 4, class_="tick end")] if name else []
@@ -64,6 +64,7 @@ def _row(
 
 
 def mttr_chart(recoveries: Sequence[MeasuredRecovery]) -> Markup:
+    """Draw a bar for each completed recovery, divided into its phases; of too many, only the slowest."""
     shown = [recovery for recovery in recoveries if recovery.mttr_s is not None]
     if len(shown) > BARS_MAX:
         slowest_first = sorted(shown, key=lambda recovery: -(recovery.mttr_s or 0))
@@ -117,7 +118,7 @@ def time_label(seconds: float) -> str:
 
 
 def loss_chart(report: RunReport) -> Markup:
-    """Loss by step, faults marked; the reference run lies under it as a broad pale line."""
+    """Draw the loss by step, with faults marked; the reference run lies under it as a broad pale line."""
     losses = _losses(report.ledger)
     reference = _losses(report.reference) if report.reference else []
     if not losses:
@@ -140,7 +141,7 @@ def loss_chart(report: RunReport) -> Markup:
 
 
 def members_chart(report: RunReport) -> Markup:
-    """A lane per rank: which worker held it, from when to when, and how it ended."""
+    """Draw a lane for each rank: which worker held it, from when to when, and how that worker ended."""
     history = report.history
     ranks = sorted({member.rank for member in history.members})
     if not ranks:
@@ -172,7 +173,7 @@ def members_chart(report: RunReport) -> Markup:
 
 
 def throughput_chart(report: RunReport) -> Markup:
-    """The rate over the same time as the members; in a short run every step keeps its rate while it lasted."""
+    """Draw the rate over the time axis of `members_chart`; in a short run, each step is as wide as it lasted."""
     start = report.history.started_t
     if len(report.rates) > STAIRCASE_STEPS_MAX:
         points = downsample([(rate.t - start, rate.per_s) for rate in report.rates])
@@ -198,7 +199,7 @@ def throughput_chart(report: RunReport) -> Markup:
 
 
 def fault_marks(recoveries: Sequence[MeasuredRecovery], x: Axis, top: float, bottom: float) -> Markup:
-    """Faults in a chart over steps: one mark for all of a step, named where there is room."""
+    """Draw the faults in a chart over steps: one mark for all faults of a step, named where there is room."""
     by_step: dict[int, list[MeasuredRecovery]] = {}
     for recovery in recoveries:
         by_step.setdefault(recovery.step + 1, []).append(recovery)
@@ -259,7 +260,7 @@ def _time_ticks(x: Axis, y: float) -> Markup:
 
 
 def _losses(ledger: Ledger) -> list[tuple[float, float]]:
-    """Of a long run fewer points, with every peak."""
+    """Return the finite losses as points of step and loss; of a long run fewer points, with every peak."""
     points = ((float(step), loss) for step, loss, _ in ledger.results() if loss is not None and math.isfinite(loss))
     kept = list[tuple[float, float]]()
     while part := list(islice(points, PART_STEPS)):
@@ -296,7 +297,7 @@ WINDOW_TITLES = {
 
 
 def window_chart(window: Window) -> Markup:
-    """A lane per rank over the time of one step; where nothing is drawn a rank waits."""
+    """Draw a lane for each rank over the time of one step; where no work is drawn, the rank waits."""
     lanes = sorted(window.lanes, key=lambda lane: (lane.lost_s is None, lane.rank))[:LANES_MAX]
     lanes.sort(key=lambda lane: (lane.rank, lane.lost_s is None))
     height = TOP + ROW * len(lanes) + BOTTOM
@@ -320,7 +321,7 @@ def window_chart(window: Window) -> Markup:
 
 
 def plan_chart(parts: Sequence[RankPlan]) -> Markup:
-    """A row per rank over the layers: what it holds, what it held before, its micro-batches and its clock."""
+    """Draw a row for each rank over the layers: what it holds and held before, its micro-batches and its clock."""
     shown = sorted(parts, key=lambda part: (not part.lost, part.rank))[:LANES_MAX]
     shown.sort(key=lambda part: (part.stage is None, part.stage or 0, part.rank))
     top = 12.0

@@ -47,6 +47,7 @@ class Comparison:
 
 
 def compare(a: History, b: History) -> Comparison:
+    """Compare two runs by the settings that decide their bits, and by the loss and digest of each step."""
     steps_a = {step.step: step for step in ledger(a).steps}
     steps_b = {step.step: step for step in ledger(b).steps}
     common = sorted(steps_a.keys() & steps_b.keys())
@@ -87,7 +88,7 @@ def compare(a: History, b: History) -> Comparison:
 
 
 def _unequal_lengths(common: Sequence[int], last_steps: tuple[int, int]) -> str:
-    """Tell of two runs that are equal in the steps that both have."""
+    """Describe two runs that are equal in their common steps, but don't have the same steps."""
     if last_steps[0] == last_steps[1] or len(common) != min(last_steps):
         return f"the {len(common)} steps that both runs have are identical, but one has steps that the other lacks"
     shorter, longer = ("first", "second") if last_steps[0] < last_steps[1] else ("second", "first")

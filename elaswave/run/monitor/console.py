@@ -105,6 +105,7 @@ class Console:
             self._live = None
 
     def finish(self, *, table: bool = True) -> None:
+        """Show the remaining events, end the live display, and print the recoveries if `table` is set."""
         while self.tick():
             pass
         was_live = self._live is not None

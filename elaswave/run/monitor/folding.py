@@ -61,7 +61,7 @@ Event = dict[str, Any]
 
 
 class Irregular(Exception):
-    """The files have something that only reading them event by event can judge."""
+    """The event files can't be folded, and have to be read event by event."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -84,7 +84,7 @@ class FoldedSteps:
         return 0 <= index < len(self.is_folded) and bool(self.is_folded[index])
 
     def parts(self, length: int) -> Iterator[list[tuple[int, float | None, str | None]]]:
-        """Number, loss and digest of each step, from so many consecutive ones at a time."""
+        """Yield lists with the number, loss and digest of each folded step, for `length` steps at a time."""
         for start in range(0, len(self.is_folded), length):
             index = start + np.flatnonzero(self.is_folded[start : start + length])
             losses = [loss if math.isfinite(loss) else None for loss in self.losses[index].tolist()]
@@ -101,7 +101,10 @@ class _Chunk(NamedTuple):
 
 
 def fold(paths: Sequence[Path], micro_batches: int) -> tuple[list[Event], FoldedSteps]:
-    """The events to keep, in order of time, and all other steps; raises Irregular. `micro_batches`: of a usual step."""
+    """Read a run's files, and return the events to keep, in order of time, and all other steps in folded form.
+
+    `micro_batches` is the number in a usual step. Raises Irregular.
+    """
     try:
         reader = _Reader(paths, micro_batches)
         for path in paths:
@@ -129,7 +132,10 @@ def _parse(lines: Sequence[bytes]) -> list[Event]:
 
 @lru_cache(maxsize=4096)
 def _hash_of(micro_batches: tuple[int, ...]) -> int:
-    """Sums of these are equal only for the same micro-batches, however they are shared out."""
+    """Return the sum of the hashes of some micro-batch numbers.
+
+    Totals of such sums are equal only for the same micro-batches, however these are shared out.
+    """
     hashes = (int.from_bytes(blake2b(repr(number).encode(), digest_size=8).digest()) for number in micro_batches)
     return sum(hashes) % 2**64
 
@@ -142,6 +148,8 @@ def _first_step(path: Path) -> int | None:
 
 
 class _Reader:
+    """Collects the commits of all files in one row for each step, and finds the steps that keep their events."""
+
     def __init__(self, paths: Sequence[Path], micro_batches: int) -> None:
         sizes = [path.stat().st_size for path in paths]
         self._micro_batches = micro_batches
@@ -159,6 +167,7 @@ class _Reader:
         return step % self._stride < 2
 
     def add_chunk(self, path: Path, offset: int, data: bytes) -> None:
+        """Add a chunk's commits to the rows, and keep its other events; of commits and spans, only sampled steps'."""
         lines = data.split(b"\n")
         commits = _parse([line for line in lines if _COMMIT in line])
         others = [line for line in lines if _BALLOT not in line and _COMMIT not in line]
@@ -181,6 +190,7 @@ class _Reader:
             self._energy_nominal_j += sum(commit.get("energy_nominal_j") or 0.0 for commit in commits)
 
     def _add_commits(self, commits: Sequence[Event], index: NDArray[np.int64]) -> None:
+        """Enter commits in the rows at `index`, and mark a step as unusual if its commits disagree."""
         digests = np.array([commit.get("digest") or "" for commit in commits], "S")
         if index.min() < 0 or digests.itemsize > DIGEST_BYTES:
             raise Irregular
@@ -229,7 +239,7 @@ class _Reader:
         return sorted(self._events, key=time_of), folded
 
     def _find_wanted(self, rows: NDArray[Any]) -> NDArray[np.bool_]:
-        """Which steps keep their events, besides the sample."""
+        """Return a mask of the steps that keep their events besides the sample: unusual ones, and those around them."""
         is_unusual = rows["is_unusual"].copy()
         for size in np.unique(rows["size"][rows["is_committed"]]):
             if size > 1 << 20:
@@ -249,6 +259,8 @@ class _Reader:
         return is_wanted
 
     def _read_again(self, is_wanted: NDArray[np.bool_]) -> None:
+        """Read the commits and spans of the wanted steps from the files again, and keep them as events."""
+
         def is_step_wanted(step: int) -> bool:
             index = step - self._first_step
             return bool(is_wanted[index]) if 0 <= index < len(is_wanted) else not self._is_sampled(step)
@@ -264,7 +276,7 @@ class _Reader:
 
 
 def _step_of_detail(event: Event) -> int | None:
-    """The step of a commit, or of the span of one of its parts; None for any other event."""
+    """Return the step of a commit, or of the span of a step's part; None for any other event."""
     kind = event.get("kind")
     is_detail = kind == Kind.STEP_COMMITTED or (kind == Kind.SPAN and str(event.get("name")) not in PHASES)
     return as_integer(event.get("step")) if is_detail else None

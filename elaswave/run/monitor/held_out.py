@@ -33,7 +33,7 @@ def by_set(results: Sequence[HeldOut]) -> dict[str, list[HeldOut]]:
 
 
 def held_out_summary(series: Sequence[HeldOut]) -> str:
-    """Tell a set's last result beside its best one, which shows what was forgotten, or else beside its first."""
+    """Describe a set's last result beside its best one, which shows what was forgotten, or else beside its first."""
     last = series[-1]
     text = f"{last.name}: {_scores(last)} {_when(last)}"
     best = min(reversed(series), key=_badness)

@@ -50,6 +50,8 @@ class RecordedFault:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Membership:
+    """The time for which one worker held a rank, and how that ended."""
+
     rank: int
     worker_id: str
     pid: int | None
@@ -73,7 +75,7 @@ class Note:
 
 @dataclass(frozen=True, kw_only=True)
 class History:
-    """All lists are in order of time."""
+    """Everything that the events tell of one run. All lists are in order of time."""
 
     run: RunState = field(default_factory=RunState)  # its state after the last event
     config: Mapping[str, Any] = field(default_factory=dict)  # the run's settings as nested mappings; empty when unknown
@@ -113,7 +115,7 @@ class History:
 
     @cached_property
     def first_epochs(self) -> Mapping[str, int]:
-        """Give the number of each worker's first view."""
+        """The number of each worker's first view, by worker id."""
         return {worker_id: view.epoch for view in reversed(self.views) for worker_id in view.worker_ids()}
 
     @cached_property
@@ -126,7 +128,10 @@ class History:
 
 
 def build_history(events: Iterable[RawEvent], config: Mapping[str, Any] | None = None) -> History:
-    """Events must be in order of time unless they are a list; without `config`, the RUN event has the settings."""
+    """Build a run's history from its events, which must be in order of time unless they are a sequence.
+
+    Without `config`, the settings come from the RUN event.
+    """
     facts: dict[type, list[Any]] = defaultdict(list)
     joins_and_leaves: dict[tuple[str, str], RawEvent] = {}  # by kind and worker, how it joined and left
     run_event = {}
@@ -199,7 +204,10 @@ def _valid_results(results: Sequence[HeldOut], went_back: Sequence[WentBack]) ->
 def _valid_commits(
     commits: Sequence[Commit], wrong: Sequence[Wrong], went_back: Sequence[WentBack]
 ) -> tuple[Commit, ...]:
-    """A worker that was left out for wrong weights has had its share in the step: only its digest doesn't count."""
+    """Return the commits that no rollback has voided, with the digest of a worker with wrong weights corrected.
+
+    Such a worker has had its share in the step before it was left out, so only its digest doesn't count.
+    """
     for event in went_back:
         commits = [commit for commit in commits if commit.step <= event.to or commit.epoch > event.epoch]
     for event in (event for event in wrong if event.what == "weights" and event.cause == "processor"):
@@ -223,6 +231,7 @@ def _memberships(
     deaths: Sequence[Death],
     last_step: int | None,
 ) -> tuple[Membership, ...]:
+    """Return when each worker joined and left, and why, in order of rank and time."""
     times = [commit.t for commit in commits]
     newest_steps = list(accumulate((commit.step for commit in commits), max))
     final_step = newest_steps[-1] if last_step is None and newest_steps else last_step
@@ -257,7 +266,10 @@ def _memberships(
 
 
 def _ranks(joins_and_leaves: JoinsAndLeaves, views: Sequence[ViewChange]) -> dict[str, tuple[int, int | None, float]]:
-    """Worker id -> (rank, pid, first seen): from the views, or from its own event if it died before the first view."""
+    """Return each worker's rank, pid and the time when it was first seen, by worker id.
+
+    They come from the views, or from the worker's own event if it died before the first view.
+    """
     ranks: dict[str, tuple[int, int | None, float]] = {}
     for view in views:
         for rank, worker_id, pid in view.members:
@@ -271,7 +283,10 @@ def _ranks(joins_and_leaves: JoinsAndLeaves, views: Sequence[ViewChange]) -> dic
 def _end_of(
     worker_id: str, left: RawEvent | None, death: Death | None, views: Sequence[ViewChange]
 ) -> tuple[float | None, str, bool]:
-    """When and why a worker stopped being a member, and whether it died; not if it died after a planned leave."""
+    """Return when and why a worker stopped being a member, and whether it died.
+
+    A death after a planned leave doesn't count.
+    """
     if left is not None:
         return float(left["t"]), str(left.get("reason") or "left"), False
     if death is not None:
@@ -361,6 +376,7 @@ def config_toml(config: Mapping[str, Any]) -> str:
 
 
 def faults_toml(faults: Sequence[RecordedFault]) -> str:
+    """Return a scenario in TOML that injects the recorded faults again."""
     groups: dict[str, set[int]] = {}
     for fault in faults:
         if fault.what != "heal":
@@ -374,7 +390,7 @@ def faults_toml(faults: Sequence[RecordedFault]) -> str:
 
 
 def _toml(value: object) -> str:
-    """A TOML value; JSON's strings, numbers and booleans are TOML's too."""
+    """Format a value as TOML, whose strings, numbers and booleans are those of JSON."""
     if isinstance(value, Mapping):
         return "{" + ", ".join(f"{_toml(str(key))} = {_toml(entry)}" for key, entry in value.items()) + "}"
     if isinstance(value, list | tuple):

@@ -37,7 +37,7 @@ look();
 
 
 def live_page(name: str) -> str:
-    """The page around the picture; it asks for `live` again and again."""
+    """Return the outer HTML page, whose script fetches `live_part` from the path `live` again and again."""
     top = el("header", el("p", "ElasWave  ·  ", el("b", name), class_="eyebrow"))
     gone = el("p", "The page's server does not answer; this is how things stood last.", id="gone")
     main = el("main", top, gone, el("div", id="live"))
@@ -45,7 +45,7 @@ def live_page(name: str) -> str:
 
 
 def live_part(run: LiveRun, now_t: float, *, over: bool = False) -> str:
-    """The picture as it is now, as HTML; `over`: none of the run's processes is left."""
+    """Return the run's present state as HTML for the live page; `over`: none of the run's processes is left."""
     state = run.status(over=over)
     headline = run.describe(state)
     if not state.is_ongoing:

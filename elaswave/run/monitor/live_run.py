@@ -50,7 +50,7 @@ class LiveRun(RunState):
             self.measure(event)
 
     def measure(self, event: RawEvent) -> list[MeasuredRecovery]:
-        """The recoveries that an event completes; call it after `observe`."""
+        """Note an event, and return the recoveries that it completes. Call it after `observe`."""
         kind = event.get("kind")
         epoch = event.get("epoch")
         worker_id = str(event.get("worker_id"))
@@ -68,7 +68,10 @@ class LiveRun(RunState):
         return []
 
     def _measure_completed(self, worker_id: str) -> list[MeasuredRecovery]:
-        """Recoveries after which all survivors have committed a step, or `PATIENCE_STEPS` have passed."""
+        """Note a worker's commit, and measure and return the recoveries that are complete.
+
+        A recovery is complete once all survivors have committed a step, or `PATIENCE_STEPS` have passed.
+        """
         for awaited in self.awaited_survivors.values():
             awaited.discard(worker_id)
         overdue = self.step > self._wait_until_step

@@ -38,7 +38,7 @@ class RunPages:
         self._read_t = float("-inf")
 
     def _catch_up(self) -> None:
-        """After a long time without a visitor there may be too many new events to read them all."""
+        """Read the run's new events. After a long time without a visitor there may be too many, so it skims them."""
         now_t = self._clock.wall()
         if now_t - self._read_t > IDLE_S:
             self._open(self._follower.run_folder)
@@ -47,7 +47,10 @@ class RunPages:
         self._read_t = now_t
 
     def answer(self, path: str) -> tuple[str, bytes] | None:
-        """Type and body of what is at a path; None if there is nothing. Raises LaunchError if a package is missing."""
+        """Return the content type and the body for a URL's path, or None if there is no such page.
+
+        Raises LaunchError if a package is missing.
+        """
         if path not in ("/", "/live", "/status.json", "/metrics"):
             return None
         with self._lock:
@@ -66,6 +69,7 @@ class RunPages:
 
 
 def status(run: LiveRun, now_t: float, *, over: bool = False) -> dict[str, Any]:
+    """Return the content of `/status.json`; `over`: none of the run's processes is left."""
     state = run.status(over=over)
     return {
         "state": str(state),
@@ -107,7 +111,7 @@ class LiveServer(ThreadingHTTPServer):
             raise LaunchError(f"cannot listen on {address[0]}:{address[1]}: {error}") from None
 
     def server_bind(self) -> None:
-        """As the base class does, but without looking up the host's name: without a DNS server that takes long."""
+        """Bind the socket without looking up the host's name, which takes long without a DNS server."""
         TCPServer.server_bind(self)
         self.server_name = str(self.server_address[0])
         self.server_port = self.server_address[1]
@@ -125,7 +129,7 @@ class LiveServer(ThreadingHTTPServer):
             self._request_slots.release()
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """A visitor who went away in the middle is no news."""
+        """Ignore a request's error, as when a visitor goes away in the middle of an answer."""
 
 
 class _Handler(BaseHTTPRequestHandler):
@@ -153,4 +157,4 @@ class _Handler(BaseHTTPRequestHandler):
         self.wfile.write(body)
 
     def log_message(self, format: str, *args: Any) -> None:
-        """Requests are not logged."""
+        """Log nothing about requests."""

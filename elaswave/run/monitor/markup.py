@@ -16,7 +16,7 @@ class Markup(str):
 
 
 def el(name: str, *children: str, **attributes: object) -> Markup:
-    """An element. `class_` stands for class; None leaves an attribute out."""
+    """Return an element with these children and attributes. `class_` stands for class; None omits an attribute."""
     shown = ""
     for key, value in attributes.items():
         if value is not None:
@@ -34,7 +34,7 @@ ROWS_MAX = 200  # rows of a table on the page; `report.json` has all
 
 
 def document(title: str, *body: str) -> str:
-    """A whole page as HTML text that needs nothing else."""
+    """Return a whole page as HTML text that needs no other file."""
     head = el(
         "head",
         Markup('<meta charset="utf-8"><meta name="viewport" content="width=device-width, initial-scale=1">'),
@@ -53,13 +53,13 @@ def collapsible(title: str, *children: str) -> Markup:
 
 
 def legend(prefix: str, names: Mapping[str, str]) -> Markup:
-    """Names with their colours, by the end of the class that begins with `prefix`."""
+    """Return a legend of names with their colours. Each key of `names`, behind `prefix`, is the colour's CSS class."""
     keys = (el("li", el("i", class_=f"{prefix}{key}"), name) for key, name in names.items())
     return el("ul", *keys, class_="legend")
 
 
 def tile(name: str, value: str, about: str, tone: str = "") -> Markup:
-    """A figure with its name and a remark; the tone is `good`, `bad` or neither."""
+    """Return a tile that shows a value with its name and a remark; the tone is `good`, `bad` or empty."""
     return el("div", el("dt", name), el("dd", value), el("p", about), class_=f"tile {tone}".strip())
 
 
@@ -92,6 +92,8 @@ RIGHT = 16.0
 
 @dataclass(frozen=True, slots=True)
 class Axis:
+    """A linear scale from values between `low` and `high` to coordinates between `start` and `end`."""
+
     low: float
     high: float
     start: float
@@ -103,7 +105,7 @@ class Axis:
 
 
 def nice_ticks(low: float, high: float, count: int = 5) -> list[float]:
-    """About `count` round numbers that cover a range from the inside; the lowest alone when it is empty."""
+    """Return about `count` round numbers within a range; only `low` if the range is empty or infinite."""
     if not high > low or math.isinf(high - low):
         return [low]
     raw = (high - low) / max(1, count)
@@ -122,7 +124,7 @@ def figure(height: float, *children: str) -> Markup:
 
 
 def y_grid(x: Axis, y: Axis, show: Callable[[float], str], count: int = 4) -> Markup:
-    """Lines across a chart at about `count` round values, named at its left."""
+    """Draw lines across a chart at about `count` round values, labelled at its left."""
     pieces = []
     for v in nice_ticks(y.low, y.high, count):
         pieces.append(el("line", x1=x.start, x2=x.end, y1=y(v), y2=y(v), class_="grid"))
@@ -133,7 +135,10 @@ def y_grid(x: Axis, y: Axis, show: Callable[[float], str], count: int = 4) -> Ma
 def x_labels(
     x: Axis, bottom: float, show: Callable[[float], str], count: int, *, first: str = "", whole: bool = False
 ) -> Markup:
-    """Names of about `count` round values below a chart; `first` precedes the first, `whole` leaves out fractions."""
+    """Draw labels of about `count` round values below a chart.
+
+    `first` precedes the first label, and `whole` leaves out fractions.
+    """
     ticks = [v for v in nice_ticks(x.low, x.high, count) if not whole or v == int(v)]
     names = [first * (i == 0) + show(v) for i, v in enumerate(ticks)]
     return join(

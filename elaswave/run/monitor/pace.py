@@ -23,7 +23,7 @@ class Point(NamedTuple):
 
 @dataclass(slots=True)
 class Pace:
-    """Gets the first commit of each step; of a long run, perhaps only of some steps."""
+    """Measures a run's rates and goodput from the first commit of each step; of a long run, perhaps of some only."""
 
     samples_per_step: int = 0  # 0 if it isn't known
     _most_tokens: int = 0  # of any step
@@ -36,6 +36,7 @@ class Pace:
     _lost_s: float = 0.0
 
     def note_step(self, point: Point) -> None:
+        """Update the rates with a committed step, and count the time that a change of view has cost."""
         self._most_tokens = max(self._most_tokens, point.tokens)
         self._note_for_rates(point)
         furthest = self._furthest
@@ -51,7 +52,10 @@ class Pace:
         self._furthest = point
 
     def _note_for_rates(self, point: Point) -> None:
-        """A view's rates hold until a later one has two steps, so that a change of members leaves no gap in them."""
+        """Add a step to the points from which the rates are measured.
+
+        A view's rates hold until a later view has two steps, so that a change of members leaves no gap in them.
+        """
         previous, self._newest = self._newest, point
         if previous is None or previous.epoch != point.epoch:
             return
@@ -72,7 +76,7 @@ class Pace:
 
     @property
     def tokens_per_s(self) -> float | None:
-        """None until some view has had two steps, or if tokens are not reported."""
+        """Tokens per second in the last few steps; None until a view has had two steps, or if none are reported."""
         if not self._recent or not self._recent[-1].tokens:
             return None
         seconds = self._recent[-1].t - self._recent[0].t
@@ -85,18 +89,18 @@ class Pace:
 
     @property
     def recent_rate(self) -> float | None:
-        """Of the last few steps: in tokens per second, or in steps where no tokens are reported."""
+        """The rate of the last few steps, in tokens per second, or in steps where no tokens are reported."""
         return self.tokens_per_s or (_steps_per_s(self._recent[0], self._recent[-1]) if self._recent else None)
 
     @property
     def unit(self) -> str:
-        """Name what the rate counts. Tokens are the targets of the loss, of which a classifier has one a sample."""
+        """The name of what the rate counts. Tokens are the loss's targets, of which a classifier has one a sample."""
         if not (self._newest and self._newest.tokens):
             return "steps"
         return "samples" if self._most_tokens == self.samples_per_step else "tokens"
 
     def rate_text(self) -> str:
-        """Empty if it isn't known."""
+        """Return the rate with its unit as text; empty if it isn't known."""
         if (tokens_per_s := self.tokens_per_s) is not None:
             return f"{rate_number(tokens_per_s)} {self.unit}/s"
         return "" if (steps_per_s := self.steps_per_s) is None else steps_rate_text(steps_per_s)
@@ -115,7 +119,7 @@ def steps_rate_text(steps_per_s: float) -> str:
 
 
 def downsample(points: Sequence[tuple[float, float]], most: int = 1200) -> list[tuple[float, float]]:
-    """At most `most` points that still show every peak: the lowest and highest of each stretch."""
+    """Return at most `most` points that still show every peak: the lowest and highest of each stretch."""
     if len(points) <= most:
         return list(points)
     size = math.ceil(2 * len(points) / most)

@@ -60,6 +60,7 @@ def page(report: RunReport) -> str:
 
 
 def _page_of_script(report: RunReport, script: ScriptRun) -> str:
+    """Return the page for an unedited script whose processes all restart after a failure."""
     run = report.history.run
     header = el(
         "header",
@@ -238,7 +239,10 @@ def _failure_time(recovery: MeasuredRecovery) -> str:
 
 
 def _steps_around(report: RunReport) -> list[Markup]:
-    """Who did what when, and the new plan: of the first recoveries that the events tell enough of."""
+    """Return the section that draws what each rank did around a recovery, and the new plan.
+
+    It shows those of the first `PICTURES_MAX` recoveries that the events tell enough of.
+    """
     pieces: list[Markup] = []
     for recovery in report.recoveries[:PICTURES_MAX]:
         shown = windows(report.history, recovery)

@@ -85,7 +85,7 @@ class Throughput:
 
 @dataclass(frozen=True, slots=True)
 class _Setup:
-    """A step is computed by these workers, of which some are slow; both are by worker id."""
+    """The workers that compute a step, with their shares and the slowdowns of stragglers, both by worker id."""
 
     shares: Mapping[str, Share]
     slowdowns: Mapping[str, float]
@@ -126,7 +126,7 @@ def _periods(history: History, rates: Mapping[int, Rate]) -> Iterator[Period]:
 
 
 def _in_force_from(event: Recovered | Slow | Replanned) -> tuple[int, int]:
-    """Give the view and the first step to which an event applies."""
+    """Return the view and the first step to which an event applies."""
     return event.epoch, event.step + (not isinstance(event, Replanned))
 
 
@@ -180,7 +180,7 @@ class _Setups:
 
 
 def _with_counts(shares: Mapping[str, Share], steps: Sequence[Sequence[Commit]]) -> tuple[Share, ...]:
-    """Take the numbers of micro-batches that no plan tells from the losses of the fullest step."""
+    """Return the shares, with any number of micro-batches that no plan tells taken from the fullest step's commits."""
     fullest = max(steps, key=lambda commits: sum(len(commit.micro_batches) for commit in commits))
     counts = {commit.worker_id: len(commit.micro_batches) for commit in fullest}
     completed = []
@@ -195,6 +195,7 @@ def _with_counts(shares: Mapping[str, Share], steps: Sequence[Sequence[Commit]])
 def _causes(
     before: _Setup | None, after: _Setup, dead: Set[str], slow: Set[str], *, is_rollback: bool
 ) -> tuple[Cause, ...]:
+    """Return why a period's setup differs from the one before; `dead` and `slow` are ids of workers."""
     if is_rollback:
         return (Cause(Change.ROLLBACK, "repeated after a rollback"),)
     if before is None:
@@ -234,13 +235,14 @@ def _clocks(steps: Sequence[Sequence[Commit]], *, is_simulated: bool) -> PeriodC
 
 
 def _detection_steps(history: History) -> int:
-    """Tell for how many steps a straggler slows the job down before it is found."""
+    """Return for how many steps a straggler slows the job down before it is found."""
     every = as_integer(history.setting("planner", "measure_steps")) or Planner().measure_steps
     reports = as_integer(history.setting("planner", "slow_reports")) or Planner().slow_reports
     return every * (reports + 1)
 
 
 def _healthy_rate(periods: Sequence[Period], rates: Sequence[Rate], detection_steps: int) -> float | None:
+    """Return the rate with as many workers as at the start and no straggler, or None if no step shows it."""
     healthy = []
     for period, following in zip_longest(periods, periods[1:]):
         hides_straggler = following and any(cause.kind is Change.STRAGGLER for cause in following.causes)
@@ -255,7 +257,10 @@ def _healthy_rate(periods: Sequence[Period], rates: Sequence[Rate], detection_st
 
 
 def _overall_rate(periods: Sequence[Period]) -> float | None:
-    """Count the first step of each period as long as it took, and the others at the period's rate."""
+    """Return the rate over all periods, with the time that the changes have cost.
+
+    The first step of each period counts as long as it took, and the others count at the period's rate.
+    """
     timed = [(period.num_steps - 1, period.steps_per_s, period.rate or 0.0) for period in periods if period.steps_per_s]
     if not timed:
         return None

@@ -11,7 +11,7 @@ MTTR_BOUNDS_S = (0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 30.0, 60.0, 300.0)
 
 
 def metrics_text(run: LiveRun, name: str) -> bytes:
-    """All metrics in Prometheus' text format, labelled with the name of the run; needs `prometheus-client`."""
+    """Return all metrics in Prometheus' text format, labelled with the run's name. Needs `prometheus-client`."""
     try:
         from prometheus_client import CollectorRegistry, generate_latest
         from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric

@@ -51,7 +51,7 @@ class Healing:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MeasuredRecovery:
-    """One change of membership after a loss, seen from its slowest survivor."""
+    """One change of membership after a failure, seen from its slowest survivor."""
 
     epoch: int  # of the view that replaced the lost members
     step: int  # last committed step when it happened
@@ -79,6 +79,7 @@ class MeasuredRecovery:
 
 
 def changes(history: History) -> tuple[PlannedChange, ...]:
+    """Return the planned changes of membership: those after the first view in which no worker was lost."""
     commits_of = _by_worker(history.commits)
     result = []
     for epoch, group in sorted(_entries_by_epoch(history.recovered).items())[1:]:
@@ -102,6 +103,7 @@ def changes(history: History) -> tuple[PlannedChange, ...]:
 
 
 def healings(history: History) -> tuple[Healing, ...]:
+    """Return the repairs of corrupted state, which are further recoveries within a view."""
     commits_of = _by_worker(history.commits)
     result = []
     repairs = chain.from_iterable(rounds[1:] for rounds in _rounds_by_epoch(history.recovered).values())
@@ -128,7 +130,10 @@ def healings(history: History) -> tuple[Healing, ...]:
 
 
 def _stall_s(members: Sequence[Recovered], commits_of: Commits) -> float | None:
-    """Longest interruption of one of these members: time between its commits around it, minus a healthy step."""
+    """Return the longest interruption of one of these members, in seconds; None if it is unknown.
+
+    That is the time between the member's commits around the recovery, minus a healthy step.
+    """
     gaps = []
     for report in members:
         commits = commits_of.get(report.worker_id, ())
@@ -148,7 +153,10 @@ def _entries_by_epoch(recovered: Iterable[Recovered]) -> dict[int, list[Recovere
 
 
 def _rounds_by_epoch(recovered: Iterable[Recovered]) -> dict[int, list[list[Recovered]]]:
-    """By view, the recoveries that entered it, followed by those that repaired damage in it."""
+    """Group the `Recovered` events by view and round: the first round entered the view, later ones happened in it.
+
+    Later rounds have repaired damage, or moved layers because of a straggler.
+    """
     groups: dict[int, list[list[Recovered]]] = {}
     seen: dict[tuple[int, str], int] = {}
     for report in recovered:
@@ -168,7 +176,7 @@ def _by_worker(commits: Iterable[Commit]) -> dict[str, list[Commit]]:
 
 
 def _healthy_step_s(commits: Sequence[Commit], before_t: float) -> float | None:
-    """Median duration of a worker's last healthy steps before a time, without the first step of a view."""
+    """Return the median duration of a worker's last healthy steps before a time, without the first step of a view."""
     seconds: list[float] = []
     for index in range(bisect_left(commits, before_t, key=lambda commit: commit.t) - 1, 0, -1):
         commit = commits[index]
@@ -180,6 +188,7 @@ def _healthy_step_s(commits: Sequence[Commit], before_t: float) -> float | None:
 
 
 def recoveries(history: History) -> tuple[MeasuredRecovery, ...]:
+    """Measure each recovery in which workers were lost, in order of views."""
     groups = {
         epoch: group
         for epoch, group in _entries_by_epoch(history.recovered).items()
@@ -198,6 +207,7 @@ def recoveries(history: History) -> tuple[MeasuredRecovery, ...]:
 def _recovery(
     history: History, epoch: int, group: Sequence[Recovered], commits_of: Commits, phases_of: Phases
 ) -> MeasuredRecovery:
+    """Measure the recovery into one view, from the fault to the next commit of its slowest survivor."""
     lost = _lost_workers(history, epoch)
     lost_ranks = tuple(sorted({rank for report in group for rank in report.lost} | {member.rank for member in lost}))
     with_losses = [report for report in group if report.lost]
@@ -243,7 +253,7 @@ def _recovery(
 
 
 def _lost_workers(history: History, epoch: int) -> tuple[Membership, ...]:
-    """Members that died since the previous recovery, also in views that led to no recovery."""
+    """Return the members that died since the previous recovery, also in views that led to no recovery."""
     new = history.view_at(epoch)
     index = bisect_left(history.recovered_epochs, epoch)
     previous_epoch = history.recovered_epochs[index - 1] if index else 0
@@ -261,6 +271,7 @@ def _fault_time(
     survivors: Sequence[Recovered],
     phases: Phases,
 ) -> tuple[float | None, str]:
+    """Return the best known time of a failure, and its source; see `MeasuredRecovery.fault_time_source`."""
     until_t = min(report.t for report in survivors)
     if faults := _faults(history, lost_ranks, lost, until_t):
         return min(fault.t for fault in faults), "fault"
@@ -276,10 +287,11 @@ def _fault_time(
 
 
 def _silence_start_t(history: History, workers: set[str]) -> float | None:
-    """The last commit before a view has left these workers out for their node's silence; None if none has.
+    """Estimate when the node of these workers fell silent; None if no view has left them out for that.
 
-    Nothing records when a host was cut off or lost power. If that commit is long ago, the script did something else
-    meanwhile, such as an evaluation: then the longest time that the control plane takes to notice counts.
+    Nothing records when a host was cut off or lost power, so the estimate is the last commit before that view. If that
+    commit is long ago, the script did something else meanwhile, such as an evaluation: then the longest time that the
+    control plane takes to notice counts.
     """
     for before, view in pairwise(history.views):
         if CUT_OFF in view.reason and workers & (before.worker_ids() - view.worker_ids()):
@@ -293,7 +305,7 @@ def _silence_start_t(history: History, workers: set[str]) -> float | None:
 def _faults(
     history: History, lost_ranks: Sequence[int], lost: Sequence[Membership], until: float
 ) -> list[RecordedFault]:
-    """Injected faults that hit the lost workers; matched by rank alone if their pids are unknown."""
+    """Return the injected faults that hit the lost workers; matched by rank alone if their pids are unknown."""
     pids = {member.pid for member in lost if member.pid is not None}
     return [
         fault
@@ -324,7 +336,7 @@ def _next_commit_t(commits: Sequence[Commit], report: Recovered, fault_t: float 
 def _split_into_phases(
     spans: Sequence[Span], reported_s: Mapping[str, float], fault_t: float | None, committed_t: float | None
 ) -> tuple[dict[str, float], float | None]:
-    """Seconds by phase, and those from the last phase to the commit.
+    """Return the seconds of each phase of a recovery, and the seconds from its last phase to the commit.
 
     Every phase lasts until the next one starts; everything from the fault to the second phase is DETECT.
     """

@@ -58,7 +58,7 @@ def _table(recoveries: Sequence[MeasuredRecovery], width: int | None) -> str:
 
 
 def _groups_that_fit(rows: Sequence[tuple[str, ...]], width: int) -> Iterator[Sequence[tuple[str, ...]]]:
-    """Groups of rows that fit side by side; at least one row each."""
+    """Yield groups of rows that fit side by side as columns within `width`; each has at least one row."""
     start = 0
     used = max(map(len, HEADER))
     for number, row in enumerate(rows):

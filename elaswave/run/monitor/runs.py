@@ -24,7 +24,7 @@ SILENT_S = 60.0  # a run on other machines counts as ended when it has written n
 
 
 def read_history(run_folder: str | Path) -> "History":
-    """The history of a run from all its events so far; skips incomplete and malformed lines."""
+    """Read the history of a run from all its events so far, skipping incomplete and malformed lines."""
     from elaswave.run.monitor.history import build_history
 
     folder = Path(run_folder)
@@ -32,7 +32,7 @@ def read_history(run_folder: str | Path) -> "History":
 
 
 def read_long_history(run_folder: Path, bytes_min: int = LONG_BYTES) -> "History":
-    """As `read_history`, but the ordinary steps of a long run are folded."""
+    """Read the history of a run as `read_history` does, but fold the ordinary steps of a long run."""
     from elaswave.run.monitor.history import build_history
     from elaswave.run.monitor.steps import micro_batches_per_step
 
@@ -52,7 +52,7 @@ def read_long_history(run_folder: Path, bytes_min: int = LONG_BYTES) -> "History
 
 
 def is_over(run: "RunState") -> bool:
-    """Whether all agents of a run have ended, as far as this machine can see."""
+    """Return whether all agents of a run have ended, as far as this machine can see."""
     are_running = [_is_running(agent) for agent in run.agents.values()]
     if any(are_running):
         return False
@@ -60,7 +60,7 @@ def is_over(run: "RunState") -> bool:
 
 
 def _is_running(agent: "Agent") -> bool | None:
-    """Whether an agent's process is running; None if it is on another machine."""
+    """Return whether an agent's process is running; None if it is on another machine."""
     ticks = agent.started_ticks or processes.started_ticks(agent.pid)
     if processes.exists(agent.pid, ticks):
         return processes.is_alive(agent.pid, ticks)

@@ -8,7 +8,10 @@ from elaswave.run.script_events import ScriptEnd, ScriptResumed, ScriptStarted, 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Restart:
-    """From a failure to the next step, however many starts that takes. Times are wall seconds."""
+    """One restart of a script, from a failure to the next step, however many starts that takes.
+
+    Times are wall seconds.
+    """
 
     cause: str = ""
     step: int  # the last one before it
@@ -43,7 +46,7 @@ class ScriptRun:
 
     @property
     def steps_per_s(self) -> float | None:
-        """While it trains, with its evaluations and saves."""
+        """The mean rate of steps while the script trains, with its evaluations and saves."""
         return self._timed_steps / self._timed_s if self._timed_steps and self._timed_s > 0 else None
 
     @property
@@ -52,7 +55,7 @@ class ScriptRun:
         return self._last is not None and self._last.start == self.start
 
     def note_start(self, event: ScriptStarted) -> bool:
-        """Whether it is the first event of a new start."""
+        """Note that a node has started its processes, and return whether this is the first event of a new start."""
         is_new = event.start > self.start
         if is_new and (self.start or event.cause):
             self._begin_restart(event.t)
@@ -83,7 +86,7 @@ class ScriptRun:
             self._update(step=event.step + event.lost_steps, resumed_step=event.step, lost_steps=event.lost_steps)
 
     def note_step(self, event: ScriptStep) -> bool:
-        """Whether the step is a new one."""
+        """Update the rates and the last restart with a step, and return whether the step is a new one."""
         last = self._last
         if last is None or last.start != event.start:
             self._first = event
@@ -106,7 +109,11 @@ class ScriptRun:
         return True
 
     def _begin_restart(self, t: float) -> None:
-        """Nothing records when a node was lost, or a process began to hang: then the last step counts."""
+        """Add a pending restart, unless one is pending already.
+
+        Nothing records when a node was lost, or a process began to hang: then the last step's time counts as the
+        fault's.
+        """
         if self._interrupted_start is None:
             self._interrupted_start = self.start
             step, done_t = (0, t) if self._last is None else (self._last.step, self._last.done_t)

@@ -90,6 +90,7 @@ class LoggingWorker:
         self._lowest_rank = 0
 
     def is_writer_of(self, event: RawEvent) -> bool:
+        """Return whether the logging worker has written this event; a recovery's event tells which rank that is."""
         if event.get("kind") == Kind.RECOVERY:
             self._lowest_rank = event.get("lowest_rank", self._lowest_rank)
         return event.get("rank") == self._lowest_rank
@@ -143,7 +144,7 @@ class CallbackSink:
             call(event)
 
     def close(self) -> None:
-        """Does nothing."""
+        """Do nothing."""
 
 
 TENSORBOARD_FOLDER = "tensorboard"
@@ -181,7 +182,7 @@ class TensorBoard:
 
 
 def _scalars(event: RawEvent) -> dict[str, float]:
-    """Scalars by name; the part before the slash is their group in TensorBoard."""
+    """Return an event's scalars by name; the part before the slash is their group in TensorBoard."""
     kind = event.get("kind")
     if kind == Kind.STEP_COMMITTED:
         scalars = {f"train/{name}": as_number(event.get(name)) for name in ("loss", "norm", "lr", "step_s")}

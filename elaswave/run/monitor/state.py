@@ -166,7 +166,7 @@ class RunState:
         return (*self._missed_faults, *unfound)
 
     def status(self, *, over: bool) -> RunStatus:
-        """State of the run; `over`: all of its processes have ended."""
+        """Return the status of the run; `over`: all of its processes have ended."""
         if self._exit_status is not None:
             if self._exit_status > STOPPED_BY_SIGNAL:
                 return RunStatus.STOPPED
@@ -227,7 +227,10 @@ class RunState:
         return "  ".join(filter(None, (self.step_text(), loss, self.pace.rate_text(), self.time_left_text(), workers)))
 
     def step_text(self) -> str:
-        """A script may have further loops, which nobody knows of before they begin."""
+        """Return the newest step with its total as text.
+
+        From a script's second loop on it names that loop's end, as nobody knows of further loops before they begin.
+        """
         if not self.total_steps:
             return f"step {self.step}"
         if self.loop == 1:
@@ -241,7 +244,7 @@ class RunState:
 
     @property
     def left_s(self) -> float | None:
-        """Until `total_steps` are done, at the present pace."""
+        """The seconds until `total_steps` are done, at the present pace; None if that isn't known."""
         steps_per_s = self.pace.steps_per_s
         return (self.total_steps - self.step) / steps_per_s if steps_per_s and self.total_steps > self.step else None
 
@@ -266,7 +269,7 @@ class RunState:
         return [slot for _, slot in sorted(self.rank_states.items()) if slot.is_member]
 
     def activity_of(self, slot: RankState, now_t: float, *, ended: bool = False) -> str:
-        """What the worker of a rank is doing, in words; `ended`: the run has ended."""
+        """Return what the worker of a rank is doing, in words; `ended`: the run has ended."""
         if 0 < self.total_steps <= slot.step:
             return "done"
         if ended:
@@ -285,7 +288,7 @@ class RunState:
         return "slow" if slot.slowdown > 1 else "training"
 
     def describe_activity(self, slot: RankState, activity: str) -> str:
-        """Word an activity for people; programs read it as it is from `/status.json`."""
+        """Reword a result of `activity_of` for people; programs read the plain result from `/status.json`."""
         if activity == "free":
             return "left" if slot.worker_id in self._left_workers else "dead, not replaced"
         if activity == "slow":
@@ -298,7 +301,7 @@ class RunState:
         return self.rank_states.setdefault(rank, RankState(rank=rank))
 
     def _rank_state_held_by(self, rank: object, worker_id: str, pid: int) -> RankState:
-        """The state of a rank, which is a new one if another worker has held the rank."""
+        """Mark a worker as the member that holds a rank, and return the rank's state, a new one for a new worker."""
         slot = self._rank_state(rank)
         if slot.worker_id != worker_id or slot.pid != pid:
             slot = RankState(rank=slot.rank, worker_id=worker_id, pid=pid, remark=slot.remark)
@@ -467,7 +470,7 @@ class RunState:
         return f"spare activated (pid {event['pid']})", Tone.DETAIL
 
     def _on_waiting(self, event: RawEvent) -> tuple[str, Tone] | None:
-        """Every survivor records the end of a wait; only the first gets a line."""
+        """Note the beginning or the end of a wait. Every survivor records the end, but only the first gets a line."""
         waiting = read(Waiting, event)
         if waiting.waited_s is None:
             self._wait_step = max(self.step, waiting.step)
@@ -502,7 +505,7 @@ class RunState:
         return str(event["message"]), Tone.BAD if event["slow"] else Tone.GOOD
 
     def _on_server(self, event: RawEvent) -> tuple[str, Tone] | None:
-        """Only the first worker's line when all find the same."""
+        """Note a generation server's failure or return. If all workers report the same, only the first gets a line."""
         what = event["what"]
         message = str(event["message"])
         before = len(self.lost_servers), self.awaits_server
@@ -555,7 +558,10 @@ class RunState:
         return f"checkpoint of step {event['step']}: {event.get('path', '')}", Tone.CALM
 
     def _on_error(self, event: RawEvent) -> tuple[str, Tone] | None:
-        """One line if all workers have the same error, and none from the node that ends the job for it."""
+        """Note an error, and return its line unless it repeats a recent one.
+
+        So the same error of all workers gets one line, and the node that ends the job for it gets none.
+        """
         message = str(event.get("message", ""))
         if event.get("rank") is None and event.get("worker_id") is None:
             self.error = message

@@ -41,6 +41,8 @@ class CommittedStep:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Ledger:
+    """The committed steps of a run, with the samples that were trained, lost or counted twice."""
+
     steps: tuple[CommittedStep, ...]  # without folded ones, which are never the first or the last
     folded: "FoldedSteps | None" = None
     gaps: tuple[int, ...]  # steps between the first and the last that no rank committed; the first `GAPS_MAX` of them
@@ -54,7 +56,7 @@ class Ledger:
         return len(self.steps) + (self.folded.count if self.folded else 0)
 
     def results(self) -> Iterator[tuple[int, float | None, str | None]]:
-        """Number, loss and digest of every step, in order."""
+        """Return an iterator over the number, loss and digest of every step, in order."""
         folded = chain.from_iterable(self.folded.parts(PART_STEPS) if self.folded else ())
         return heapq.merge(((step.step, step.loss, step.digest) for step in self.steps), folded)
 
@@ -110,6 +112,7 @@ def ledger(history: History) -> Ledger:
 
 
 def _step(history: History, number: int, commits: Sequence[Commit], expected: int | None) -> CommittedStep:
+    """Combine all commits of a step, and find its duplicate, missing and unconfirmed micro-batches."""
     expected = next((commit.of for commit in commits if commit.of is not None), expected)
     final_commits = _final_attempt(commits, expected)
     counts = Counter(micro_batch for commit in final_commits for micro_batch in commit.micro_batches)
@@ -138,12 +141,12 @@ def _step(history: History, number: int, commits: Sequence[Commit], expected: in
 
 
 def loss_bits(loss: float | None) -> str | None:
-    """A text that identifies the bits, also of NaN and signed zero."""
+    """Return a text that identifies the bits of a loss, also of NaN and signed zero."""
     return None if loss is None else loss.hex()
 
 
 def _final_attempt(commits: Sequence[Commit], expected: int | None) -> list[Commit]:
-    """The commits that count.
+    """Return those commits of a step that count, one for each worker.
 
     When the newest view's ranks account for the whole step, the step was replayed there and earlier commits were
     rolled back. Otherwise one attempt was finished over two views, and a rank's newest word counts.
@@ -163,7 +166,7 @@ def _newest_by_worker(commits: Iterable[Commit]) -> list[Commit]:
 
 
 def _has_silent_member(history: History, number: int, final_commits: Sequence[Commit]) -> bool:
-    """Whether a member of the view in which a step was computed has not reported it.
+    """Return whether a member of the view in which a step was computed has not reported the step.
 
     That is the oldest view in which a rank committed it, or the one before a recovery that found it complete.
     """
@@ -189,7 +192,7 @@ class Rate:
 
     @property
     def per_s(self) -> float:
-        """In tokens, or in steps where no tokens are reported."""
+        """The step's rate in tokens per second, or in steps per second where no tokens are reported."""
         return self.tokens_per_s or 1 / self.seconds
 
 
@@ -202,7 +205,7 @@ def rates(steps: Sequence[CommittedStep]) -> tuple[Rate, ...]:
 
 
 def median_rate_by_epoch(measured: Sequence[Rate]) -> Mapping[int, float]:
-    """Median tokens per second in each view, without its first step, which carries the cost of the change."""
+    """Return the median tokens per second in each view, without its first step, which bears the change's cost."""
     by_epoch: dict[int, list[float]] = {}
     for rate in measured:
         by_epoch.setdefault(rate.epoch, []).append(rate.tokens_per_s)
@@ -210,7 +213,7 @@ def median_rate_by_epoch(measured: Sequence[Rate]) -> Mapping[int, float]:
 
 
 def rate_around(measured: Sequence[Rate], epoch: int) -> tuple[float | None, float | None]:
-    """Give the median tokens per second in the last steps before a view and in the first full ones in it."""
+    """Return the median tokens per second in the last steps before a view, and in the first full steps in it."""
     index = bisect_left(measured, epoch, key=lambda rate: rate.epoch)
     before = measured[max(0, index - RATE_STEPS) : index]
     same = [rate.tokens_per_s for rate in before if rate.epoch == before[-1].epoch]

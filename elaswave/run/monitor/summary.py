@@ -50,7 +50,10 @@ class Energy:
 
 
 def energy_of(history: History) -> Energy | None:
-    """None if no worker has reported any. A step that was committed in two views counts once for every worker."""
+    """Return the modelled energy of a run, or None if no worker has reported any.
+
+    A step that was committed in two views counts once for every worker.
+    """
     commits = {(commit.worker_id, commit.step): commit for commit in history.commits if commit.energy_j is not None}
     if not commits:
         return None
@@ -66,7 +69,7 @@ def energy_of(history: History) -> Energy | None:
 
 
 def energy_text(used: Energy) -> str:
-    """One line, such as `1.2 kJ, 60 J a step; -3.1 % against nominal clocks`."""
+    """Describe the energy in one line, such as `1.2 kJ, 60 J a step; -3.1 % against nominal clocks`."""
     refused = f"; {used.refused} requests were clipped or refused" if used.refused else ""
     total = f"{energy(used.joules)}, {energy(used.joules / used.steps)} a step"
     return f"{total}; {100 * used.change:+.1f} % against nominal clocks{refused}"
@@ -103,7 +106,10 @@ def devices(history: History) -> tuple[Device, ...]:
 
 
 def devices_text(devices: tuple[Device, ...]) -> str:
-    """One line, such as `4 ranks on cuda; one worker used at most 12.1 GiB of 80 GiB; busy for 93% of the time`."""
+    """Describe the workers' devices in one line.
+
+    For example: `4 ranks on cuda; one worker used at most 12.1 GiB of 80 GiB; busy for 93% of the time`.
+    """
     kind_by_rank = {device.rank: device.name.partition(":")[0] for device in devices}  # ranks outlive their workers
     kinds = kind_by_rank.values()
     fullest = max(devices, key=lambda device: device.bytes_most)
@@ -115,7 +121,7 @@ def devices_text(devices: tuple[Device, ...]) -> str:
 
 
 def snapshots_text(history: History) -> str:
-    """What the snapshots of a sharded model cost; empty for other jobs."""
+    """Describe what the snapshots of a sharded model cost; empty for other jobs."""
     times = [(commit.snapshot_s, commit.step_s) for commit in history.commits if commit.snapshot_s and commit.step_s]
     if not times:
         return ""
@@ -128,7 +134,10 @@ def snapshots_text(history: History) -> str:
 
 
 def carriers_text(history: History) -> str:
-    """What carried the gradient sums, such as `nccl in 95 of 120 steps, else built-in`; empty: links only."""
+    """Name the collective backends of the gradient sums, as in `nccl in 95 of 120 steps, else built-in`.
+
+    Returns an empty text if only the built-in transport was used.
+    """
     carried = {commit.step: commit.collectives for commit in history.commits if commit.collectives}
     folded = history.folded
     steps_by_kind = Counter(carried.values()) + (folded.collectives if folded else Counter[str]())
@@ -138,7 +147,10 @@ def carriers_text(history: History) -> str:
 
 
 def rechecks_text(history: History) -> str:
-    """Such as `12,400 batches compared, 1 wrong: rank 2, n17 cuda:3`; empty if nothing was compared."""
+    """Describe the rechecked batches, as in `12,400 batches compared, 1 wrong: rank 2, n17 cuda:3`.
+
+    Returns an empty text if nothing was compared.
+    """
     run = history.run
     if not (run.rechecked or history.wrong):
         return ""
@@ -150,7 +162,10 @@ def rechecks_text(history: History) -> str:
 
 
 def trace_text(results: Mapping[str, float]) -> str:
-    """The results on a trace of spot capacity, see `Ended`; shares are of the time that its workers were available."""
+    """Describe the results on a trace of spot capacity, see `Ended`.
+
+    The shares are of the time in which the trace's workers were available.
+    """
     return (
         "{ticks:,.0f} of {all_ticks:,.0f} ticks, runs: {runs:.0f}, fallbacks to a checkpoint: {fallbacks:.0f}; "
         "goodput {goodput:.1%}, lost work {lost:.1%} ({lost_steps:,.0f} steps). The best fixed-size job, modelled: "
@@ -159,7 +174,10 @@ def trace_text(results: Mapping[str, float]) -> str:
 
 
 def figures(history: History) -> Mapping[str, Mapping[str, float]]:
-    """By worker, a summary of each field of its commits that has a `Column`; what has no value is left out."""
+    """Return, by worker, a summary of each field of its commits that has a `Column`.
+
+    A field without a value is left out.
+    """
     values: dict[str, dict[str, list[float]]] = {}
     for commit in history.commits:
         for name in COLUMNS:
@@ -203,24 +221,24 @@ class RunReport:
 
     @property
     def steps_per_s(self) -> float | None:
-        """In the median step; of an unedited script, the mean."""
+        """The steps per second of the median step; for an unedited script, the mean."""
         if (script := self.history.run.script) is not None:
             return script.steps_per_s
         return 1 / median(rate.seconds for rate in self.rates) if self.rates else None
 
     def rate_text(self) -> str:
-        """Tell the rate over all periods; empty if it isn't known."""
+        """Return the rate over all periods as text; empty if it isn't known."""
         if (rate := self.throughput.rate) is None:
             return ""
         return steps_rate_text(rate) if self.rate_unit == "steps" else f"{rate_number(rate)} {self.rate_unit}/s"
 
     def healthy_share_text(self) -> str:
-        """Compare that rate with the healthy one; empty if nothing has changed."""
+        """Return the overall rate as a share of the healthy one, as text; empty if nothing has changed."""
         share = self.throughput.share_of_healthy(self.throughput.rate)
         return "" if share is None or len(self.throughput.periods) == 1 else f"{percent(share)} of the healthy rate"
 
     def steps_text(self) -> str:
-        """What to write behind the last step."""
+        """Return the text that follows the last step's number, such as `of 100`."""
         run = self.history.run
         if not self.target_steps:
             return "of ?"
@@ -235,7 +253,7 @@ class RunReport:
 
     @property
     def mttrs_s(self) -> tuple[float, ...]:
-        """Of every recovery that led to a commit, including those that another fault interrupted."""
+        """The MTTR of every recovery that led to a commit, including those that another fault interrupted."""
         if (script := self.history.run.script) is not None:
             return tuple(script.mttrs_s)
         return tuple(recovery.mttr_s for recovery in self.recoveries if recovery.mttr_s is not None)
@@ -246,6 +264,7 @@ class RunReport:
 
     @property
     def failures(self) -> tuple[str, ...]:
+        """A sentence for each reason why the run counts as failed; empty if it is fine."""
         failures = []
         step_ledger = self.ledger
         if self.status.is_bad:
@@ -294,7 +313,7 @@ def build_report(history: History, reference: History | None = None, *, over: bo
 
 
 def json_parts(report: RunReport, indent: int | None = None) -> Iterator[str]:
-    """The text of `report.json`, in pieces: it has the loss and the digest of every step, which may be millions."""
+    """Yield the text of `report.json` in pieces, as it has the loss and digest of perhaps millions of steps."""
     values = _without_lists_of_steps(report)
     place = secrets.token_hex()
     values["steps"] |= {"losses": place, "digests": place}
@@ -312,18 +331,19 @@ def json_parts(report: RunReport, indent: int | None = None) -> Iterator[str]:
 
 
 def as_json(report: RunReport) -> dict[str, Any]:
-    """Content of `report.json`; numbers that JSON does not have become null."""
+    """Return the content of `report.json`; numbers that JSON does not have become null."""
     return json.loads("".join(json_parts(report)))
 
 
 def _without_lists_of_steps(report: RunReport) -> dict[str, Any]:
+    """Return the content of `report.json` without the lists of all losses and digests."""
     history = report.history
     script = history.run.script
     mttrs_s = report.mttrs_s
     shares = [recovery.recomputed_share for recovery in report.recoveries]
 
     def fields_of(values: Any, *names: str) -> dict[str, Any]:
-        """Fields of a dataclass, all or these, with wall times as seconds from the start of the run."""
+        """Return the named fields of a dataclass, or all, with wall times as seconds from the start of the run."""
         converted = {}
         for name, value in ({name: getattr(values, name) for name in names} or asdict(values)).items():
             if name == "t" or name.endswith("_t"):

@@ -44,6 +44,8 @@ class WorkerLane:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Window:
+    """What all workers did during one step around a recovery."""
+
     name: str  # `healthy`, `hit` or `after`
     step: int
     seconds: float  # from its first operation to its last commit
@@ -63,7 +65,7 @@ class RankPlan:
 
 
 def windows(history: History, recovery: MeasuredRecovery) -> tuple[Window, ...]:
-    """The steps around a recovery that are recorded in detail, in order."""
+    """Return those steps before, at and after a recovery that are recorded in detail, in order."""
     ends: dict[int, float] = {}
     for commit in history.commits:
         ends[commit.step] = max(ends.get(commit.step, commit.t), commit.t)
@@ -121,7 +123,7 @@ class Utilization:
     steps: tuple[StepUtilization, ...]  # in order
 
     def around(self, recovery: MeasuredRecovery) -> tuple[float | None, float | None]:
-        """The median share of time in which workers computed, before a recovery and after it."""
+        """Return the median share of time in which workers computed, before a recovery and after it."""
         numbers = [step for step, *_ in self.steps]
         first = bisect_right(numbers, recovery.step)
         second = bisect_right(numbers, recovery.step + 1)
@@ -132,6 +134,7 @@ class Utilization:
 
 
 def busy_steps(history: History) -> Utilization:
+    """Return, for each step with spans, the share of time that workers spent in forward and backward passes."""
     computed_s: dict[tuple[int, str], float] = {}
     for span in history.spans:
         if span.name in _COMPUTING_PARTS and span.step is not None:
@@ -155,7 +158,7 @@ def busy_steps(history: History) -> Utilization:
 
 
 def rank_plans(history: History, recovery: MeasuredRecovery) -> tuple[RankPlan, ...]:
-    """The plan of a recovery by rank, from the events of its members; () if they lack it."""
+    """Return the plan of a recovery by rank, from the events of its members; () if they lack it."""
     reports = _newest_by_worker(report for report in history.recovered if report.epoch == recovery.epoch)
     if not any(report.micro_batches is not None for report in reports.values()):
         return ()

@@ -37,7 +37,7 @@ NEWS_WIDTH = 16  # minimum width of the last column
 
 
 def screen(run: LiveRun, name: str, now_t: float, height: int, width: int = 120, *, over: bool = False) -> Group:
-    """The display of a run, for a screen of this size; `over`: all agents of the run have ended."""
+    """Return the display of a run for a screen of this size; `over`: all agents of the run have ended."""
     state = run.status(over=over)
     room = max(RANKS_MIN, height - OTHER_LINES - min(NEWS_MAX, len(run.lines)))
     news = [Text(str(line), style=STYLES[line.tone], no_wrap=True, overflow="ellipsis") for line in run.lines]
@@ -77,7 +77,7 @@ def _facts(run: LiveRun, over: bool) -> list[str]:
 
 
 def _grid(run: LiveRun, rows: Sequence[tuple[RankState, str]], room: int, width: int) -> Group:
-    """As many ranks as fit, in order of rank; prefers those that are not training normally."""
+    """Return the table of as many ranks as fit, in order of rank; it prefers those that don't train normally."""
     shown = rows
     if len(rows) > room:
         shown = sorted(rows, key=lambda row: (row[1] in ("training", "done"), row[0].rank))[: room - 1]
@@ -94,7 +94,7 @@ def _grid(run: LiveRun, rows: Sequence[tuple[RankState, str]], room: int, width:
 
 
 def _columns_that_fit(rows: Sequence[Mapping[str, Text]], width: int) -> dict[str, int]:
-    """The columns that fit on the screen, with their widths; the last one gets the remaining space."""
+    """Return the columns that fit on the screen, with their widths; the last one gets the remaining space."""
     *others, last = COLUMNS
     needed = {column: max([len(column), *(len(row[column]) for row in rows)]) for column in others}
     needed = {column: cells for column, cells in needed.items() if any(row[column].plain != NO_VALUE for row in rows)}

@@ -11,7 +11,7 @@ from elaswave.run.monitor.history import History, Membership
 
 
 def trace(history: History) -> dict[str, Any]:
-    """Chrome trace events, times in microseconds from the start of the run."""
+    """Return a run as Chrome trace events, with times in microseconds from the start of the run."""
     lanes: dict[str, tuple[int, Membership]] = {}  # by worker id, its lane within its rank
     for member in history.members:
         predecessors = sum(other.rank == member.rank for _, other in lanes.values())
@@ -53,7 +53,7 @@ def _spans(history: History, lanes: Mapping[str, tuple[int, Membership]]) -> Ite
 
 
 def _instants(history: History) -> Iterator[dict[str, Any]]:
-    """Faults, deaths, views and notes; `s` is the scope of the mark: the whole trace, or one process."""
+    """Yield the trace's marks for faults, deaths, views and notes; `s` is a mark's scope, the trace or one process."""
     instants: list[tuple[float, str, str, int | None, str]] = []
     for fault in history.faults:
         whom = "" if fault.rank is None else f" rank {fault.rank}"
