@@ -1,1 +1,1 @@
-"""What computes a step: a script's own loop, the same with a sharded model, layers, or DeepSpeed."""
+"""The engines that compute a step: a script's own loop, that loop with a sharded model, layers, or DeepSpeed."""

@@ -1,4 +1,4 @@
-"""What a training needs and costs, from its number of parameters: counted bytes, at assumed speeds.
+"""Estimates a training's memory and time from its number of parameters, by counting bytes at assumed speeds.
 
 The formulas follow the code of loops of one's own, for AdamW with float32 weights and bfloat16 autocast. Sizes are in
 bytes, of one worker. None of the times has been measured on GPUs.
@@ -35,10 +35,10 @@ def _assumed(value: float, about: str, *, of_experts: bool = False) -> Any:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobSize:
-    """A model, its workers with a device each, and what is assumed of them.
+    """A model, its workers with a device each, and the assumptions about them.
 
-    `copies` is the setting `snapshot.copies`; `is_exact` and `is_compact` tell `training.numerics`. `compact` costs a
-    whole model as much as `fast`. `tp`, `cp` and `ep` are the degrees of tensor, context and expert parallelism.
+    `copies` is the setting `snapshot.copies`; `is_exact` and `is_compact` tell `training.numerics`. `compact` costs an
+    unsharded model as much as `fast`. `tp`, `cp` and `ep` are the degrees of tensor, context and expert parallelism.
     """
 
     model_parameters: float
@@ -83,17 +83,20 @@ class JobSize:
 
     @property
     def layers(self) -> float:
-        """Those with a `fully_shard` of their own: usual models have 16 with 1B parameters, 32 with 8B, 66 with 70B."""
+        """The estimated number of layers, each with a `fully_shard` of its own.
+
+        Usual models have 16 with 1B parameters, 32 with 8B, and 66 with 70B.
+        """
         return max(1.0, 16 * (self.model_parameters / 1e9) ** (1 / 3))
 
     @property
     def width(self) -> float:
-        """A token meets 12 squares of it in a layer."""
+        """The estimated hidden size, given that a token uses 12 * width**2 parameters in each layer."""
         return (self.active_parameters / (12 * self.layers)) ** 0.5
 
     @property
     def partners(self) -> int:
-        """The workers of a model-parallel group."""
+        """The number of workers in a model-parallel group."""
         return Grid.of_one_group(self.tp, self.cp, self.ep).partners
 
     @property
@@ -125,7 +128,7 @@ class Failure:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cost:
-    """What a way to train costs each worker.
+    """The memory, traffic and time that one way of training costs each worker.
 
     Attributes:
         device_bytes: without activations.
@@ -147,13 +150,17 @@ class Cost:
 
 
 def ddp(job: JobSize) -> Cost:
+    """Estimate the cost of training with plain DistributedDataParallel, without ElasWave."""
     exchange_s = _received(job, 8) / _between_devices(job)
     step_s = _compute_s(job) + _scan_s(job, 12 * (job.batches - 1) + 28) + _unhidden_s(job, exchange_s)
     return Cost(device_bytes=20 * job.model_parameters, received_bytes=_received(job, 8), step_s=step_s)
 
 
 def whole(job: JobSize, *, nccl: bool) -> Cost:
-    """A loop whose model every worker has: sums of gradients are reduced behind the last batch, and means gathered."""
+    """Estimate the cost of an ElasWave loop in which every worker has the unsharded model.
+
+    Gradient sums are reduced while the last batch computes, and then their means are gathered.
+    """
     width = 8 if job.is_exact else 4
     bytes_to_add = 4 + 2 * width  # a gradient is read, and its sum read and written
     scan_s = _scan_s(job, bytes_to_add * job.batches - width + 8 + 28 + 4)  # sums, their check, AdamW, digest
@@ -172,6 +179,7 @@ def whole(job: JobSize, *, nccl: bool) -> Cost:
 
 
 def _whole_failure(job: JobSize, nccl: bool) -> Failure:
+    """Estimate the time that one worker's failure costs a job with an unsharded model."""
     return Failure(
         repeated_s=_extra_batches(job) / job.batches * _compute_s(job),
         moving_s=12 * job.model_parameters / _through_hosts(job),
@@ -182,20 +190,25 @@ def _whole_failure(job: JobSize, nccl: bool) -> Failure:
 
 
 def _extra_batches(job: JobSize) -> int:
-    """Of the busiest survivor."""
+    """Return how many more batches the busiest survivor computes in a step after one worker has failed."""
     return ceil(job.batches / (job.workers - 1))
 
 
 def _short_handed_s(job: JobSize) -> float:
+    """Return the seconds lost in slower steps while the survivors compute without the replacement."""
     return job.worker_start * _extra_batches(job) / (job.batches + _extra_batches(job))
 
 
 def _forming_s(job: JobSize) -> float:
+    """Return the seconds that NCCL takes to form among the job's workers."""
     return job.nccl_start * max(1.0, job.workers / 8) ** 0.5
 
 
 def fsdp(job: JobSize) -> Cost:
-    """FSDP2 communicates while it computes: two gathers in bfloat16 and a reduction in float32 for each batch."""
+    """Estimate the cost of training with plain FSDP2, without ElasWave.
+
+    FSDP2 communicates while it computes: two gathers in bfloat16 and a reduction in float32 for each batch.
+    """
     model = _model_size(job, job.shards)
     parts = _parts(job)
     exchange_s = job.batches * sum(_received(part, 8) / _between_devices(part) for part in parts)
@@ -207,7 +220,10 @@ def fsdp(job: JobSize) -> Cost:
 
 
 def _parts(job: JobSize) -> list[JobSize]:
-    """What tensor or expert parallelism leaves a worker of the weights, each as a job of those that shard it."""
+    """Return the weights that tensor and expert parallelism leave to a worker, each part as a job of its own.
+
+    The workers of such a job are those that shard the part.
+    """
     of_experts = job.expert_parameters if job.ep > 1 else 0.0
     return [
         replace(job, model_parameters=size / by, workers=job.workers // by, per_node=max(1, job.per_node // by))
@@ -217,7 +233,10 @@ def _parts(job: JobSize) -> list[JobSize]:
 
 
 def _activation_bytes(job: JobSize) -> tuple[float, float, float]:
-    """What a worker receives in a step by tensor, context and expert parallelism, if nothing is computed twice."""
+    """Return the bytes that a worker receives in a step for tensor, context and expert parallelism.
+
+    The figures assume that nothing is computed twice.
+    """
     of_own_tokens = 2 * job.tokens * job.width * job.layers
     return (
         2 * TENSOR_EXCHANGES * of_own_tokens * (job.tp - 1),
@@ -227,7 +246,10 @@ def _activation_bytes(job: JobSize) -> tuple[float, float, float]:
 
 
 def _activations_s(job: JobSize) -> float:
-    """The computation waits for these exchanges. Tokens go to their experts directly, and all else in rings."""
+    """Return the seconds of a step in which the computation waits for exchanges of activations.
+
+    Tokens go to their experts directly, and all else travels in rings.
+    """
     of_tensor, of_context, of_experts = _activation_bytes(job)
     tensor_rate = _between_devices(replace(job, workers=job.tp))
     context_rate = _between_devices(replace(job, workers=job.cp, per_node=max(1, job.per_node // job.tp)))
@@ -237,7 +259,10 @@ def _activations_s(job: JobSize) -> float:
 
 
 def sharded(job: JobSize, *, nccl: bool) -> Cost:
-    """The same under ElasWave: snapshots go to the host and to other nodes; with NCCL, behind the next batches."""
+    """Estimate the cost of training with FSDP2 under ElasWave.
+
+    Snapshots go to the host and to other nodes; with NCCL, they travel while the next batches compute.
+    """
     width = memory.sum_width(job.numerics)
     model = _model_size(job, job.shards)
     shard_bytes = model.state_bytes / job.shards
@@ -264,7 +289,10 @@ def sharded(job: JobSize, *, nccl: bool) -> Cost:
 
 
 def _model_size(job: JobSize, shards: int) -> memory.ModelSize:
-    """Of one worker of a model-parallel group, if all shards were as large as the largest: no expert is split."""
+    """Return the size of the model's part that one worker of a model-parallel group has.
+
+    No expert is split, so all shards are counted as large as the largest.
+    """
     elements = job.model_parameters
     if job.ep > 1:
         workers = shards * job.partners
@@ -279,19 +307,25 @@ def _host_bytes(job: JobSize, shards: int) -> float:
 
 
 def _remote_copies(job: JobSize) -> int:
-    """A model-parallel group keeps those copies itself for which there are no other groups."""
+    """Return the number of snapshots of a shard that go to other nodes.
+
+    Where there are too few other model-parallel groups, a group keeps the remaining snapshots itself.
+    """
     holders = job.workers - 1 if job.partners > job.per_node else job.shards - 1
     return min(job.copies, holders) if job.workers > job.per_node else 0
 
 
 def _moving_s(job: JobSize, shards: int) -> float:
-    """A worker collects its shard on the host, checks its digest, and uploads it."""
+    """Return the seconds in which a worker collects its shard on the host, checks its digest, and uploads it."""
     byte_s = 1 / _through_hosts(job) + 1 / job.host_sums + 1 / job.pcie
     return byte_s * _model_size(job, shards).state_bytes / shards
 
 
 def _group_failure(job: JobSize, step_s: float, nccl: bool) -> Failure:
-    """All keep their shards and wait. The replacement fetches its own, while NCCL forms."""
+    """Estimate the time that one worker's failure costs a job with model-parallel groups.
+
+    The survivors keep their shards and wait. The replacement fetches its own shard while NCCL forms.
+    """
     moving_s = _moving_s(job, job.shards)
     return Failure(
         repeated_s=step_s,
@@ -303,7 +337,10 @@ def _group_failure(job: JobSize, step_s: float, nccl: bool) -> Failure:
 
 
 def _sharded_failure(job: JobSize, step_s: float, nccl: bool) -> Failure:
-    """The job reshards twice."""
+    """Estimate the time that one worker's failure costs a sharded job without model-parallel groups.
+
+    The job reshards twice: for the survivors, and when the replacement joins.
+    """
     survivors = job.workers - 1
     reshardings_s = [_moving_s(job, shards) for shards in (survivors, job.workers)]
     pinned_bytes = _host_bytes(job, job.workers)  # by the replacement
@@ -320,7 +357,7 @@ def _sharded_failure(job: JobSize, step_s: float, nccl: bool) -> Failure:
 
 
 def survivors_fit(job: JobSize) -> bool:
-    """Whether a sharded job can go on with one worker less, or with one model-parallel group less."""
+    """Return whether a sharded job still fits its devices with one worker, or one model-parallel group, less."""
     shards = after_loss(job).shards
     return memory.device_bytes(_model_size(job, shards), shards, job.numerics) < job.device_memory
 
@@ -349,20 +386,29 @@ class Experts:
     routed_elements: float
 
     def sharded_bytes(self, workers: float, *, is_exact: bool) -> float:
-        """What a worker receives in a batch: two gathers in bfloat16, and a reduction."""
+        """Return the bytes that a worker receives per batch if experts are sharded like other weights.
+
+        A batch has two gathers in bfloat16, and a reduction.
+        """
         return (4 * self.parameters + (8 if is_exact else 4) * self.trained_parameters) * (1 - 1 / workers)
 
     def token_bytes(self, degree: int, tokens: float) -> float:
-        """A token and its gradient go there and back in bfloat16."""
+        """Return the bytes that a worker receives when its `tokens` travel to their experts.
+
+        A token and its gradient go there and back in bfloat16.
+        """
         return 4 * 2 * tokens * self.routed_elements * (1 - 1 / degree)
 
     def parallel_bytes(self, workers: int, degree: int, tokens: float) -> float:
-        """Workers with the same experts shard them."""
+        """Return the bytes that a worker receives with expert parallelism of this `degree`.
+
+        Besides the tokens, weights travel, as workers with the same experts shard them.
+        """
         return self.token_bytes(degree, tokens) + self.sharded_bytes(workers / degree, is_exact=False) / degree
 
 
 def _experts_of(job: JobSize) -> Experts:
-    """An expert has three matrices."""
+    """Return the sizes of the job's routed experts, assuming that an expert has three matrices."""
     return Experts(
         parameters=job.expert_parameters,
         trained_parameters=job.expert_parameters,
@@ -380,13 +426,16 @@ def expert_traffic(job: JobSize) -> ExpertTraffic:
 
 
 def _sent_width(job: JobSize, part: JobSize, nccl: bool) -> int:
-    """Bytes in which a gradient travels: it stays in bfloat16 where its receiver rounds it; see `sharded.sums`."""
+    """Return the bytes in which one element of a gradient travels.
+
+    The gradient stays in bfloat16 where its receiver rounds it; see `sharded.sums`.
+    """
     is_direct = part.workers <= part.per_node or (part.per_node == 1 and part.workers < job.workers)
     return 2 if nccl and is_direct and job.numerics is not Numerics.FAST else memory.sum_width(job.numerics)
 
 
 def _sharded_batches_s(job: JobSize, width: int, nccl: bool) -> float:
-    """Computing, summing and exchanging the batches of a step, with sums of `width` bytes."""
+    """Return the seconds to compute, sum and exchange the batches of a step, with sums of `width` bytes."""
     rounded_width = width if job.is_exact or job.is_compact else 0
     compute_s = _compute_s(job) + _determinism_s(job) + _carried_activations_s(job, nccl)
     exchange_s = 0.0
@@ -404,7 +453,10 @@ def _sharded_batches_s(job: JobSize, width: int, nccl: bool) -> float:
 
 
 def _carried_activations_s(job: JobSize, nccl: bool) -> float:
-    """NCCL only moves the addends of a sum, which are half of a ring's bytes; their receiver adds each in a pass."""
+    """Return the seconds of a step that exchanges of activations take under ElasWave.
+
+    NCCL only moves the addends of a sum, which are half of a ring's bytes; their receiver adds each in a pass.
+    """
     of_tensor, of_context, of_experts = _activation_bytes(job)
     if not nccl:
         return (of_tensor + of_context + of_experts) * (1 / _through_hosts(job) + 2 / job.pcie)
@@ -416,11 +468,15 @@ def fits(job: JobSize, cost: Cost) -> bool:
 
 
 def after_loss(job: JobSize) -> JobSize:
+    """Return the job without one worker, or without one model-parallel group; at least one group remains."""
     return replace(job, workers=max(job.partners, job.workers - job.partners))
 
 
 def workers_needed(job: JobSize) -> int | None:
-    """The fewest workers, on whole hosts, that can train the sharded model, also after a loss; None if none can."""
+    """Return the fewest workers, on whole hosts, that can train the sharded model even after a failure.
+
+    Returns None if no number is enough.
+    """
     stride = lcm(job.per_node, job.partners)
     for workers in range(stride, 1 << 17, stride):
         shrunk = after_loss(replace(job, workers=workers))
@@ -434,7 +490,10 @@ def _compute_s(job: JobSize) -> float:
 
 
 def _determinism_s(job: JobSize) -> float:
-    """Causal attention has seven products of half a sequence for each token."""
+    """Return the seconds by which deterministic attention makes a step slower.
+
+    Causal attention has seven products of half a sequence for each token.
+    """
     if job.numerics is Numerics.FAST:
         return 0.0
     length = min(job.sequence_length, job.tokens * job.tp * job.cp / job.batches)
@@ -443,30 +502,35 @@ def _determinism_s(job: JobSize) -> float:
 
 
 def _unhidden_s(job: JobSize, exchange_s: float) -> float:
-    """What isn't hidden of an exchange behind the last backward pass, which is two thirds of a batch."""
+    """Return the seconds of an exchange that the last backward pass doesn't hide.
+
+    That pass takes two thirds of a batch.
+    """
     return max(TAIL_S, exchange_s - _compute_s(job) / job.batches * 2 / 3)
 
 
 def _scan_s(job: JobSize, width: float) -> float:
-    """Time of a device to read or write so many bytes for each parameter."""
+    """Return the seconds that a device takes to read or write `width` bytes for each parameter."""
     return width * job.model_parameters / job.device_speed
 
 
 def _received(job: JobSize, width: float) -> float:
-    """What a worker gets from the others, if all exchange so many bytes for each parameter."""
+    """Return the bytes that a worker gets from the others if all exchange `width` bytes for each parameter."""
     return width * job.model_parameters * (1 - 1 / job.workers)
 
 
 def _between_devices(job: JobSize) -> float:
+    """Return the bytes per second of an exchange directly between devices."""
     return job.nvlink if job.workers <= job.per_node else min(job.nvlink, job.network * job.per_node)
 
 
 def _through_hosts(job: JobSize) -> float:
+    """Return the bytes per second of an exchange through the hosts' memory."""
     return job.host_reads if job.workers <= job.per_node else min(job.host_reads, job.network)
 
 
 def _exchange_s(job: JobSize, width: float, nccl: bool, *, sums: bool = False) -> float:
-    """Time to gather, or to sum and scatter, so many bytes for each parameter."""
+    """Return the seconds to gather, or with `sums` to sum and scatter, `width` bytes for each parameter."""
     size = width * job.model_parameters
     if job.workers == 1:
         return 0.0

@@ -49,10 +49,10 @@ _init_process_group = dist.init_process_group
 
 
 def provide_group(member: Member) -> None:
-    """Make torch's default process group one of the job's members, where a script shards its model.
+    """Arrange that the job's members become torch's default process group if the script shards its model.
 
-    So it is if the script knows `fully_shard` by name, or an earlier training has left its group; and otherwise as soon
-    as torch would call `init_process_group`. Scripts may still do so.
+    That happens at once if the script knows `fully_shard` by name, or if an earlier training has left its group;
+    otherwise as soon as torch would call `init_process_group`. Scripts may still call that function themselves.
     """
 
     def begin(*arguments: Any, **options: Any) -> None:
@@ -78,7 +78,10 @@ def restore_group() -> None:
 
 
 def sharded_engine() -> "type[ShardedEngine]":
-    """Raises ConfigError with a torch that it doesn't support, where it may not even be imported."""
+    """Import and return the class of the engine for sharded models.
+
+    Raises ConfigError with an unsupported release of torch, with which even the import may fail.
+    """
     check_torch_for_fsdp(torch.__version__)
     FSDP_INTERNALS.check()
     from elaswave.engines.sharded.engine import ShardedEngine
@@ -91,7 +94,7 @@ def _has_earlier_group() -> bool:
 
 
 def _knows_fully_shard() -> bool:
-    """Whether the main module knows that name, or one that lies in its folder or below."""
+    """Return whether the main module, or a user's module in its folder or below, has the name `fully_shard`."""
     main = sys.modules["__main__"]
     script = getattr(main, "__file__", None)
     folder = os.path.join(os.path.dirname(os.path.abspath(script)), "") if script else None
@@ -105,7 +108,10 @@ def _knows_fully_shard() -> bool:
 
 
 def loop_of(job: HasMember) -> "Loop":
-    """The loop of the script's own; for integrations, which need more of it than scripts."""
+    """Return the script's own training loop, selecting the replicated engine if no engine is selected yet.
+
+    This is for integrations, which need more of the loop than scripts do.
+    """
     from elaswave.engines.loop.engine import ReplicatedEngine
     from elaswave.script.loop.engine import LoopEngine
 
@@ -114,7 +120,12 @@ def loop_of(job: HasMember) -> "Loop":
 
 
 def loop_for_kept_models(job: HasMember) -> "Loop":
-    """A script that knows `fully_shard` need not have used it."""
+    """Return the script's loop, after switching to the replicated engine if no kept model is sharded.
+
+    A script that knows `fully_shard` need not have used it. A sharded engine that has begun stays.
+
+    A script that knows `fully_shard` need not have used it.
+    """
     loop = loop_of(job)
     if loop.engine.computes_alone:
         return loop
@@ -127,7 +138,7 @@ def loop_for_kept_models(job: HasMember) -> "Loop":
 
 
 def layers_of(job: HasMember) -> "LayersEngine":
-    """The pipeline engine."""
+    """Return the job's pipeline engine, selecting it if no engine is selected yet."""
     PIPELINE_INTERNALS.check()
     from elaswave.engines.layers.engine import LayersEngine
 
@@ -135,7 +146,7 @@ def layers_of(job: HasMember) -> "LayersEngine":
 
 
 def engine_of(member: Member, kind: type[Kind]) -> Kind:
-    """The engine of a job, which the first call decides.
+    """Return the job's engine as one of this `kind`; the first call selects the engine.
 
     Raises:
         ConfigError: it is of another kind.
