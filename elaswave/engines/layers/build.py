@@ -44,7 +44,7 @@ DTYPES = {Precision.FP32: torch.float32, Precision.BF16: torch.bfloat16}
 
 
 def _next_token(rows: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-    """(batch, sequence + 1) tokens -> inputs, and targets shifted by one; each (batch, sequence)."""
+    """Split (batch, sequence + 1) tokens into inputs, and targets shifted by one; each is (batch, sequence)."""
     return rows[:, :-1], rows[:, 1:]
 
 
@@ -62,7 +62,7 @@ class MicroBatches:
         self._last_batch: tuple[Sequence[int], Batch] | None = None
 
     def work(self, ids: Sequence[int]) -> float:
-        """A number that the time to compute these samples is proportional to; by default how many there are."""
+        """Return a number proportional to the time that these samples take to compute; by default their count."""
         weigh: Callable[[int], float] | None = getattr(self._dataset, "work", None)
         return float(len(ids)) if weigh is None else float(sum(weigh(index) for index in ids))
 
@@ -116,12 +116,15 @@ class MicroBatches:
 
 
 def _same_samples(ids: Sequence[int], other: Sequence[int]) -> bool:
-    """Whether both name the same samples with the same random draws."""
+    """Return whether both lists of ids name the same samples with the same random draws."""
     return ids is other or (tuple(ids) == tuple(other) and getattr(ids, "first", 0) == getattr(other, "first", 0))
 
 
 def build_stage(config: Config, model: object, dataset: Dataset, loss: LossSum | None = None) -> Stage:
-    """The model's stage, holding no layers yet. It reads from `dataset`; its random streams are keyed by sample."""
+    """Build the model's stage, which holds no layers yet.
+
+    The stage reads from `dataset`, and its random streams are keyed by sample.
+    """
     train = config.training
     streams = Streams(train.seed)
     source = MicroBatches(train, dataset)
@@ -205,6 +208,7 @@ class ScheduledOptions:
         self.at(min(steps, STEPS_TRIED))
 
     def at(self, step: int) -> Options:
+        """Return the options of all groups in a step, running the scheduler from the start if they were forgotten."""
         if step <= self._step - len(self._recent):
             self._restart()
         if hasattr(self._scheduler, "jump") and step > self._step + 1:  # then it needn't go through all steps before
@@ -260,7 +264,7 @@ def is_scheduler(schedule: object) -> "TypeIs[LRScheduler]":
 def scheduler_copier(
     scheduler: LRScheduler, optimizer: torch.optim.Optimizer, stand_in: torch.optim.Optimizer
 ) -> Callable[[torch.optim.Optimizer], LRScheduler]:
-    """A function that gives any optimizer a copy of the scheduler of `optimizer`.
+    """Return a function that gives any optimizer a copy of the scheduler of `optimizer`.
 
     `stand_in` is a tiny optimizer with the same groups, so that the copies don't include the model's parameters.
     """
@@ -281,7 +285,7 @@ def schedule_of(config: Config) -> ConfigSchedule:
 
 
 def schedule_for_script_optimizer(config: Config) -> ConfigSchedule | None:
-    """What the config changes in the learning rates of an optimizer that the script made; None if it sets nothing."""
+    """Return the schedule that the config sets for an optimizer that the script made; None if it sets nothing."""
     settings = config.optimizer
     if began_with_config_rates(config):
         if os.environ.get("RANK", "0") == "0":
@@ -303,7 +307,10 @@ def schedule_for_script_optimizer(config: Config) -> ConfigSchedule | None:
 
 
 def began_with_config_rates(config: Config) -> bool:
-    """Whether this run goes on from the first release, which ignored the optimizer's rates; the same on all workers."""
+    """Return whether this run resumes a training whose learning rates come from the config, not from the optimizer.
+
+    Such a training began with the first release, which ignored the optimizer's rates. All workers get the same answer.
+    """
     if not config.checkpoint.resume:
         return False
     run_folder = current_run_folder()
@@ -349,6 +356,7 @@ class WarmupCosine:
         self.jump(1)
 
     def jump(self, step: int) -> None:
+        """Set the learning rates to those of a step, without going through the steps before it."""
         self._step = step
         warmup_steps = self._config.warmup_steps
         for group, rate, end in zip(self._groups, self._rates, self._ends, strict=True):

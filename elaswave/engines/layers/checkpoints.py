@@ -1,4 +1,4 @@
-"""What is in a checkpoint of layers: each worker's own shard of the state, copied so that training can go on."""
+"""Writes checkpoints of a job of layers: each worker saves a copy of its own shard, so that training can go on."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -87,7 +87,10 @@ class ShardSaver:
             self._checkpoints.settle(member.world(), timeout_s)
 
     def _lacks_shared_folder(self, timeout_s: float) -> bool:
-        """Tell whether the parts would never meet. With checkpoints on, such a job is refused at its start."""
+        """Return whether the workers would write their parts of the last checkpoint to run folders that aren't shared.
+
+        With checkpoints on, such a job is refused at its start.
+        """
         member = self._member
         if not self._checkpoints.keeps_only_last or member.run_folder is None:
             return False

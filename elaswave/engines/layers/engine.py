@@ -1,4 +1,4 @@
-"""The engine for models of layers: planned, restored in place, and continued in the middle of a step."""
+"""The engine for models of layers: it plans the work, restores state in place, and continues an interrupted step."""
 
 from collections.abc import Mapping, Sequence
 from functools import cached_property, partial
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 
 
 class Agenda:
-    """What a member computes for some tasks, and the order in which its team sends the results."""
+    """A member's operations for some tasks, and the order in which its team sends the results."""
 
     def __init__(
         self, plan: Plan, tasks: tuple[Task, ...], member: int, parallelism: Parallelism, costs: Sequence[float]
@@ -109,12 +109,13 @@ class OpenStep:
         return self._clock.monotonic() - self._began_s
 
     def interrupt(self, alive: Sequence[str]) -> None:
-        """Only these workers are left; count as computed, but lost, what the others were doing."""
+        """Count the passes of workers that are not `alive` as computed but lost, if the step was being computed."""
         if self.is_computing:
             gone = {member for member, worker_id in enumerate(self._plan.worker_ids) if worker_id not in alive}
             self.computed_passes |= passes_of(self._tasks, gone)
 
     def resume(self, computed_passes: Passes, *, keeps_sums: bool) -> None:
+        """Prepare for another attempt at the step, which continues with the gradient sums so far if `keeps_sums`."""
         self.is_computing = False
         self.is_resumed = keeps_sums
         self.computed_passes = computed_passes
@@ -192,7 +193,10 @@ class LayersEngine(Engine):
         return self.state.migration
 
     def buckets(self) -> list[tuple[int, BucketKey, Group]]:
-        """This worker's buckets with their groups, ordered so that neighbouring stages don't wait in a chain."""
+        """Return number, units and group of each of this worker's buckets.
+
+        They are ordered so that neighbouring stages don't wait for each other in a chain.
+        """
         member = self.member
         plan = self.plan
         buckets = []
@@ -205,7 +209,7 @@ class LayersEngine(Engine):
         return buckets
 
     def poll(self) -> None:
-        """Called between operations: make progress on messages, and detect lost members."""
+        """Make progress on messages and background transfers, and detect failed members; called between operations."""
         self.member.mesh.poll()
         self.migration.progress()
         self.shards.pool.progress()
@@ -263,7 +267,10 @@ class LayersEngine(Engine):
         self.state.release()
 
     def make_plan(self, before: View | None, view: View) -> Mapping[str, GroupSpec]:
-        """Also remembers what was being computed in the old plan, so that some of it can be kept."""
+        """Plan the work for a view, and return the groups that this worker's buckets need.
+
+        What was being computed in the old plan is remembered, so that some of it can be kept.
+        """
         self.pacing.begin(self.stage)
         try:
             plan = self.pacing.plan(before, view)
@@ -328,7 +335,7 @@ class LayersEngine(Engine):
         return self._recovery_fields(restored)
 
     def _await_layout(self, shards: LocalShards, migration: Migration) -> tuple[int, ...]:
-        """Wait until all members have their shards and copies in a new layout; returns the digests of the shards."""
+        """Wait until all members have their shards and snapshots in a new layout, and return the shards' digests."""
         migration.await_shard()
         shards.pool.finish()
         return tuple(unsigned(row[0]) for row in gather_rows(self.member.world(), [signed(migration.digest)]))
@@ -342,6 +349,7 @@ class LayersEngine(Engine):
             shards.optimizer.await_arrival(wait)
 
     def _warn_at_risk(self, restored: Restored) -> None:
+        """Report ranks whose shard and snapshots are all on one machine, although the job has several machines."""
         view = self.member.view
         plan = self.plan
         assert view is not None
@@ -369,7 +377,10 @@ class LayersEngine(Engine):
     # -- between two steps -------------------------------------------------------------------------------------
 
     def wait_for_copies(self) -> None:
-        """Also proves a layout that was entered after the last step, which no vote has proved."""
+        """Wait until all snapshots are complete.
+
+        This also verifies a layout that was entered after the last step, which no vote has verified.
+        """
         if self.migration.is_pending:
             self.state.check_arrived(self.member.step, self._await_layout(self.shards, self.migration))
         self.shards.pool.finish()
@@ -439,7 +450,10 @@ def bucket_group(number: int) -> str:
 
 
 def resume(engine: LayersEngine, restored: Restored) -> None:
-    """All members have what they need: start to compute in the new layout."""
+    """Switch to the restored layout and set the remaining tasks, once all members have what they need.
+
+    If the restored step was not yet committed on this worker, its commit is recorded first.
+    """
     if engine.state.has_layout and restored.version == engine.member.step + 1:
         record_commit(engine.member, engine.closing_step.result(restored.version, restored.digest))
     engine.state.enter(restored.shards, restored.migration, restored.digest, restored.weight_digests, restored.source)

@@ -86,7 +86,7 @@ class Evaluation:
         self._unconfirmed: deque[tuple[int, list[PendingMessage]]] = deque()  # with the tick of their receiver
 
     def run_if_due(self) -> bool:
-        """Evaluate the last committed step; returns whether that was due and not yet done. Collective."""
+        """Evaluate the last committed step if that is due and not yet done, and return whether it was. Collective."""
         member = self._member
         if not is_due(member.config, member.step):
             return False
@@ -116,7 +116,10 @@ class Evaluation:
         )
 
     def _evaluate(self, dataset: Dataset) -> Sums | None:
-        """Return the sums of a set; None if a worker must leave, whose time is needed to hand its state over."""
+        """Evaluate a data set, and return its sums.
+
+        Returns None if a worker must leave, as its remaining time is needed to hand its state over.
+        """
         member = self._member
         training = member.config.training
         source = MicroBatches(training, dataset)
@@ -147,6 +150,7 @@ class Evaluation:
 
     @torch.no_grad()
     def _compute_leg(self, task: Task, number: int, source: MicroBatches, ids: SampleIds, row: torch.Tensor) -> None:
+        """Compute one leg of a task, and send its output on; the last leg writes the micro-batch's sums into `row`."""
         member = self._member
         stage = self._engine.stage
         leg = task.legs[number]

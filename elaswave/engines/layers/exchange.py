@@ -1,4 +1,4 @@
-"""The process groups of a job of layers, and what travels between single devices: activations, and updates."""
+"""The process groups of a job of layers, and the exchange of activations and updates between single devices."""
 
 from functools import partial
 from typing import TYPE_CHECKING
@@ -15,7 +15,10 @@ if TYPE_CHECKING:
 
 
 def carried_groups(engine: "LayersEngine") -> list[Group]:
-    """Those that need a process group: of each bucket, and of all members if tensors travel between single devices."""
+    """Return the groups that need a process group of the collective backend.
+
+    These are the group of each bucket, and that of all members if tensors travel between single devices.
+    """
     groups = [group for *_, group in engine.buckets()]
     return [*groups, engine.member.world()] if _sends_updates(engine) or _sends_activations(engine) else groups
 
@@ -25,12 +28,12 @@ def _sends_updates(engine: "LayersEngine") -> bool:
 
 
 def _sends_activations(engine: "LayersEngine") -> bool:
-    """Whether any member does so, from a device."""
+    """Return whether any member sends activations from a device to another stage."""
     return engine.stage.device != CPU and engine.plan.has_transfers
 
 
 def partners_in(engine: "LayersEngine", group: Group) -> list[int]:
-    """The members of a group with which this one exchanges activations or updates, in either direction."""
+    """Return the members of a group with which this one exchanges activations or updates, in either direction."""
     if group.members != engine.member.world().members:
         return []
     pairs = engine.plan.routes()
@@ -40,7 +43,7 @@ def partners_in(engine: "LayersEngine", group: Group) -> list[int]:
 
 
 def choose_transport(engine: "LayersEngine") -> bool:
-    """Before an attempt, all members switch to NCCL if it has formed; returns whether activations need the host.
+    """Switch to NCCL before an attempt if it has formed, and return whether activations must go through the host.
 
     Collective. After a recovery NCCL only begins to form, so the rest of a step needs no routes that the plan lacks.
     """
@@ -57,7 +60,7 @@ def _device_group(engine: "LayersEngine") -> Group | TorchGroup | None:
 
 
 def device_messages(engine: "LayersEngine", agenda: "Agenda") -> DeviceMessages | None:
-    """None if the links carry the activations."""
+    """Return the sender and receiver of activations between devices; None if the built-in transport carries them."""
     if not _sends_activations(engine) or (device_group := _device_group(engine)) is None:
         return None
     world = engine.member.world()
@@ -68,7 +71,7 @@ def device_messages(engine: "LayersEngine", agenda: "Agenda") -> DeviceMessages 
 
 
 class UpdateExchange:
-    """Carries updates to the holders of copies by NCCL, and over the links while that forms."""
+    """Carries updates to the holders of snapshots by NCCL, and over the built-in transport while NCCL forms."""
 
     def __init__(self, engine: "LayersEngine") -> None:
         self._engine = engine

@@ -1,4 +1,4 @@
-"""After the update, every member gets the new weights of its layers from the shards of those that share them."""
+"""Gathers the new weights of a member's layers after the update, from the shards of all that hold these layers."""
 
 from collections.abc import Container
 from functools import partial
@@ -80,7 +80,10 @@ def _gather_buckets(
 def _gather_on_host(
     engine: "LayersEngine", state: ShardSlot, version: int, bucket: tuple[int, BucketKey], carrier: Carrying
 ) -> None:
-    """Gather a bucket in host memory; for a device in blocks, whose units it gets while later ones are gathered."""
+    """Gather a bucket's weights in host memory.
+
+    With a device this is done in blocks, and the device gets finished units while later blocks are gathered.
+    """
     shards = engine.shards
     stage = engine.stage
     number, key = bucket

@@ -1,4 +1,4 @@
-"""The clock of a worker's device.
+"""Chooses and sets the clock frequency of a worker's device.
 
 All members choose the same clocks, with every plan, and report the applied ones with the next commit. If some device
 applied another one, all choose again, until all match.
@@ -36,7 +36,10 @@ NOT_YET = 0  # reported in place of a clock by a member that has not applied the
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerLocation:
-    """Where a worker runs: `gpus` as CUDA_VISIBLE_DEVICES names them, and the UUID of the one that it computes on."""
+    """The rank, cores and GPUs with which a worker runs.
+
+    `gpus` are as CUDA_VISIBLE_DEVICES names them; `gpu` is the UUID of the one that the worker computes on.
+    """
 
     rank: int
     local_rank: int
@@ -58,6 +61,7 @@ def location_of(rank: int, device: torch.device) -> WorkerLocation:
 
 
 def device_of(backend: DvfsBackend, location: WorkerLocation) -> int:
+    """Return the back end's index for a worker's device: a core, NVML's index of a GPU, or else the rank."""
     match backend:
         case DvfsBackend.CPUFREQ:
             return _core_of(location)
@@ -116,7 +120,7 @@ class Governor:
             os.sched_setaffinity(0, {self._device})
 
     def offer(self) -> list[int]:
-        """The nominal clock and those that can be set, for all members to know; [] if none is set here."""
+        """Return the nominal clock and then those that can be set, for all members to know; [] if none is set here."""
         return self._offer
 
     def set_offers(self, offers: Sequence[Sequence[int]]) -> None:
@@ -137,11 +141,14 @@ class Governor:
         self._start(lambda: clocks_of(plan, costs, config.parallelism, config.dvfs, offer, None, slowdowns))
 
     def applied_mhz(self) -> int:
-        """The clock that this worker's device has applied after the last choice, to report to all; or `NOT_YET`."""
+        """Return the clock that this worker's device applied after the last choice, to report to all; or `NOT_YET`."""
         return self._request.result()[1] if self._request is not None and self._request.done() else NOT_YET
 
     def compare_applied(self, applied: Sequence[int], step: int) -> None:
-        """All members have reported their clocks: finish, or choose again. Every member comes to the same decision."""
+        """Compare the clocks that all members have applied with the requested ones, and choose again if they differ.
+
+        Every member comes to the same decision.
+        """
         if self.is_settled or self._request is None or NOT_YET in applied:
             return
         self.chosen, self._mhz = self._request.result()

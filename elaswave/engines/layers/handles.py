@@ -1,4 +1,4 @@
-"""What a script with pipeline parallelism holds: the model, its sharded optimizer, and attempts at steps."""
+"""The objects that a script with pipeline parallelism holds: the model, its optimizer, and attempts at steps."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
@@ -48,10 +48,10 @@ from elaswave.state.zero.schema import (
 
 
 class ModelHandle:
-    """What `job.pipeline` returns. It can be evaluated, saved and inspected like a module, without effect on training.
+    """The model that `job.pipeline` returns.
 
-    That needs all weights in float32. With several stages or bfloat16, a worker has them after the loop, and after
-    `collect` until the next step.
+    It can be evaluated, saved and inspected like a module, without effect on training. That needs all weights in
+    float32. With several stages or bfloat16, a worker has them after the loop, and after `collect` until the next step.
 
     Attributes:
         hands_back: whether every worker gets all weights at the end of the loop.
@@ -77,7 +77,7 @@ class ModelHandle:
         loss: LossSum | None = None,
         collate: Collate | None = None,
     ) -> None:
-        """See `Job.pipeline`."""
+        """Build the stage for a model and its data set; `Job.pipeline` describes the arguments."""
         member = engine.member
         training = engine.member.config.training
         if member.stay is not None:
@@ -133,6 +133,7 @@ class ModelHandle:
         return sum(self.losses.values())
 
     def _check_weights(self) -> None:
+        """Raise ConfigError if the script has changed weights or `requires_grad`; rebind parameters that have moved."""
         stage = self.stage
         engine = self._engine
         member = engine.member
@@ -155,7 +156,7 @@ class ModelHandle:
             stage.mirror.note_versions()
 
     def _has_committed_weights(self) -> bool:
-        """Whether the weights are known to be those of the last commit; without their digests, they are not."""
+        """Return whether the weights are known to be those of the last commit; False without their digests."""
         member = self._engine.member
         expected = self._engine.state.weight_digests
         if not expected:
@@ -172,7 +173,7 @@ class ModelHandle:
                 self.stage.hand_back(self._value_lookup())
 
     def dismiss(self) -> None:
-        """The job ended before this worker could take part: access to its weights raises an error that says so."""
+        """Make access to the weights raise an error that says that the job ended before this worker could take part."""
         self._is_dismissed = True
         self.stage.mirror.dismiss()
 
@@ -200,7 +201,7 @@ class ModelHandle:
         self.stage.mirror.fill(self._value_lookup())
 
     def _value_lookup(self) -> Callable[[int], torch.Tensor]:
-        """Index of a parameter in the table -> its value after the last step."""
+        """Return a function from a parameter's index in the table to its value after the last step."""
         if self._is_dismissed:
             raise Dismissed(TOO_LATE)
         stage = self.stage
@@ -217,7 +218,7 @@ class ModelHandle:
         return lambda index: flat[parameters[index].start : parameters[index].stop].view(parameters[index].shape)
 
     def state_dict(self) -> dict[str, torch.Tensor]:
-        """Copies of all weights, and of the buffers of listed modules, by their names in checkpoints."""
+        """Return copies of all weights, and of the buffers of listed modules, by their names in checkpoints."""
         layers = self.stage.layers
         value_of = self._value_lookup()
         weights = {parameter.name: value_of(index).clone() for index, parameter in enumerate(layers.table.parameters)}
@@ -231,7 +232,7 @@ class ModelHandle:
         self.stage.layers.load(state, strict=strict)
 
     def named_parameters(self) -> Iterator[tuple[str, nn.Parameter]]:
-        """Every weight once, by its name in checkpoints; read-only."""
+        """Return an iterator over every weight once, with its name in checkpoints. The weights are read-only."""
         replica = self._bound_replica()
         table = self.stage.layers.table
         return ((parameter.name, replica.parameters[index]) for index, parameter in enumerate(table.parameters))
@@ -240,7 +241,7 @@ class ModelHandle:
         return (parameter for _, parameter in self.named_parameters())
 
     def __call__(self, x: Any) -> Any:
-        """Evaluate: input of the first layer -> output of the last. Dropout is always off."""
+        """Evaluate the model on an input of its first layer, and return the last layer's output. Dropout is off."""
         return self._bound_replica()(x)
 
     def _bound_replica(self) -> Replica:
@@ -251,7 +252,7 @@ class ModelHandle:
         return self._replica
 
     def train(self, mode: bool = True) -> Self:
-        """Does nothing, for scripts that call it: steps always train, and calls always evaluate."""
+        """Do nothing, for scripts that call this method: steps always train, and calls always evaluate."""
         return self
 
     def eval(self) -> Self:
@@ -263,7 +264,7 @@ COMPARED_STEPS = (1, 2, 3, 5, 10, 20, 50)
 
 
 class OptimizerHandle:
-    """What `job.shard` returns.
+    """The sharded optimizer that `job.shard` returns.
 
     Example:
         for attempt in job.attempts():
@@ -282,7 +283,7 @@ class OptimizerHandle:
         groups: ChooseOptions | None = None,
         schedule: Schedule | None = None,
     ) -> None:
-        """See `Job.shard`."""
+        """Derive the update rule from an optimizer and its schedule; `Job.shard` describes the arguments."""
         self._engine = engine
         table = model.stage.layers.table
         config = engine.member.config
@@ -319,6 +320,7 @@ class OptimizerHandle:
         state_schema: Schema,
         schedule: Callable[[torch.optim.Optimizer], object] | None,
     ) -> Callable[[int], Options]:
+        """Return a function from a step to the options of the optimizer's groups in that step."""
         if schedule is None:
             options = options_of(tiny_optimizer(make, groups), state_schema.group_scalars)
             return lambda step: options
@@ -334,7 +336,7 @@ class OptimizerHandle:
         return tuple(float(options.get("lr", 0.0)) for options in self.rule.options(step))
 
     def settings(self) -> dict[str, str]:
-        """Everything of the optimizer that decides the bits of a run, by dotted key; compared between members."""
+        """Return all settings of the optimizer that decide the bits of a run, by dotted key; members compare them."""
         return dict(self._settings)
 
     def _describe_settings(self) -> dict[str, str]:
@@ -353,7 +355,7 @@ class OptimizerHandle:
         return texts
 
     def lr(self, step: int) -> float:
-        """The learning rate of the first parameter group in this step."""
+        """Return the learning rate of the first parameter group in this step."""
         return self.rates(step)[0]
 
     def step(self) -> None:
@@ -369,7 +371,10 @@ class OptimizerHandle:
 
 
 def groups_of_optimizer(optimizer: torch.optim.Optimizer, model: ModelHandle) -> Groups:
-    """The groups of an optimizer made for parameters of the model; raises ConfigError if it has others."""
+    """Return the parameter groups of an optimizer that was made for the model's parameters.
+
+    Raises ConfigError if the optimizer has other parameters.
+    """
     layers = model.stage.layers
     table = model.stage.layers.table
     index_of: dict[int, int] = {}

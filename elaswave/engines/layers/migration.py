@@ -1,4 +1,4 @@
-"""State travels in the background, as it is needed when the step is reduced and updated, not before.
+"""Moves state into a new layout in the background, as it isn't needed until the step is reduced and updated.
 
 ElasWave, https://arxiv.org/abs/2510.00606, "non-blocking migration": weights come first and are waited for; master
 weights and optimizer state are sent while the interrupted step is computed.
@@ -30,6 +30,8 @@ NICENESS = 5  # added to the worker's niceness for this thread, so that training
 
 
 def make_thread() -> ThreadPoolExecutor:
+    """Return an executor with one background thread of lowered priority."""
+
     def lower_priority() -> None:
         os.setpriority(os.PRIO_PROCESS, 0, os.getpriority(os.PRIO_PROCESS, 0) + NICENESS)
 
@@ -74,7 +76,7 @@ class TaskQueue:
 
 
 class Migration:
-    """One worker's part of a transfer.
+    """One worker's part in the transfer of the state into a new layout.
 
     A background thread copies state on this worker and touches new memory; the main thread handles all messages.
 
@@ -147,6 +149,7 @@ class Migration:
             self._to_copy = self._shard_remap.local_copies()
 
     def _advance(self) -> bool:
+        """Start the work that can start, without waiting, and return whether the own shard is filled."""
         self._start_tasks()
         if self._shard_remap is None:
             return True
@@ -181,7 +184,7 @@ class Migration:
         self.waited_s += SYSTEM.monotonic() - start
 
     def abandon(self) -> None:
-        """Give up after a member was lost. No background work writes any more when this returns."""
+        """Abandon the transfer after a member has failed. No background work writes any more when this returns."""
         self._tasks.drop()
         self._prefault_queue.drop()
 
@@ -216,6 +219,7 @@ class Migration:
         self.digest = self._new_shards.digest(self._new_shards.index, self._version)
 
     def _complete(self) -> None:
+        """End the transfer of the own shard, and start to send its snapshots to holders that lack them."""
         if self._shard_remap is None:
             self.digest = self._new_shards.digest(self._new_shards.index, self._version)
         # The transfer and its finished tasks would keep the old layout in memory until the next recovery.

@@ -1,4 +1,4 @@
-"""What the planner needs beside the model: measured times per layer, and slow members."""
+"""Gives the planner its measurements: the time that each layer takes, and which members are slow."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -60,7 +60,7 @@ class Pacing(Speeds):
     # -- reports -----------------------------------------------------------------------------------------------
 
     def report(self, member: Member, step: int) -> list[int]:
-        """This worker's report for the commit of a step; empty in most steps."""
+        """Return this worker's measured times for the commit of a step; empty in most steps."""
         self.stage.meter.commit()
         if not self.due(step):
             return []
@@ -71,6 +71,7 @@ class Pacing(Speeds):
         return [*spares_report(member, step), *self.stage.meter.report_messages(), *layers]
 
     def learn(self, member: Member, step: int, rows: Sequence[Sequence[int]]) -> None:
+        """Announce a new plan, and add the members' reports from a step's commit, if any, to the agreed costs."""
         self._news.note_step(member, step, self.present_plan)
         self.standby = None
         if not rows or not rows[0]:
@@ -102,10 +103,11 @@ class Pacing(Speeds):
         return replace(stage.layers.profile(), message=message_cost(self.agreed), limit_gib=limit)
 
     def version(self) -> list[int]:
-        """See `Speeds.version`; with this worker's device memory."""
+        """Return the version of the cost model as `Speeds.version` does, followed by the device memory known here."""
         return [*super().version(), self._memory]
 
     def share_newest(self, member: Member, rows: Sequence[Sequence[int]]) -> bool:
+        """Give all members the newest cost model and the smallest device memory; return whether the plan is invalid."""
         before = self.agreed
         memories = {memory for *_, memory in rows}
         self._memory = min(memories)
@@ -115,7 +117,10 @@ class Pacing(Speeds):
         return changed
 
     def better_plan(self, member: Member) -> Plan | None:
-        """A better plan, after a member became slow or ceased to be; the same on all members. None: not worth it."""
+        """Return a faster plan after a member became slow or ceased to be; None if a change is not worth it.
+
+        All members get the same result.
+        """
         if member.view is None or self._agreed is None or not have_slowdowns_changed(self.agreed):
             return None
         if self._config.planner.policy is not PolicyName.ELASWAVE:
@@ -138,7 +143,7 @@ class Pacing(Speeds):
         return better
 
     def worker_to_relieve(self, member: Member) -> str | None:
-        """The worker id of the slow member that a spare replaces now, if any; the same on every member."""
+        """Return the worker id of the straggler that a standby replaces now, if any; the same on every member."""
         config = self._config
         costs = self.costs
         view = member.view
@@ -153,7 +158,7 @@ class Pacing(Speeds):
         return self.worker_to_swap(member, lambda slow: step_time(plan, config.parallelism, costs, slow), best)
 
     def speeds(self, plan: Plan) -> list[float] | None:
-        """Relative speed of each member of a plan; None while no member is slow."""
+        """Return the relative speed of each member of a plan; None while no member is slow."""
         slow: Mapping[str, float] = self.agreed.slowdowns if self._agreed is not None else {}
         if not slow.keys() & set(plan.worker_ids):
             return None
@@ -162,7 +167,10 @@ class Pacing(Speeds):
     # -- clocks ------------------------------------------------------------------------------------------------
 
     def plan_clocks(self, plan: Plan, member: int) -> None:
-        """Have clocks chosen for a plan once this worker, its `member`, computes again, as choosing takes time."""
+        """Note that clocks must be chosen for a plan in which this worker is `member`.
+
+        Choosing takes time, so `choose_clocks` does it once this worker computes again.
+        """
         self._plan_without_clocks = plan, member
 
     def choose_clocks(self) -> None:
@@ -177,6 +185,7 @@ class Pacing(Speeds):
 def _report_speed_change(
     member: Member, present: Plan, worker_id: str, slowdown: float | None, new_plan: Plan | None
 ) -> None:
+    """Emit the event that a worker became slow or ceased to be, with the effect on its share of the work."""
     assert member.view is not None
     rank = member.view.rank_of(worker_id)
     if rank is None:

@@ -21,6 +21,7 @@ class PlanNews:
         self._has_changed_in_view = False
 
     def note_step(self, member: Member, step: int, plan: Plan) -> None:
+        """Announce the plan if this is its first step; repeat the event of a plan that changed within its view."""
         if plan is not self._plan:
             self._announce(member, step, plan)
         elif self._has_changed_in_view and step % REPEAT_STEPS == 0 and member.index == 0:

@@ -39,7 +39,7 @@ PROBE_TOLERANCE = 1e-4
 
 
 def is_of_transformers(model: object) -> bool:
-    """Whether it is a model of transformers or PEFT that lists no layers itself."""
+    """Return whether a model is one of transformers or PEFT that lists no layers itself."""
     if hasattr(type(model), "layers"):
         return False
     return _is_instance(model, "transformers", "PreTrainedModel") or _is_instance(model, "peft", "PeftModel")
@@ -88,7 +88,7 @@ class LoadedLM:
         return self._layers
 
     def description(self) -> dict[str, Any]:
-        """What `elaswave export` needs to build the model again, as JSON values."""
+        """Return what `elaswave export` needs to build the model again, as JSON values."""
         model = self._model
         description = {
             "source": model.name_or_path,
@@ -107,6 +107,7 @@ class LoadedLM:
 
     @torch.no_grad()
     def _computes(self, probe: Mapping[str, torch.Tensor], logits: torch.Tensor, loss: torch.Tensor | None) -> bool:
+        """Return whether the layers compute these logits for the probe, and this loss if one is given."""
         output: Any = probe
         try:
             for layer in self._layers:
@@ -131,7 +132,10 @@ def _evaluate(model: Any, batch: Mapping[str, torch.Tensor]) -> Any:
 
 
 def token_collator(dataset: object, collate: Collate | None) -> Collate | None:
-    """Collates samples in the form of transformers, by `collate`, the data set's own method, or by padding."""
+    """Return a function that turns samples in the form of transformers into inputs and targets.
+
+    It collates by `collate`, by the data set's own method, or by padding. Returns None for plain rows of tokens.
+    """
     if collate is None and hasattr(dataset, "sample"):  # rows of tokens, as a config names them
         return None
     return partial(_inputs_and_targets, collate or getattr(dataset, "collate", _pad))
@@ -152,12 +156,15 @@ def _inputs_and_targets(collate: Collate, samples: list[Any]) -> Any:
 
 
 def _shifted(labels: torch.Tensor) -> torch.Tensor:
-    """The target of each position is the label of the next one."""
+    """Return the targets for some labels: the target of each position is the label of the next one."""
     return functional.pad(labels[:, 1:], (0, 1), value=IGNORED_LABEL)
 
 
 def _pad(samples: Sequence[Any]) -> Any:
-    """Pad on the right. Packed samples get no mask, as transformers would then ignore where their documents begin."""
+    """Collate samples by padding them on the right.
+
+    Packed samples get no mask, as transformers would then ignore where their documents begin.
+    """
     if not isinstance(samples[0], Mapping):
         return default_collate(list(samples))
     _check_keys(samples[0])

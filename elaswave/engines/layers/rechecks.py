@@ -38,6 +38,8 @@ NEWCOMER = -1  # in place of the version of the rulings, in a worker that has no
 
 
 class AllMembers:
+    """All members of the job, in the form in which the `Referee` needs its workers."""
+
     def __init__(self, member: Member) -> None:
         self._member = member
 
@@ -54,8 +56,10 @@ class AllMembers:
 
 
 class LayersRechecks:
-    """Attributes:
-    num_compared: micro-batches that were compared before the present step.
+    """Checks a job of layers for wrong results, by computing micro-batches again and comparing sums and snapshots.
+
+    Attributes:
+        num_compared: micro-batches that were compared before the present step.
     """
 
     def __init__(self, engine: "LayersEngine") -> None:
@@ -71,7 +75,10 @@ class LayersRechecks:
 
     @cached_property
     def is_on(self) -> bool:
-        """It stays on when a ruling stops the checks, so that new workers learn of that."""
+        """Whether this job takes part in the checks.
+
+        It stays true when a ruling stops the checks, so that new workers learn of that ruling.
+        """
         return self._member.is_exact and self.referee.checks_newcomers
 
     def note_commit(self, digest: int) -> None:
@@ -84,16 +91,19 @@ class LayersRechecks:
     # -- a recovery --------------------------------------------------------------------------------------------
 
     def standing(self) -> list[Any]:
-        """It travels with the survey, so that a loss costs no further message."""
+        """Return the rulings that this worker knows, with their version.
+
+        They travel with the survey, so that a failure costs no further message.
+        """
         return [self._version, self.referee.rulings_so_far()]
 
     def note_standings(self, standings: Sequence[Any]) -> None:
         self._standings = standings
 
     def after_recovery(self, digest: int) -> None:
-        """All learn the newest rulings. Members may keep sums of the open step, so it isn't checked.
+        """Give all members the newest rulings after a recovery; `digest` is that of the restored state.
 
-        `digest`: of the restored state.
+        Members may keep sums of the open step, so that step isn't checked.
         """
         self._last_digest = None
         self._audits_sums = False
@@ -118,7 +128,10 @@ class LayersRechecks:
     # -- batches -----------------------------------------------------------------------------------------------
 
     def before_step(self) -> None:
-        """Leaves the sums empty; raises as `Referee.enforce` does."""
+        """Run the checks that are due before a step, and decide whether its reduction is audited.
+
+        The gradient sums are left empty. Raises as `Referee.enforce` does.
+        """
         digest = self._last_digest
         self._last_digest = None
         if digest is None or not self.is_on:
@@ -135,6 +148,7 @@ class LayersRechecks:
             self.referee.enforce(self._members, ruling)
 
     def _check_batch(self) -> Ruling | None:
+        """Have several teams compute the same micro-batch if this step is drawn; return any ruling on a difference."""
         member = self._member
         referee = self.referee
         seed = member.config.training.seed
@@ -162,6 +176,7 @@ class LayersRechecks:
         return None if finding is None else referee.rule_on(self._members, finding, chance, steps_repeat=True)
 
     def _hold_inquiry(self, tasks: Sequence[Task], earlier_rounds: Sequence[Sequence[int]]) -> Finding | None:
+        """Compute the tasks three more times, the last with a log of operations, and return the referee's finding."""
         log = OperationLog()
         rounds = [self._compute(tasks), self._compute(tasks), self._compute(tasks, log)]
         evidence = None
@@ -173,7 +188,10 @@ class LayersRechecks:
         return self.referee.hold_inquiry(self._members, tasks[0].micro_batch, evidence, needs_proof=is_shared)
 
     def _task_of_each_team(self) -> list[Task]:
-        """Tasks that share no member; each step begins with another one, so that every member has its turn."""
+        """Return tasks that share no member.
+
+        Each step begins the choice with another task, so that every member has its turn.
+        """
         tasks = self._engine.plan.tasks
         first = self._member.step % len(tasks)
         chosen = list[Task]()
@@ -190,13 +208,14 @@ class LayersRechecks:
         return next((team for team, task in enumerate(tasks) if any(leg.member == index for leg in task.legs)), None)
 
     def _compute(self, tasks: Sequence[Task], log: OperationLog | None = None) -> list[int]:
-        """Each team computes its task; returns the digest of each team's gradients."""
+        """Have each team compute its task, and return the digest of each team's gradients."""
         team = self._own_team(tasks)
         own_digest = 0 if team is None else self._compute_own_legs(tasks[team], log)
         rows = gather_json(self._member.world(), [team, own_digest])
         return [combine(digest for of, digest in rows if of == team) for team in range(len(tasks))]
 
     def _compute_own_legs(self, task: Task, log: OperationLog | None) -> int:
+        """Compute this worker's legs of a task, return the digest of their gradients, and clear the sums again."""
         engine = self._engine
         member = self._member
         stage = engine.stage
@@ -217,19 +236,28 @@ class LayersRechecks:
 
     @contextmanager
     def _unrecorded_part(self, part: StepPart, **_: Any) -> Iterator[None]:
-        """The node hears of progress; but a check is no part of the step that is timed, traced and hit by faults."""
+        """Report progress to the node, without marking a part of the step.
+
+        A check is not timed, traced or hit by injected faults.
+        """
         self._member.liveness.note_point(self._member.step, part)
         yield
 
     # -- sums --------------------------------------------------------------------------------------------------
 
     def new_audit(self) -> SumAudit | None:
-        """For a reduction of the present step, if that is audited; its workers are all members."""
+        """Return a new audit for a reduction of the present step, or None if the step isn't audited.
+
+        The audit's workers are all members.
+        """
         is_audited = self._audits_sums and self.referee.share > 0
         return SumAudit(self._member.size, self._member.mesh.read) if is_audited else None
 
     def rejects_sums(self, audit: SumAudit | None) -> bool:
-        """Whether the reduction must be done again; raises as `Referee.enforce` does."""
+        """Compare the audits of all members, and return whether the reduction must be done again.
+
+        Raises as `Referee.enforce` does.
+        """
         if audit is None:
             return False
         finding = self.referee.compare_sums(self._members, audit.digests())
@@ -241,7 +269,9 @@ class LayersRechecks:
     # -- weights -----------------------------------------------------------------------------------------------
 
     def review_copies(self) -> None:
-        """Some copies differ from what their owners have announced; raises as `Referee.enforce` does.
+        """Find out whether a shard's owner computed a wrong step, as some snapshots differ from the announced digests.
+
+        Raises as `Referee.enforce` does.
 
         If an owner is outvoted and leaves, the recovery that follows takes the state of its holders for the right one.
         """

@@ -21,7 +21,7 @@ NAMED_MAX = 3  # parameters that an event names
 
 
 def encode_fit(engine: "LayersEngine") -> Sequence[int] | np.ndarray:
-    """How this member's gradients fit their scales, for the vote."""
+    """Encode for the vote how this member's gradients fit their scales."""
     config = engine.member.config
     if config.training.numerics is Numerics.FAST:
         return ()
@@ -77,11 +77,12 @@ def _report_rescaling(engine: "LayersEngine", new_scales: scales.Scales, tops: S
 
 
 def common_exponent(engine: "LayersEngine") -> int:
+    """Return the lowest exponent among the scales of all parameters in the open step."""
     return engine.open_step.scales.common(_num_parameters(engine), squared=_sums_squares(engine))
 
 
 def scales_in_shard(engine: "LayersEngine") -> list[tuple[int, int, int]]:
-    """(start, stop, exponent) for all elements of this member's shard; empty if all scales are 1."""
+    """Return (start, stop, exponent) for all elements of this member's shard; empty if all scales are 1."""
     exponents = _exponents(engine)
     if not exponents:
         return []

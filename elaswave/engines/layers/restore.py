@@ -54,7 +54,7 @@ if TYPE_CHECKING:
 
 
 def find_checkpoint(engine: "LayersEngine") -> Path | None:
-    """The checkpoint that the job starts from, if any; all members call this together and get the same one."""
+    """Return the checkpoint that the job starts from, if any. Collective: all members get the same one."""
     wanted = engine.member.restart.checkpoint or engine.member.config.checkpoint.resume
     if not wanted:
         if engine.member.index == 0:
@@ -78,7 +78,10 @@ def find_checkpoint(engine: "LayersEngine") -> Path | None:
 
 
 def load_checkpoint(engine: "LayersEngine", shards: LocalShards, folder: Path) -> tuple[int, int | None]:
-    """Fill this worker's new shard from a checkpoint, also a universal one of DeepSpeed; returns step and digest."""
+    """Fill this worker's new shard from a checkpoint, and return the checkpoint's step and digest.
+
+    The checkpoint may also be a universal one of DeepSpeed, for which the digest is None.
+    """
     from elaswave.state.checkpoint import export
     from elaswave.state.checkpoint.tensors import pieces, read_into, read_table
 
@@ -104,6 +107,7 @@ def load_checkpoint(engine: "LayersEngine", shards: LocalShards, folder: Path) -
 
 
 def _load_universal(engine: "LayersEngine", shards: LocalShards, folder: Path) -> int:
+    """Fill this worker's new shard from a universal checkpoint of DeepSpeed, and return its step."""
     from elaswave.state.checkpoint import export
     from elaswave.state.checkpoint.tensors import pieces
 
@@ -127,7 +131,7 @@ def _load_universal(engine: "LayersEngine", shards: LocalShards, folder: Path) -
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Origin:
-    """Where the state of a step (`version`) is restored from.
+    """The place from which the state of a step (`version`) is restored.
 
     Attributes:
         holders, servers: per shard, the workers that have it, owners first; and the one that reports its digest.
@@ -153,7 +157,9 @@ class Origin:
 
 
 def choose_origin(engine: "LayersEngine", new_number: int, is_intact: bool) -> tuple[Survey, Origin, tuple[int, ...]]:
-    """What to restore, and per unit the digest that its weights must have; damaged shards are found and left out.
+    """Choose the state to restore, leaving out shards that are found damaged.
+
+    Returns the survey, the origin, and per unit the digest that its weights must have.
 
     When all is intact nothing is digested: the digests announced at the last commit are trusted. Raises CorruptState if
     the state differs from its announced digest, and no single part is known to be wrong.
@@ -190,7 +196,10 @@ def choose_origin(engine: "LayersEngine", new_number: int, is_intact: bool) -> t
 
 
 def _origin_of_new_job(engine: "LayersEngine", number: int, lost: LostState, survey: Survey) -> Origin:
-    """No member has any state: take the initial weights or the checkpoint, unless the job has committed a step."""
+    """Fill new shards from the initial weights or a checkpoint, as the members have no complete state.
+
+    Raises Unrecoverable instead if the job has committed a step.
+    """
     if lost.layout_epoch is not None and engine.member.has_committed_step:
         with contextlib.suppress(PeerLost):  # no member exits before all have come to the same conclusion
             engine.member.world().barrier()
@@ -236,7 +245,7 @@ def _origin_of_new_job(engine: "LayersEngine", number: int, lost: LostState, sur
 
 
 def _initial_shard(layers: Layers, group: Group, ranges: Sequence[Range]) -> torch.Tensor:
-    """Initial values of this worker's shard, float32; layers are built one at a time."""
+    """Return the initial values of this worker's shard in float32, building one layer at a time."""
     pieces = list[torch.Tensor]()
     impressions = list[int]()
     for unit, (start, stop) in enumerate(layers.table.unit_bounds):
@@ -249,6 +258,7 @@ def _initial_shard(layers: Layers, group: Group, ranges: Sequence[Range]) -> tor
 
 
 def _origin_in_members(engine: "LayersEngine", decision: RestorePlan, survey: Survey) -> Origin:
+    """Describe the chosen state that the members hold, with the shards and snapshots that this worker has of it."""
     kept = engine.state.kept_shards()
     source = next((shards for shards in kept if shards.layout_number == decision.layout_epoch), None)
     parts: dict[int, Part] = {}
@@ -274,7 +284,10 @@ def _origin_in_members(engine: "LayersEngine", decision: RestorePlan, survey: Su
 
 
 def _served_digests(stage: Stage, worker_id: str, origin: Origin) -> list[int]:
-    """Digests of the shards that this worker serves, whose sum over all servers is the digest of the whole state."""
+    """Return the digest of the shards that this worker serves, followed by that of their weights in each unit.
+
+    Their sum over all servers is the digest of the whole state.
+    """
     bounds = stage.layers.table.unit_bounds
     dtype = stage.weights.dtype
     part_digests = [
@@ -296,11 +309,12 @@ SUMS_TAG = 0x5A04
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Restored:
-    """Result of phase RESTORE: the new layout, what a migration brings there, and what is left of the step after that.
+    """The result of phase RESTORE: the new layout, the migration that fills it, and the remaining work of the step.
 
     Attributes:
         source: this worker's part of the layout that the state comes from, if it has one.
-        commits_step: a loss interrupted the restored step after its vote, and this recovery commits it on some member.
+        commits_step: a failure interrupted the restored step after its vote, and this recovery commits it on some
+            member.
         is_intact: members need not wait for each other, as all come to the same result.
     """
 
@@ -325,7 +339,10 @@ def _planned_layout(engine: "LayersEngine") -> Layout:
 
 
 def _keeps_layout(engine: "LayersEngine", survey: Survey, origin: Origin) -> bool:
-    """Whether only replacements need state, each that of its predecessor; all members come to the same answer."""
+    """Return whether the layout can stay, as only replacements need state, each that of its predecessor.
+
+    All members come to the same answer.
+    """
     offers = [survey.offers[worker_id] for worker_id in engine.plan.worker_ids]
     holders = engine.plan.holders(engine.member.config.snapshot.copies)
     return (
@@ -336,6 +353,7 @@ def _keeps_layout(engine: "LayersEngine", survey: Survey, origin: Origin) -> boo
 
 
 def _shards_in_kept_layout(engine: "LayersEngine", origin: Origin) -> LocalShards:
+    """Return this worker's shards in a layout that stays: a survivor's own ones, or empty ones to be filled."""
     if origin.source is None or not origin.source.is_proved:
         return _make_empty_shards(engine, origin.layout_number)
     origin.source.resume_at(
@@ -463,6 +481,7 @@ def _make_migration(
     set_aside: Mapping[str, Sequence[int]],
     weight_bytes: int,
 ) -> Migration:
+    """Prepare the transfer of shards into the new layout, and start to send the gradient sums that were set aside."""
     index_of = {worker_id: index for index, worker_id in enumerate(engine.plan.worker_ids)}
     placements = ((shard, index_of[holder]) for shard, holders in enumerate(origin.holders) for holder in holders)
     kept_copies = set(placements if shards.layout_number == origin.layout_number else ())

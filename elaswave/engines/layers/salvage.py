@@ -1,4 +1,4 @@
-"""After a fault, gradients that some member still has are kept; all others are computed again."""
+"""Finds the work that remains after a failure: gradients that a member still has are kept, all others recomputed."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -14,7 +14,7 @@ from elaswave.state.numerics.scales import FIRST, Scales
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ComputedWork:
-    """What one member has computed of the step after its last committed one.
+    """The work that one member has done on the step after its last committed one.
 
     Attributes:
         gradient_spans: by micro-batch, the ranges of layers whose gradients are in its sums.
@@ -29,7 +29,7 @@ class ComputedWork:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Salvage:
-    """What is left to do of the step after the restored version.
+    """The work that remains of the step after the restored version.
 
     Attributes:
         discards_sums: this worker's gradient sums belong to a step that is rolled back or over.

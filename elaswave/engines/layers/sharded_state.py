@@ -43,7 +43,9 @@ def digest_before_and_after(
     dtype: torch.dtype,
     read: Read = fetch_all,
 ) -> tuple[int, ShardDigests]:
-    """The digest of a shard before a step, and its digests after it; on any device, with a single synchronisation.
+    """Return the digest of a shard before a step, and its digests after the step.
+
+    This works on any device, with a single synchronisation.
 
     Args:
         bounds: of all units.
@@ -74,14 +76,14 @@ def digest_part(part: Part, bounds: Sequence[Range], dtype: torch.dtype) -> Shar
 
 
 def _update_of(gradient: torch.Tensor, start: torch.Tensor | None) -> torch.Tensor:
-    """What holders compute the next version from, see `ShardCopy`."""
+    """Return the update from which holders compute the next version of a snapshot; see `ShardCopy`."""
     row = as_float(gradient)
     return row[None] if start is None else torch.stack([row, start.to(row.device)])
 
 
 @dataclass(slots=True, kw_only=True)
 class LocalShards:
-    """A worker's own shard and copies in one layout.
+    """A worker's own shard, and its snapshots (`copies`) of other shards, in one layout.
 
     Attributes:
         index: of the own shard.
@@ -116,7 +118,10 @@ class LocalShards:
         return digest(self.layout.ranges(shard), self.state(shard, version).tensors)
 
     def damaged_copies(self, version: int) -> list[int]:
-        """Shards whose copy here differs from what its owner announced; copies of other versions are not checked."""
+        """Return the shards whose snapshot here differs from the digest that its owner announced.
+
+        Snapshots of other versions are not checked.
+        """
         complete = [shard for shard, copy in self.pool.copies.items() if version in copy.versions]
         return [shard for shard in complete if self._is_damaged(shard, version)]
 
@@ -124,14 +129,14 @@ class LocalShards:
         return version in self.digests and self.digest(shard, version) != self.digests[version][shard]
 
     def is_complete(self, version: int) -> bool:
-        """Whether this worker has a version of its own shard and of all copies, in a layout that is proved."""
+        """Return whether this worker has a version of its own shard and of all its snapshots, in a verified layout."""
         copies = self.pool.copies.values()
         return self.is_proved and version in self.digests and all(version in copy.versions for copy in copies)
 
     def prefault_tasks(self) -> list[Callable[[], object]]:
-        """Functions that touch the memory that the next step fills; call this before copies of this step are made.
+        """Return functions that touch the memory that the next step fills; call this before this step's snapshots.
 
-        They overwrite it, so there are none for a layout that is in use already.
+        The functions overwrite that memory, so there are none for a layout that is in use already.
         """
         if self.is_proved:
             return []
@@ -158,7 +163,7 @@ class LocalShards:
         scalars: Scalars,
         exchange: DeviceExchange | None,
     ) -> tuple[ShardSlot, int, ShardDigests]:
-        """Compute the next version of the own shard, and start to send what holders of copies can compute it from.
+        """Compute the next version of the own shard, and start to send the update to the holders of its snapshots.
 
         Returns the new version, with `scalars` added; the digest of the old version, or 0 if `settings` turn it off;
         and the digests of the new one. From a device without an `exchange`, no update is sent; the new state follows
@@ -187,7 +192,7 @@ class LocalShards:
         return slot, old_digest, new_digests
 
     def renew_copies(self) -> None:
-        """After a commit, bring all copies to the new version, so that the next update can follow."""
+        """Bring all snapshots to the version that was just committed, so that the next update can follow."""
         if self.mode is SnapshotMode.GRADIENT:
             for copy in self.pool.copies.values():
                 copy.advance()
@@ -207,13 +212,14 @@ class LocalShards:
                 copy.catch_up()
 
     def record_digests(self, version: int, digests: Sequence[int]) -> None:
+        """Store the digests of all shards for a version, keeping only the three newest versions."""
         self.digests[version] = tuple(digests)
         for old in sorted(self.digests)[:-3]:
             del self.digests[old]
 
 
 def select_ranges(tensor: torch.Tensor, ranges: Sequence[Range]) -> torch.Tensor:
-    """The elements of a flat tensor in `ranges`, concatenated; a view if they are adjacent."""
+    """Return the elements of a flat tensor in `ranges`, concatenated; a view if there is a single range."""
     pieces = [tensor[start:stop] for start, stop in ranges]
     if len(pieces) == 1:
         return pieces[0]
@@ -225,7 +231,7 @@ GENERATION_BITS = 8  # low bits of a layout's number: how often the layout of on
 
 
 class ShardedState:
-    """This worker's part of the sharded state, in the current layout and the one before.
+    """The part of the sharded state that this worker has, in the current layout and the one before.
 
     Attributes:
         weight_digests: per unit, the digest of its committed weights; empty if unknown.
@@ -258,7 +264,10 @@ class ShardedState:
         return [shards for shards in (self._current, self._previous) if shards is not None]
 
     def next_number(self, epoch: int) -> int:
-        """Number for a new layout, made for the view of an epoch: the same on all members, larger than all before."""
+        """Return the number for a new layout in the view of an epoch.
+
+        It is the same on all members, and larger than all numbers before.
+        """
         before = max((shards.layout_number for shards in self.kept_shards()), default=0)
         return max(epoch << GENERATION_BITS, before + 1)
 
@@ -302,7 +311,7 @@ class ShardedState:
         return self.migration.digest if self.migration.is_pending else 0
 
     def damaged_copies(self, step: int) -> int:
-        """The number of damaged copies here; they are only checked every `snapshot.scrub_steps`."""
+        """Return the number of damaged snapshots here; they are only checked every `snapshot.scrub_steps`."""
         every = self._settings.scrub_steps
         scrubbed = every and step % every == 0 and not self.migration.is_pending
         return len(self.shards.damaged_copies(step)) if scrubbed else 0
@@ -330,6 +339,9 @@ class ShardedState:
         self.migration.is_pending = False
 
     def _damage_error(self, step: int, message: str) -> CorruptState:
-        """The error to raise on every member: `Damaged` leads to another restore, `CorruptState` ends the job."""
+        """Count a damage of a step's state, and return the error to raise on every member.
+
+        `Damaged` leads to another restore; after `DAMAGES_MAX` of them for one step, `CorruptState` ends the job.
+        """
         self._damaged_steps = [*(earlier for earlier in self._damaged_steps if earlier == step), step]
         return (Damaged if len(self._damaged_steps) <= DAMAGES_MAX else CorruptState)(message)

@@ -53,7 +53,7 @@ BLOCK = 1 << 18
 
 
 class LayersStep:
-    """The parts that `core.step` calls one after another, with what each leaves for the next."""
+    """The phases that end a step, which `core.step` calls in order, and the results that each leaves for the next."""
 
     def __init__(self, engine: "LayersEngine") -> None:
         self._engine = engine
@@ -66,6 +66,7 @@ class LayersStep:
         self._speed_reports: list[Sequence[int]] = []
 
     def reduce(self) -> None:
+        """Reduce the gradients and vote on the step, computing it again until the gradients fit their scales."""
         engine = self._engine
         member = engine.member
         step = member.step + 1
@@ -85,6 +86,7 @@ class LayersStep:
         self._gradient = gradient
 
     def update(self) -> None:
+        """Compute the next version of this member's shard, and gather the new weights."""
         engine = self._engine
         member = engine.member
         shards = engine.shards
@@ -107,6 +109,7 @@ class LayersStep:
             gather_weights(engine, state, member.step + 1)
 
     def agree(self) -> StepResult:
+        """Exchange the reports and digests of all members, and commit the step unless a shard was damaged."""
         engine = self._engine
         member = engine.member
         step = member.step + 1
@@ -131,7 +134,7 @@ class LayersStep:
         return self.result(step, engine.state.commit(step, summaries["shards"], summaries["units"]))
 
     def result(self, step: int, digest: int) -> StepResult:
-        """Of the step that the last vote has accepted."""
+        """Return the result of the step that the last vote has accepted."""
         open_step = self._engine.open_step
         assert self._accepted is not None
         return StepResult(
@@ -143,6 +146,7 @@ class LayersStep:
         )
 
     def report(self, result: StepResult) -> None:
+        """Emit the event of the commit, and close the open step."""
         engine = self._engine
         member = engine.member
         pool = engine.shards.pool
@@ -172,6 +176,7 @@ class LayersStep:
         engine.open_step.close()
 
     def secure(self) -> None:
+        """Renew the snapshots, start a checkpoint if one is due, and take in the members' clocks and speeds."""
         engine = self._engine
         member = engine.member
         retain_freed_memory()
@@ -186,13 +191,17 @@ class LayersStep:
 
 
 def _transport_fields(engine: "LayersEngine") -> CommitFields:
-    """A step counts as carried by NCCL only if its activations were, too."""
+    """Return the commit event's fields about the collective backend.
+
+    A step counts as carried by NCCL only if its activations were, too.
+    """
     carrier = engine.member.carrier
     fields = carrier.event_fields()  # in every step, or its staging would count for the next one
     return {} if carrier.used is Collectives.NCCL and engine.open_step.sends_through_host else fields
 
 
 def _reduce_and_vote(engine: "LayersEngine") -> tuple[torch.Tensor, Vote]:
+    """Reduce the gradients and vote; return this member's shard of the summed gradient, and the checked vote."""
     with engine.member.part(StepPart.REDUCE):
         work = partial(_reduce_audited, engine, engine.migration.take_sums())
         groups = carried_groups(engine)
@@ -213,6 +222,7 @@ def _reduce_and_vote(engine: "LayersEngine") -> tuple[torch.Tensor, Vote]:
 
 
 def _norm_and_scale(vote: Vote, clip_norm: float, exponent: int, *, sums_squares: bool) -> tuple[float, float]:
+    """Return the gradient's norm, and the factor that clips the gradient and corrects for the targets that count."""
     norm = norm_from_limbs(vote.limbs, exponent)
     if sums_squares:  # squares of gradients are normalised already, and must not be clipped
         return norm, 1.0
@@ -223,7 +233,10 @@ def _norm_and_scale(vote: Vote, clip_norm: float, exponent: int, *, sums_squares
 def _reduce_audited(
     engine: "LayersEngine", other_sums: torch.Tensor | None, via: Via
 ) -> tuple[torch.Tensor, SumAudit | None]:
-    """Each try has an audit of its own, in the few steps that have any."""
+    """Reduce this member's shard of the gradient, and return it with the audit of the reduction, if any.
+
+    Few steps are audited; in those, each try has an audit of its own.
+    """
     audit = engine.rechecks.new_audit()
     return _reduce_shard(engine, other_sums, via, audit), audit
 
@@ -231,9 +244,10 @@ def _reduce_audited(
 def _reduce_shard(
     engine: "LayersEngine", other_sums: torch.Tensor | None, via: Via, audit: SumAudit | None
 ) -> torch.Tensor:
-    """This member's shard of the summed gradient, flat: float32, or fixed-point sums if it is the only contributor.
+    """Reduce the gradients, and return this member's shard of the sum as a flat tensor.
 
-    `other_sums`: what members have computed for it that no longer hold its layers.
+    The tensor is float32, or holds fixed-point sums if this member is the only contributor. `other_sums` are the sums
+    for this shard from members that no longer hold its layers.
     """
     shards = engine.shards
     gradients = engine.stage.gradients
@@ -305,6 +319,7 @@ def _vote(engine: "LayersEngine", gradient: torch.Tensor) -> Vote:
 
 
 def _fill_in_ballot(engine: "LayersEngine", gradient: torch.Tensor) -> Ballot:
+    """Collect this member's losses, summed layers, squared norm and damage counts for the vote."""
     member = engine.member
     shards = engine.shards
     stage = engine.stage

@@ -83,7 +83,7 @@ def compare_impressions(layers: Layers, group: Group, impressions: Sequence[int]
 
 
 def load_buffers(layers: Layers, group: Group, folder: Path) -> bool:
-    """Read the buffers from the checkpoint that the job starts from; false when it has none."""
+    """Read the buffers from the checkpoint that the job starts from, and return whether it has any."""
     from elaswave.state.checkpoint import export, tensors
 
     buffers = layers.listed.buffers()
@@ -98,6 +98,7 @@ def load_buffers(layers: Layers, group: Group, folder: Path) -> bool:
 
 @torch.no_grad()
 def _broadcast_differing(group: Group, tensors: Sequence[torch.Tensor], source: int) -> None:
+    """Overwrite the tensors that differ between members with those of the member `source`. Collective."""
     if group.size == 1 or not tensors:
         return
     rows = gather_rows(group, [signed(int(digest_of_tensor(tensor), 16)) for tensor in tensors])
@@ -119,7 +120,7 @@ def describe_offer(offer: ShardOffer) -> str:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Survey:
-    """Reports of all members.
+    """The reports of all members on the state that they hold and the work that they have done.
 
     Attributes:
         layouts: by number of a layout that some member holds, its buckets.
@@ -139,7 +140,7 @@ class Survey:
     is_intact: bool
 
     def lags_behind(self, version: int) -> bool:
-        """Whether a member that has state, unlike a newcomer, has not committed this step."""
+        """Return whether some member that has state, unlike a newcomer, has not committed this step."""
         return any(
             offers and work.step < version
             for offers, work in zip(self.offers.values(), self.computed_work, strict=True)
@@ -183,6 +184,7 @@ def _computed_work_in(row: Mapping[str, Any]) -> ComputedWork:
 
 
 def check_agreement(ranks: Sequence[int], reports: Sequence[Mapping[str, object]]) -> None:
+    """Raise CorruptState if two ranks report different values under the same name."""
     first_values: dict[str, tuple[int, object]] = {}
     for rank, values in zip(ranks, reports, strict=True):
         for name, value in values.items():
@@ -192,6 +194,7 @@ def check_agreement(ranks: Sequence[int], reports: Sequence[Mapping[str, object]
 
 
 def _values_to_compare(engine: "LayersEngine", layout_number: int) -> dict[str, object]:
+    """Return the values on which all members must agree, by the name that an error message gives them."""
     plan = engine.plan
     stage = engine.stage
     step = engine.member.step + 1
@@ -259,7 +262,10 @@ def _own_report(engine: "LayersEngine", layout_number: int, damaged: set[ShardOf
 def find_damaged_shards(
     engine: "LayersEngine", decision: RestorePlan, known_damaged: set[ShardOffer]
 ) -> set[ShardOffer]:
-    """This worker's shards and copies at the decided version whose digest is wrong, except the `known_damaged`."""
+    """Find and report this worker's shards and snapshots of the decided version whose digest is wrong.
+
+    The `known_damaged` ones are left out.
+    """
     damaged = set()
     for shards in engine.state.kept_shards():
         recorded = shards.digests.get(decision.version)

@@ -1,4 +1,4 @@
-"""Every gradient counts once in a step: the vote at its end proves it.
+"""The vote at the end of a step, which verifies that every gradient counts exactly once.
 
 The vote is a sum of integers, which also shows the norm of the gradients, and any damage.
 
@@ -82,7 +82,7 @@ class AcceptedStep:
 
 
 class CommitReport(NamedTuple):
-    """What a member reports when it has made its new shard; with the reports of all members the step is committed.
+    """A member's report after it has computed its new shard; the reports of all members commit the step.
 
     Attributes:
         was_damaged: its shard was damaged before the step, so it has discarded the new one.
@@ -116,7 +116,7 @@ class Ballot:
 
 
 class VoteSize(NamedTuple):
-    """What decides the length of the sections of a vote; the same on all members."""
+    """The counts that decide the lengths of a vote's sections; the same on all members."""
 
     num_micro_batches: int
     num_layers: int
@@ -150,7 +150,10 @@ class _Sections:
 
 
 def encode_ballot(ballot: Ballot, size: VoteSize) -> torch.Tensor:
-    """This worker's part of the sum. Overflow wraps around, which is right for bits."""
+    """Encode this worker's ballot as int64 values, to be summed over all workers.
+
+    An overflow of the sum wraps around, which is right for bit patterns.
+    """
     sections = _Sections(size)
     ids = np.fromiter(ballot.losses, np.int64, len(ballot.losses))
     counts = [ballot.counts[micro_batch] for micro_batch in ballot.losses]
@@ -215,7 +218,7 @@ ROWS_PER_WORD = 4  # rows in one integer of a vote: 16 bits count the members th
 
 
 def encode_renormalized_rows(stage: Stage) -> Sequence[int] | np.ndarray:
-    """This member's part of the vote; empty for models without such embeddings."""
+    """Encode for the vote which embedding rows this member has renormalised; empty for models without `max_norm`."""
     if not stage.layers.norm_limits:
         return ()
     bounds = _row_bounds(stage, stage.layers.norm_limits)
@@ -227,7 +230,7 @@ def encode_renormalized_rows(stage: Stage) -> Sequence[int] | np.ndarray:
 
 
 def encode_expert_loads(stage: Stage) -> np.ndarray:
-    """This member's part of the vote; empty for models without routers' biases."""
+    """Encode for the vote how many tokens each expert got on this member; empty for models without routers' biases."""
     bounds = _row_bounds(stage, stage.layers.bias_rates)
     loads = np.zeros(sum(stop - start for start, stop in bounds.values()), np.int64)
     for index, load in stage.gradients.expert_loads.items():
@@ -236,7 +239,10 @@ def encode_expert_loads(stage: Stage) -> np.ndarray:
 
 
 def adjusted_shard(stage: Stage, shards: "LocalShards", vote: Vote) -> torch.Tensor | None:
-    """This member's shard of the weights, with rows renormalised and biases updated; None if the step has neither."""
+    """Return a copy of this member's master weights with embedding rows renormalised and routers' biases updated.
+
+    Returns None if the step needs neither.
+    """
     if not any(vote.renormalized_rows) and not vote.expert_loads:
         return None
     ranges = shards.layout.ranges(shards.index)
@@ -269,7 +275,7 @@ def _renormalize(stage: Stage, shard: torch.Tensor, ranges: Sequence[Range], vot
 
 
 def _row_bounds(stage: Stage, parameters: Collection[int]) -> dict[int, Range]:
-    """By index of the parameter, where its rows are among those of all these parameters."""
+    """Return, by parameter index, the range of the parameter's rows among the rows of all these parameters."""
     indices = sorted(parameters)
     sizes = [stage.layers.table.parameters[index].shape[0] for index in indices]
     return dict(zip(indices, pairwise(accumulate(sizes, initial=0)), strict=True))

@@ -35,7 +35,7 @@ DIGEST_BLOCK_TOKENS = 1 << 16
 
 
 class Dataset(Protocol):
-    """Samples by number.
+    """The interface of a data set whose samples are read by number.
 
     Optional members:
 
@@ -49,11 +49,11 @@ class Dataset(Protocol):
     def __len__(self) -> int: ...
 
     def sample(self, index: int) -> torch.Tensor:
-        """Sample `index`, such as int64 tokens, (sequence_length + 1,); all have one shape and dtype."""
+        """Return sample `index`, such as int64 tokens, (sequence_length + 1,); all samples have one shape and dtype."""
         ...
 
     def identity(self) -> str:
-        """Digest of the content, the same on every worker."""
+        """Return a digest of the content, the same on every worker."""
         ...
 
 
@@ -79,7 +79,7 @@ class TokenDataset:
         return torch.from_numpy(tokens)
 
     def identity(self) -> str:
-        """Digest of the length and of evenly spaced blocks; of all tokens unless there are many."""
+        """Return a digest of the length and of evenly spaced blocks, which cover all tokens unless there are many."""
         digest = hashlib.sha256(f"{self._tokens.dtype} {len(self._tokens)}".encode())
         stride = max(DIGEST_BLOCK_TOKENS, -(-len(self._tokens) // DIGEST_BLOCKS))
         for start in range(0, len(self._tokens), stride):
@@ -104,13 +104,13 @@ class MaskedDataset:
         return len(self._tokens)
 
     def sample(self, index: int) -> torch.Tensor:
-        """Sample `index` as int64: its tokens, partly masked, then the original tokens at the masked positions."""
+        """Return sample `index` as int64: its tokens, partly masked, then the originals of the masked ones."""
         tokens = self._tokens.sample(index)[: self._sequence_length]
         positions = torch.tensor(self._masked_positions(index))
         return torch.cat([tokens.index_fill(0, positions, MASK), tokens[positions]])
 
     def inputs_and_targets(self, rows: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-        """(batch, sequence + masked) -> tokens (batch, sequence) and the masked originals (batch, masked)."""
+        """Split (batch, sequence + masked) into tokens (batch, sequence) and the masked originals (batch, masked)."""
         return rows[:, : self._sequence_length], rows[:, self._sequence_length :]
 
     def identity(self) -> str:
@@ -174,17 +174,17 @@ class TaskSequence:
 
 
 def task_span_of(dataset: Dataset, step: int) -> tuple[int, int, int]:
-    """First step and first sample of the task that a step belongs to, and its number of samples."""
+    """Return the first step, the first sample and the number of samples of the task that a step belongs to."""
     return dataset.task_span(step) if isinstance(dataset, TaskSequence) else (1, 0, len(dataset))
 
 
 def _source_key(number: int) -> str:
-    """The key in the config that names the data of a task."""
+    """Return the key in the config that names the data of a task."""
     return f"data.switches.{number - 1}.source" if number else "data.source"
 
 
 def _sample_format(data: Dataset) -> tuple[str, object]:
-    """What must be equal in all tasks: the samples' tensors in words, and how they become inputs and targets."""
+    """Return what must be equal in all tasks: the samples' tensors in words, and how they become inputs and targets."""
     if batch := getattr(data, "batch", None):
         parts = [x for x in tree_leaves(batch([0])) if isinstance(x, torch.Tensor)]
         return " and ".join(f"{x.dim()} dims of {x.dtype}" for x in parts), "batch"  # sizes may differ

@@ -1,4 +1,4 @@
-"""One column of JSON files, read as Python reads them: with NaN and Infinity, and any types in other columns."""
+"""Extracts one column of JSON files, read as Python reads them: with NaN, Infinity and any types in other columns."""
 
 import json
 from collections.abc import Iterable, Iterator
@@ -43,7 +43,7 @@ def _rows(file: Path, in_utf8: Path) -> Iterator[dict[str, Any]]:
 
 
 def _values(file: Path, text: TextIO) -> Iterator[Any]:
-    """Of a file with one array, or with a value in each line."""
+    """Yield the JSON values of a file that has one array, or a value in each line."""
     is_first = True
     for number, line in enumerate(text, 1):
         if is_first and line.lstrip().startswith("["):

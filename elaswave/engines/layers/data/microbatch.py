@@ -1,4 +1,4 @@
-"""Which samples a micro-batch has: a pure function of seed, step and id, so there is no loader state to lose.
+"""Chooses the samples of a micro-batch by a pure function of seed, step and id, so no loader state can be lost.
 
 Each epoch has a keyed permutation: a Feistel network over the next power of four, repeated until the result is in
 range (Black and Rogaway, https://doi.org/10.1007/3-540-45760-7_9).
@@ -13,7 +13,10 @@ ROUNDS = 4
 
 
 class SampleIds(tuple[int, ...]):
-    """Samples of a micro-batch; the run has read `first` samples before, so each epoch has other random draws."""
+    """The ids of a micro-batch's samples, with the keys for their random draws.
+
+    The run has read `first` samples before, so each epoch has other random draws.
+    """
 
     seed: int
     first: int
@@ -25,7 +28,7 @@ class SampleIds(tuple[int, ...]):
         return instance
 
     def key(self, position: int) -> int:
-        """The seed for random draws of the sample at a position in the micro-batch."""
+        """Return the seed for random draws of the sample at a position in the micro-batch."""
         return mix(mix(self.seed) ^ (self.first + position))
 
 
@@ -41,6 +44,7 @@ def sample_ids(
 
 
 def permute(index: int, size: int, key: int) -> int:
+    """Return the image of `index` under the pseudo-random permutation of range(size) that `key` selects."""
     half_bits = max(1, ((size - 1).bit_length() + 1) // 2)
     while True:
         index = _feistel(index, half_bits, key)

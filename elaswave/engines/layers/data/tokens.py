@@ -75,12 +75,12 @@ def find_texts(path: Path) -> Texts:
 
 
 def is_hidden(file: Path, folder: Path) -> bool:
-    """Whether a file, or a folder on the way to it, is hidden or belongs to Python's cache."""
+    """Return whether a file, or a folder on the way to it, is hidden or belongs to Python's cache."""
     return any(part.startswith(".") or part == "__pycache__" for part in file.relative_to(folder).parts)
 
 
 def wrapper_format(file: Path) -> str:
-    """The name of the format if the file wraps text (PDF, zip, ...), else an empty string."""
+    """Return the name of the format if the file wraps text (PDF, zip, ...), else an empty string."""
     with file.open("rb") as opened:
         start = opened.read(SNIFFED_BYTES)
     return next((name for signature, name in WRAPPER_SIGNATURES.items() if start.startswith(signature)), "")
@@ -93,7 +93,10 @@ def is_text(file: Path) -> bool:
 
 
 def as_bytes(file: Path, encoding: str = "") -> Iterator[bytes]:
-    """A file as bytes to train on, in pieces: a text as UTF-8, anything else unchanged. Raises as `read_text_file`."""
+    """Yield a file's bytes to train on, in pieces: a text as UTF-8, anything else unchanged.
+
+    Raises as `read_text_file` does.
+    """
     if encoding == BINARY or not (encoding or wrapper_format(file) or is_text(file)):
         with file.open("rb") as opened:
             yield from iter(partial(opened.read, READ_SIZE), b"")
@@ -170,7 +173,10 @@ class TableColumn:
             raise ConfigError("data.column", self.column, f"{where} has no value there; remove the row or fill it")
 
     def _find_separator(self) -> tuple[str, bool]:
-        """The separator with which one of the first lines contains the column's name, and whether spaces follow it."""
+        """Return the table's separator, and whether spaces follow it.
+
+        The separator is the one with which one of the first lines contains the column's name.
+        """
         with self.file.open(encoding="utf-8") as opened:
             lines = [opened.readline(CELL_MAX) for _ in range(HEADER_SEARCH_LINES)]
         filled = [line for line in lines if line.strip(f"{SEPARATORS} \n")]
@@ -231,7 +237,7 @@ def _cells(line: str, separator: str) -> list[str]:
 
 
 def _is_separator_hint(line: str) -> bool:
-    """Whether this is the line that Excel puts above a table to name its separator."""
+    """Return whether this is the line that Excel puts above a table to name its separator."""
     return line.strip().lower().startswith("sep=") and len(line.strip()) <= len("sep=;")
 
 
@@ -254,7 +260,10 @@ class UnreadableRows(ConfigError):
 
 
 def rows_of(path: Path, files: Sequence[Path], data: Data, scratch: Path) -> tuple[Iterator[Sequence[Any]], bool]:
-    """Batches of a column's values, and whether they are token ids; keep `scratch` until all are read."""
+    """Return an iterator over batches of a column's values, and whether the values are token ids.
+
+    Keep the folder `scratch` until all are read.
+    """
     is_saved = (path / "dataset_info.json").exists()
     kinds = {"saved"} if is_saved else {READERS.get(file.suffix.lower(), "") for file in files}
     if len(kinds) != 1 or "" in kinds:
@@ -284,6 +293,7 @@ def rows_of(path: Path, files: Sequence[Path], data: Data, scratch: Path) -> tup
 def _rows_by_datasets(
     kind: str, path: Path, files: Sequence[Path], column: str
 ) -> tuple[Iterator[Sequence[Any]], bool]:
+    """Read a column with the package `datasets`; return its batches, and whether its values are token ids."""
     try:
         import datasets
     except ImportError as error:
@@ -310,7 +320,7 @@ def _rows_by_datasets(
 
 
 def _in_utf8(file: Path, encoding: str, copy: Path) -> Path:
-    """The file itself if it is plain UTF-8, else a copy that is: `datasets` would misread other encodings."""
+    """Return the file itself if it is plain UTF-8, else a converted copy: `datasets` would misread other encodings."""
     if encoding in ("", BINARY) and is_plain_utf8(file):
         return file
     copy.write_text(read_text_file(file, "" if encoding == BINARY else encoding), encoding="utf-8")
@@ -318,6 +328,7 @@ def _in_utf8(file: Path, encoding: str, copy: Path) -> Path:
 
 
 def _has_token_ids(dataset: Any, column: str) -> bool:
+    """Return whether a column holds token ids rather than texts; raise ConfigError if it holds neither."""
     kind = dataset.features[column]
     inner = getattr(kind, "feature", kind)
     dtype = getattr(inner, "dtype", "")
@@ -343,7 +354,10 @@ CACHE_FORMAT = 4  # version of the files in the cache; raise it to have them mad
 
 
 def cached_tokens(data: Data, source: str, path: Path, files: Sequence[Path]) -> np.ndarray:
-    """All tokens of some files, mapped from this user's cache; `source` is `text`, one text per file, or `datasets`."""
+    """Return all tokens of some files, mapped from this user's cache, where they are written if they are missing.
+
+    `source` is `text`, for one text per file, or `datasets`.
+    """
     tokenizer = _load_tokenizer(data.tokenizer)
     dtype = _token_dtype(tokenizer)
     folder = _cache_folder()
@@ -418,7 +432,7 @@ def _load_tokenizer(path: str) -> Any:
 
 
 def joined_bytes(files: Sequence[Path], encoding: str) -> Iterator[bytes]:
-    """The bytes of text files, in pieces, with a line end between two files."""
+    """Yield the bytes of text files in pieces, with a line end between two files."""
     for number, file in enumerate(files):
         if number:
             yield b"\n"
@@ -432,7 +446,7 @@ def _encoder(tokenizer: Any) -> Callable[[Any], Iterator[Any]]:
 
 
 def _cache_key(data: Data, source: str, files: Sequence[Path]) -> str:
-    """Name of the cache file: depends on the settings and on the current state of the files."""
+    """Return the name of the cache file, which depends on the settings and on the current state of the files."""
     digest = hashlib.sha256(f"{CACHE_FORMAT} {source} {data.column} {data.encoding}".encode())
     if data.tokenizer:
         digest.update(Path(data.tokenizer).read_bytes())
@@ -466,7 +480,7 @@ def _stdlib_files() -> list[Path]:
 
 
 def open_tokens(source: str, path: Path, data: Data) -> np.ndarray:
-    """The tokens of one task, unsigned integers."""
+    """Return the tokens of one task as an array of unsigned integers."""
     try:
         if source == "datasets" or (source == "text" and data.tokenizer):
             files = find_texts(path).texts if source == "text" else _visible_files(path)
@@ -488,7 +502,7 @@ def open_tokens(source: str, path: Path, data: Data) -> np.ndarray:
 
 @cache
 def stdlib_text() -> bytes:
-    """Source text of the standard library's top-level modules, in order of name, up to `STDLIB_BYTES_MAX`."""
+    """Return the source of the standard library's top-level modules, in order of name, up to `STDLIB_BYTES_MAX`."""
     parts = []
     bytes_left = STDLIB_BYTES_MAX
     for file in _stdlib_files():
@@ -500,7 +514,7 @@ def stdlib_text() -> bytes:
 
 
 def num_samples(num_tokens: int, sequence_length: int) -> int:
-    """The number of samples; each needs one more token than its length, shared with the next sample."""
+    """Return the number of samples in so many tokens; each needs one more than its length, shared with the next."""
     return max(0, (num_tokens - 1) // sequence_length)
 
 
@@ -510,6 +524,7 @@ def check_vocabulary(tokens: np.ndarray, vocabulary: int) -> None:
 
 
 def check_size(config: Config, key: str, value: str, samples: int, size: str) -> None:
+    """Raise ConfigError unless the data has enough samples for one step and for the held-out set."""
     if samples < (needed := config.training.train_batch_size):
         remedy = "use more data or a smaller batch"
         raise ConfigError(key, value, f"has {size}; one step needs training.train_batch_size = {needed}; {remedy}")

@@ -41,6 +41,8 @@ class SeededLoading:
         self._seeded_generators = set[Any](self._watched_generators if always else ())
 
     def load(self, ids: Sequence[int], make: Callable[[SeedSample], T]) -> T:
+        """Load samples by calling `make`; call it again if it has used a generator that wasn't seeded."""
+
         def seed_sample(position: int) -> None:
             if self._seeded_generators:
                 key = ids.key(position) if isinstance(ids, SampleIds) else mix(ids[position])
@@ -180,14 +182,17 @@ class StreamDataset(CollatedDataset):
             self.probes = list(self._kept)
 
     def __len__(self) -> int:
-        """More samples than any run reads: the length of a stream isn't known."""
+        """Return more samples than any run reads, as the length of a stream isn't known."""
         return 1 << 62
 
     def identity(self) -> str:
         return self._identity
 
     def _load(self, ids: Sequence[int], use: Callable[[list[Any]], Any]) -> Any:
-        """Read on until these samples are there; if some are no longer kept, read again from the start."""
+        """Read on until these samples are there, and pass them to `use`.
+
+        If some are no longer kept, the stream is read again from the start.
+        """
 
         def make(seed_sample: SeedSample) -> Any:
             if not self._identity or any(index < self._next_index and index not in self._kept for index in ids):
@@ -246,7 +251,10 @@ def _draws_nothing(dataset: Any) -> bool:
 
 
 def as_indexed_dataset(dataset: Any, train_batch_size: int, seed: int = 0, collate: Collate | None = None) -> Any:
-    """Any data set as samples by number; one that has `sample` is returned unchanged."""
+    """Wrap any data set so that its samples can be read by number.
+
+    One that has `sample` is returned unchanged, unless `collate` is given.
+    """
     if hasattr(dataset, "sample") and collate is None:
         return dataset
     if isinstance(dataset, DataLoader) and dataset.batch_size is not None:

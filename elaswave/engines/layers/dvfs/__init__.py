@@ -1,4 +1,4 @@
-"""Clocks of devices: slower where others are waited for.
+"""Sets the clocks of devices, lowering those of workers that wait for others.
 
 `build` opens the configured back end; the clocks are restored when a process dies.
 """

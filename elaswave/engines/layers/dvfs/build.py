@@ -19,7 +19,7 @@ class Backend(Protocol):
     def nominal_mhz(self, device: int) -> int: ...
 
     def range_mhz(self, device: int) -> tuple[int, ...]:
-        """Clocks that can be set, ascending, never empty."""
+        """Return the clocks that can be set, ascending and never empty."""
         ...
 
     def set(self, device: int, mhz: int) -> int:
@@ -34,7 +34,7 @@ class Backend(Protocol):
 
 
 def allowed_clocks(settings: Dvfs, offered: Sequence[int], device_name: str) -> tuple[int, ...]:
-    """The offered clocks that the settings allow, ascending; raises ConfigError if there are none."""
+    """Return the offered clocks that the settings allow, ascending; raises ConfigError if there are none."""
     low = settings.min_mhz
     high = settings.max_mhz
     allowed = sorted({mhz for mhz in offered if low <= mhz and (not high or mhz <= high)})
@@ -76,7 +76,10 @@ class _HardwareBackend:
             self._restorer = None
 
     def _ensure_restorer(self) -> None:
-        """Call this before a clock is changed; it raises OSError if the clock could not be restored."""
+        """Start the restorer process unless it runs; call this before a clock is changed.
+
+        Raises OSError if the clock could not be restored.
+        """
         if os.getpid() != self._owner_pid:
             raise OSError("only the process that opened the back end can set clocks, not a fork of it")
         if self._restorer is None:
@@ -101,7 +104,10 @@ KHZ = 1000
 
 
 class Cpufreq(_HardwareBackend):
-    """Cores of this machine: limits the frequency that the governor may choose. Needs root; cores may share a limit."""
+    """A back end for this machine's cores, which limits the frequency that the kernel's governor may choose.
+
+    It needs root, and cores may share a limit.
+    """
 
     def __init__(self, settings: Dvfs, devices: Sequence[int], sysfs: Path = SYSFS) -> None:
         self._settings = settings
@@ -112,7 +118,7 @@ class Cpufreq(_HardwareBackend):
         super().__init__("cpufreq", ranges)
 
     def nominal_mhz(self, device: int) -> int:
-        """The base frequency if the kernel reports it, else the present limit."""
+        """Return the configured nominal clock, else the base frequency that the kernel reports, else the limit."""
         base_khz = self._read(device, "base_frequency")
         return self._settings.nominal_mhz or (base_khz // KHZ if base_khz else self.get(device))
 
@@ -126,7 +132,7 @@ class Cpufreq(_HardwareBackend):
         return self.get(device)
 
     def get(self, device: int) -> int:
-        """The limit; the governor chooses the clock below it."""
+        """Return the core's frequency limit; the governor chooses the clock below it."""
         return (self._read(device, "scaling_max_freq") or self.range_mhz(device)[-1] * KHZ) // KHZ
 
     def _restoring_orders(self) -> list[Order]:
@@ -143,7 +149,7 @@ class Cpufreq(_HardwareBackend):
             return None
 
     def _offered_mhz(self, device: int) -> list[int]:
-        """The clocks that the kernel lists, or evenly spaced ones between the hardware's bounds, MHz."""
+        """Return the clocks that the kernel lists, or evenly spaced ones between the hardware's bounds."""
         low = self._read(device, "cpuinfo_min_freq")
         high = self._read(device, "cpuinfo_max_freq")
         if device < 0 or low is None or high is None:
@@ -166,7 +172,7 @@ class Cpufreq(_HardwareBackend):
 
 
 class Nvml(_HardwareBackend):
-    """NVIDIA GPUs, by NVML's index, which doesn't depend on CUDA_VISIBLE_DEVICES: one locked clock per device.
+    """A back end that locks the clock of NVIDIA GPUs, by NVML's index, which doesn't depend on CUDA_VISIBLE_DEVICES.
 
     Needs root, and Volta or newer. Tested only with a stand-in for `pynvml`, never with a GPU. Heat and power limits
     can lower the clock below the locked one. NVML doesn't report an existing lock, so restoring a device also removes a
@@ -209,7 +215,7 @@ class Nvml(_HardwareBackend):
         return target
 
     def get(self, device: int) -> int:
-        """The device's current clock; below the locked one when it is idle or hot."""
+        """Return the device's current clock, which is below the locked one when the device is idle or hot."""
         return int(self._nvml.nvmlDeviceGetClockInfo(self._handles[device], self._nvml.NVML_CLOCK_SM))
 
     def _lock(self, device: int, mhz: int) -> None:
@@ -235,7 +241,7 @@ class Nvml(_HardwareBackend):
             raise ConfigError("device", device, f"there is no such GPU: {error}") from error
 
     def _offered_mhz(self, device: int) -> list[int]:
-        """Graphics clocks at the highest memory clock, MHz."""
+        """Return the graphics clocks that a GPU supports at its highest memory clock."""
         handle = self._handles[device]
         try:
             memory = max(self._nvml.nvmlDeviceGetSupportedMemoryClocks(handle))
@@ -245,7 +251,7 @@ class Nvml(_HardwareBackend):
 
 
 def index_of(name: str, library: Any = None) -> int:
-    """NVML's index of a GPU named as in CUDA_VISIBLE_DEVICES: by index, UUID, or the beginning of a UUID."""
+    """Return NVML's index of a GPU named as in CUDA_VISIBLE_DEVICES: by index, UUID, or the beginning of a UUID."""
     name = name.strip()
     if name.isdigit():
         return int(name)

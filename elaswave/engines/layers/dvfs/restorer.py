@@ -44,7 +44,7 @@ class Restorer:
             raise OSError("the clocks' restorer process did not start")
 
     def close(self) -> None:
-        """End it without carrying out its orders."""
+        """End the restorer process without carrying out its orders."""
         self._process.kill()
         self._process.communicate()
 
@@ -71,6 +71,7 @@ def _reset_gpus(indices: Sequence[int]) -> None:
 
 
 def main() -> None:
+    """Wait until the parent process has ended, and then carry out the orders."""
     for number in (signal.SIGINT, signal.SIGHUP, signal.SIGPIPE):
         signal.signal(number, signal.SIG_IGN)
     os.write(1, b"r")

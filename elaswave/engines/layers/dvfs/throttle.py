@@ -12,7 +12,10 @@ from elaswave.engines.layers.planner.frequency import ClockProfile
 
 
 class Throttle:
-    """Sleeps after each pass. Nothing can make a machine faster, so its own speed stands for the highest clock."""
+    """Slows a worker down to a simulated clock, by sleeping after each pass.
+
+    Nothing can make a machine faster, so its own speed stands for the highest clock.
+    """
 
     def __init__(
         self, profile: ClockProfile, highest_mhz: int, clock: Clock, sleep: Callable[[float], None] = time.sleep

@@ -28,7 +28,10 @@ class LowRank(nn.Module):
     def __init__(
         self, base: nn.Linear, rank: int, alpha: float, dropout: float = 0.0, generator: torch.Generator | None = None
     ) -> None:
-        """The product is multiplied by alpha / rank; `generator` draws `down`."""
+        """Freeze `base`, and add the two thin matrices.
+
+        Their product is multiplied by alpha / rank; `generator` draws `down`.
+        """
         super().__init__()
         if not 1 <= rank <= (rank_max := min(base.weight.shape)):
             raise ValueError(f"rank = {rank}: use 1 to {rank_max} for a layer of {tuple(base.weight.shape)}")
@@ -57,7 +60,7 @@ class LowRank(nn.Module):
         return self.base.bias
 
     def change(self) -> Tensor:
-        """What the adapter adds to the frozen weight."""
+        """Return the matrix that the adapter adds to the frozen weight."""
         return self.scale * (self.up @ self.down)
 
 
@@ -87,7 +90,10 @@ def adapt(
 
 
 def penalty(adapters: Mapping[str, LowRank], fisher: Mapping[str, Tensor], strength: float) -> Tensor:
-    """() strength * sum over adapters of importance * (scale B A)^2; without the factor 1/2 that `ewc.EWC` has."""
+    """Return the adapters' EWC penalty as a scalar: strength * sum of importance * (scale B A)^2.
+
+    It lacks the factor 1/2 that `ewc.EWC` has.
+    """
     parts = [(fisher[f"{name}.weight"] * adapter.change().square()).sum() for name, adapter in adapters.items()]
     return strength * torch.stack(parts).sum()
 
@@ -107,7 +113,7 @@ class PretrainedModel:
         self._shared_names = _first_uses(self._specs)
 
     def layers(self) -> list[LayerSpec]:
-        """The layers of the model; with adapters, they pass a penalty on after the activations."""
+        """Return the layers of the model; with adapters, they pass a penalty on after the activations."""
         if not self._config.adapter_rank:
             return [
                 LayerSpec(partial(self._build_with_weights, spec), ties=spec.ties, name=spec.name, cost=spec.cost)
@@ -121,7 +127,10 @@ class PretrainedModel:
         ]
 
     def loss_sum(self, output: Any, targets: torch.Tensor) -> torch.Tensor:
-        """The model's loss, plus the penalty times the number of targets: their mean has the penalty once."""
+        """Return the model's summed loss, plus the adapters' penalty times the number of targets.
+
+        The mean over the targets then has the penalty once.
+        """
         if not self._config.adapter_rank:
             return self._model.loss_sum(output, targets)
         *parts, earlier_penalty = output
@@ -162,7 +171,7 @@ class Adapted(nn.Module):
             self.register_buffer(f"importance_{number}", importance[f"{name}.weight".removeprefix("layer.")])
 
     def forward(self, x: Any) -> tuple[torch.Tensor, ...]:
-        """Activations, then the penalty of all layers up to this one, (1,)."""
+        """Return the layer's activations, followed by the penalty of all layers up to this one, (1,)."""
         *parts, earlier_penalty = (x, None) if self.first else x
         output = self.layer(_as_argument(parts))
         parts = list(output) if isinstance(output, tuple | list) else [output]
@@ -198,7 +207,7 @@ class WeightsFile:
 
 
 def _first_uses(specs: Sequence[LayerSpec]) -> Mapping[tuple[str, str], str]:
-    """(layer, parameter) -> the name in the file, for shared weights: that of their first use."""
+    """Return the name in the file of each shared weight, by (layer, parameter); it is the name of the first use."""
     first: dict[str, str] = {}
     shared = [(spec.name, name, key) for spec in specs for name, key in spec.ties.items()]
     return {(layer, name): first.setdefault(key, f"{layer}.{name}") for layer, name, key in shared}

@@ -22,7 +22,10 @@ TEXT_SOURCES = ("datasets", "stdlib", "text")
 
 
 def complete(config: Config, run_folder: Path | None = None) -> Config:
-    """Fill in what the model's files say. Doing so again changes nothing."""
+    """Return the config with the commit, vocabulary and tokenizer that the model's files name.
+
+    Completing it again changes nothing.
+    """
     model = config.model
     if model.name != "transformers":
         return config
@@ -55,6 +58,10 @@ def _reads_bytes(config: Config) -> bool:
 
 
 def _takes_own_tokenizer(model: Model, given_vocabulary: int) -> bool:
+    """Return whether texts are to be read with the model's own tokenizer.
+
+    Raises ConfigError if the model needs a tokenizer, and has none.
+    """
     has_tokenizer = hub.tokenizer_of(model).is_file()
     if given_vocabulary == model.vocabulary:  # with a folder, such a config means bytes, and so do its checkpoints
         return has_tokenizer and hub.is_on_hub(model)

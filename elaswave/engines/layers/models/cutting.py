@@ -33,7 +33,7 @@ MODEL_ERRORS = (
 
 
 class InseparableBlocks(Exception):
-    """A model's blocks can't be separated."""
+    """The error raised when a model's blocks can't be separated into layers."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -53,12 +53,16 @@ class PartNames:
         return self.trunk, *self.blocks, *self.after_blocks, self.head
 
     def modules_of(self, layer: str) -> tuple[str, ...]:
-        """The submodules that hold a layer's weights."""
+        """Return the names of the submodules that hold a layer's weights."""
         return (self.token, *self.before_blocks) if layer == self.trunk and self.blocks else (layer,)
 
 
 def find_parts(model: Any, setting: str) -> PartNames:
-    """Embedding, blocks, norm and head, or else head and all the rest; a ConfigError names `setting`."""
+    """Return the names of the parts that a model can be cut into: embedding, blocks, norm and head.
+
+    If the blocks can't be separated, the parts are the head and all the rest. If that fails too, a ConfigError names
+    `setting`.
+    """
     try:
         parts = _part_names_of(model)
         _check_nothing_between_layers(model, parts)
@@ -95,7 +99,7 @@ def shell_of(model: nn.Module, parts: PartNames, name: str, substitutes: Mapping
 
 
 def next_token_loss(output: torch.Tensor | tuple[torch.Tensor, torch.Tensor], targets: torch.Tensor) -> torch.Tensor:
-    """The loss that transformers computes for a micro-batch, times the number of its targets that count."""
+    """Return the loss that transformers computes for a micro-batch, times the number of its targets that count."""
     logits, router_loss = output if isinstance(output, tuple) else (output, None)
     total = functional.cross_entropy(logits.flatten(0, 1).float(), targets.flatten(), reduction="sum")
     return total if router_loss is None else total + router_loss.mean() * (targets != IGNORED_LABEL).sum()
@@ -123,7 +127,10 @@ class HiddenStates(nn.Module):
 
 
 class Activations(NamedTuple):
-    """What a layer passes to the next. A tensor without elements stands for None, as only tensors can be sent."""
+    """The tensors that a layer passes to the next.
+
+    A tensor without elements stands for None, as only tensors can be sent.
+    """
 
     hidden: torch.Tensor  # (batch, sequence, width)
     attention_mask: torch.Tensor = torch.empty(0, device="cpu")
@@ -131,7 +138,7 @@ class Activations(NamedTuple):
     router_logits: torch.Tensor = torch.empty(0, device="cpu")  # (routers so far, tokens, experts)
 
     def keywords(self) -> dict[str, torch.Tensor]:
-        """The arguments of the model's forward."""
+        """Return these activations as keyword arguments of the model's forward."""
         optional = {"attention_mask": self.attention_mask, "position_ids": self.position_ids}
         return {"inputs_embeds": self.hidden} | {name: value for name, value in optional.items() if value.numel()}
 
@@ -154,14 +161,15 @@ class ModuleLayer(nn.Module):
         self._modules = owner._modules
 
     def train(self, mode: bool = True) -> Self:
-        """Also set the mode of the model around this layer, which may have dropouts of its own."""
+        """Set the mode of this layer and of the model around it, which may have dropouts of its own."""
         set_training(self._shell[0], mode)
         return super().train(mode)
 
     def forward(self, x: Any) -> Any:
-        """The first layer takes tokens (batch, sequence), or a dict with `input_ids`, and mask or positions.
+        """Compute this layer inside the cut-down model, and return its activations for the next layer.
 
-        The last one gives logits; with the routers' loss, a pair of the logits and that loss, (1,).
+        The first layer takes tokens (batch, sequence), or a dict with `input_ids`, and mask or positions. The last one
+        gives logits; with the routers' loss, a pair of the logits and that loss, (1,).
         """
         if self._is_trunk:
             inputs = x if isinstance(x, Mapping) else {"input_ids": x}
@@ -194,7 +202,10 @@ class ModuleLayer(nn.Module):
 
 
 def set_training(model: nn.Module, mode: bool) -> None:
-    """As `model.train(mode)`, but without choosing kernels anew, which transformers can't do without parameters."""
+    """Set a model's mode as `model.train(mode)` does, but without choosing kernels anew.
+
+    The transformers package can't choose them for a model without parameters.
+    """
     for module in model.modules():
         module.training = mode
 
@@ -271,5 +282,5 @@ def _trunk_and_head(model: Any) -> PartNames:
 
 
 def _has_other_weights(model: nn.Module, trunk: str, head: str) -> bool:
-    """Whether a model has weights that text doesn't use, such as those for images: they would be lost."""
+    """Return whether a model has weights outside trunk and head, such as those for images; they would be lost."""
     return any(not name.startswith((f"{trunk}.", f"{head}.")) for name, _ in model.named_parameters())

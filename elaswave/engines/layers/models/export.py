@@ -19,7 +19,10 @@ from elaswave.state.checkpoint.tensors import read_buffers
 
 
 def export_pretrained(folder: Path, target: Path) -> folders.Manifest:
-    """Raises ConfigError: the checkpoint is of another kind of model, or the model's folder is gone."""
+    """Write the checkpoint in `folder` to `target` as `save_pretrained` would, and return the checkpoint's manifest.
+
+    Raises ConfigError if the checkpoint is of another kind of model, or if the model's folder is gone.
+    """
     manifest = folders.read_manifest(folder)
     if manifest.model:
         source = manifest.model["source"]
@@ -50,7 +53,10 @@ def export_pretrained(folder: Path, target: Path) -> folders.Manifest:
 
 
 def _described_model(description: Mapping[str, Any]) -> tuple[Any, Any]:
-    """The model without values, see `LoadedLM.description`; and what to save: the same, or PEFT's model around it."""
+    """Build the model of a `LoadedLM.description` without values, and return it with the object to save.
+
+    That object is the model itself, or PEFT's model around it.
+    """
     transformers = import_transformers()
     config = transformers.AutoConfig.for_model(**description["config"])
     config.name_or_path = description["source"]
@@ -87,7 +93,7 @@ def _empty_model(config: Any) -> Any:
 
 
 def _tokenizer(source: str, file: str) -> Any:
-    """The tokenizer of `data.tokenizer`, or else the one that came with the model; None if there is neither."""
+    """Load the tokenizer of `data.tokenizer`, or else the one that came with the model; None if there is neither."""
     transformers = import_transformers()
     if file and Path(file).resolve().parent != Path(source).resolve():
         return transformers.PreTrainedTokenizerFast(tokenizer_file=file) if Path(file).is_file() else None

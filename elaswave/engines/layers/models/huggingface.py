@@ -27,7 +27,7 @@ REMEDY = "save the whole model there with save_pretrained, or remove its weights
 
 
 def find_weight_files(folder: Path) -> list[Path]:
-    """The files with weights in a folder; none: the model begins with random values."""
+    """Return the files with weights in a folder; if there are none, the model begins with random values."""
     files = [path for path in sorted(folder.iterdir()) if path.is_file() and not path.name.startswith(TRAINER_FILES)]
     readable = [path for path in files if path.suffix in READABLE_SUFFIXES]
     if not readable and (others := [path.name for path in files if path.suffix in UNREADABLE_SUFFIXES]):
@@ -37,7 +37,10 @@ def find_weight_files(folder: Path) -> list[Path]:
 
 
 class StoredWeights:
-    """Initial values by name, read when a layer is built; for older or merged names, transformers loads them all."""
+    """A model's initial values in files, which are read by name when a layer is built.
+
+    If the files have older or merged names, transformers loads all values at once.
+    """
 
     def __init__(self, model: Any, files: Sequence[Path]) -> None:
         self._model = model
@@ -65,6 +68,7 @@ class StoredWeights:
         return {name: self._loaded.pop(name) for name in names & self._loaded.keys()}
 
     def _load(self) -> None:
+        """Load all values through transformers; raise ConfigError if some are missing, misshapen or unexpected."""
         from transformers.utils import logging
 
         folder = self._files[0].parent
@@ -100,7 +104,7 @@ class StoredWeights:
 
 
 def _file_by_name(model: nn.Module, files: Sequence[Path]) -> dict[str, Path] | None:
-    """The file of each value; None if the files don't have exactly the names and shapes of the model."""
+    """Return the file that holds each value, by name; None unless the files have the model's exact names and shapes."""
     shapes = {name: tuple(value.shape) for name, value in model.state_dict().items()}
     file_of: dict[str, Path] = {}
     for path in files:
@@ -144,7 +148,10 @@ def from_path(config: Model, *, has_weights: bool = True) -> "CausalLM":
 
 
 class CausalLM:
-    """As transformers' `AutoModelForCausalLM`, with the same names of parameters, so that it loads what is exported."""
+    """The layers of a model that transformers' `AutoModelForCausalLM` makes.
+
+    Its parameters have the same names, so that transformers can load what is exported.
+    """
 
     def __init__(self, config: Any, weights: Sequence[Path] = ()) -> None:
         transformers = import_transformers()
@@ -165,7 +172,7 @@ class CausalLM:
         self._weights = StoredWeights(self._meta_model, weights)
 
     def layers(self) -> list[LayerSpec]:
-        """(batch, sequence) int64 -> logits (batch, sequence, vocabulary)."""
+        """Return the layers, which turn (batch, sequence) int64 tokens into logits (batch, sequence, vocabulary)."""
         part_names = self._part_names
         model = self._meta_model
         tied = model.get_submodule(part_names.head).weight is model.get_submodule(part_names.token).weight

@@ -10,14 +10,17 @@ SMALL_SHARE = 0.02  # cost of a layer apart from its matrix products, as a share
 
 
 def shape_of(config: Model) -> Profile | None:
-    """The profile of a built-in model; None for any other, and with adapters."""
+    """Return the profile of a built-in model; None for any other model, and with adapters."""
     if config.adapter_rank:
         return None
     return SHAPES[config.name](config) if config.name in SHAPES else None
 
 
 def _transformer(config: Model, *, tied: bool) -> Profile:
-    """Embedding, blocks, head; the cost of a layer is the number of elements in the matrices it multiplies with."""
+    """Return the profile of a transformer with embedding, blocks and head.
+
+    The cost of a layer is the number of elements in the matrices it multiplies with, plus a small share.
+    """
     width = config.width
     tokens = config.vocabulary * config.width
     matrices = 12 * width**2

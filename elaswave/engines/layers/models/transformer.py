@@ -19,7 +19,7 @@ class MaskSource(Protocol):
     """Draws masks that depend on (seed, step, sample, layer, site) and the element, never on rank or call count."""
 
     def mask(self, layer: int, site: int, shape: tuple[int, ...], keep: float) -> torch.Tensor:
-        """Bool mask of `shape`, true with probability `keep`; dimension 0 runs over the samples."""
+        """Return a bool mask of `shape`, true with probability `keep`; dimension 0 runs over the samples."""
         ...
 
 
@@ -42,7 +42,7 @@ class KeyedDropout(StreamUser, nn.Dropout):
 
     @classmethod
     def in_place_of(cls, dropout: nn.Dropout, layer: int, site: int) -> Self:
-        """Make one that has the attributes, the mode and the hooks of a plain dropout."""
+        """Make a keyed dropout that has the attributes, the mode and the hooks of a plain dropout."""
         keyed = cls(dropout.p, layer, site)
         vars(keyed).update(vars(dropout), layer=layer, site=site)
         return keyed
@@ -130,11 +130,11 @@ class LayeredModel(Protocol):
     """A model that is computed layer by layer."""
 
     def layers(self) -> Sequence[nn.Module | LayerSpec]:
-        """The layers; each takes the output of the one before: a tensor, or a tuple of tensors."""
+        """Return the layers; each takes the output of the one before: a tensor, or a tuple of tensors."""
         ...
 
     def loss_sum(self, output: torch.Tensor, targets: torch.Tensor, /) -> torch.Tensor:
-        """The loss summed over all targets, not their mean."""
+        """Return the loss summed over all targets, not their mean."""
         ...
 
 
@@ -168,7 +168,10 @@ class Block(nn.Module):
         self.dropout_2 = KeyedDropout(config.dropout, layer=layer, site=1)
 
     def forward(self, x: torch.Tensor, visible: torch.Tensor | None = None) -> torch.Tensor:
-        """(batch, sequence, width) -> the same shape; every position attends to those that are `visible`."""
+        """Transform activations (batch, sequence, width) into the same shape.
+
+        Every position attends to those that are `visible`; without that mask, attention is causal.
+        """
         x = x + self.dropout_1(self.project(self._attention(self.norm_1(x), visible)))
         return x + self.dropout_2(self.narrow(functional.gelu(self.widen(self.norm_2(x)))))
 
@@ -216,7 +219,7 @@ class GPT:
         self._tied = config.tied
 
     def layers(self) -> list[LayerSpec]:
-        """Embedding, blocks, head: (batch, sequence) int64 -> logits (batch, positions, vocabulary)."""
+        """Return embedding, blocks and head, from (batch, sequence) int64 to logits (batch, positions, vocabulary)."""
         config = self._config
         embedding, block, head = self.parts
         first, last = ({"token.weight": "token"}, {"logits.weight": "token"}) if self._tied else ({}, {})
@@ -243,7 +246,7 @@ Parts = tuple[torch.Tensor, torch.Tensor]
 
 
 class MaskedEmbedding(Embedding):
-    """Tokens to vectors; no position attends to masked ones."""
+    """An embedding that also tells which positions are visible, so that no position attends to masked ones."""
 
     def forward(self, tokens: torch.Tensor) -> Parts:  # type: ignore[override]  # (batch, sequence)
         return super().forward(tokens), tokens != MASK
@@ -258,7 +261,7 @@ class EncoderBlock(Block):
 
 
 class MaskedHead(Head):
-    """Logits at the masked positions; every sample has the same number of them."""
+    """A head that computes logits only at the masked positions; every sample has the same number of them."""
 
     def forward(self, parts: Parts) -> torch.Tensor:  # type: ignore[override]  # -> (batch, masked, vocabulary)
         x, visible = parts
@@ -266,7 +269,7 @@ class MaskedHead(Head):
 
 
 class Encoder(GPT):
-    """Restores masked tokens."""
+    """A model that restores masked tokens."""
 
     parts = (MaskedEmbedding, EncoderBlock, MaskedHead)
 

@@ -47,7 +47,7 @@ def copy_of(
     originals: Sequence[nn.Module] = (),
     shares_buffers: bool = False,
 ) -> nn.Module:
-    """A copy of a module that shares its hooks, including those registered later; `replace` gives its parameters."""
+    """Return a copy of a module that shares its hooks, including later ones; `replace` gives the copy's parameters."""
     inside = {id(submodule) for submodule in module.modules()}
     memo: dict[int, Any] = {id(original): replace(original) for original in module.parameters()}
     if shares_buffers:
@@ -71,7 +71,7 @@ def copy_of(
 
 
 def with_same_hooks(parameter: nn.Parameter, values: torch.Tensor) -> nn.Parameter:
-    """Another parameter with the same hooks."""
+    """Return a new parameter with these values, and with the hooks and `requires_grad` of `parameter`."""
     other = nn.Parameter(values, parameter.requires_grad)
     share_hooks(parameter, other)
     return other
@@ -83,14 +83,14 @@ def share_hooks(parameter: nn.Parameter, other: nn.Parameter) -> None:
 
 
 def derived_tensors(module: nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
-    """Attributes computed from parameters, such as the weight of `torch.nn.utils.weight_norm`."""
+    """Yield a module's attributes that were computed from parameters, such as the weight of `weight_norm`."""
     for name, value in vars(module).items():
         if isinstance(value, torch.Tensor) and value.grad_fn is not None:
             yield name, value
 
 
 def _bound_to(hook: object) -> set[int]:
-    """Ids of the objects that a hook refers to: a method's object, or a partial function's arguments."""
+    """Return the ids of the objects that a hook refers to: a method's object, or a partial function's arguments."""
     if isinstance(hook, partial):
         return {id(value) for value in (*hook.args, *hook.keywords.values())} | _bound_to(hook.func)
     return {id(getattr(hook, "__self__", None))}
@@ -109,7 +109,7 @@ _METADATA_OPERATIONS = frozenset(
 
 
 class SkipInit(TorchFunctionMode):
-    """In this context nothing is written into parameters, as fetching weights from others is faster.
+    """A context that skips the initialisation of parameters, as fetching weights from other workers is faster.
 
     Attributes:
         is_safe: no operation has read a parameter, and random numbers were only drawn for parameters. Then everything
@@ -193,7 +193,7 @@ class ListedModules:
         self._has_begun = True
 
     def initial_values(self, parameter: nn.Parameter) -> torch.Tensor:
-        """The script's initial values of a parameter; writing into them changes what the job starts with."""
+        """Return the script's initial values of a parameter; writing into them changes what the job starts with."""
         return self._initial.get(id(parameter), parameter.data)
 
     def buffers(self) -> dict[str, torch.Tensor]:
@@ -214,7 +214,10 @@ class ListedModules:
         return {name: buffer for name, buffer in self.buffers().items() if name in kept}
 
     def buffer_shapes_digest(self) -> str:
-        """Digest of the buffers' names, dtypes and shapes, which must be equal on all members; may be empty."""
+        """Return a digest of the buffers' names, dtypes and shapes, which must be equal on all members.
+
+        It is empty without buffers.
+        """
         shapes = [(name, str(buffer.dtype), tuple(buffer.shape)) for name, buffer in self.buffers().items()]
         return digest_of_text(repr(shapes)) if shapes else ""
 
@@ -227,12 +230,12 @@ class ListedModules:
         self._frozen_digests = self._digests_by_layer()
 
     def buffers_digest(self) -> str:
-        """Digest of the values of all buffers; empty without buffers."""
+        """Return a digest of the values of all buffers; empty without buffers."""
         digests = self._frozen_digests or self._digests_by_layer()
         return digest_of_text(repr(digests)) if digests else ""
 
     def has_changed_buffers(self, number: int) -> bool:
-        """Whether the script has changed buffers of a layer since `freeze_buffers`."""
+        """Return whether the script has changed buffers of a layer since `freeze_buffers`."""
         if self._frozen_digests is None:
             return False
         return self._frozen_digests.get(number) != self._digests_by_layer(number).get(number)
@@ -249,7 +252,7 @@ def digest_of_text(text: str) -> str:
 
 
 def digest_of_tensor(tensor: torch.Tensor) -> str:
-    """Fast, as the frozen weights of a large model are buffers."""
+    """Return a digest of a tensor's bytes, in hex. It must be fast, as a large model's frozen weights are buffers."""
     return f"{digest_of_all({'bytes': bytes_of(tensor)}):016x}"
 
 
@@ -297,6 +300,7 @@ class ChangeWatch:
             self._parameter_versions = [parameter._version for _, parameter in self._parameters]
 
     def end(self) -> None:
+        """Raise ConfigError if the forward pass since `begin` is found to have changed a buffer or a parameter."""
         for buffer, version in zip(self._buffers, self._buffer_versions, strict=True):
             if buffer.owner_buffers.get(buffer.key) is not buffer.tensor or buffer.tensor._version != version:
                 raise self._change_error(f"buffer {buffer.path}")
@@ -314,7 +318,7 @@ class ChangeWatch:
         self._large_before = []
 
     def _checks_fully(self) -> bool:
-        """Whether this is pass 1, 2, 4, 8 and so on."""
+        """Return whether this pass also checks large buffers and parameters, as passes 1, 2, 4, 8 and so on do."""
         return self._num_passes & (self._num_passes - 1) == 0
 
     def _change_error(self, subject: str, more: str = "") -> ConfigError:

@@ -52,7 +52,7 @@ SumAndCount = Callable[[Any, Any], tuple[torch.Tensor, TargetCount]]
 
 
 def sum_and_count_of(loss: Callable[..., Any], device: torch.device = CPU) -> tuple[SumAndCount, bool]:
-    """How to sum and count a loss, and whether it is one of torch's."""
+    """Return a function that sums a loss and counts its targets, and whether the loss is one of torch's."""
     name, settings = _torch_loss_of(loss)
     if name not in TORCH_LOSSES:
         if name and settings.get("reduction", "mean") != "sum":
@@ -80,7 +80,7 @@ def _on_device(loss: Any, device: torch.device) -> Any:
 
 
 def _torch_loss_of(loss: Any) -> tuple[str, Mapping[str, Any]]:
-    """Name of torch's function behind a loss, empty for any other loss; and its arguments."""
+    """Return the name of torch's function behind a loss, and its arguments; the name is empty for other losses."""
     if isinstance(loss, nn.Module):
         kind = next((kind for kind in type(loss).__mro__ if kind in MODULES), None)
         if kind is not None and type(loss).forward is kind.forward:
@@ -97,6 +97,7 @@ def _torch_loss_of(loss: Any) -> tuple[str, Mapping[str, Any]]:
 
 
 def _summed(loss: Any, settings: Mapping[str, Any]) -> Callable[[Any, Any], torch.Tensor]:
+    """Return a variant of one of torch's losses with reduction="sum"."""
     if isinstance(loss, nn.Module):
         summed = copy.copy(loss)
         summed.reduction = "sum"  # type: ignore[bad-assignment]  # no tensor
@@ -152,7 +153,7 @@ def _sum_and_count_custom(
 
 
 def count_elements(targets: Any, ignored: int | None = None) -> int:
-    """The number of elements in all tensors of `targets`, without integers that equal `ignored`."""
+    """Return the number of elements in all tensors of `targets`, without integers that equal `ignored`."""
     parts = (targets,) if isinstance(targets, torch.Tensor) else tree_leaves(targets)
     tensors = [part for part in parts if isinstance(part, torch.Tensor)]
     return sum(
@@ -162,7 +163,10 @@ def count_elements(targets: Any, ignored: int | None = None) -> int:
 
 
 def is_mean(loss: Callable[..., Any], output: Any, targets: Any) -> bool | None:
-    """Whether two copies of a sample have the same loss as one; None if unknown, for instance when it is zero."""
+    """Return whether a loss averages, by testing whether two copies of a sample have the same loss as one.
+
+    Returns None if the test doesn't tell, for instance when the loss is zero.
+    """
 
     def loss_of_copies(copies: int) -> float:
         rows = [0] * copies
@@ -211,7 +215,10 @@ def describe_micro_batch(ids: Sequence[int]) -> str:
 
 
 def _bad_samples(is_bad: Any, values: Any, ids: Sequence[int]) -> tuple[str, str] | None:
-    """Samples with such values, and a word for the values; None if there are none."""
+    """Describe the samples that have values for which `is_bad` holds, and return that with a word for the values.
+
+    Returns None if there are no such samples.
+    """
     bad = set[int]()
     for part in tree_leaves(values):
         if not isinstance(part, torch.Tensor) or not part.is_floating_point():
@@ -265,7 +272,10 @@ class Loss:
         self.sum_and_count, _ = sum_and_count_of(self._loss_sum, device)
 
     def part(self, output: Any, targets: Any) -> torch.Tensor:
-        """A micro-batch's part of the mean loss of the step, divided by the nominal number of targets."""
+        """Return a micro-batch's part of the step's mean loss: its sum divided by the nominal number of targets.
+
+        With `has_single_samples`, the divisor is the sample's own count times `samples_per_step`.
+        """
         if self._mean_checks_left:
             self._check_not_mean(output, targets)
         total, self.count = self.sum_and_count(output, targets)

@@ -1,4 +1,4 @@
-"""Activations and their gradients travel from device to device, by NCCL; only their headers use the links.
+"""Sends activations and their gradients from device to device by NCCL; only headers use the built-in transport.
 
 All share one communicator, on which a member's transfers run one after another. It posts them in the order of
 `planner.timetable.transfer_order`, each as soon as it can, on a stream beside the one that computes.
@@ -36,7 +36,7 @@ from elaswave.state.numerics.digests import Digests, flat
 
 @dataclass(slots=True, kw_only=True)
 class Message:
-    """This member's end of a transfer."""
+    """One member's end of a transfer: the sending or the receiving one."""
 
     peer: int
     tag: int
@@ -124,7 +124,10 @@ class DeviceMessages:
                 self._accept(message)
 
     def _can_post(self, message: Message) -> bool:
-        """A send waits until its header has left: what is posted must end even if this host blocks on its device."""
+        """Return whether a message's header has been sent or received; begin to receive it if necessary.
+
+        A send waits until its header has left: what is posted must end even if this host blocks on its device.
+        """
         if message.header_handle is None and not message.is_outgoing:
             message.header_handle = self._group.irecv(message.header, message.peer, message.tag)
         return message.header_handle is not None and message.header_handle.done
@@ -139,7 +142,11 @@ class DeviceMessages:
         self._launch(_as_bytes(message.peer, [*tensors, self._digest(tensors, message.header)]), [])
 
     def _post_receive(self, message: Message) -> None:
-        """Each tensor gets memory of its own, as from the links: kernels may give other bits at another alignment."""
+        """Allocate the tensors that a header describes, and start to receive them with their digest.
+
+        Each tensor gets memory of its own, as with the built-in transport: kernels may give other bits at another
+        alignment.
+        """
         device = self._stream.device
         shapes, message.takes_gradient = decode_header(message.header)
         message.tensors = tuple(torch.empty(shape, dtype=dtype, device=device) for dtype, shape in shapes)
@@ -155,7 +162,10 @@ class DeviceMessages:
             self._interrupt(error)
 
     def _digest(self, tensors: Sequence[torch.Tensor], header: torch.Tensor) -> torch.Tensor:
-        """It includes the time of sending, as memory that nothing has reached may hold a whole earlier message."""
+        """Return a digest of the tensors and of their time of sending, on the device.
+
+        The time is included because memory that nothing has reached may hold a whole earlier message.
+        """
         digests = Digests()
         digests.add_whole({str(number): tensor for number, tensor in enumerate(tensors)})
         total = torch.full((1,), int(header[SENT_AT]), dtype=torch.int64, device=self._stream.device)
@@ -164,6 +174,7 @@ class DeviceMessages:
         return total
 
     def _accept(self, message: Message) -> None:
+        """Mark a received message as arrived; interrupt the attempt if its digest is wrong."""
         assert message.digests is not None
         announced, found = message.digests.tolist()
         if announced != found:
@@ -214,5 +225,5 @@ def _has_happened(event: torch.Event | None) -> bool:
 
 
 def _as_bytes(peer: int, tensors: Sequence[torch.Tensor]) -> list[tuple[int, torch.Tensor]]:
-    """NCCL doesn't know all dtypes."""
+    """Pair each tensor's bytes with the peer, as NCCL doesn't know all dtypes."""
     return [(peer, tensor.view(torch.uint8)) for tensor in tensors]

@@ -1,4 +1,4 @@
-"""Layers whose embeddings have a `max_norm` compute with copies of them; see `state.max_norm`."""
+"""Makes layers compute with copies of their embeddings that have a `max_norm`; see `state.max_norm`."""
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -16,7 +16,10 @@ OPEN_CALLS = "_elaswave_limited"  # attribute of a listed module while it is bei
 
 
 def limits_of(layers: Sequence[nn.Module], names: Sequence[str], table: Table) -> dict[int, NormLimit]:
-    """By index of the parameter; raises ValueError if layers that share one disagree."""
+    """Return the `max_norm` of the embeddings that have one, by index of the parameter.
+
+    Raises ValueError if layers that share such a parameter disagree.
+    """
     uses: dict[int, dict[int, set[NormLimit | None]]] = {}  # by parameter and layer
     for number, layer in enumerate(layers):
         indices = [index for _, index in table.of_layer(number)]
@@ -43,7 +46,10 @@ def limits_of(layers: Sequence[nn.Module], names: Sequence[str], table: Table) -
 
 
 def _limit_of_parameter(module: nn.Module) -> NormLimit | None:
-    """A weight that is computed in each forward may be changed."""
+    """Return the `max_norm` of a module whose weight is a parameter, or else None.
+
+    A weight that is computed in each forward may be changed, so it needs no protection.
+    """
     return None if module._parameters.get("weight") is None else limit_of(module)
 
 
@@ -53,7 +59,7 @@ def _limited_weights(layer: nn.Module) -> set[int]:
 
 @contextmanager
 def _with_copies(layer: nn.Module, note: NoteRows | None) -> Iterator[None]:
-    """In this context a layer computes with copies of its limited embeddings; gradients go to the original ones."""
+    """Let a layer compute with copies of its `max_norm` embeddings in this context; gradients go to the originals."""
     limited = _limited_weights(layer)
     references = [
         (owner._parameters, name, parameter)

@@ -58,7 +58,7 @@ class Operation:
 
 
 def operations(tasks: Sequence[Task], order: Sequence[Op]) -> tuple[Operation, ...]:
-    """A worker's part of the timetable as operations, which also name the members that they exchange messages with."""
+    """Turn a worker's part of the timetable into operations that name the members they exchange messages with."""
     by_id = {task.micro_batch: task for task in tasks}
     result = list[Operation]()
     for op, next_op in zip_longest(order, order[1:]):
@@ -96,7 +96,7 @@ def all_passes(micro_batches: Iterable[int], num_layers: int) -> Passes:
 
 
 def passes_of(tasks: Sequence[Task], members: Collection[int] | None = None) -> Passes:
-    """All passes of some tasks, or only those of these members."""
+    """Return all passes of some tasks, or only those of these members."""
     passes = Passes()
     for task in tasks:
         for leg in task.legs:
@@ -109,7 +109,7 @@ def passes_of(tasks: Sequence[Task], members: Collection[int] | None = None) -> 
 
 
 def repeated_costs(tasks: Sequence[Task], computed_passes: Passes, costs: Sequence[float]) -> Mapping[int, float]:
-    """By micro-batch, the cost of those passes of `tasks` that have been computed before."""
+    """Return, by micro-batch, the cost of those passes of `tasks` that have been computed before."""
     by_micro_batch: dict[int, float] = {}
     for _, micro_batch, layer in sorted(passes_of(tasks) & computed_passes):
         by_micro_batch[micro_batch] = by_micro_batch.get(micro_batch, 0.0) + costs[layer]
@@ -124,9 +124,9 @@ MarkPart = Callable[..., AbstractContextManager[None]]
 
 
 class Executor:
-    """One worker's computation in one attempt; `poll` raises PeerLost when a member was lost.
+    """Runs one worker's operations in one attempt; `poll` raises PeerLost when a member has failed.
 
-    Tensors travel between devices by `device_messages`; without these, over the links of the `group`.
+    Tensors travel between devices by `device_messages`; without these, over the built-in transport of the `group`.
     """
 
     def __init__(
@@ -158,7 +158,10 @@ class Executor:
         self._postponed: deque[Operation] = deque()
 
     def run(self, operations: Sequence[Operation]) -> None:
-        """Execute and send everything; if a member is lost, sums and records contain what was completed."""
+        """Execute the operations, and send all their results.
+
+        If a member fails, the sums and records contain what was completed.
+        """
         actions = {"F": self._forward, "I": self._backward_input, "W": self._backward_weight}
         done = 0
         try:
@@ -174,7 +177,7 @@ class Executor:
             raise
 
     def _finish_local_work(self, operations: Sequence[Operation]) -> None:
-        """A member was lost: complete the work that needs no other member, as its gradients will be kept."""
+        """Complete the work that needs no other member after one has failed, as its gradients will be kept."""
         self._is_interrupted = True
         match operations:
             case (
@@ -238,6 +241,7 @@ class Executor:
             self._compute_postponed()
 
     def _compute_postponed(self) -> None:
+        """Compute the weight gradients of the oldest postponed operation, and record its loss if it ends the model."""
         op = self._postponed.popleft()
         began = self._stage.meter.now()
         with (
@@ -260,7 +264,7 @@ class Executor:
 
     @contextmanager
     def _naming_samples(self, op: Operation) -> Generator[None]:
-        """In this context, errors about a gradient also name the samples of the micro-batch."""
+        """Add the samples of the micro-batch to errors about a gradient that are raised in this context."""
         try:
             yield
         except NumericsError as error:
@@ -279,7 +283,7 @@ class Executor:
         self._computed_passes.update((kind, op.micro_batch, layer) for layer in layers)
 
     def _between_operations(self) -> None:
-        """Called between operations: make progress on messages, and detect lost members."""
+        """Make progress on messages, and detect failed members."""
         self._send_arrived(wait=False)
         self._sends = [handle for handle in self._sends if not handle.done]
         if self._is_interrupted:

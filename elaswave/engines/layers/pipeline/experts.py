@@ -55,6 +55,8 @@ def balance_experts(router: nn.Module, bias: str, chosen: Callable[[Any], torch.
 
 @dataclass(frozen=True, slots=True)
 class _CountChoices:
+    """A router's forward hook that counts the tokens of each expert, within `counting_loads`."""
+
     bias: str
     chosen: Callable[[Any], torch.Tensor]
     rate: float
@@ -73,7 +75,7 @@ class _CountChoices:
 
 
 def biases_of(layer: nn.Module) -> dict[nn.Parameter, float]:
-    """The biases in a layer that `balance_experts` was given, with their rates."""
+    """Return the biases in a layer that `balance_experts` was given, with their rates."""
     return {
         module.get_parameter(hook.bias): hook.rate
         for module in layer.modules()
@@ -94,5 +96,8 @@ def counting_loads(loads: Loads) -> Iterator[None]:
 
 
 def bias_change(load: torch.Tensor, rate: float) -> torch.Tensor:
-    """(experts,) float32, from the tokens per expert; the comparison with the average is exact."""
+    """Return the change of each expert's bias, (experts,) float32, from the tokens per expert.
+
+    The comparison with the average is exact.
+    """
     return torch.sign(load.sum() - load * len(load)).float() * rate

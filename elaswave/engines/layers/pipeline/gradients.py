@@ -64,7 +64,7 @@ class StageGradients:
             self.sums[key] = old.get(key) or self._resized(unused, size) or self._make_accumulator(size)
 
     def _keep_or_set_aside(self, key: BucketKey, accumulator: Accumulator, buckets: Buckets) -> bool:
-        """Whether a sum is still needed, in its place or set aside."""
+        """Return whether a bucket's sum is still needed; if the bucket goes, set the sums of its used units aside."""
         if key in buckets.keys:
             return True
         computed = set().union(*self.summed_layers.values())
@@ -77,6 +77,7 @@ class StageGradients:
         return bool(touched)
 
     def _resized(self, unused: list[Accumulator], num_elements: int) -> Accumulator | None:
+        """Take an accumulator out of `unused` that can be resized to this size, and return it; None if none can."""
         for accumulator in unused:
             if accumulator.resize(num_elements):
                 unused.remove(accumulator)
@@ -84,7 +85,7 @@ class StageGradients:
         return None
 
     def begin(self) -> None:
-        """Discard everything: for a new step, or one of which nothing is kept."""
+        """Discard all sums and records, for a new step or for one of which nothing is kept."""
         for accumulator in self.sums.values():
             accumulator.zero()
         self.forget_records()
@@ -109,7 +110,10 @@ class StageGradients:
         self.largest_magnitudes[target.index] = max(magnitude, self.largest_magnitudes.get(target.index, 0.0))
 
     def pending_reads(self) -> list[PendingRead]:
-        """Magnitudes, renormalised rows and loads that are still on a device; reading may raise NumericsError."""
+        """Return the reads of magnitudes, renormalised rows and expert loads that are still on a device.
+
+        Reading may raise NumericsError.
+        """
         reads = [
             (tensor, partial(by_index.__setitem__, index))
             for by_index in (self.renormalized_rows, self.expert_loads)
@@ -125,6 +129,7 @@ class StageGradients:
         self.summed_layers.setdefault(micro_batch, set()).update(layers)
 
     def spans(self) -> Mapping[int, tuple[Range, ...]]:
+        """Return, by micro-batch, the ranges of layers whose gradients are in the sums."""
         return {micro_batch: ranges_of(layers) for micro_batch, layers in self.summed_layers.items()}
 
 

@@ -76,7 +76,7 @@ class Layers:
         }
 
     def build(self, number: int) -> nn.Module:
-        """A new layer `number` with its initial values; each use of a shared weight has a parameter of its own."""
+        """Build layer `number` with its initial values; each use of a shared weight has a parameter of its own."""
         module = self._build_untied(number)
         parameters = dict(module.named_parameters())
         for name, index in self.table.of_layer(number):
@@ -93,13 +93,13 @@ class Layers:
         return iter(()) if module is None else module.named_parameters()
 
     def unlisted_parameters(self) -> list[int]:
-        """Indices of the parameters that no listed module defines."""
+        """Return the indices of the parameters that no listed module defines."""
         return [
             i for i, parameter in enumerate(self.table.parameters) if parameter.uses[0][0] not in self.listed.modules
         ]
 
     def load(self, state: Mapping[str, torch.Tensor], *, strict: bool) -> None:
-        """Start with these values of parameters, and of buffers of listed modules."""
+        """Set the initial values of parameters, and of buffers of listed modules, from a state dict."""
         buffers = self.listed.persistent_buffers()
         parameters = self.table.parameters
         shapes = self.table.shapes() | {name: tuple(buffer.shape) for name, buffer in buffers.items()}
@@ -122,7 +122,7 @@ class Layers:
             self.listed.loaded_weights = {index: self._values_to_load(index, state) for index in unlisted}
 
     def build_uninitialised(self, number: int) -> nn.Module:
-        """Layer `number` in training mode, with arbitrary parameter values, which must be overwritten."""
+        """Build layer `number` in training mode, with arbitrary parameter values, which must be overwritten."""
         entry = self._entries[number]
         if isinstance(entry, LayerSpec) and number not in self._needing_init:
             # real errors are raised again when the layer is built with its values
@@ -135,7 +135,7 @@ class Layers:
         return self.build(number)
 
     def build_for_computation(self, number: int, dtype: torch.dtype) -> nn.Module:
-        """Layer `number` to compute with; its weights must be filled afterwards.
+        """Build layer `number` to compute with; its weights must be filled afterwards.
 
         In float32, a listed layer has the script's own parameters, but for shared ones that an earlier layer defines.
         """
@@ -161,7 +161,10 @@ class Layers:
         return self._checked(number, copied).to(dtype)
 
     def initial_values(self, unit: int) -> torch.Tensor:
-        """Initial values of a unit, flat float32; builds the layer that defines it, unless the script has listed it."""
+        """Return the initial values of a unit as a flat float32 tensor.
+
+        This builds the layer that defines the unit, unless the script has listed that layer or loaded its weights.
+        """
         parameters = self.table.of_unit(unit)
         if not parameters:
             return torch.empty(0, dtype=torch.float32)
@@ -181,7 +184,11 @@ class Layers:
         self._measured_costs = tuple(costs)
 
     def profile(self) -> Profile:
-        """A layer's estimated cost is the number of elements in matrices that it multiplies with, and a small share."""
+        """Return the costs of the layers and the sizes of their units, for the planner.
+
+        Unless it is measured or given, a layer's cost is the number of elements in matrices that it multiplies with,
+        plus a small share.
+        """
         small = SMALL_SHARE * max(self._matrix_elements) or 1.0
         given = [entry.cost if isinstance(entry, LayerSpec) else None for entry in self._entries]
         costs = self._measured_costs or tuple(
@@ -199,7 +206,10 @@ class Layers:
         return unit_values[parameter.start - start : parameter.stop - start].view(parameter.shape)
 
     def _defined_elsewhere(self, number: int) -> Mapping[int, list[tuple[str, str]]]:
-        """Shared weights that an earlier layer defines: that layer -> (name in this layer, name in that one)."""
+        """Return the shared weights of a layer that an earlier layer defines.
+
+        The result maps that earlier layer to pairs of (name in this layer, name in that one).
+        """
         by_layer: dict[int, list[tuple[str, str]]] = {}
         for name, index in self.table.of_layer(number):
             first, first_name = self.table.parameters[index].uses[0]
@@ -208,10 +218,11 @@ class Layers:
         return by_layer
 
     def _build_untied(self, number: int) -> nn.Module:
-        """Layer `number` with its initial values, as if it shared no weights."""
+        """Build layer `number` with its initial values, as if it shared no weights."""
         return self._checked(number, self._build_unchecked(number))
 
     def _checked(self, number: int, module: nn.Module) -> nn.Module:
+        """Return a new layer in training mode; raise ConfigError if its parameters differ from the table's."""
         shapes = tuple((name, tuple(parameter.shape)) for name, parameter in module.named_parameters())
         expected = tuple((name, self.table.parameters[index].shape) for name, index in self.table.of_layer(number))
         if shapes != expected:
@@ -238,7 +249,7 @@ class Layers:
             raise model_error(self._model, why) from error
 
     def skeleton(self, number: int) -> nn.Module:
-        """Layer `number` with its shapes, if possible without allocated memory."""
+        """Return layer `number` for inspecting its shapes, if possible without allocating memory."""
         entry = self._entries[number]
         module = entry.module if isinstance(entry, ListedLayer) else self._build_without_values(number, entry)
         check_layer(self._model, self.names[number], module)
@@ -282,7 +293,10 @@ class Layers:
         )
 
     def _ties(self, number: int, skeleton: nn.Module, ties: Mapping[str, str]) -> dict[int, Hashable]:
-        """Key by id of the parameter; one with several names in the layer may be tied by any of them."""
+        """Return the tie key of each tied parameter of a layer, by id of the parameter.
+
+        A parameter with several names in the layer may be tied by any of them.
+        """
         named = dict(skeleton.named_parameters(remove_duplicate=False))
         layer = f"layer {self.names[number]}"
         keys: dict[int, Hashable] = {}
@@ -301,7 +315,7 @@ class Layers:
 
 @contextmanager
 def _seeded(seed: int, number: int) -> Iterator[None]:
-    """In this context the global generator is seeded by (seed, layer) only; its state is restored afterwards."""
+    """Seed the global generator by (seed, layer) only in this context, and restore its state afterwards."""
     digest = hashlib.blake2b(f"{seed} {number}".encode(), digest_size=8).digest()  # the generator uses 32 bits of it
     with torch.random.fork_rng(devices=[]), torch.device("cpu"):
         torch.default_generator.manual_seed(int.from_bytes(digest))
@@ -331,6 +345,7 @@ def _loss_of(model: object) -> LossSum:
 
 
 def _check_owned(model: object, layers: Sequence[nn.Module]) -> None:
+    """Raise ConfigError if the model has parameters that belong to none of its layers."""
     if not isinstance(model, nn.Module):
         return
     owned = {id(parameter) for layer in layers for parameter in layer.parameters()}

@@ -29,7 +29,7 @@ Shapes = Sequence[tuple[torch.dtype, tuple[int, ...]]]
 
 
 def message_tag(micro_batch: int, edge: int, *, back: bool) -> int:
-    """The tag of a message between the legs `edge` and `edge` + 1: equal at both ends, and unique in the attempt.
+    """Return the tag of a message between legs `edge` and `edge` + 1: equal at both ends, and unique in the attempt.
 
     It is even; a header has this tag, and an activation's payload the next one.
     """
@@ -37,7 +37,10 @@ def message_tag(micro_batch: int, edge: int, *, back: bool) -> int:
 
 
 def encode_header(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
-    """The header, (HEADER_WORDS,) int64: count, then per tensor dtype, whether it takes a gradient, dims and shape."""
+    """Return the header that describes some tensors, (HEADER_WORDS,) int64.
+
+    It has their count, then per tensor the dtype, whether it takes a gradient, the number of dims, and the shape.
+    """
     if len(tensors) > TENSORS_MAX:
         raise ConfigError("model", f"{len(tensors)} tensors", f"a layer may pass at most {TENSORS_MAX} to the next")
     words = [len(tensors)]
@@ -52,7 +55,7 @@ def encode_header(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
 
 
 def decode_header(header: torch.Tensor) -> tuple[Shapes, tuple[bool, ...]]:
-    """The tensors that a header describes, and which of them take a gradient."""
+    """Return the dtypes and shapes that a header describes, and which of these tensors take a gradient."""
     words = header.tolist()
     layout = []
     takes_gradient = []
@@ -72,7 +75,10 @@ def decode_header(header: torch.Tensor) -> tuple[Shapes, tuple[bool, ...]]:
 def allocate_for_header(
     header: torch.Tensor, *, pinned: bool = False
 ) -> tuple[torch.Tensor, Received, tuple[bool, ...]]:
-    """A payload for what a header describes, (bytes,) uint8; views of it as tensors; and which take a gradient."""
+    """Allocate the payload that a header describes.
+
+    Returns the payload, (bytes,) uint8; views of it as the tensors; and which of them take a gradient.
+    """
     shapes, takes_gradient = decode_header(header)
     payload, views = allocate_payload(shapes, pinned=pinned)
     return payload, views, takes_gradient
@@ -83,6 +89,7 @@ def shapes_of(tensors: Sequence[torch.Tensor]) -> Shapes:
 
 
 def allocate_payload(shapes: Shapes, *, pinned: bool = False) -> tuple[torch.Tensor, Received]:
+    """Allocate one byte buffer for tensors of these shapes, and return it with an aligned view for each tensor."""
     starts = []
     total = 0
     for dtype, shape in shapes:
@@ -102,7 +109,10 @@ def allocate_payload(shapes: Shapes, *, pinned: bool = False) -> tuple[torch.Ten
 
 
 def pack(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
-    """The payload; for a single contiguous tensor its own memory, which must not change until it is sent."""
+    """Return some tensors as one payload of bytes.
+
+    For a single contiguous tensor this is its own memory, which must not change until it is sent.
+    """
     if len(tensors) == 1 and tensors[0].is_contiguous():
         return bytes_of(tensors[0])
     payload, views = allocate_payload(shapes_of(tensors))

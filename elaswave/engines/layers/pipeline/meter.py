@@ -48,10 +48,14 @@ class Meter:
         return self._now()
 
     def should_time_layers(self, start: int) -> bool:
-        """Whether to measure layers singly in this pass: in one micro-batch per step, so that others need no hooks."""
+        """Return whether to time each layer of this pass.
+
+        That is done in one micro-batch per step, so that the others need no hooks.
+        """
         return self._is_on and start not in self._timed_legs
 
     def note_layer(self, layer: int, output: torch.Tensor | None) -> None:
+        """Record when a layer's forward ended, and have the arrival of its output's gradient recorded, too."""
         self._stamps.append((layer, self._now()))
         if output is not None and output.requires_grad:
             output.register_hook(partial(self._note_gradient, layer))
@@ -90,6 +94,7 @@ class Meter:
     # -- between steps -----------------------------------------------------------------------------------------
 
     def commit(self) -> None:
+        """Add the measurements of the open step to the sums for the next report."""
         for key, seconds, work in self._new_passes:
             sums = self._sums.setdefault(key, [0.0, 0.0])
             sums[0] += seconds
@@ -101,7 +106,7 @@ class Meter:
         self._new_messages.clear()
 
     def report_messages(self) -> list[int]:
-        """Nanoseconds that messages took since the last report, and the work of their micro-batches."""
+        """Return the nanoseconds that messages took since the last report, and the work of their micro-batches."""
         report = [max(0, round(self._messages_ns)), round(self._messages_work)]
         self._messages_ns = 0.0
         self._messages_work = 0.0
@@ -110,7 +115,10 @@ class Meter:
     def report_layers(
         self, held_layers: Sequence[int], weights: Sequence[float], num_rows: int, slowdown: float = 1.0
     ) -> list[int]:
-        """`LAYER_WORDS` integers per layer since the last report; `weights` split times not measured by layer."""
+        """Return the times and the work since the last report, as `LAYER_WORDS` integers per layer.
+
+        Times that were not measured by layer are split in proportion to `weights`.
+        """
         position = {layer: number for number, layer in enumerate(held_layers)}
         table = [[0.0] * LAYER_WORDS for _ in range(num_rows)]
         for (kind, start, stop), (seconds, work) in self._sums.items():
@@ -136,7 +144,7 @@ class _MarkedPass(NamedTuple):
 
 
 class DeviceMeter(Meter):
-    """See `Meter`. Times are indices of events until the step is committed."""
+    """A `Meter` that times passes by events on a device. Times are indices of events until the step is committed."""
 
     def __init__(self, num_layers: int, device: torch.device, clock: Clock = SYSTEM) -> None:
         super().__init__(num_layers, clock)
@@ -166,7 +174,7 @@ class DeviceMeter(Meter):
             self._timed_legs.add(start)
 
     def commit(self) -> None:
-        """The device must have finished the step."""
+        """Convert the step's events to seconds, and add them to the sums. The device must have finished the step."""
         times = [self._marks[0].elapsed_time(mark) / 1e3 for mark in self._marks]
         for marked in self._passes:
             began = times[marked.began]

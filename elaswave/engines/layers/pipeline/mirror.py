@@ -1,4 +1,4 @@
-"""The script's own modules show their weights while these are trained.
+"""Lets the script's own modules show their weights while these are trained.
 
 If this worker computes with a weight in float32, the script's parameter shares its memory. Otherwise the parameter is
 NaN without memory, and the module raises an error with advice when it is called or saved.
@@ -49,7 +49,7 @@ class Mirror:
         return id(parameter) in self._parameters
 
     def follow(self, computing: Mapping[int, Sequence[tuple[nn.Parameter, int]]]) -> None:
-        """Adapt to a new layout: parameters either share memory with those of the computation, or have none."""
+        """Adapt the script's parameters to a new layout: they share memory with the computation's, or have none."""
         if not self._handles:
             for module in self._originals:
                 protect_listed_module(module)
@@ -84,7 +84,7 @@ class Mirror:
         self._noted_versions = [(parameter.data_ptr(), parameter._version) for parameter in self._shared]
 
     def script_changes(self) -> tuple[bool, bool]:
-        """Whether the script has replaced the memory of a shared parameter, and whether it has written into one.
+        """Return whether the script has replaced the memory of a shared parameter, and whether it has written into one.
 
         Also passes hooks that the script has registered since on to the parameters of the computation.
         """
@@ -101,13 +101,14 @@ class Mirror:
         return any(parameter.requires_grad is not before for parameter, before in self._requires_grad)
 
     def fill(self, values: Callable[[int], torch.Tensor]) -> None:
-        """Give every parameter of the script its own memory."""
+        """Give every parameter of the script its own memory, with a copy of the `values` for its index."""
         for parameter, index in self._parameters.values():
             parameter.data = values(index).clone()
         for number in self._listed.modules:
             self._mark_missing(number, absent=False)
 
     def release(self) -> None:
+        """Remove the hooks that protect the script's modules during training, and stop watching their parameters."""
         for handle in self._handles:
             handle.remove()
         for module in self._originals:
@@ -143,7 +144,7 @@ def _clone_saved_weights(module: nn.Module, state: dict[str, Any], prefix: str, 
 
 
 class Replica:
-    """The layers in evaluation mode, with their own buffers. Parameters of listed modules are the script's."""
+    """A copy of all layers for evaluation, with its own buffers. Parameters of listed modules are the script's."""
 
     def __init__(self, layers: Layers, is_listed: Callable[[nn.Parameter], bool]) -> None:
         self._modules = [

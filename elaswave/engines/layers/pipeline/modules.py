@@ -27,6 +27,7 @@ class SeededLayers:
         self._never_drew: set[int] = set()
 
     def call(self, number: int, position: StepAndSamples, layer: Callable[..., T], *inputs: object) -> T:
+        """Call a layer with seeded generators, unless an earlier call has shown that it draws no random numbers."""
         if number in self._never_drew:
             return layer(*inputs)
         key = hashlib.blake2b(repr((self._seed, number, *position)).encode(), digest_size=8).digest()
@@ -82,7 +83,7 @@ def as_tuple(x: Any) -> Tensors:
 
 
 def as_argument(parts: Tensors) -> Any:
-    """The argument of a layer: a single tensor without its tuple, as in nn.Sequential."""
+    """Return tensors as a layer's argument: a single tensor without its tuple, as in nn.Sequential."""
     return parts[0] if len(parts) == 1 else parts
 
 
@@ -174,7 +175,10 @@ def backward(
     wanted: Sequence[torch.Tensor],
     deferred: DeferredProducts,
 ) -> list[torch.Tensor | None]:
-    """The first half: gradients of `wanted` tensors; None for one that has only postponed products."""
+    """Run the first half of a backward pass, and return the gradients of the `wanted` tensors.
+
+    The products for linear weights go to `deferred`; a tensor that has only such products gets None.
+    """
     global _active_deferred
     before = _active_deferred
     _active_deferred = deferred
@@ -194,6 +198,7 @@ def backward(
 
 
 def _splittable_forward(layer: nn.Linear, inputs: torch.Tensor) -> torch.Tensor:
+    """Compute a linear layer so that its weight's gradient can be postponed, where its parameters allow that."""
     parameters = layer._parameters
     weight = parameters.get("weight")
     bias = parameters.get("bias")
@@ -218,7 +223,7 @@ def _rows(x: torch.Tensor) -> torch.Tensor:
 
 
 def _cast(x: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
-    """As `x.to(dtype)`, which is slow even if there is nothing to do."""
+    """Return `x.to(dtype)`, skipping that call if the dtype is right, as it is slow even with nothing to do."""
     return x if x.dtype is dtype else x.to(dtype)
 
 

@@ -73,7 +73,7 @@ class Stage:
         targets_per_step: int,
         checkpointing: bool = False,
     ) -> None:
-        """Losses and gradients are divided by `targets_per_step`, those of the global batch."""
+        """Make a stage without layers; losses and gradients are divided by the global batch's `targets_per_step`."""
         self.layers = layers
         self._source = source
         self._streams = streams
@@ -197,7 +197,7 @@ class Stage:
         self.weights.mark_filled(key, version)
 
     def bind_again(self) -> None:
-        """As `bind`, after the script's modules got other memory."""
+        """Bind as `bind` does, even if the weights haven't moved, after the script's modules got other memory."""
         self.weights.has_new_memory = True
         self._mirrored_layers = None
         self.bind()
@@ -224,6 +224,7 @@ class Stage:
             raise self.loss.not_finite_error(loss, micro_batch, self.samples(step, micro_batch))
 
     def read_arriving_losses(self, step: int) -> None:
+        """Read, check and record the losses that were still on their way from the device."""
         gradients = self.gradients
         arriving = gradients.arriving_losses
         gradients.arriving_losses = {}
@@ -237,7 +238,7 @@ class Stage:
         return self._source.work(self._source.ids(step, micro_batch))
 
     def enable_squares(self, sums_squares: Callable[[int], bool], samples_per_step: int) -> None:
-        """In the steps for which `sums_squares` is true on all workers, sum squared gradients of single samples."""
+        """Sum squared gradients of single samples in the steps for which `sums_squares` is true on all workers."""
         self.sums_squares = sums_squares
         self._square_scale = samples_per_step**0.5
 
@@ -253,7 +254,9 @@ class Stage:
         takes_gradient: Sequence[bool],
         missing: tuple[Range, ...],
     ) -> Tensors:
-        """Activations for the next leg; after the last layer, the micro-batch's part of the mean loss per token.
+        """Compute layers [start, stop) for a micro-batch, and return the activations for the next leg.
+
+        After the last layer, the result is the micro-batch's part of the mean loss per token.
 
         `received` is ignored for the first layer; `missing` are layers of the whole model whose gradient is needed.
         """
@@ -345,7 +348,7 @@ class Stage:
         *,
         at_once: bool = False,
     ) -> Tensors:
-        """The first half of the backward: returns the gradients of the inputs, for the previous leg.
+        """Run the first half of the backward pass, and return the gradients of the inputs for the previous leg.
 
         With `at_once`, no product is postponed; `backward_weight` must follow all the same.
         """
@@ -364,6 +367,7 @@ class Stage:
         return *input_gradients, *leg.ties.add_up(tied_parts, leg.gradients, leg.deferred)
 
     def _backward(self, leg: Pass, start: int, stop: int, gradients: Sequence[torch.Tensor | None]) -> Tensors:
+        """Run autograd through a leg, keep its parameters' gradients in `leg`, and return those of its inputs."""
         is_last_leg = stop == self.layers.num_layers
         inputs = [x for x in leg.inputs if x.requires_grad]
         layers = within(leg.missing, start, stop)
@@ -386,7 +390,7 @@ class Stage:
         return tuple(torch.zeros_like(x) if gradient is None else gradient for x, gradient in pairs)
 
     def backward_weight(self, micro_batch: int, start: int, stop: int) -> None:
-        """The second half: add the gradients of the weights to the sums."""
+        """Run the second half of the backward pass, which adds the gradients of the weights to the sums."""
         leg = self._passes.pop((micro_batch, start))
         sums = self._summing_sink(micro_batch, start, stop, leg.missing)
         sink = SquaringSink(sums, self._square_scale) if leg.sums_squares else sums

@@ -63,7 +63,7 @@ class Table:
         return tuple(sizes)
 
     def of_layer(self, layer: int) -> tuple[tuple[str, int], ...]:
-        """For each parameter of a layer, in the order of `named_parameters`, its name inside and its index."""
+        """Return the local name and the index of each parameter of a layer, in the order of `named_parameters`."""
         return self.layers[layer]
 
     def of_unit(self, unit: int) -> tuple[Parameter, ...]:
@@ -77,6 +77,7 @@ class Table:
 
 
 def tabulate(layers: Sequence[Sequence[ParameterUse]], names: Sequence[str]) -> Table:
+    """Build the table from the parameters of each layer; a weight with several uses gets a unit of its own."""
     ties: dict[Hashable, list[tuple[int, ParameterUse]]] = {}
     for number, layer in enumerate(layers):
         for use in layer:
@@ -137,6 +138,8 @@ class BucketSpan:
 
 
 class Buckets:
+    """The buckets that a worker holds, and the place of each unit and parameter in their flat buffers."""
+
     def __init__(self, table: Table, keys: Sequence[BucketKey]) -> None:
         self.table = table
         self.keys = tuple(keys)

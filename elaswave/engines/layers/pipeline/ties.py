@@ -59,6 +59,7 @@ class TiedGradients:
         self._sent_sizes = self._sizes_across(start)
 
     def _sizes_across(self, boundary: int) -> dict[int, int]:
+        """Return the sizes of the needed tied weights that are used on both sides of a boundary, by index."""
         return {
             index: weight.stop - weight.start
             for index, weight in self._needed.items()

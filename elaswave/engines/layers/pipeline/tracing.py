@@ -16,7 +16,10 @@ from elaswave.engines.layers.planner.memory import LayerMemory
 
 
 def traced_layers(config: Config, layers: Sequence[nn.Module]) -> list[LayerMemory]:
-    """Size the layers for a micro-batch of tokens; without activations if they take other inputs, or read values."""
+    """Return the memory that each layer needs for a micro-batch of tokens.
+
+    Activations are left out if the layers take other inputs, or read values.
+    """
     dtype = torch.float32 if config.training.precision is Precision.FP32 else torch.bfloat16
     without_activations = [_sized_by_weights(layer, dtype) for layer in layers]
     traced = []

@@ -35,7 +35,10 @@ class Weights:
         *,
         aligns: bool = True,
     ) -> None:
-        """Without `aligns`, units stay where they arrive: a device computes with copies of its own."""
+        """Make the weights of some buckets, without memory yet.
+
+        Without `aligns`, units stay where they arrive: a device computes with copies of its own.
+        """
         self.buckets = buckets
         self.dtype = dtype
         self._allocate = allocate
@@ -50,7 +53,10 @@ class Weights:
 
     @classmethod
     def carried_over(cls, before: "Weights", buckets: Buckets, version: int) -> "Weights":
-        """The weights of a new layout, in the memory of the old one; units that are not here at `version` are empty."""
+        """Return the weights for a new layout, in the memory of the old one.
+
+        Units that are not here at `version` are empty.
+        """
         before.await_arrival()
         new = cls(buckets, before.dtype, before._allocate, aligns=before._aligns)
         new._memory = before._memory
@@ -62,7 +68,7 @@ class Weights:
         return new
 
     def flat(self, key: BucketKey) -> torch.Tensor:
-        """All weights of a bucket, concatenated; only valid after `begin_version`."""
+        """Return all weights of a bucket as one flat tensor; only valid after `begin_version`."""
         return self._memory[key][: self.buckets.size(key)]
 
     def unit(self, unit: int) -> torch.Tensor | None:
@@ -131,20 +137,21 @@ class Weights:
         return self._allocate(skipped + stop - start, self.dtype)[skipped:]
 
     def _reuse_or_allocate(self, unused: list[torch.Tensor], num_elements: int) -> torch.Tensor:
-        """The smallest unused memory for this number of elements; or new memory, with some spare."""
+        """Take the smallest `unused` memory that has room for these elements, or allocate some with room to spare."""
         fitting = [index for index, memory in enumerate(unused) if memory.numel() >= num_elements]
         if fitting:
             return unused.pop(min(fitting, key=lambda index: unused[index].numel()))
         return self._allocate(num_elements, self.dtype, spare=num_elements // SPARE_DIVISOR)
 
     def mark_filled(self, units: Iterable[int], version: int) -> None:
+        """Record that these units have a version in their buckets, and copy misaligned ones to their aligned memory."""
         for unit in units:
             if unit in self._misaligned:
                 self._units[unit].copy_(self._misaligned[unit])
             self.versions[unit] = version
 
     def damaged_units(self, version: int, expected: Sequence[int], digests: Digests) -> list[int]:
-        """The units of this version whose digest is not the `expected` one."""
+        """Return the units of this version whose digest is not the `expected` one."""
         return self.differing_units(self.start_digests(version, digests), expected, digests)
 
     def start_digests(self, version: int, digests: Digests) -> list[int]:
@@ -211,6 +218,7 @@ class DeviceWeights:
             self._parameters_by_unit.setdefault(span.unit, []).append((span.start, parameter))
 
     def parts(self, unit: int, version: int) -> Parts | None:
+        """Return the range and values of each parameter of a unit on the device; None if it has another version."""
         if self._versions.get(unit) != version:
             return None
         parameters = dict(self._parameters_by_unit.get(unit, ()))  # a shared weight is counted once
@@ -219,7 +227,7 @@ class DeviceWeights:
         ]
 
     def forget(self) -> None:
-        """Force an update, as the host's weights have changed without a new version."""
+        """Make the next `refresh` copy all weights, as those on the host have changed without a new version."""
         self._versions = {}
 
     def refresh(self, weights: Weights) -> None:

@@ -18,16 +18,23 @@ CROWDING_MAX = 1.5  # limit for the layers of a member whose replica works alone
 
 
 def one_team(ranks: Sequence[int], num_stages: int) -> tuple[Groups, ...]:
+    """Return a single team of all members, each at the stage of its rank."""
     return (tuple(tuple(i for i, rank in enumerate(ranks) if rank % num_stages == s) for s in range(num_stages)),)
 
 
 def replica_teams(ranks: Sequence[int], num_stages: int) -> tuple[Groups, ...]:
-    """A team per replica, of P consecutive ranks; one whose members would have too many layers joins another."""
+    """Return a team for each replica of `num_stages` consecutive ranks.
+
+    A team whose members would have too many layers joins another.
+    """
     return _merge_crowded([_as_team(replica, num_stages) for replica in _replicas(ranks, num_stages)])
 
 
 def lending_teams(ranks: Sequence[int], num_stages: int) -> tuple[tuple[Groups, ...], ...]:
-    """Teams if replicas lend each other workers: either as many complete ones as possible, or equal ones."""
+    """Return two choices of teams in which replicas lend each other workers.
+
+    The first has as many complete replicas as possible, and the second has replicas of equal size.
+    """
     num_complete, num_left_over = divmod(len(ranks), num_stages)
     complete_sizes = [num_stages] * num_complete + ([num_left_over] if num_left_over else [])
     num_teams = len(complete_sizes)
@@ -41,6 +48,7 @@ def lending_teams(ranks: Sequence[int], num_stages: int) -> tuple[tuple[Groups, 
 
 
 def _replicas(ranks: Sequence[int], num_stages: int) -> list[dict[int, int]]:
+    """Return, for each replica that has members, its member by stage."""
     replicas: dict[int, dict[int, int]] = {}
     for member, rank in enumerate(ranks):
         replicas.setdefault(rank // num_stages, {})[rank % num_stages] = member
@@ -48,7 +56,10 @@ def _replicas(ranks: Sequence[int], num_stages: int) -> list[dict[int, int]]:
 
 
 def _after_lending(replicas: list[dict[int, int]], num_stages: int, sizes: Sequence[int]) -> list[dict[int, int]]:
-    """Replicas of the given sizes, largest to largest; members of those that are too large fill up the others."""
+    """Move members from replicas that are too large to the others, and return the replicas that aren't empty.
+
+    The largest replica gets the first and largest of the `sizes`, and so on.
+    """
     largest_first = sorted(range(len(replicas)), key=lambda i: (-len(replicas[i]), i))
     wanted_sizes = dict(zip_longest(largest_first, sizes, fillvalue=0))
     lent: list[tuple[int, int]] = []
@@ -86,7 +97,10 @@ def _merge(team: Groups, other: Groups) -> Groups:
 
 
 def crowding(team: Groups) -> float:
-    """Layers of the busiest member, relative to its share of a full grid, if layers go to stages by their members."""
+    """Return the layers of a team's busiest member, relative to its share of a full grid.
+
+    This assumes that stages get layers in proportion to their members.
+    """
     return len(team) * max(map(len, team)) / team_size(team)
 
 
@@ -95,7 +109,10 @@ def team_size(team: Groups) -> int:
 
 
 def team_shares(num_micro_batches: int, paces: Sequence[float]) -> tuple[int, ...]:
-    """Micro-batches of each team, so that the last team finishes as early as possible; lower indices first on ties."""
+    """Return each team's number of micro-batches, so that the last team finishes as early as possible.
+
+    On ties, lower indices come first.
+    """
     shares = [0] * len(paces)
     queue = [(pace, team) for team, pace in enumerate(paces)]
     heapq.heapify(queue)
@@ -107,7 +124,10 @@ def team_shares(num_micro_batches: int, paces: Sequence[float]) -> tuple[int, ..
 
 
 def deal(works: Sequence[float], shares: Sequence[int]) -> list[int]:
-    """Per micro-batch, its team: that with the least work relative to its share; lower indices first on ties."""
+    """Return the team of each micro-batch: the team that has the least work so far, relative to its share.
+
+    On ties, lower indices come first.
+    """
     loads = [0.0] * len(shares)
     queue = [(0.0, team) for team, share in enumerate(shares) if share]
     heapq.heapify(queue)
@@ -121,7 +141,7 @@ def deal(works: Sequence[float], shares: Sequence[int]) -> list[int]:
 
 
 def deal_ids(shares: Sequence[int]) -> list[list[int]]:
-    """Per team, the ids of its micro-batches, if all are alike."""
+    """Return the ids of each team's micro-batches, assuming that all are equal work."""
     ids: list[list[int]] = [[] for _ in shares]
     for micro_batch, team in enumerate(deal([1.0] * sum(shares), shares)):
         ids[team].append(micro_batch)
@@ -150,7 +170,10 @@ def route(
 def retask(
     plan: Plan, missing: Mapping[int, Collection[int]], costs: Sequence[float], speeds: Sequence[float] | None = None
 ) -> tuple[Task, ...]:
-    """Distribute the layers whose gradient no member has, by micro-batch; they stay at their stage of the plan."""
+    """Return tasks that compute the gradients which no member has; `missing` has their layers by micro-batch.
+
+    The layers stay at their stage of the plan.
+    """
     num_layers = len(costs)
     cost_below = prefix_sums(costs)
     paths = _paths_by_team(plan)
@@ -183,7 +206,10 @@ def _paths_by_team(plan: Plan) -> list[list[StagePath]]:
 
 
 def path_through(bounds: Sequence[int], num_stages: int) -> StagePath:
-    """The path through chunks with these bounds; empty chunks are skipped, and adjacent ones of a stage merged."""
+    """Return a micro-batch's path through the stages, for chunks of layers with these bounds.
+
+    Empty chunks are skipped, and adjacent chunks of one stage are merged.
+    """
     legs: list[tuple[int, int, int]] = []
     for chunk, (start, stop) in enumerate(pairwise(bounds)):
         stage = chunk % num_stages
@@ -197,7 +223,7 @@ def path_through(bounds: Sequence[int], num_stages: int) -> StagePath:
 
 
 def pass_costs(start: int, stop: int, missing: Ranges, cost_below: Sequence[float]) -> tuple[float, float, float]:
-    """Cost of a leg of layers [start, stop) by pass; `cost_below` is the cost of all layers below each bound.
+    """Return the cost of each pass through layers [start, stop); `cost_below` has the cost below each bound.
 
     Gradients of inputs are needed down to the lowest layer whose gradient is missing.
     """
@@ -253,6 +279,7 @@ class _StageQueue:
         return len(self._heaps)
 
     def take(self, work: float) -> int:
+        """Give work to the member that would finish it first, and return that member."""
         speed = self._order[0]
         if len(self._order) > 1:
             speed = min(self._order, key=lambda candidate: self._heaps[candidate][0][0] + work / candidate)
@@ -263,7 +290,7 @@ class _StageQueue:
 
 @lru_cache(maxsize=1 << 16)
 def _leg(member: int, start: int, stop: int) -> Leg:
-    """The same object for the same leg: a large plan has few different ones."""
+    """Return a cached `Leg`, so that equal legs are one object: a large plan has few different ones."""
     return Leg(member=member, start=start, stop=stop)
 
 

@@ -17,7 +17,7 @@ from elaswave.engines.layers.planner.timetable import Timetable, plan_timetable,
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClockProfile:
-    """How time and power of a device depend on its clock; `config.Dvfs` has the formulas."""
+    """A model of how a device's time and power depend on its clock; `config.Dvfs` has the formulas."""
 
     nominal_mhz: int
     compute_share: float = 0.9
@@ -34,17 +34,17 @@ class ClockProfile:
         return max(self.knee_voltage, 1.0 + slope * (mhz / self.nominal_mhz - 1.0))
 
     def power_w(self, mhz: float) -> float:
-        """Power of a busy device; an idle one takes `static_w`."""
+        """Return the power of a busy device at a clock; an idle one takes `static_w`."""
         return self.static_w + self.dynamic_w * mhz / self.nominal_mhz * self.voltage(mhz) ** 2
 
     def energy_j(self, mhz: float, load_s: float, step_s: float) -> float:
-        """Energy of a step in which a device is busy for `load_s` at the nominal clock, and idle otherwise."""
+        """Return the energy of a step in which a device has work for `load_s` at the nominal clock, and then idles."""
         busy_s = load_s * self.slowdown(mhz)
         return (self.power_w(mhz) - self.static_w) * busy_s + self.static_w * max(step_s, busy_s)
 
 
 def profile_of(settings: Dvfs, nominal_mhz: int) -> ClockProfile:
-    """The clock profile in the settings; `nominal_mhz` applies unless the settings name another nominal clock."""
+    """Return the clock profile in the settings; `nominal_mhz` applies unless they name another nominal clock."""
     shares = settings.model_dump(include={"compute_share", "static_w", "dynamic_w", "knee", "knee_voltage"})
     return ClockProfile(nominal_mhz=settings.nominal_mhz or nominal_mhz, **shares)
 
@@ -99,7 +99,7 @@ class Request:
         return self.highest_clock_up_to(self.profile.nominal_mhz)
 
     def highest_clock_up_to(self, mhz: float) -> int:
-        """The highest available clock up to `mhz`; the lowest if all are above."""
+        """Return the highest available clock up to `mhz`; the lowest clock if all are above."""
         return self.range_mhz[max(bisect_right(self.range_mhz, mhz) - 1, 0)]
 
 
@@ -172,6 +172,7 @@ def nominal_step_s(clocks: Clocks, member: int, busy_s: float, step_s: float) ->
 
 
 def _solve(request: Request) -> Clocks:
+    """Choose the clocks for a request: raise those that limit the step, if that helps, and then lower the others."""
     untouched = [request.nominal_mhz] * len(request.devices)
     untouched_s = request.step_time_s(untouched)
     before = (untouched_s, request.step_energy_j(untouched, untouched_s))
@@ -195,7 +196,7 @@ def _solve(request: Request) -> Clocks:
 
 
 def _raise_clocks(request: Request) -> tuple[list[int], float]:
-    """Clocks after raising those that limit the step, and the seconds in which every member then finishes."""
+    """Return the clocks after raising those that limit the step, and the seconds in which every member finishes."""
     devices = request.devices
     nominal_mhz = request.nominal_mhz
     top_mhz = request.highest_clock_up_to(request.profile.nominal_mhz * request.boost)
@@ -207,7 +208,10 @@ def _raise_clocks(request: Request) -> tuple[list[int], float]:
 
 
 def _lower_clocks(request: Request, clocks: Sequence[int], pace_s: float) -> list[int]:
-    """The lowest clocks at which a step takes no longer than tolerated; members with the largest savings come first."""
+    """Return the lowest clocks found at which a step takes no longer than tolerated.
+
+    Members with the largest savings are tried first.
+    """
     goal_s = request.step_time_s(clocks) * (1 + EPSILON + request.tolerance)
     lowest = [device.fixed_mhz or _lowest_clock(request, device, pace_s) for device in request.devices]
     if request.step_time_s(lowest) <= goal_s:
@@ -239,7 +243,10 @@ def _lower_clocks(request: Request, clocks: Sequence[int], pace_s: float) -> lis
 
 
 def _lowest_clock(request: Request, device: Device, deadline_s: float) -> int:
-    """The lowest clock at which the work is done in time, which always saves energy; there must be such a clock."""
+    """Return the lowest clock at which a device finishes by the deadline; there must be such a clock.
+
+    A lower clock always saves energy.
+    """
     limit_s = deadline_s * (1 + EPSILON)
     lowest = bisect_left(request.range_mhz, True, key=lambda mhz: request.busy_s(device, mhz) <= limit_s)
     return request.range_mhz[lowest]
@@ -280,7 +287,10 @@ class AvailableClocks:
 
 
 def common_clocks(offers: Sequence[AvailableClocks]) -> AvailableClocks:
-    """Clocks that all devices can be set to; if there are none, those of any, as they are chosen again if refused."""
+    """Return the clocks that all devices can be set to.
+
+    If there are none, return those of any device, as clocks are chosen again when a device refuses one.
+    """
     ranges = [frozenset(offer.range_mhz) for offer in offers]
     shared = reduce(frozenset.intersection, ranges) or reduce(frozenset.union, ranges)
     return AvailableClocks(nominal_mhz=min(offer.nominal_mhz for offer in offers), range_mhz=tuple(sorted(shared)))
@@ -295,7 +305,7 @@ def clocks_of(
     table: Timetable | None = None,
     slowdowns: Sequence[float] | None = None,
 ) -> Clocks:
-    """A clock for every member of a plan; `slowdowns` are relative to peers at equal clocks."""
+    """Choose a clock for every member of a plan; `slowdowns` are relative to peers at equal clocks."""
     table = table or plan_timetable(plan, plan.tasks, costs, parallelism.schedule, parallelism.virtual_stages)
     peer_slowdowns = slowdowns or [1.0] * len(table.busy)
     step_end = step_time_function(table, plan.tasks, costs, plan.message)

@@ -24,6 +24,7 @@ class MemoryLimit:
     limit_bytes: float = math.inf
 
     def holds(self, layers_by_stage: Iterable[Sequence[int]]) -> bool:
+        """Return whether the layers of every stage fit within the limit."""
         return not self.layer_bytes or all(
             sum(self.layer_bytes[layer] for layer in layers) <= self.limit_bytes for layers in layers_by_stage
         )
@@ -33,7 +34,7 @@ NO_MEMORY_LIMIT = MemoryLimit()
 
 
 def memory_limit_of(profile: Profile, limit_gib: float) -> MemoryLimit:
-    """Limits for workers with `limit_gib` for their layers; 0 for no limit."""
+    """Return the memory limit for workers that have `limit_gib` for their layers; 0 means no limit."""
     if not limit_gib:
         return NO_MEMORY_LIMIT
     sizes = [0] * profile.num_layers
@@ -44,7 +45,10 @@ def memory_limit_of(profile: Profile, limit_gib: float) -> MemoryLimit:
 
 
 def layers_gib_of(memory_bytes: int, bytes_each: int) -> float:
-    """The `planner.layers_gib` that would fill a device, 0 if its size is unknown; a parameter needs `bytes_each`."""
+    """Return the `planner.layers_gib` that would fill a device, or 0 if the device's size is unknown.
+
+    A parameter needs `bytes_each` on the device.
+    """
     return memory_bytes / bytes_each * BYTES_PER_PARAMETER / 2**30
 
 
@@ -80,7 +84,7 @@ class Bucket:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """What the members of one view compute and hold until the next view."""
+    """The work and the layers of each member of one view, until the next view."""
 
     epoch: int
     worker_ids: tuple[str, ...]  # in order of rank; a member's index here identifies it in the plan
@@ -122,7 +126,7 @@ class Plan:
         return any(len(task.legs) > 1 for task in self.tasks)
 
     def routes(self) -> set[tuple[int, int]]:
-        """Pairs of members, of which the first sends activations to the second."""
+        """Return the pairs of members of which the first sends activations to the second."""
         return {(leg.member, next_leg.member) for task in self.tasks for leg, next_leg in pairwise(task.legs)}
 
     def index_of(self, worker_id: str) -> int:
@@ -143,7 +147,7 @@ EMPTY_PLAN = Plan(
 
 
 def micro_batches(tasks: tuple[Task, ...], num_members: int) -> tuple[tuple[int, ...], ...]:
-    """Per member, the ids of the micro-batches of which it computes any leg, in the order of `tasks`."""
+    """Return, per member, the ids of the micro-batches of which it computes any leg, in the order of `tasks`."""
     ids: list[list[int]] = [[] for _ in range(num_members)]
     for task in tasks:
         for member in sorted({leg.member for leg in task.legs}):
@@ -184,7 +188,7 @@ def cut(
     limit: float = math.inf,
     delays: Sequence[float] = (),
 ) -> tuple[int, ...]:
-    """Contiguous stages that minimise the maximum of delay + cost / capacity; exact, O(P L^2).
+    """Return the bounds of contiguous stages that minimise the maximum of delay + cost / capacity; exact, O(P L^2).
 
     Of equally good cuts, the one with the leftmost last bound is taken, then the leftmost bound before it, and so on. A
     stage without capacity gets no layer. `limit` is how much of `memory`, the bytes of each layer, a stage may have;
@@ -229,7 +233,7 @@ def cut(
 def fluid_cuts(
     costs: Sequence[float], capacities: Sequence[float], num_micro_batches: int
 ) -> tuple[tuple[int, ...], ...]:
-    """Cuts of each micro-batch whose mean is the ideal fractional cut, within 1 / micro-batches.
+    """Return a cut for each micro-batch, such that their mean is the ideal fractional cut, within 1 / micro-batches.
 
     Each bound is the floor or the ceiling of its ideal. The micro-batches that get the ceiling are spread evenly (bit
     reversal), and are the same for all bounds as far as possible, so that bounds within one layer never cross.
@@ -248,7 +252,7 @@ def fluid_cuts(
 
 @lru_cache(maxsize=64)
 def _bit_reversed(count: int) -> tuple[int, ...]:
-    """Per number below `count`, its position when they are sorted by their reversed binary digits."""
+    """Return the position of each number below `count` when they are sorted by their reversed binary digits."""
     digits = max(count - 1, 1).bit_length()
     ranks = [0] * count
     for position, number in enumerate(sorted(range(count), key=lambda i: int(f"{i:0{digits}b}"[::-1], 2))):
@@ -259,7 +263,10 @@ def _bit_reversed(count: int) -> tuple[int, ...]:
 def fractions(
     costs: Sequence[float], capacities: Sequence[float], num_micro_batches: int
 ) -> tuple[np.ndarray, np.ndarray]:
-    """Per bound the floor of its ideal, and the number of micro-batches that get the ceiling; (P + 1,) int64 each."""
+    """Return, per bound, the floor of its ideal place, and the number of micro-batches that get the ceiling.
+
+    Each array is (P + 1,) int64.
+    """
     _check_costs_and_capacities(costs, capacities)
     if min(costs) <= 0:
         raise ConfigError("costs", tuple(costs), "a fractional cut needs a positive cost of every layer")
@@ -271,7 +278,7 @@ def fractions(
 
 
 def prefix_sums(values: Iterable[float]) -> list[float]:
-    """Per bound, the sum of the values below it; so it begins with 0, and ends with the sum of all."""
+    """Return the sum of the values below each bound; the list begins with 0, and ends with the sum of all."""
     return list(accumulate(values, initial=0.0))
 
 

@@ -42,7 +42,7 @@ Cuts = Sequence[tuple[int, ...]]  # per micro-batch the bounds of its chunks of 
 
 
 class CutKind(IntEnum):
-    """How a team cuts its layers."""
+    """The ways in which a team can cut its layers into stages."""
 
     WHOLE = 0  # whole layers, in proportion to the members of each stage
     EARLY = 1  # the same, but allowing for the time in which the pipeline fills and drains
@@ -68,7 +68,10 @@ def cuts_of(
     kind: CutKind,
     memory_limit: MemoryLimit = NO_MEMORY_LIMIT,
 ) -> Cuts:
-    """The cuts of each of a team's micro-batches; at least one. Memory is not checked for fractional cuts."""
+    """Return the cut of each of a team's `count` micro-batches; at least one cut.
+
+    Memory is not checked for fractional cuts.
+    """
     chunks = capacities * parallel.virtual_stages
     count = max(count, 1)
     if kind is CutKind.FLUID:
@@ -94,7 +97,10 @@ def _layers_by_stage(cuts: Cuts, num_stages: int) -> Groups:
 def _best_cut(
     sizes: tuple[int, ...], count: int, parallel: Parallelism, costs: tuple[float, ...], memory_limit: MemoryLimit
 ) -> tuple[float, CutKind]:
-    """When a team with so many members at its stages is done with its micro-batches, and how it cuts its layers."""
+    """Return when a team finishes `count` micro-batches with its fastest kind of cut, and that kind.
+
+    `sizes` has the number of members at each stage. The time is infinite if no cut fits.
+    """
     candidates = [(math.inf, CutKind.WHOLE)]
     stages = [range(start, stop) for start, stop in pairwise(accumulate(sizes, initial=0))]
     for kind in CutKind if count else ():
@@ -116,7 +122,7 @@ def divide(
     num_micro_batches: int,
     memory_limit: MemoryLimit = NO_MEMORY_LIMIT,
 ) -> Division:
-    """The division with the shortest step, for members of equal speed."""
+    """Return the division of the work that gives the shortest step, for members of equal speed."""
     single_team = dataflow.one_team(ranks, parallel.stages)
     if not parallel.fluid:
         return _make_division(parallel, costs, single_team, (num_micro_batches,), (CutKind.WHOLE,), memory_limit)
@@ -149,7 +155,7 @@ def divide(
 def _shares(
     teams: Sequence[Groups], num_micro_batches: int, end_of_team: Callable[[Groups, int], float]
 ) -> tuple[tuple[int, ...], float]:
-    """Micro-batches of each team, and when the last team finishes."""
+    """Return the number of micro-batches of each team, and the time at which the last team finishes."""
     shares = list(dataflow.team_shares(num_micro_batches, [1 / dataflow.team_size(team) for team in teams]))
     ends = [end_of_team(team, count) for team, count in zip(teams, shares, strict=True)]
     for _ in range(EXCHANGES_MAX):
@@ -175,7 +181,10 @@ def _make_division(
     weights: Sequence[float] | None = None,
     speeds: Sequence[float] | None = None,
 ) -> Division:
-    """Stages get layers in proportion to their members, or to the sums of their `weights`."""
+    """Cut the layers of each team, and assign its share of the micro-batches to its members.
+
+    Stages get layers in proportion to their members, or to the sums of their `weights`.
+    """
     all_layers = ((0, len(costs)),)
     tasks = list[Task]()
     layers = list[Groups]()
@@ -204,7 +213,10 @@ def divide_unevenly(
     message: float,
     memory_limit: MemoryLimit,
 ) -> Division:
-    """Of several divisions, the one with the shortest step; considering speeds never makes a step longer."""
+    """Try several divisions for members of different speeds, and return the one with the shortest step.
+
+    Considering speeds never makes a step longer.
+    """
     candidates = [divide(parallel, costs, ranks, num_micro_batches, memory_limit)]
     team_choices = [dataflow.one_team(ranks, parallel.stages)]
     variants = [(None, CutKind.WHOLE), (speeds, CutKind.WHOLE)]
@@ -229,20 +241,23 @@ def divide_unevenly(
 
 
 def _uneven_shares(teams: Sequence[Groups], num_micro_batches: int, speeds: Sequence[float]) -> list[tuple[int, ...]]:
-    """Micro-batches of each team: by its members' speeds, and by their squares, as a straggler also widens bubbles."""
+    """Return the ways to try for sharing the micro-batches between teams with members of different speeds.
+
+    One goes by the members' speeds, and one by their squares, as a straggler also widens pipeline bubbles.
+    """
     paces = ([1 / sum(speeds[member] ** power for member in chain(*team)) for team in teams] for power in (1, 2))
     return sorted({dataflow.team_shares(num_micro_batches, team_paces) for team_paces in paces})
 
 
 def _gives_layers_to_all(division: Division) -> bool:
-    """Whether exactly the stages that have members have layers."""
+    """Return whether exactly the stages that have members have layers."""
     has_members = [bool(members) for team in division.teams for members in team]
     has_layers = [bool(layers) for team_layers in division.layers for layers in team_layers]
     return has_members == has_layers
 
 
 def step_time(plan: Plan, parallel: Parallelism, costs: Sequence[float], slowdowns: Mapping[str, float]) -> float:
-    """When a step of a plan ends, in units of the costs, if workers with these ids are slower than others."""
+    """Return how long a step of a plan takes, in units of the costs, with these `slowdowns` by worker id."""
     speeds = [1 / slowdowns.get(worker_id, 1.0) for worker_id in plan.worker_ids]
     return _step_end(parallel, costs, plan.stages_by_team(), plan.tasks, plan.speeds, speeds, plan.message)
 
@@ -256,7 +271,7 @@ def _step_end(
     speeds: Sequence[float],
     message: float,
 ) -> float:
-    """When the last team finishes; for a step too large to simulate, the work of the busiest member.
+    """Return when the last team finishes; for a step too large to simulate, the work of the busiest member.
 
     Operations are ordered for the `planned_speeds`, and computed at `speeds`.
     """
@@ -324,6 +339,7 @@ def make_plan(
 
 
 def _divide(config: Config, profile: Profile, ranks: Sequence[int], speeds: Sequence[float]) -> Division:
+    """Divide the work within the memory limit; raise ConfigError with a remedy if the layers don't fit."""
     limits = (config.planner.layers_gib, profile.limit_gib)
     limit_gib = min(filter(None, limits), default=0.0)
     memory_limit = memory_limit_of(profile, limit_gib)
@@ -381,7 +397,7 @@ def _describe_work(division: Division, stages: Groups, layers: Sequence[tuple[in
 
 
 def _describe_layers(variants: Collection[tuple[int, ...]]) -> str:
-    """The layers of a stage, which may differ between teams."""
+    """Describe the layers of a stage, which may differ between teams."""
     if len(variants) > VARIANTS_SHOWN_MAX:
         return f"{len(variants)} ways"
     return "; ".join(map(number_ranges, sorted(variants))) or "none"
@@ -397,7 +413,10 @@ def _describe_slow(view: View, slowdowns: Mapping[str, float]) -> str:
 
 
 def _micro_batch_counts(tasks: Sequence[Task], num_members: int) -> list[int]:
-    """Number of micro-batches of each member; counted by shared legs, as a large plan has few different ones."""
+    """Return the number of micro-batches of each member.
+
+    Tasks that share their legs are counted together, as a large plan has few different ones.
+    """
     counts = [0] * num_members
     legs_by_identity = {id(task.legs): task.legs for task in tasks}
     for identity, count in Counter(id(task.legs) for task in tasks).items():
@@ -411,7 +430,7 @@ Planner = Callable[[Config, View | None, View, Profile], Plan]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Policy:
-    """How a job continues after its workers have changed."""
+    """A way to plan how a job continues after its workers have changed."""
 
     make_plan: Planner
     schedule: Schedule | None = None  # that of the policy's authors; None: the job's own

@@ -51,7 +51,7 @@ class ScheduleLimits:
 
 
 def simulate(legs: Legs, num_members: int, limits: ScheduleLimits) -> tuple[float, list[int]]:
-    """The end in ticks, and the operations in order of their start."""
+    """Simulate the pipeline, and return its end in ticks and the operations in order of their start."""
     columns = (legs.member, legs.times, legs.is_first, legs.forward, legs.backward)
     compiled_result = library.simulate(
         columns, num_members, (limits.waiting, limits.held), limits.split, limits.in_order
@@ -102,7 +102,7 @@ class PipelineSimulation:
         return now, self._started
 
     def _choose(self, member: int) -> int:
-        """The operation that an idle member starts next; `IDLE` if it can't start any."""
+        """Take and return the operation that an idle member starts next; `IDLE` if it can't start any."""
         forwards, inputs, weights = self._ready[member]
         if forwards and self._may_begin_forward(member):
             _, leg = heappop(forwards)
@@ -236,7 +236,7 @@ def end_of(
     schedule: Schedule,
     virtual_stages: int,
 ) -> float:
-    """The `finish` of their timetable."""
+    """Return the `finish` of the tasks' timetable, without building the timetable."""
     (end, _), _, unit = _simulate_tasks(tasks, stages, costs, schedule, virtual_stages)
     return end * unit
 
@@ -249,6 +249,7 @@ def _simulate_tasks(
     virtual_stages: int,
     speeds: Sequence[float] = (),
 ) -> tuple[tuple[float, list[int]], Legs, float]:
+    """Simulate some tasks; return the result of `simulate`, the legs at equal speeds, and the length of a tick."""
     members = sorted(member for group in stages for member in group)
     ticks, unit = ticks_of(costs)
     legs, early = legs_of(tasks, stages, members, ticks, virtual_stages)
@@ -273,7 +274,10 @@ def plan_timetable(
     virtual_stages: int = 1,
     member: int | None = None,
 ) -> Timetable:
-    """The timetable for some tasks of a plan, or only for the team of a member. No team ever waits for another one."""
+    """Return the timetable for some tasks of a plan; with `member`, only for that member's team.
+
+    No team ever waits for another one.
+    """
     team_of = plan.team_of()
     tasks_by_team = by_team(tasks, len(plan.teams), team_of)
     order = list[tuple[int, Op]]()
@@ -294,7 +298,10 @@ def plan_timetable(
 def step_time_function(
     table: Timetable, tasks: Sequence[Task], costs: Sequence[float], message: float = 0.0
 ) -> Callable[[Sequence[float]], float]:
-    """Members' slowdowns -> the end of a step, its longest path, if it takes `message` to send a result."""
+    """Return a function from the members' slowdowns to the end of a step, which is its longest path.
+
+    `message` is the time that it takes to send a result.
+    """
     ends = _ends_function(table, tasks, costs, message)
     return lambda slowdowns: max(ends(slowdowns), default=0.0)
 
@@ -302,7 +309,7 @@ def step_time_function(
 def _ends_function(
     table: Timetable, tasks: Sequence[Task], costs: Sequence[float], message: float = 0.0
 ) -> Callable[[Sequence[float]], list[float]]:
-    """Members' slowdowns -> the end of each operation in `table.order`."""
+    """Return a function from the members' slowdowns to the end of each operation in `table.order`."""
     cost_below = prefix_sums(costs)
     missing = {task.micro_batch: task.missing for task in tasks}
     position: dict[OpKey, int] = {}
@@ -338,7 +345,9 @@ class Transfer:
 def transfer_order(
     table: Timetable, tasks: Sequence[Task], costs: Sequence[float], speeds: Sequence[float] = ()
 ) -> tuple[Transfer, ...]:
-    """All transfers, by the end of the operations that compute them: on time, none waits for another.
+    """Return all transfers, ordered by the end of the operations that compute them.
+
+    If the operations are on time, no transfer waits for another.
 
     Members that post their sends and receives in this order can't deadlock, even if each blocks until its other end is
     posted. Take the first unfinished transfer. Its operation, and those before it on that member, need only results
@@ -359,14 +368,17 @@ def transfer_order(
 
 
 def _sender_of(op: Op) -> OpKey:
-    """The operation of an adjacent leg whose result this one needs; all else is ensured by its member's order."""
+    """Return the operation of an adjacent leg whose result `op` needs.
+
+    The member's own order ensures all other dependencies.
+    """
     if op.kind == "F":
         return "F", op.micro_batch, op.leg - 1
     return "I", op.micro_batch, op.leg + 1
 
 
 def ticks_of(costs: Sequence[float]) -> tuple[list[int], float]:
-    """Costs of layers in ticks, and the length of a tick in units of the costs."""
+    """Return the costs of layers in ticks, and the length of a tick in units of the costs."""
     unit = 2.0 ** (math.frexp(max(costs))[1] - DIGITS)
     return [max(1, round(cost / unit)) for cost in costs], unit
 
@@ -374,7 +386,7 @@ def ticks_of(costs: Sequence[float]) -> tuple[list[int], float]:
 def schedule_limits(
     schedule: Schedule, stages: Sequence[Sequence[int]], members: Sequence[int], early: "EarlyLegs", virtual_stages: int
 ) -> ScheduleLimits:
-    """The limits that a schedule sets for each of these members."""
+    """Return the limits that a schedule sets for each of these members."""
     if schedule is Schedule.GPIPE:
         return ScheduleLimits(waiting=None, held=None, split=False, in_order=virtual_stages > 1)
     waiting, held = _leg_limits(early, stages, members, virtual_stages)
@@ -392,7 +404,10 @@ def legs_of(
     ticks: Sequence[int],
     virtual_stages: int,
 ) -> tuple[Legs, EarlyLegs]:
-    """All legs, those of a task adjacent, with members numbered by their position in `members`."""
+    """Return all legs of some tasks for the simulation, and their `EarlyLegs`.
+
+    The legs of a task are adjacent, and members are numbered by their position in `members`.
+    """
     position_of = {member: position for position, member in enumerate(members)}
     ticks_below = prefix_sums(ticks)
     times_by_leg: dict[tuple[int, int, Ranges], tuple[int, int, int]] = {}
@@ -419,9 +434,10 @@ def legs_of(
 def _interleaved_order(
     tasks: Sequence[Task], stages: Sequence[Sequence[int]], position_of: Mapping[int, int]
 ) -> tuple[list[int], list[int], EarlyLegs]:
-    """Position of each leg among all forwards and all backwards, if micro-batches come to each stage several times.
+    """Return each leg's position among all forwards and among all backwards of an interleaved schedule.
 
-    They go through these rounds in groups, just large enough to keep all stages busy; backwards do so in reverse.
+    Micro-batches come to each stage several times. They go through these rounds in groups, just large enough to keep
+    all stages busy; backwards do so in reverse. The third result counts the legs before each group's last round.
     """
     stage_of = {member: stage for stage, members in enumerate(stages) for member in members}
     group_size = sum(map(bool, stages)) * max(map(len, stages))
@@ -439,7 +455,10 @@ def _interleaved_order(
 
 
 def _members_and_rounds(task: Task, stage_of: Mapping[int, int]) -> Iterator[tuple[int, int]]:
-    """Of each leg; a new round begins whenever the micro-batch goes back to an earlier stage."""
+    """Yield the member and the round of each leg of a task.
+
+    A new round begins whenever the micro-batch goes back to an earlier stage.
+    """
     round_number = 0
     yield task.legs[0].member, round_number
     for previous, leg in pairwise(task.legs):
@@ -448,7 +467,7 @@ def _members_and_rounds(task: Task, stage_of: Mapping[int, int]) -> Iterator[tup
 
 
 def _positions(keys: Sequence[int], *, first: int, reverse: bool) -> list[int]:
-    """The position of each key in sorted order, counted from `first`; equal keys keep their order."""
+    """Return the position of each key in sorted order, counted from `first`; equal keys keep their order."""
     positions = [0] * len(keys)
     for position, index in enumerate(sorted(range(len(keys)), key=keys.__getitem__, reverse=reverse), first):
         positions[index] = position
@@ -458,10 +477,10 @@ def _positions(keys: Sequence[int], *, first: int, reverse: bool) -> list[int]:
 def _leg_limits(
     early: EarlyLegs, stages: Sequence[Sequence[int]], members: Sequence[int], virtual_stages: int
 ) -> tuple[list[int], list[int]]:
-    """How many legs of each member may wait for their `I`, and how many it may hold until their `W`.
+    """Return how many legs of each member may wait for their `I`, and how many it may hold until their `W`.
 
-    As many as on a full grid, scaled to the members of its stage, but more than a group has before its last round. So
-    the first forward in order that has not started can always start, which prevents a deadlock.
+    The limits are those of a full grid, scaled to the members of the stage, but exceed the legs that a group has before
+    its last round. So the first forward in order that has not started can always start, which prevents a deadlock.
     """
     staffed_stages = [group for group in stages if group]
     depth = len(staffed_stages)
