@@ -46,7 +46,7 @@ def check_folder(config: Config, run_folder: Path | None) -> None:
 
 
 def find_origin(member: Member, engine: Any) -> str | None:
-    """The checkpoint that the job starts from, if any; all members call this together and get the same one."""
+    """Return the checkpoint that the job starts from, if any. Collective: all members get the same one."""
     member.folder_trial.run(member.world(), writes=True)
     wanted = member.restart.checkpoint or member.config.checkpoint.resume
     config = member.config
@@ -194,7 +194,7 @@ def _read_universal(
 
 
 def _layout_by_parameter(layout: Layout, parameters: Parameters, size: int) -> Layout:
-    """Another partition of the same elements, in about equal parts, which splits no parameter."""
+    """Return another partition of the same elements, in about equal parts, which splits no parameter."""
     ranges: list[list[Range]] = [[] for _ in range(size)]
     total = sum(math.prod(shape) for _, shape, _ in parameters)
     before = 0
@@ -220,7 +220,10 @@ RANK_FILES = ("zero_pp_rank_{}_mp_rank_00_optim_states.pt", "bf16_zero_pp_rank_{
 def _read_native(
     folder: Path, zero: Any, layout: Layout, rank: int, step: int
 ) -> tuple[TensorBlock, list[dict[str, Any]]]:
-    """A rank's part of the state, and the scalars of each parameter group; unpickled, as DeepSpeed does."""
+    """Read a rank's part of the state, and the scalars of each parameter group, from a native checkpoint.
+
+    The files are unpickled, as DeepSpeed does.
+    """
     rank_states = _load_rank_states(folder)
     sizes = [
         sum(len(rank_state["single_partition_of_fp32_groups"][group]) for rank_state in rank_states)
@@ -264,14 +267,14 @@ def _native_scalars(rank_state: Mapping[str, Any]) -> list[dict[str, Any]]:
 
 
 def _is_whole(folder: Path) -> bool:
-    """Whether all ranks have completed their files, all after the same step: folder names may be reused."""
+    """Return whether all ranks have completed their files, all after the same step: folder names may be reused."""
     if not is_whole_archive(folder / MODEL_FILE) or not all(map(is_whole_archive, _rank_files(folder))):
         return False
     return len({str(_native_state(rank_state, 0).get("step")) for rank_state in _load_rank_states(folder)}) == 1
 
 
 def _rank_files(folder: Path) -> list[Path]:
-    """The files of all ranks, existing or not."""
+    """Return the paths of all ranks' files in a native checkpoint, whether they exist or not."""
     names = [[name.format(rank) for name in RANK_FILES] for rank in range(_load(folder / MODEL_FILE)["dp_world_size"])]
     return [folder / (bf16 if (folder / bf16).is_file() else plain) for plain, bf16 in names]
 
@@ -285,7 +288,10 @@ def _group_numbers(rank_state: Mapping[str, Any]) -> range:
 
 
 def _native_state(rank_state: Mapping[str, Any], group: int) -> Mapping[str, Any]:
-    """State of one parameter group; with `elastic_checkpoint` DeepSpeed stores a list, without padding."""
+    """Return the optimizer state of one parameter group from a rank's file.
+
+    With `elastic_checkpoint` DeepSpeed stores a list, without padding.
+    """
     base = rank_state["base_optimizer_state"]
     return base["state"].get(group, {}) if isinstance(base, Mapping) else base[group]
 

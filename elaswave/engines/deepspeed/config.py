@@ -38,7 +38,9 @@ OFFLOAD_WITHOUT_EFFECT = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ZeroConfig:
-    """What a config means to DeepSpeed. None stands for "auto", or for a value that follows from others.
+    """The settings of a config as DeepSpeed understands them.
+
+    None stands for "auto", or for a value that follows from others.
 
     Attributes:
         given: the config as it was written.
@@ -65,12 +67,15 @@ class ZeroConfig:
     without_effect: tuple[str, ...]
 
     def skips_overflows(self, *, in_bf16: bool) -> bool:
-        """Whether a step with a gradient that isn't finite leaves optimizer and scheduler as they are."""
+        """Return whether a step with a gradient that isn't finite leaves optimizer and scheduler as they are."""
         return self.stage in (1, 2) and (self.checks_bf16_overflow or not in_bf16)
 
 
 def read_config(config: Mapping[str, Any], source: str = "") -> ZeroConfig:
-    """Raises ConfigError for what no engine carries out; `source` precedes a key in messages."""
+    """Read a DeepSpeed config into a `ZeroConfig`.
+
+    Raises ConfigError for settings that no engine carries out; `source` precedes a key in messages.
+    """
     keys = Keys(config, source)
     zero = keys.section("zero_optimization")
     stage = zero.number("stage") or 0

@@ -133,7 +133,7 @@ class EngineProxy:
         return loss
 
     def step(self) -> None:
-        """After the last micro-batch: reduce, update and commit; before that it does nothing."""
+        """Reduce, update and commit the step if this was its last micro-batch; before that, only count the call."""
         self._num_step_calls += 1
         self._training.on_micro_batch()
         if self._num_step_calls == self._num_micro_batches:
@@ -162,7 +162,7 @@ _mesh: Mesh | None = None
 
 
 def import_deepspeed() -> Any:
-    """Import the package, without compiling what training does not use."""
+    """Import and return DeepSpeed, without compiling extensions that training does not use."""
     if not torch.cuda.device_count():
         os.environ.setdefault(ACCELERATOR_VARIABLE, CPU.type)  # or it warns that it has found none
     try:
@@ -192,7 +192,10 @@ def warm_up() -> None:
 
 
 def device_type_for(wanted: str) -> str:
-    """The kind of device that DeepSpeed computes on; it chooses when it is imported. `wanted`: `training.device`."""
+    """Return the kind of device that DeepSpeed computes on, which DeepSpeed chooses when it is imported.
+
+    `wanted` is `training.device`; raises ConfigError if DeepSpeed has chosen another kind.
+    """
     if wanted != AUTO:
         os.environ.setdefault(ACCELERATOR_VARIABLE, wanted)
     chosen = import_deepspeed().get_accelerator().device_name()

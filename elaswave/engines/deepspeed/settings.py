@@ -1,4 +1,4 @@
-"""The file and the batch of a DeepSpeed config, and what the stock engine and the pipeline engine make of it."""
+"""Reads a DeepSpeed config and its batch sizes, and adapts it for the stock engine and the pipeline engine."""
 
 import json
 import logging
@@ -59,7 +59,7 @@ def _parse_json(text: str) -> Any:
 
 
 def _without_repeated_keys(pairs: Sequence[tuple[str, Any]]) -> dict[str, Any]:
-    """Raises a ValueError when a key is repeated, as DeepSpeed does."""
+    """Return the pairs as a dict; raise ValueError if a key is repeated, as DeepSpeed does."""
     names = [name for name, _ in pairs]
     if twice := sorted({name for name in names if names.count(name) > 1}):
         raise ValueError(f"key {twice[0]!r} comes twice; keep one")
@@ -67,7 +67,7 @@ def _without_repeated_keys(pairs: Sequence[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def look_up(settings: Mapping[str, Any], key: str) -> Any:
-    """The value of a dotted key; None when it is not there."""
+    """Return the value of a dotted key; None if the key is not there."""
     value: Any = settings
     for part in key.split("."):
         value = value.get(part) if isinstance(value, Mapping) else None
@@ -112,13 +112,13 @@ class Batch:
         return self.train_batch_size // self.micro_batch_size
 
     def share(self, rank: int, num_ranks: int) -> range:
-        """Micro-batches of a rank: adjacent ones, as evenly as possible; there may be none."""
+        """Return the micro-batches of a rank: adjacent ones, shared as evenly as possible; there may be none."""
         total = self.num_micro_batches
         return range(rank * total // num_ranks, (rank + 1) * total // num_ranks)
 
 
 def batch_of(settings: Mapping[str, Any], num_ranks: int) -> Batch:
-    """The batch that a config describes for a number of ranks; two of its three sizes determine the third.
+    """Return the batch that a config describes for a number of ranks; two of its three sizes determine the third.
 
     If all three are given, they need not match the present number of ranks.
     """
@@ -147,14 +147,14 @@ def batch_of(settings: Mapping[str, Any], num_ranks: int) -> Batch:
 
 
 def settings_for_ranks(settings: Mapping[str, Any], batch: Batch, num_ranks: int) -> dict[str, Any]:
-    """The config that DeepSpeed gets: one micro-batch per rank and step, as `EngineProxy` accumulates them."""
+    """Return the config that DeepSpeed gets: one micro-batch per rank and step, as `EngineProxy` accumulates them."""
     sizes = batch.micro_batch_size * num_ranks, batch.micro_batch_size, 1
     without_elasticity = {name: value for name, value in settings.items() if name != "elasticity"}
     return without_elasticity | dict(zip(SIZE_KEYS, sizes, strict=True))
 
 
 def solve_elasticity(elastic: Mapping[str, Any]) -> Batch:
-    """The batch of an `elasticity` block: the one that the most numbers of ranks can divide evenly."""
+    """Return the batch of an `elasticity` block: the one that the most numbers of ranks can divide evenly."""
     batch_size_max = elastic.get("max_train_batch_size", 2000)
     sizes = elastic.get("micro_batch_sizes", [2, 4, 6])
     ranks_min = elastic.get("min_gpus", 1)
@@ -182,7 +182,7 @@ def solve_elasticity(elastic: Mapping[str, Any]) -> Batch:
 
 
 def fitting_rank_counts(total: int, sizes: Sequence[int], ranks_min: int, ranks_max: int) -> tuple[int, ...]:
-    """Numbers of ranks over which a batch can be divided evenly into micro-batches of one of these sizes."""
+    """Return the numbers of ranks over which a batch divides evenly into micro-batches of one of these sizes."""
     rank_counts = set[int]()
     for size in sizes:
         if total % size == 0:
@@ -194,7 +194,7 @@ def fitting_rank_counts(total: int, sizes: Sequence[int], ranks_min: int, ranks_
 
 
 def _largest_multiple(base: int, limit: int) -> int:
-    """`base` times the largest highly composite number that fits into `limit`, as that has many divisors."""
+    """Return `base` times the largest highly composite number that fits into `limit`, as that has many divisors."""
     return base * max(number for number in HIGHLY_COMPOSITE if base * number <= limit)
 
 
@@ -210,7 +210,10 @@ TORCH_OPTIMIZERS = {name.lower(): name for name in ("Adam", "AdamW", "SGD", "Ada
 
 
 def _read_for_pipeline(settings: Mapping[str, Any]) -> ZeroConfig:
-    """Stages 0 to 2 are the same here: optimizer state is always sharded, and gradients are reduced to their owners."""
+    """Read a config for the pipeline engine, and raise ConfigError for settings that it can't carry out.
+
+    ZeRO stages 0 to 2 are the same here: optimizer state is always sharded, and gradients are reduced to their owners.
+    """
     config = read_config({key: value for key, value in settings.items() if key not in PIPELINE_KEYS})
     if config.stage == 3:
         raise ConfigError("zero_optimization.stage", 3, "use 0, 1 or 2: weights are whole on every worker of a stage")
@@ -224,7 +227,7 @@ def _read_for_pipeline(settings: Mapping[str, Any]) -> ZeroConfig:
 
 
 def overrides_for(settings: Mapping[str, Any], batch: Batch) -> Overrides:
-    """Overrides such as `--training.clip_norm=1.0`."""
+    """Translate a DeepSpeed config into overrides of ElasWave's config, such as `--training.clip_norm=1.0`."""
     config = _read_for_pipeline(settings)
     overrides = [
         f"--training.train_batch_size={batch.train_batch_size}",
@@ -252,7 +255,7 @@ def _translate_block(key: str, block: Any) -> Overrides:
 
 
 def torch_optimizer_of(block: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
-    """The name in `torch.optim` of the optimizer that has the results of DeepSpeed's, and its arguments."""
+    """Return the name in `torch.optim` of the optimizer that has the results of DeepSpeed's, and its arguments."""
     kind = str(block.get("type", ""))
     params = dict(block.get("params", {}))
     if not params.pop("bias_correction", True):
@@ -300,7 +303,10 @@ def _checkpointing_overrides(block: Mapping[str, Any]) -> Overrides:
 
 
 def _pipeline_overrides(block: Mapping[str, Any]) -> Overrides:
-    """The planner decides how layers are divided; `partition` only asks for an even division."""
+    """Translate the stages and the activation checkpointing of a `pipeline` block into overrides.
+
+    The planner decides how layers are divided; `partition` only asks for an even division.
+    """
     stages = block.get("stages", "auto")
     overrides = [] if stages == "auto" else [f"--parallelism.stages={stages}"]
     if block.get("activation_checkpoint_interval"):
@@ -340,7 +346,10 @@ def validate(settings: Mapping[str, Any], batch: Batch, sizes: Iterable[int]) ->
 
 
 def overrides_of(path: str, workers: int) -> list[str]:
-    """Overrides for the config of a job that starts with `workers`, which is also its largest number."""
+    """Read and validate a DeepSpeed config file, and return the overrides of ElasWave's config that it means.
+
+    The job starts with `workers`, which is also its largest number of workers.
+    """
     settings = read(path)
     batch = batch_of(settings, workers)
     overrides = overrides_for(settings, batch)

@@ -25,7 +25,10 @@ from elaswave.state.zero.schema import MASTER
 
 
 def layout_of(zero: Any, num_ranks: int) -> Layout:
-    """Which rank owns which elements: units are parameter groups, without the padding at their ends."""
+    """Return the layout that says which rank owns which elements of a ZeRO optimizer.
+
+    Its units are the parameter groups, without the padding at their ends.
+    """
     sizes = [
         offsets[-1] + shapes[-1].numel()
         for offsets, shapes in zip(zero.round_robin_bit16_offsets, zero.round_robin_bit16_meta, strict=True)
@@ -43,7 +46,7 @@ def layout_of(zero: Any, num_ranks: int) -> Layout:
 
 
 def layout_from(unit_sizes: Sequence[int], shards: Sequence[Sequence[Sequence[int]]]) -> Layout:
-    """A layout with a single bucket, in which each rank owns the ranges that `shards` lists for it."""
+    """Return a layout with a single bucket, in which each rank owns the ranges that `shards` lists for it."""
     return Layout(
         unit_sizes=tuple(unit_sizes),
         num_shards=len(shards),
@@ -55,7 +58,7 @@ def layout_from(unit_sizes: Sequence[int], shards: Sequence[Sequence[Sequence[in
 
 
 def parameters_of(zero: Any) -> list[tuple[str, tuple[int, ...], int]]:
-    """Name, shape and first element of every parameter, in the flat order of `layout_of`."""
+    """Return the name, shape and first element of every parameter, in the flat order of `layout_of`."""
     parameters = []
     start = 0
     for group, offsets, shapes in zip(
@@ -68,7 +71,10 @@ def parameters_of(zero: Any) -> list[tuple[str, tuple[int, ...], int]]:
 
 
 def kinds_of(zero: Any) -> dict[str, torch.dtype]:
-    """Dtypes of all state per element, the weights first; only the weights before the first step."""
+    """Return the dtypes of all state that is kept per element, the weights first.
+
+    Before the first step there are only the weights.
+    """
     master = zero.single_partition_of_fp32_groups[0]
     kinds = {MASTER: master.dtype}
     for name, value in _optimizer_state(zero, 0).items():
@@ -90,7 +96,10 @@ def copy_from_engine(zero: Any, layout: Layout, rank: int, target: TensorBlock) 
 
 
 def copy_into_engine(zero: Any, layout: Layout, rank: int, source: TensorBlock) -> None:
-    """The inverse of `copy_from_engine`; creates missing optimizer state. Weights must be gathered afterwards."""
+    """Copy a rank's part of the state from a block into the engine, creating missing optimizer state.
+
+    This is the inverse of `copy_from_engine`. The weights must be gathered afterwards.
+    """
     with torch.no_grad():
         for group, first, last in _group_spans(layout, rank):
             weights = zero.single_partition_of_fp32_groups[group]
@@ -104,7 +113,7 @@ def copy_into_engine(zero: Any, layout: Layout, rank: int, source: TensorBlock) 
 
 
 def scalars_of(zero: Any) -> list[dict[str, Any]]:
-    """Per parameter group, state that is equal on all ranks, as JSON values: settings, and scalar state."""
+    """Return the settings and the scalar state of each parameter group as JSON values; they are equal on all ranks."""
     by_group = []
     for number, group in enumerate(zero.optimizer.param_groups):
         settings = {name: value for name, value in group.items() if _is_json(value)}
@@ -113,7 +122,7 @@ def scalars_of(zero: Any) -> list[dict[str, Any]]:
 
 
 def scalar_state(state: Mapping[str, Any]) -> dict[str, Any]:
-    """Optimizer state that is not per element; tensors of one number as [dtype, number]."""
+    """Return the optimizer state that is not per element, with tensors of one number as [dtype, number]."""
     return {
         name: [str(value.dtype).removeprefix("torch."), value.item()] if isinstance(value, torch.Tensor) else value
         for name, value in state.items()
@@ -135,7 +144,7 @@ def set_scalars(zero: Any, scalars: Sequence[Mapping[str, Any]]) -> None:
 
 
 def _group_spans(layout: Layout, rank: int) -> list[tuple[int, int, int]]:
-    """For each parameter group of which a rank owns a part: its number, and its start and stop in the shard."""
+    """Return (group number, start, stop in the shard) for each parameter group of which a rank owns a part."""
     stretches = []
     local = 0
     ends = [sum(layout.unit_sizes[: number + 1]) for number in range(len(layout.unit_sizes))]
@@ -151,7 +160,7 @@ def _optimizer_state(zero: Any, group: int) -> dict[str, Any]:
 
 
 def _is_json(value: Any) -> bool:
-    """Whether a value survives a round trip through JSON, except that tuples become lists."""
+    """Return whether a value survives a round trip through JSON, except that tuples become lists."""
     if isinstance(value, tuple | list):
         return all(map(_is_json, value))
     return value is None or isinstance(value, bool | int | float | str)
@@ -176,7 +185,7 @@ class KeptLayout:
     digests: dict[int, int] = field(default_factory=dict)
 
     def offers(self) -> tuple[ring.ShardOffer, ...]:
-        """Every complete shard that this worker can serve: its own, and copies."""
+        """Return an offer for every complete shard that this worker can serve: its own, and its snapshots of others."""
         return self.pool.offers([version for version in self.own_shard.versions if version in self.scalars])
 
     def part(self, shard: int, version: int) -> Part:
@@ -295,12 +304,12 @@ class EngineState:
             self.layouts[0].pool.finish()
 
     def stop_transfers(self) -> None:
-        """A member was lost: stop waiting for copies; those that have arrived count."""
+        """Stop waiting for snapshots after a member has failed; those that have arrived count."""
         for kept in self.layouts:
             kept.pool.stop_transfer()
 
     def commit(self, step: int, loss: float, samples: int, view: View, group: Group) -> int:
-        """Copy the engine's state after a step; when this returns, the step is committed on all members.
+        """Copy the engine's state after a step, and return its digest; the step is then committed on all members.
 
         If a member is lost meanwhile, `restore` finds out whether the step counts.
         """

@@ -34,7 +34,7 @@ from elaswave.state.zero.ring import with_owners
 
 
 class EngineSpeeds(Speeds):
-    """What members know of each other's speed; an engine counts as a model of one layer."""
+    """The members' measured speeds; a DeepSpeed engine counts as a model of one layer."""
 
     def __init__(self, config: Config) -> None:
         super().__init__(config)
@@ -47,7 +47,7 @@ class EngineSpeeds(Speeds):
         self._num_computed += 1
 
     def report(self, member: Member, step: int) -> list[int]:
-        """This worker's report for the commit of a step; empty in most steps."""
+        """Return this worker's measured times for the commit of a step; empty in most steps."""
         if not self.due(step):
             return []
         times = [round(1e9 * self._computing_s), self._num_computed]
@@ -66,7 +66,7 @@ class EngineSpeeds(Speeds):
         self.add_reports(member, step, [row[: speeds.SPARES_WORDS] for row in rows], reports)
 
     def worker_to_relieve(self, member: Member, batch: Batch) -> str | None:
-        """The worker id of the slow member that a spare replaces now, if any; the same on every member."""
+        """Return the worker id of the straggler that a standby replaces now, if any; the same on every member."""
         members = member.world().members
         if self.standby is None:
             return None
@@ -106,7 +106,7 @@ class Training(Engine):
         self._speed_reports: list[Sequence[int]] = []
 
     def identity(self) -> dict[str, str]:
-        """The settings that decide the results; the number of workers is not among them, as it may differ."""
+        """Return the settings that decide the results; the number of workers is not among them, as it may differ."""
         settings = {
             f"deepspeed.{name}": json.dumps(value, sort_keys=True, default=str) for name, value in self.settings.items()
         }
@@ -150,7 +150,7 @@ class Training(Engine):
     # -- a step ------------------------------------------------------------------------------------------------
 
     def reduce(self) -> None:
-        """Vote; DeepSpeed sums the gradients only within its own step."""
+        """Vote on the step, and exchange the losses; DeepSpeed sums the gradients only within its own step."""
         assert self.batch is not None
         member = self.member
         group = member.world()
@@ -222,7 +222,7 @@ class Training(Engine):
         self.state.stop_transfers()
 
     def make_plan(self, before: View | None, view: View) -> Mapping[str, GroupSpec]:
-        """Every member has the whole model. DeepSpeed also uses groups of a single rank."""
+        """Return the one extra group that DeepSpeed uses, of this worker alone. Every member has the whole model."""
         return {engine.ALONE: GroupSpec((self.member.client.worker_id,))}
 
     def describe_plan(self) -> str:
@@ -233,7 +233,7 @@ class Training(Engine):
         return self.speeds.version()
 
     def share_costs(self, versions: Sequence[Sequence[int]]) -> bool:
-        """Always false: the plan doesn't depend on costs, so it needn't be made again."""
+        """Give all members the newest speeds, and return False, as the plan doesn't depend on costs."""
         self.speeds.share_newest(self.member, versions)
         return False
 
