@@ -1,4 +1,4 @@
-"""Every worker has the whole state, so any of them can compute any batch, and a loss takes nothing along."""
+"""The replicated engine: every worker has the whole state and can compute any batch, so a failure loses no state."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -27,7 +27,10 @@ STANDBY_SHARE = 0.2
 
 
 class ReplicatedEngine(LoopEngine):
-    """Only the state of optimizers that are kept with `copies` lies on some of the workers, see `holders`."""
+    """The engine for a script's own loop in which every worker has the unsharded model.
+
+    Only the state of optimizers that are kept with `copies` lies on just some of the workers; see `holders`.
+    """
 
     computes_alone = True
 
@@ -108,7 +111,7 @@ class ReplicatedEngine(LoopEngine):
 
     @contextmanager
     def whole_state(self) -> Iterator[None]:
-        """The first worker borrows the state of optimizers that others hold."""
+        """Lend the first worker the optimizer state that other workers hold, in this context."""
         with ExitStack() as stack:
             for holders in self._holders:
                 stack.enter_context(holders.whole_state_on_first())
@@ -123,7 +126,10 @@ class ReplicatedEngine(LoopEngine):
         return self.loop.workers.is_first
 
     def digest_weights(self) -> Digests:
-        """The digests that a checkpoint stores, of its step and of the next one, are of all bytes."""
+        """Start the digests of the weights after the present step, reading large frozen weights only in part.
+
+        The digests that a checkpoint stores, of its step and of the next one, are of all bytes.
+        """
         loop = self.loop
         member = self.member
         if self._weight_digests is None or self._digesting_ids != loop.workers.ids:

@@ -53,7 +53,7 @@ def _to_device_of(parameter: nn.Parameter, state: Mapping[str, Any]) -> dict[str
 
 
 class Holders:
-    """Which workers hold the state of which parameter of an optimizer; each parameter has `copies` + 1 holders."""
+    """Keeps the optimizer state of each parameter on `copies` + 1 workers, which are called its holders."""
 
     def __init__(self, workers: "ActiveWorkers", optimizer: torch.optim.Optimizer, copies: int) -> None:
         self._workers = workers
@@ -76,7 +76,10 @@ class Holders:
         return assign(costs, ids, self._num_holders, self._workers.domains_of(ids))
 
     def _holders_by_parameter(self) -> list[tuple[str, ...] | None]:
-        """Holders of each parameter; None if it was never stepped, so that its state is the same on every worker."""
+        """Return the holders of each parameter.
+
+        A parameter that was never stepped has None, as its state is the same on every worker.
+        """
         holders_by_id = dict(zip(map(id, self._table_parameters), self._table, strict=True))
         return [holders_by_id.get(id(parameter)) for parameter in self._parameters]
 
@@ -125,7 +128,7 @@ class Holders:
                 parameter.grad = None
 
     def _extended_table(self) -> tuple[Table, tuple[str, ...]]:
-        """The assignment with parameters that are new in the optimizer, and the members it is for."""
+        """Return the table with holders added for the optimizer's new parameters, and the members it is for."""
         rows = self._holders_by_parameter()
         ids = self._workers.ids
         new = [parameter for parameter, row in zip(self._parameters, rows, strict=True) if row is None]
@@ -134,6 +137,7 @@ class Holders:
 
     @torch.no_grad()
     def _after_step(self, *_: object) -> None:
+        """Put the hidden gradients back, distribute the new weights, and reassign holders if members have changed."""
         workers = self._workers
         for parameter, gradient in self._hidden_gradients:
             parameter.grad = gradient
@@ -153,12 +157,16 @@ class Holders:
         return table, ids
 
     def _holder_ranks(self, ids: Sequence[str]) -> list[list[int]]:
-        """Per parameter, the ranks of the members that hold its state, and have stepped it."""
+        """Return, per parameter, the ranks of the members that hold its state and have stepped it."""
         rows = [ids if row is None else row for row in self._holders_by_parameter()]
         return [[ids.index(worker) for worker in row if worker in ids] for row in rows]
 
     def _checked_holder_ranks(self, ids: Sequence[str]) -> list[list[int]]:
-        """As `_holder_ranks`; raises Unrecoverable if no remaining member holds the state of some parameter."""
+        """Return `_holder_ranks`, after checking that some remaining member holds the state of every parameter.
+
+        If state is lost, the job goes back to a checkpoint if it resumes by itself; otherwise this raises
+        Unrecoverable.
+        """
         ranks = self._holder_ranks(ids)
         if not all(ranks):
             error = Unrecoverable(
@@ -213,7 +221,7 @@ class Holders:
 
     @contextmanager
     def whole_state_on_first(self) -> Iterator[None]:
-        """In this context the first member has the state of all parameters; every member with the state enters it."""
+        """Lend the first member the state of all parameters in this context; every member with the state enters it."""
         ids = self._workers.ids
         borrows_states = self._workers.is_first
         holder_ranks = self._checked_holder_ranks(ids)

@@ -23,7 +23,7 @@ TRIAL_WIDTH = 128  # 8-bit optimizers treat smaller parameters differently
 def check_fit(
     numerics: Numerics, parameters: Sequence[nn.Parameter], optimizers: Sequence[torch.optim.Optimizer]
 ) -> None:
-    """Raise ConfigError if weights, gradients, their sums and the state of these optimizers exceed the device."""
+    """Raise NotElastic if weights, gradients, their sums and the state of these optimizers exceed the device."""
     trained = [parameter for parameter in parameters if parameter.requires_grad]
     used = {parameter.device for parameter in trained}
     if len(used) != 1 or any(parameter.dtype in (torch.float64, torch.complex128) for parameter in trained):
@@ -52,7 +52,7 @@ def check_fit(
 
 
 def _state_to_come(optimizer: torch.optim.Optimizer, group: Mapping[str, Any]) -> int:
-    """Bytes that the first step allocates on the device for a group."""
+    """Return the bytes of optimizer state that the first step allocates on the device for a parameter group."""
     trained = [parameter for parameter in group["params"] if parameter.requires_grad]
     fresh = [parameter for parameter in trained if not optimizer.state.get(parameter)]
     total = 0
@@ -65,7 +65,10 @@ def _state_to_come(optimizer: torch.optim.Optimizer, group: Mapping[str, Any]) -
 def state_width(
     optimizer: torch.optim.Optimizer, group: Mapping[str, Any], dtype: torch.dtype, device: torch.device
 ) -> int:
-    """Bytes of state that an element of a group gets at least; 0 if the optimizer can't be tried out."""
+    """Return the least bytes of optimizer state that an element of a group gets, found by a trial step.
+
+    Returns 0 if the optimizer can't be tried out.
+    """
     try:
         trial = nn.Parameter(torch.ones(TRIAL_WIDTH, TRIAL_WIDTH, dtype=dtype, device=device))
         trial.grad = torch.ones_like(trial)

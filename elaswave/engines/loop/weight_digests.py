@@ -42,13 +42,16 @@ def _slices_of(names: tuple[str, ...], forms: tuple[Form, ...], numbers: range) 
 
 
 def _stamps_of(weights: Weights) -> dict[str, Hashable]:
-    """They change with every write that torch counts, and when a weight gets other memory."""
+    """Return a stamp for each weight, which changes with every write that torch counts, and with other memory."""
     details = map(attrgetter("_version", "shape", "dtype"), weights.values())
     return dict(zip(weights, zip(map(torch.Tensor.data_ptr, weights.values()), details, strict=True), strict=True))
 
 
 class WeightDigests:
-    """Of the workers of one membership: all read the same slices, so they see a change in the same step."""
+    """Computes the digest of all weights after each step, for one set of members.
+
+    All members read the same slices, so they see a change in the same step.
+    """
 
     def __init__(self, read: Read) -> None:
         self._read = read
@@ -59,7 +62,7 @@ class WeightDigests:
         self._complete_step = 0  # after which all slices were read last
 
     def start(self, weights: Weights, step: int, *, reads_all: bool) -> Digests:
-        """Its `total` is that of `Kept.digest`."""
+        """Start to digest the weights after a step, and return the digests, whose `total` is that of `Kept.digest`."""
         frozen = self._frozen_among(weights)
         stamps = _stamps_of(frozen)
         if reads_all or stamps != self._stamps or not (self._are_steady and self._has_same_slice(frozen, step)):
@@ -71,6 +74,7 @@ class WeightDigests:
         return digests
 
     def _frozen_among(self, weights: Weights) -> Weights:
+        """Return the large frozen weights that are read in slices; none if they are too small a share of all bytes."""
         frozen = {
             name: weight
             for name, weight in weights.items()
@@ -87,10 +91,12 @@ class WeightDigests:
         return digests.results()
 
     def _has_same_slice(self, frozen: Weights, step: int) -> bool:
+        """Return whether this step's slice of every frozen weight still has its remembered digest."""
         number = step % NUM_SLICES
         return not frozen or self._digests_of(frozen, range(number, number + 1)).items() <= self._slices.items()
 
     def _read_all(self, frozen: Weights, stamps: dict[str, Hashable], step: int) -> None:
+        """Digest and remember all slices of the frozen weights, and note weights that changed under the same stamp."""
         slices = self._digests_of(frozen, range(NUM_SLICES)) if frozen else {}
         unwritten = {name for name, stamp in stamps.items() if self._stamps.get(name) == stamp}
         changed = Counter(key[0] for key in slices if key[0] in unwritten and slices[key] != self._slices[key])
