@@ -105,7 +105,7 @@ class Stage:
         self._sum_targets = lru_cache(maxsize=256)(self._find_sum_targets)
 
     def set_device(self, device: torch.device) -> None:
-        """Compute on a device, before any layer is held; the optimizer's weights stay on the host."""
+        """Set the device to compute on, before any layer is held. The optimizer's weights stay on the host."""
         if device == CPU:
             return
         self.device = device
