@@ -40,7 +40,7 @@ def gather_json(group: Group, value: Any) -> list[Any]:
 
 
 def signed(value: int) -> int:
-    """The int64 with the same 64 bits as an unsigned value."""
+    """Return the int64 with the same 64 bits as an unsigned value."""
     return value - (1 << 64) if value >= 1 << 63 else value
 
 
@@ -63,7 +63,7 @@ LOOPBACK = "127.0.0.1"
 
 
 def _is_of_device(error: Exception) -> bool:
-    """Whether the device itself has failed, so that no other backend would help."""
+    """Return whether an error means that the device itself has failed, so that no other backend would help."""
     return isinstance(error, getattr(torch, "AcceleratorError", ()))
 
 
@@ -72,7 +72,7 @@ def _name_of(members: Sequence[str]) -> str:
 
 
 class Carrier:
-    """Chooses the collective backend of a job.
+    """Chooses the collective backend (the carrier) of a job.
 
     Attributes:
         used: the backend of the last step.
@@ -118,7 +118,9 @@ class Carrier:
     def order(
         self, everyone: Group, groups: Sequence[Group] | None, device: torch.device, work: Callable[[Via], Result]
     ) -> Result:
-        """Like `carry`, but asynchronous once process groups have formed: no message between hosts, no device sync.
+        """Run a reduction like `carry`, but asynchronously once process groups have formed.
+
+        It then needs no message between hosts, and no device sync.
 
         `work` is called once, and enqueues its collectives on the current stream. Its results are valid here after
         `confirm`, and for the job after a vote that follows every member's `confirm`. Raises PeerLost, also if a
@@ -156,12 +158,15 @@ class Carrier:
         self._count_success()
 
     def interrupt(self, everyone: Group, error: Exception) -> NoReturn:
-        """Some members use a `present` process group by themselves, and it has failed here; raises as `order` does."""
+        """Force a new view after a process group that members got from `present`, and used directly, failed here.
+
+        Raises as `order` does.
+        """
         self._unconfirmed = [*(self._groups or {}).values()]
         self._interrupt_all(everyone, error)
 
     def _interrupt_all(self, everyone: Group, error: Exception) -> NoReturn:
-        """An enqueued collective has failed here, while others may continue or block in it: force a new view."""
+        """Force a new view after an enqueued collective has failed here, as others may continue or block in it."""
         if _is_of_device(error):
             raise error
         groups = self._unconfirmed
@@ -174,6 +179,7 @@ class Carrier:
         self._await_view(everyone)
 
     def _await_view(self, everyone: Group, timeout_s: float | None = None) -> NoReturn:
+        """Wait for the next view, which raises PeerLost; raise DeadlineExceeded if none comes in time."""
         what = "a view, after a process group has failed"
         self._mesh.wait(lambda: False, timeout_s, what=lambda: what, needs=lambda: everyone.peers)
         raise AssertionError("the wait ends with an error")
@@ -185,7 +191,7 @@ class Carrier:
         return work(lambda group: self._for_device(group, device))
 
     def present(self, group: Group, device: torch.device) -> Group | TorchGroup:
-        """The backend that this step will use, as far as it is known."""
+        """Return the backend that this step will use for a group, as far as it is known."""
         process_group = (
             (self._groups or {}).get(group.members) if self._agreed and self._edits == self._mesh.edit_count else None
         )
@@ -197,11 +203,14 @@ class Carrier:
         return self.used is not Collectives.LINKS and self._edits == self._mesh.edit_count
 
     def expects_nccl(self) -> bool:
-        """Whether NCCL is the backend, or will be once it has formed; the same on all members after a `carry`."""
+        """Return whether NCCL is the backend, or will be once it has formed.
+
+        After a `carry`, the answer is the same on all members.
+        """
         return self._kind is Collectives.NCCL and self._failures < FAILURES_MAX
 
     def prepare(self, everyone: Group, groups: Sequence[Group], device: torch.device) -> bool:
-        """Let process groups form; returns whether all members use them for the next operation. Collective."""
+        """Let process groups form, and return whether all members use them for the next operation. Collective."""
         if self._kind is Collectives.AUTO and everyone.size > 1 and everyone.rank == 0 and (why := why_slow(device)):
             self._recorder.emit(Error, message=why)
         self._kind = resolve(self._kind, device)
@@ -211,7 +220,10 @@ class Carrier:
         return self._agreed
 
     def _has_process_groups(self, everyone: Group, groups: Sequence[Group], device: torch.device) -> bool:
-        """As `prepare`, but a large job waits until they have formed, or have failed too often."""
+        """Return whether all members use process groups for the next operation, as `prepare` does.
+
+        A large job first waits until they have formed, or have failed too often.
+        """
         for pause_s in FORMING_PAUSES_S:
             if self.prepare(everyone, groups, device):
                 return True
@@ -241,6 +253,10 @@ class Carrier:
     def _run_checked(
         self, everyone: Group, device: torch.device, work: Callable[[Via], Result]
     ) -> tuple[Result] | None:
+        """Run `work` on the process groups; return its result in a tuple, or None if it failed on any member.
+
+        Collective.
+        """
         everyone.barrier()  # unlike a process group, the built-in transport tells which member is late
         outcome, why = self._attempt(device, work)
         if any(failed for (failed,) in gather_rows(everyone, [bool(why)])):
@@ -256,6 +272,7 @@ class Carrier:
             self._failures = 0
 
     def _attempt(self, device: torch.device, work: Callable[[Via], Result]) -> tuple[tuple[Result] | None, str]:
+        """Run `work` on the process groups; return its result in a tuple, or None and why it failed on this member."""
         groups = self._groups or {}
         try:
             result = work(self._via_process_groups(device))
@@ -298,7 +315,10 @@ class Carrier:
         self._agreed = self._groups is not None and all_states <= {TorchGroup.READY}
 
     def _begin_anew(self, everyone: Group, device: torch.device) -> None:
-        """After a membership change: agree on how often process groups of exactly these members have failed."""
+        """Abandon the process groups after a membership change, and agree on how often they have failed.
+
+        Only failures with exactly these members count. NCCL is given up if two members share a GPU.
+        """
         self.end()
         self._edits = self._mesh.edit_count
         failures = self._failures if everyone.members == self._members else 0
@@ -312,11 +332,15 @@ class Carrier:
             self._give_up(everyone, "two workers share a GPU")
 
     def _give_up(self, everyone: Group, why: str) -> None:
+        """Use the built-in transport until the membership changes, and let the first member say why."""
         self._failures = FAILURES_MAX
         self._fail(why if everyone.rank == 0 else "")
 
     def _can_all_form(self, everyone: Group) -> bool:
-        """False while a member has too many aborted groups with live threads: it could not join a new one."""
+        """Return whether every member can join a new process group. Collective.
+
+        A member can't while it has too many aborted groups whose threads still run.
+        """
         self._ending = [group for group in self._ending if group.thread.is_alive()]
         was_blocked = self._is_blocked
         self._is_blocked = len(self._ending) >= FORMING_MAX
@@ -352,7 +376,10 @@ class Carrier:
         self._recorder.emit(Error, message=f"{fails}. The job falls back to the built-in transport, and {then}")
 
     def event_fields(self) -> CommitFields:
-        """For a commit. A step counts for a process group only if that has carried all of it."""
+        """Return the commit event's field that names the backend, and reset the tracking for the next step.
+
+        A process group is named only if it has carried all of the step.
+        """
         has_staged = self._has_staged
         self._has_staged = False
         return {} if has_staged or self.used is Collectives.LINKS else {"collectives": str(self.used)}

@@ -32,7 +32,7 @@ class PartReport(NamedTuple):
 
 
 class SaveReport(NamedTuple):
-    """Between two checkpoints, that of all members is the same."""
+    """What a member tells the others about its checkpoints; between two checkpoints, it is the same on all members."""
 
     is_writing: int
     interrupted_step: int  # of the checkpoint that was under way when a worker failed; 0 for none
@@ -41,13 +41,16 @@ class SaveReport(NamedTuple):
 
 
 class Fates(NamedTuple):
-    """Attributes:
-    saved_step: of the newest complete checkpoint.
-    open_steps: whose checkpoints may still become complete.
-    ready: by step, the parts of those that only need to be published; the worker of the first part does so.
-    failed: by step, where and why.
-    lost_step: of a checkpoint that a worker's failure has interrupted, and that nobody will complete; 0 for none.
-    is_writing: some member is.
+    """What all members conclude from their reports about the checkpoints under way.
+
+    Attributes:
+        saved_step: the step of the newest complete checkpoint.
+        open_steps: the steps whose checkpoints may still become complete.
+        ready: by step, the parts of checkpoints that only need to be published; the worker of the first part does so.
+        failed: by step, where and why a checkpoint has failed.
+        lost_step: the step of a checkpoint that a worker's failure has interrupted, and that nobody will complete; 0
+            for none.
+        is_writing: some member is writing a checkpoint.
     """
 
     saved_step: int
@@ -63,7 +66,7 @@ class Fates(NamedTuple):
 
 
 def decide(rows: Sequence[Sequence[Any]]) -> Fates:
-    """From the `SaveReport` of each member."""
+    """Decide what has become of each checkpoint, from the `SaveReport` of each member."""
     reports = [SaveReport(*row) for row in rows]
     saved_steps = {report.saved_step for report in reports}
     saved_step = max(saved_steps)
@@ -91,7 +94,10 @@ def decide(rows: Sequence[Sequence[Any]]) -> Fates:
 
 
 def _whole_attempt(parts: Sequence[PartReport]) -> list[PartReport]:
-    """All parts of one attempt, by number; empty if each attempt lacks some. A repeated step has several."""
+    """Return all written parts of one attempt to save a step, by number; empty if each attempt lacks some.
+
+    A repeated step has several attempts.
+    """
     written = [part for part in parts if part.state == PartState.WRITTEN]
     counts = Counter(part.attempt for part in written)
     attempt = next((part.attempt for part in written if counts[part.attempt] == part.num_parts), None)

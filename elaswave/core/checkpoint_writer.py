@@ -38,16 +38,16 @@ class Save(NamedTuple):
 
 
 class CheckpointWriter:
-    """One worker's share of a series: the job's own checkpoints, or those of the script's framework.
+    """Writes one worker's parts of a series of checkpoints: the job's own, or those of the script's framework.
 
     Attributes:
-        started_step: of the last checkpoint that this worker has started in the background.
-        saved_step: of the newest one that is known to be complete.
-        due_step: is saved in place of a lost checkpoint; the same on all members.
+        started_step: the step of the last checkpoint that this worker has started in the background.
+        saved_step: the step of the newest checkpoint that is known to be complete.
+        due_step: the step that is saved in place of a lost checkpoint; the same on all members.
     """
 
     def __init__(self, recorder: Recorder, *, is_silent: bool = False) -> None:
-        """`is_silent`: the caller raises failures, so they aren't printed."""
+        """Create a writer; with `is_silent`, failures aren't printed, as the caller raises them."""
         self._recorder = recorder
         self._is_silent = is_silent
         self.started_step = -1
@@ -70,7 +70,10 @@ class CheckpointWriter:
     def write_in_background(
         self, step: int, write: Callable[[], Outcome], on_complete: OnComplete = lambda *_: None
     ) -> None:
-        """What `write` reads must not change meanwhile."""
+        """Start writing this worker's part of a checkpoint in a thread.
+
+        What `write` reads must not change meanwhile.
+        """
         if self._writer.is_running:
             raise ValueError(STILL_WRITING)
         self.poll()
@@ -80,12 +83,12 @@ class CheckpointWriter:
         self._writer.start(save, partial(self._outcome_of, save, write))
 
     def note_problem(self, step: int, problem: str = STILL_WRITING) -> None:
-        """This worker has no part of this step's checkpoint."""
+        """Record that this worker can't write its part of this step's checkpoint, and why."""
         self.write_now(step, partial(Outcome, step=step, problem=problem))
 
     @property
     def is_writing(self) -> bool:
-        """Whether this worker can't begin another checkpoint."""
+        """Whether this worker is too busy to begin another checkpoint: it is writing, or too many are unpublished."""
         num_open = sum(outcome.part is not None for _, outcome in self._parts.values())
         return self._writer.is_running or num_open >= OPEN_MAX
 
@@ -95,12 +98,13 @@ class CheckpointWriter:
         self._publisher.wait(deadline.left_s())
 
     def poll(self) -> None:
-        """Take note of what has ended in the background."""
+        """Record the outcomes of the writes and publications that have ended in the background."""
         for job in (self._writer, self._publisher):
             if (ended := job.take()) is not None:
                 self._note(*ended)
 
     def _note(self, save: Save, outcome: Outcome) -> None:
+        """Record a published checkpoint, or keep a written or failed part until the members have agreed on it."""
         self._parts.pop(save.step, None)
         if outcome.path is not None:
             self._recorder.emit(Checkpoint, step=outcome.step, path=str(outcome.path), bytes=outcome.num_bytes)
@@ -112,6 +116,10 @@ class CheckpointWriter:
             self._parts[save.step] = save, outcome
 
     def _outcome_of(self, save: Save, write: Callable[[], Outcome]) -> Outcome:
+        """Call `write`, and `on_complete` if it has published the checkpoint; turn an error into a failed outcome.
+
+        PeerLost and Fenced are raised.
+        """
         outcome = Outcome(step=save.step)
         try:
             outcome = write()
@@ -126,7 +134,7 @@ class CheckpointWriter:
     # -- what the members agree on ---------------------------------------------------------------------------------
 
     def note_saving(self, step: int) -> None:
-        """The members are about to save this step; also those that write nothing call this."""
+        """Record that the members are about to save this step. Members that write nothing call this, too."""
         self._pending_step = step
         self._interrupted_step = 0
         if self._interruption:
@@ -134,11 +142,14 @@ class CheckpointWriter:
             self._interruption = ""
 
     def note_failure(self) -> None:
-        """A member has failed."""
+        """Record that a member has failed, which may have interrupted the pending checkpoint."""
         self._interrupted_step = self._pending_step
 
     def save_report(self, *, is_copying: bool = False) -> SaveReport:
-        """What the members tell each other in every step; `is_copying`: the state is on its way to the writer."""
+        """Return this worker's report on its checkpoints, which the members exchange in every step.
+
+        `is_copying` says that the state is still on its way to the writer.
+        """
         self.poll()
         parts = {step: self._report_of(outcome) for step, (_, outcome) in self._parts.items()}
         for job, state in ((self._publisher, PartState.COMPLETING), (self._writer, PartState.WRITING)):
@@ -163,7 +174,10 @@ class CheckpointWriter:
         return f"rank {self._recorder.identity.get('rank', 0)} on {os.uname().nodename}"
 
     def learn(self, step: int, reports: Sequence[Sequence[Any]], *, informs_user: bool) -> None:
-        """With the `save_report` of all members, before `step` is committed."""
+        """Act on the `save_report` of all members, and make `step` due if a checkpoint was lost.
+
+        Call this before `step` is committed.
+        """
         fates = self._follow(decide(reports), informs_user=informs_user)
         lost = fates.lost_step
         self.due_step = step if lost else None
@@ -190,6 +204,10 @@ class CheckpointWriter:
                 return False
 
     def _follow(self, fates: Fates, *, informs_user: bool) -> Fates:
+        """Act on the agreed fates: report failures, forget decided parts, and publish a ready checkpoint.
+
+        Only the worker that has written the first part publishes it.
+        """
         self.saved_step = max(self.saved_step, fates.saved_step)
         for step, why in fates.failed.items():
             self._fail(step, why, informs_user=informs_user)
@@ -204,7 +222,7 @@ class CheckpointWriter:
         return fates
 
     def _complete(self, written: Outcome, parts: Sequence[PartReport]) -> Outcome:
-        """All parts are written. A mount may take a while to show them here."""
+        """Publish a checkpoint whose parts are all written, waiting for a slow mount to show them here."""
         assert written.part is not None
         deadline = Deadline(storage.VISIBLE_S)
         while self.saved_step < written.step:  # a later checkpoint deletes these parts
@@ -224,12 +242,12 @@ class CheckpointWriter:
 
     @property
     def last_failure(self) -> str:
-        """What has become of the newest checkpoint; empty if it is complete, or its fate is open."""
+        """The message about the newest checkpoint's failure; empty if it is complete, or its fate is open."""
         step, message = self._failure
         return message if step > self.saved_step else ""
 
     def tell_own_problems(self) -> None:
-        """For a worker that ends with an error, and can't agree with the others any more."""
+        """Tell the user of this worker's failed writes, when it ends with an error and can't agree with the others."""
         for step, why in decide([self.save_report()]).failed.items():
             self._fail(step, why, informs_user=True)
             del self._parts[step]
@@ -271,7 +289,7 @@ class _Job:
             self._thread.join(timeout_s)
 
     def take(self) -> tuple[Save, Outcome] | None:
-        """Returned once; None while it runs."""
+        """Return the finished save and its outcome, once; None while it runs, or if there is none."""
         if self.save is None or self.is_running:
             return None
         ended = self.save, self._outcome or Outcome(step=self.save.step)

@@ -44,18 +44,18 @@ Content = Callable[[Path], Outcome]
 
 
 class Format(NamedTuple):
-    """How checkpoints are recognised in their folder."""
+    """The functions that find and prune checkpoints of one format in their folder."""
 
     newest: Callable[[Path, str], Path | None]  # given the folder, and the name of this run
     prune: Callable[[Path, int], None]  # given the checkpoint that was just written, and how many to keep
 
 
 class Checkpoints(CheckpointWriter):
-    """One worker's share of the job's own checkpoints.
+    """Writes one worker's parts of the job's own checkpoints, and knows when and where they are saved.
 
     Attributes:
-        of_script: those that the script's framework asks for, in its own places.
-        origin: the one that the run has resumed from.
+        of_script: the checkpoints that the script's framework asks for, in its own places.
+        origin: the checkpoint that the run has resumed from.
         origin_step: its step, which its name need not tell; 0 without one.
         script_advice: how to resume, if a framework writes the checkpoints.
         stop_estimate: how long it takes to stop and save.
@@ -92,7 +92,9 @@ class Checkpoints(CheckpointWriter):
         return self.are_on or self.keeps_only_last
 
     def keep_last_step(self) -> None:
-        """Follow `checkpoint.save_last`, for a job that is to restart, or has no script that could save the model.
+        """Arrange to save the last step although checkpoints are off, if `checkpoint.save_last` is set.
+
+        This is for a job that is to restart, or has no script that could save the model.
 
         Nobody has asked for this checkpoint. So it stays out of `checkpoint.folder`, where it would replace those of
         other runs, and the job doesn't fail without it.
@@ -113,11 +115,14 @@ class Checkpoints(CheckpointWriter):
         self.of_script.note_failure()
 
     def settle_all(self, group: Group, timeout_s: float) -> bool:
-        """`settle` for both series."""
+        """Wait until the job's and the script's checkpoints are complete or have failed; see `settle`."""
         return all([self.settle(group, timeout_s), self.of_script.settle(group, timeout_s)])
 
     def is_unsaved(self, step: int, group: Group, timeout_s: float) -> bool:
-        """Whether to write the last step; all earlier checkpoints are settled first. Collective."""
+        """Wait for all earlier checkpoints, and return whether the last step is still to be written. Collective.
+
+        If they take too long, the last step is reported as failed instead.
+        """
         if self.settle_all(group, timeout_s):
             return self.saves_at_end and step > self.saved_step
         if self.saves_at_end and step > self.saved_step:
@@ -126,7 +131,7 @@ class Checkpoints(CheckpointWriter):
 
     @property
     def why_unsaved(self) -> str:
-        """The failure of the last checkpoint of either series; empty if both are complete."""
+        """The message about a failed last checkpoint of the job or the script; empty if both are complete."""
         return "" if self.keeps_only_last else self.last_failure or self.of_script.last_failure
 
     def set_training(self, number: int) -> None:
@@ -175,6 +180,7 @@ class Checkpoints(CheckpointWriter):
     # -- older ones, to go back to ---------------------------------------------------------------------------------
 
     def keep_older(self, *, is_on: bool) -> None:
+        """Make pruning spare some older checkpoints, to roll back to after silent data corruption."""
         config = self._config
         self._keeps_older = is_on and config.num_older > 0 and self.are_on
         if self._keeps_older:
@@ -182,7 +188,10 @@ class Checkpoints(CheckpointWriter):
             self.format = self.format._replace(prune=partial(folders.prune, stays=stays))
 
     def drop_older(self) -> None:
-        """The training is over. One worker calls this, when all checkpoints are complete."""
+        """Delete the older checkpoints that `keep_older` has spared, as the training is over.
+
+        One worker calls this, when all checkpoints are complete.
+        """
         if self._keeps_older and (newest := self.newest()) is not None:
             with contextlib.suppress(OSError):
                 folders.prune(newest, self._config.keep)
@@ -212,6 +221,7 @@ class Checkpoints(CheckpointWriter):
         tell_user(f"warning: {message}")
 
     def stop_message(self, step: int) -> str:
+        """Return the message for a job that has stopped after `step`: how to resume, or that it was not saved."""
         if not self.saves_at_end:
             return (
                 "Nothing was saved, as checkpoint.every_steps is 0; with any other number the last step is saved, too."
@@ -222,6 +232,7 @@ class Checkpoints(CheckpointWriter):
         return f"To resume: {self.resume_command(newest)}"
 
     def advice(self) -> str:
+        """Return advice for the user on how to continue a job that has ended early."""
         if (newest := self.newest()) is not None:
             return f"To resume from the newest checkpoint: {self.resume_command(newest)}"
         if self._config.resume == folders.AUTO:
@@ -242,7 +253,13 @@ class Checkpoints(CheckpointWriter):
             return self.path_of(self.saved_step) if self.saved_step else None
 
     def resume_command(self, checkpoint: Path | str) -> str:
-        """Of several trainings in a script, each finds its own checkpoint only with `auto`."""
+        """Return the command line that resumes this job from a checkpoint.
+
+        It may say `auto` in place of the path: of several trainings in a script, each finds its own checkpoint only
+        with `auto`.
+
+        It says `auto` instead for a script with several trainings, as only then does each find its own checkpoint.
+        """
         finds_it = self._training or (self._config.resume == folders.AUTO and self._config.folder)
         finds_it = finds_it and not self.keeps_only_last
         value = folders.AUTO if finds_it else short_path(checkpoint)
@@ -250,7 +267,7 @@ class Checkpoints(CheckpointWriter):
 
 
 def checked_folder(config: Config, run_folder: Path | None) -> Path | None:
-    """Where a job keeps its checkpoints; raises ConfigError if it should write some, and has no place for them."""
+    """Return the job's checkpoint folder; raise ConfigError if it should write checkpoints, and has no folder."""
     folder = folders.folder_of_job(config, run_folder)
     if folder is None and config.checkpoint.every_steps:
         raise ConfigError("checkpoint.folder", "", "this job has no run folder; name a folder")
@@ -258,7 +275,10 @@ def checked_folder(config: Config, run_folder: Path | None) -> Path | None:
 
 
 def writers_of(member: "Member", layout_number: int) -> str:
-    """See `CheckpointPart.writers`. Views tell a job's restarts apart, after which its layouts are numbered anew."""
+    """Return the name of the job, training, view and layout in which parts are written; see `CheckpointPart.writers`.
+
+    Views tell a job's restarts apart, after which its layouts are numbered anew.
+    """
     return f"{member.client.newest_view.lineage} {member.training_index} {member.entered_epoch} {layout_number}"
 
 
@@ -266,7 +286,7 @@ def writers_of(member: "Member", layout_number: int) -> str:
 
 
 def optimizer_settings(member: "Member") -> dict[str, str]:
-    """The optimizers' initial settings, which tell apart trainings of the same model."""
+    """Return the optimizers' initial settings, which tell apart trainings of the same model."""
     return {
         name: value
         for name, value in member.identity.items()
@@ -276,7 +296,10 @@ def optimizer_settings(member: "Member") -> dict[str, str]:
 
 
 def changed_settings(member: "Member", manifest: Manifest, settings: Mapping[str, str]) -> tuple[str, ...]:
-    """Settings that differ from those that a checkpoint's training began with; older checkpoints lack some."""
+    """Describe each setting that differs from the one that a checkpoint's training began with.
+
+    Older checkpoints lack some settings, which are not compared.
+    """
     present = {**settings, "training.seed": str(member.config.training.seed)}
     stored = {**manifest.made, "training.seed": str(manifest.setting("training", "seed"))}
     return tuple(
@@ -287,7 +310,7 @@ def changed_settings(member: "Member", manifest: Manifest, settings: Mapping[str
 
 
 def why_other_training(member: "Member", manifest: Manifest, settings: Mapping[str, str], *, same_model: bool) -> str:
-    """Why a checkpoint belongs to another training, see `changed_settings`; empty if it doesn't."""
+    """Return why a checkpoint belongs to another training; empty if it doesn't. See `changed_settings`."""
     if not same_model:
         return "of another model"
     if manifest.corpus and manifest.corpus != member.data_identity:
@@ -298,7 +321,10 @@ def why_other_training(member: "Member", manifest: Manifest, settings: Mapping[s
 def find_undamaged(
     group: Group, find: Callable[[folders.DamageCheck], Path | None], check: folders.DamageCheck = report_damage
 ) -> Path | None:
-    """Call `find` with a test for damaged checkpoints. Collective: one member reads the files for all."""
+    """Return the checkpoint that `find` chooses when it is given a test for damaged checkpoints.
+
+    Collective: one member reads the files for all. Raises WorkersDiffer if the members choose different ones.
+    """
     damages: dict[str, str] = {}
     if group.rank == 0:
         with contextlib.suppress(ConfigError):  # all raise it below

@@ -26,7 +26,7 @@ _DOING = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Outlook:
-    """What a decision depends on; times in seconds, infinite for what is impossible."""
+    """The estimates that a choice depends on; times are in seconds, and infinite for what is impossible."""
 
     steps_left: int
     arrival_s: float  # until the spare is ready; 0 if it is, infinite if none is coming
@@ -38,7 +38,10 @@ class Outlook:
 
 
 def decide(outlook: Outlook) -> tuple[Choice, str]:
-    """Choose what finishes the run first, the less disruptive on ties; the words compare it with the next best."""
+    """Return the choice that finishes the run first, and a text that compares it with the next best.
+
+    On a tie, the less disruptive choice wins.
+    """
     done = finish_times_s(outlook)
     best, second, *_ = sorted(done, key=lambda choice: done[choice])
     if math.isinf(done[best]):
@@ -64,7 +67,10 @@ def finish_times_s(outlook: Outlook) -> dict[Choice, float]:
 
 
 def _time_after_shrinking(outlook: Outlook) -> float:
-    """Time to finish without the spare, or with it from the first step boundary after its arrival."""
+    """Return the time to finish after shrinking, with or without the spare, whichever is shorter.
+
+    The spare would be admitted at the first step boundary after its arrival.
+    """
     alone = outlook.shrink_s + _steps_s(outlook.steps_left, outlook.step_shrunk_s)
     if math.isinf(alone) or math.isinf(outlook.arrival_s) or outlook.step_shrunk_s == 0:
         return alone
@@ -75,5 +81,5 @@ def _time_after_shrinking(outlook: Outlook) -> float:
 
 
 def _steps_s(count: int, step_s: float) -> float:
-    """Duration of the steps; zero steps take no time, even if a step would take forever."""
+    """Return the duration of `count` steps; zero steps take no time, even if a step would take forever."""
     return count * step_s if count else 0.0

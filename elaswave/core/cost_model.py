@@ -26,7 +26,10 @@ Pass = str  # a kind of pass, and the layer, such as F12
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SlownessRules:
-    """A member is a straggler from `slow` on, and cleared below `cleared`, after so many reports in a row."""
+    """The thresholds for stragglers.
+
+    A member becomes one at a slowdown of `slow`, and is cleared below `cleared`, each after `steps` reports in a row.
+    """
 
     slow: float
     cleared: float
@@ -68,6 +71,7 @@ class AgreedCosts:
 
     @property
     def token(self) -> str:
+        """A digest of this cost model, by which members compare theirs."""
         slow = sorted(self.slowdowns.items()), sorted(self.considered.items())
         return _digest(self.history, self.costs, *slow, self.relieved)
 
@@ -131,7 +135,10 @@ def _update_suspicions(
 
 
 def _slowness_divisor(suspicion: Suspicion, rules: SlownessRules) -> float:
-    """Divisor that normalizes a member's last times; it reacts at once, so that slow times never enter the costs."""
+    """Return the divisor that scales a member's last times to ordinary speed.
+
+    It reacts at once, so that slow times never enter the costs.
+    """
     return suspicion.recent[-1] if suspicion.slow or suspicion.recent[-1] >= rules.slow else 1.0
 
 
@@ -162,7 +169,7 @@ def fix_for_plan(agreed: AgreedCosts) -> AgreedCosts:
 
 
 def message_cost(agreed: AgreedCosts) -> float:
-    """Duration of a message, in units of the planner's costs; 0 until messages and all layers were measured."""
+    """Return the duration of a message in units of the planner's costs; 0 until messages and all layers were timed."""
     took = message_s(agreed)
     measured = _measured_costs(agreed)
     if took is None or measured is None:
@@ -171,7 +178,10 @@ def message_cost(agreed: AgreedCosts) -> float:
 
 
 def slowdowns(agreed: AgreedCosts) -> dict[str, float]:
-    """Rounded slowdown of stragglers; it decays while one has no work, so that it is measured again."""
+    """Return the rounded slowdown of each straggler, by worker id.
+
+    It decays while a straggler has no work, so that it is measured again.
+    """
     slow = sorted((worker, suspicion.slowdown) for worker, suspicion in agreed.suspicions.items() if suspicion.slow)
     return {worker: round(times * GRAIN) / GRAIN for worker, times in slow}
 
@@ -184,19 +194,19 @@ def have_slowdowns_changed(agreed: AgreedCosts) -> bool:
 
 
 def pass_times(agreed: AgreedCosts) -> list[list[float | None]]:
-    """Per layer, seconds per unit of work for each kind of pass; None if not measured."""
+    """Return, for each layer and kind of pass, the seconds per unit of work; None where not measured."""
     times = {key: median(measured) for key, measured in agreed.paces.items()}
     return [[times.get(f"{kind}{layer}") for kind in PASS_KINDS] for layer in range(agreed.profile.num_layers)]
 
 
 def message_s(agreed: AgreedCosts) -> float | None:
-    """Seconds per unit of work for a message to an ordinary member; None if not measured."""
+    """Return the seconds per unit of work for a message to an ordinary member; None if not measured."""
     link_paces = [median(paces) for paces in agreed.links.values()]
     return median(link_paces) if link_paces else None
 
 
 def _measured_costs(agreed: AgreedCosts) -> tuple[float, ...] | None:
-    """Per layer, seconds per unit of work for all passes; None until every layer was reported often enough."""
+    """Return each layer's seconds per unit of work for all passes; None until every layer was reported often enough."""
     times = [
         [agreed.paces.get(f"{kind}{layer}", ()) for kind in PASS_KINDS] for layer in range(agreed.profile.num_layers)
     ]
@@ -206,7 +216,7 @@ def _measured_costs(agreed: AgreedCosts) -> tuple[float, ...] | None:
 
 
 def _drift(used: Sequence[float], measured: Sequence[float]) -> float:
-    """The largest factor by which a cost has changed, relative to the median change."""
+    """Return the largest factor by which a cost has changed, relative to the median change."""
     ratios = [new / old for old, new in zip(used, measured, strict=True)]
     usual = median(ratios)
     return max(_ratio(ratio, usual) for ratio in ratios)

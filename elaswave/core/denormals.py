@@ -1,4 +1,4 @@
-"""Whether a run flushes denormals to zero: decided once, and the same on all its members and after a resume."""
+"""Decides once whether a run flushes denormals to zero, so that it is the same on all members and after a resume."""
 
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
@@ -27,7 +27,7 @@ def choose_denormals(member: "Member", before: Denormals) -> None:
 
 
 def denormals_of(optimizers: Iterable[Any]) -> Denormals:
-    """Whether the DeepSpeed run that trained these optimizers flushed denormals.
+    """Return whether the DeepSpeed run that trained these optimizers flushed denormals or kept them.
 
     Such a run marks its optimizers, and thereby every checkpoint with their state, even a script's own.
     """
@@ -36,6 +36,7 @@ def denormals_of(optimizers: Iterable[Any]) -> Denormals:
 
 
 def mark_denormals(optimizers: Iterable[Any], member: "Member") -> None:
+    """Record in the optimizers' parameter groups whether this run flushes denormals; see `denormals_of`."""
     for group in (group for optimizer in optimizers for group in optimizer.param_groups):
         if member.config.training.denormals is Denormals.FLUSH:
             group[DENORMALS_MARK] = Denormals.FLUSH.value

@@ -41,9 +41,10 @@ failed_saves: dict[int, str] = {}  # by pid, as children of this process inherit
 
 
 def let_leave(member: Member, leaving: Collection[str], *, replaced: bool = False) -> None:
-    """Leaving members hand over their state as snapshots; the others continue once they are gone.
+    """Let some members leave between two steps; the others continue once they are gone.
 
-    If they are `replaced`, spares take their ranks, and the others also wait for these to join.
+    The leaving members hand over their state as snapshots. If they are `replaced`, spares take their ranks, and the
+    others also wait for these to join. Otherwise the job stops if all members that have the state leave.
     """
     engine = member.engine
     client = member.client
@@ -78,7 +79,11 @@ def let_leave(member: Member, leaving: Collection[str], *, replaced: bool = Fals
 
 
 def _next_to_leave(member: Member, group: Group, leaving: Collection[str]) -> Collection[str]:
-    """As many as the snapshots cover. The others follow after the recovery, which makes new ones, without a step."""
+    """Return the leaving members that may go now: as many as the snapshots cover.
+
+    The others follow after the recovery, which makes new snapshots, without a step. If the state can't be handed over,
+    the step is saved, and all of them go.
+    """
     in_order = [worker_id for worker_id in group.members if worker_id in leaving]
     covered = covered_by_snapshots(in_order, member.engine.holders_of_state())
     would_pause = member.world().size - len(leaving) < member.config.elasticity.min_workers
@@ -122,13 +127,13 @@ def note_departure(member: Member, reason: str) -> None:
 
 
 def note_dismissal(member: Member, dismissed: Dismissed) -> None:
-    """The job has ended before this worker could take part."""
+    """Record that this worker leaves, as the job has ended before it could take part."""
     member.engine.dismiss()
     note_departure(member, str(dismissed))
 
 
 def exit_status(member: Member) -> int:
-    """Exit a worker that the job continues without, or has finished without."""
+    """Return the exit status of a worker that the job continues without, or has finished without."""
     if isinstance(member.client, SoloClient):
         return member.client.status
     return EXIT_FENCED if member.client.was_signalled else 0
@@ -157,7 +162,10 @@ def finish_together(member: Member) -> bool:
 
 
 def note_finished(member: Member, *, is_early: bool) -> None:
-    """`is_early`: the script has left its loop before the last step."""
+    """Record that this worker has finished the training, and release its checkpoint folders.
+
+    `is_early` says that the script has left its loop before the last step.
+    """
     member.ownership.release()
     member.has_finished = True
     this_worker.has_finished = True
@@ -167,7 +175,10 @@ def note_finished(member: Member, *, is_early: bool) -> None:
 
 
 def exit_if_unsaved() -> None:
-    """The script has ended. Only now does a failed last save fail the job: the script may save the model itself."""
+    """Exit with status 1 if the last checkpoint has failed; call this when the script has ended.
+
+    The job doesn't fail earlier for that, as the script may save the model itself.
+    """
     if (why := failed_saves.get(os.getpid())) is None or getattr(sys, "last_value", None) is not None:
         return
     error = LaunchError(f"the training has finished, but its last {why}")
@@ -179,7 +190,7 @@ def exit_if_unsaved() -> None:
 
 
 def leave_loop(member: Member) -> None:
-    """The script has left its loop: end the job after the last committed step, together with all other members."""
+    """End the job after the last committed step, together with all other members, as the script has left its loop."""
     with errors_end_worker(member):
         member.last_step = member.step
         member.timings.is_loop_left = True
@@ -188,7 +199,10 @@ def leave_loop(member: Member) -> None:
 
 
 def leave_with_block(member: Member, error: BaseException | None) -> None:
-    """A script with attempts has left the `with` block of its job, perhaps with an error."""
+    """Close the member when a script with attempts leaves the `with` block of its job.
+
+    A failure is reported first; without one, a training that is still running is ended.
+    """
     if is_failure(error):
         member.fail(error)
     elif member.views.is_recovered and not (member.has_finished or member.has_left or member.error_at_loop_exit):
@@ -199,12 +213,14 @@ def leave_with_block(member: Member, error: BaseException | None) -> None:
 
 
 def is_generator_left_by_choice() -> bool:
-    """`is_left_by_choice`, called from a generator that is being closed."""
+    """Return `is_left_by_choice` for the loop over the calling generator, which is being closed."""
     return is_left_by_choice(sys._getframe(1).f_back)
 
 
 def is_left_by_choice(frame: FrameType | None) -> bool:
-    """Whether the loop in this frame, whose iterator is being closed, was left by `break` or `return`, not by an error.
+    """Return whether the loop in this frame was left by `break` or `return`, not by an error.
+
+    Call this while the loop's iterator is being closed.
 
     Python closes the iterator before it looks for an exception handler, so only the current instruction tells. Process
     exit would be too late: the code after the loop reads the trained weights.

@@ -39,18 +39,18 @@ class Engine:
     # -- joining -----------------------------------------------------------------------------------------------
 
     def gives_way(self) -> bool:
-        """Whether another engine may replace this one, as it trains nothing yet."""
+        """Return whether another engine may replace this one, as it trains nothing yet."""
         return type(self) is Engine
 
     def identity(self) -> dict[str, str]:
-        """What must be equal on all members, by name; call it once the data is known."""
+        """Return the settings that must be equal on all members, by name. Call it once the data is known."""
         return {}
 
     def prepare(self) -> None:
-        """Called before this worker asks for a rank: do slow setup here, as the others wait once it has one."""
+        """Do slow setup before this worker asks for a rank, as the others wait for it once it has one."""
 
     def begin(self) -> None:
-        """Called when this worker has a rank, before it enters its first view."""
+        """Do the setup that needs this worker's rank, before it enters its first view."""
 
     @property
     def is_main(self) -> bool | None:
@@ -58,7 +58,7 @@ class Engine:
         return None
 
     def note_answer(self, is_main: bool) -> bool:
-        """Called when the script asks whether this is the main worker; returns the answer that it gets."""
+        """Record that the script asks whether this is the main worker, and return the answer that it gets."""
         return is_main
 
     @property
@@ -69,7 +69,10 @@ class Engine:
     # -- a step: see `core.step` -------------------------------------------------------------------------------
 
     def parameters_of_backward(self) -> Iterable["Tensor"]:
-        """For faults in a backward pass: those that get gradients in it; none if the engine marks that pass itself."""
+        """Return the parameters that get gradients in a backward pass, so that faults can be injected there.
+
+        There are none if the engine marks that pass itself.
+        """
         return ()
 
     def reduce(self) -> None:
@@ -92,19 +95,25 @@ class Engine:
         """Wait until all snapshots of the state are complete."""
 
     def holders_of_state(self) -> Iterable[Collection[str]]:
-        """For each part of the state that not all members have, the ids of those that have it or a snapshot of it."""
+        """Return, for each part of the state that not all members have, the ids of the workers that hold it.
+
+        A snapshot of the part counts, too.
+        """
         return ()
 
     # -- a recovery: see `core.recovery` -----------------------------------------------------------------------
 
     def note_view(self, view: View) -> None:
-        """A new view has arrived, which the worker may enter later."""
+        """Take note of a view that has just arrived, which the worker may enter later."""
 
     def release(self) -> None:
         """Stop waiting for an interrupted step or transfer. Data that has arrived stays valid."""
 
     def patience_for_standby_s(self) -> float:
-        """Unless it `takes_newcomers`: how long a recovery waits for the view with a failed worker's replacement."""
+        """Return how long a recovery waits for the view with a failed worker's replacement.
+
+        This applies only if `takes_newcomers` is false.
+        """
         return 0.0
 
     def make_plan(self, before: View | None, view: View) -> Mapping[str, GroupSpec]:
@@ -115,7 +124,7 @@ class Engine:
         return {}
 
     def describe_plan(self) -> str:
-        """The current plan, in a few words for the report."""
+        """Describe the current plan in a few words, for the report."""
         return ""
 
     def restore(self, times: dict[str, float], *, is_intact: bool) -> RecoveryFields | None:
@@ -132,19 +141,19 @@ class Engine:
         """Record the time that this worker has computed for the current step."""
 
     def costs_version(self) -> list[int]:
-        """Version of the planner's input, in a few integers; every member returns the same number of them."""
+        """Return the version of the planner's input as a few integers; every member returns the same number of them."""
         return []
 
     def share_costs(self, versions: Sequence[Sequence[int]]) -> bool:
-        """Given every member's `costs_version`, broadcast the newest; returns whether that invalidates the plan."""
+        """Broadcast the newest costs, given each member's `costs_version`; return whether the plan is then stale."""
         return False
 
     def worker_to_relieve(self) -> str | None:
-        """The id of a straggler that a spare replaces now."""
+        """Return the id of a straggler that a spare should replace at this step boundary, or None."""
         return None
 
     def note_relieved(self, rank: int) -> None:
-        """The straggler of this rank is being replaced."""
+        """Record that the straggler of this rank is being replaced."""
 
     def rebalance(self) -> str | None:
         """Rebalance what needs no recovery. Returns the reason if a recovery must redistribute the work."""
@@ -153,7 +162,7 @@ class Engine:
     # -- the end: see `core.ending` ----------------------------------------------------------------------------
 
     def group_with_state(self, world: Group) -> Group:
-        """The members that have the state; a new one may not have it yet."""
+        """Return the group of the members that have the state; a new member may not have it yet."""
         return world
 
     def save(self, timeout_s: float | None = None) -> None:
@@ -164,21 +173,21 @@ class Engine:
 
     @property
     def loop_number(self) -> int:
-        """Which of the script's loops runs, from 1. `training.steps` is the last step of that loop."""
+        """The number of the script's running loop, from 1. `training.steps` is the last step of that loop."""
         return 1
 
     def stop_message(self) -> str:
-        """How to resume a job that has stopped."""
+        """Return the message that says how to resume a job that has stopped."""
         return ""
 
     def finish(self) -> None:
-        """All members have finished their steps: complete all transfers, and write the final checkpoint."""
+        """Complete all transfers and write the final checkpoint, once all members have finished their steps."""
 
     def dismiss(self) -> None:
-        """The job ended before this worker could take part."""
+        """Handle the end of the job before this worker could take part."""
 
     def leave(self, member: "Member", error: BaseException | None) -> None:
-        """The script has left the `with` block of its job, perhaps with an error: end, and close the member."""
+        """Close the member when the script leaves the `with` block of its job; report the error first if it failed."""
         if is_failure(error):
             member.fail(error)
         member.close()

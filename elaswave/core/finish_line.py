@@ -15,8 +15,10 @@ FINISHED_TAG = 0x5A05
 
 
 class FinishLine:
-    """Attributes:
-    attempted_step: the step that the script is in; 0 outside of an attempt.
+    """The barrier after the last step, which also detects members that leave the loop while others continue.
+
+    Attributes:
+        attempted_step: the step that the script is in; 0 outside of an attempt.
     """
 
     def __init__(self, member: "Member") -> None:
@@ -37,7 +39,7 @@ class FinishLine:
             world.barrier()
 
     def check_not_crossed(self, peers: Iterable[str]) -> None:
-        """While waiting for others in a step: raise LaunchError if one of them has left the loop."""
+        """Raise LaunchError if one of the `peers` that this worker waits for in a step has left the loop."""
         member = self._member
         if self.attempted_step != member.step + 1 or member.view is None:
             return
@@ -54,6 +56,7 @@ class FinishLine:
                 )
 
     def _listen_to(self, peer: int) -> tuple[torch.Tensor, PendingMessage]:
+        """Return the buffer and the handle for a peer's last step number, posting the receive once in each view."""
         world = self._member.world()
         if world.epoch != self._epoch:
             self._epoch = world.epoch

@@ -28,10 +28,12 @@ SEEN_S = 40.0  # for a small file to reach the next node
 
 
 class Place(NamedTuple):
-    """Attributes:
-    setting: that names the folder, for messages.
-    is_needed: the workers that have a part of the state can't save it without this folder.
-    marks: where a node leaves a file for the next one; None if the nodes needn't share the folder.
+    """A folder that is tried before the first step.
+
+    Attributes:
+        setting: the setting that names the folder, for messages.
+        is_needed: the workers that have a part of the state can't save it without this folder.
+        marks: where a node leaves a file for the next one; None if the nodes needn't share the folder.
     """
 
     folder: Path
@@ -41,10 +43,10 @@ class Place(NamedTuple):
 
 
 class Finding(NamedTuple):
-    """Of one node about one place.
+    """What one node has found out about one folder.
 
     Attributes:
-        is_needed: by this node.
+        is_needed: this node can't save its part of the state without the folder.
         mark: the file that it has left for the next node; empty for none.
     """
 
@@ -65,7 +67,7 @@ class Verdict(NamedTuple):
 
 
 def judge(findings: Sequence[Finding]) -> Iterator[Verdict]:
-    """The gravest matter of each folder."""
+    """Yield the gravest problem of each folder that has one."""
     for folder in dict.fromkeys(finding.folder for finding in findings):
         of_folder = [finding for finding in findings if finding.folder == folder]
         setting = of_folder[0].setting
@@ -81,7 +83,10 @@ def judge(findings: Sequence[Finding]) -> Iterator[Verdict]:
 
 
 def marks_to_see(node: str, findings: Sequence[Finding]) -> list[Finding]:
-    """Those of the node before this one: if each of a ring shares a folder with the one before it, all do."""
+    """Return the findings of the previous node in a ring, whose mark files this node must see.
+
+    If each node shares a folder with the one before it, all do.
+    """
     marked = [finding for finding in findings if finding.mark]
     ring = [*dict.fromkeys(finding.node for finding in marked)]
     if node not in ring or len(ring) == 1:
@@ -90,7 +95,7 @@ def marks_to_see(node: str, findings: Sequence[Finding]) -> list[Finding]:
 
 
 class FolderTrial:
-    """One worker's part, for one training."""
+    """One worker's part in trying the folders of one training."""
 
     def __init__(self, member: "Member") -> None:
         self._member = member
@@ -100,11 +105,15 @@ class FolderTrial:
         self._watcher: threading.Thread | None = None
 
     def add(self, place: Place) -> None:
-        """Call this before the first step."""
+        """Add a folder to be tried. Call this before the first step."""
         self._places[place.folder] = place
 
     def run(self, group: Group | None, *, writes: bool) -> None:
-        """Collective; raises ConfigError on all. `writes`: this worker has a part of the state to save."""
+        """Check that each node can write to the folders, and sees the files of the others.
+
+        Collective; a ConfigError is raised on all members. `writes` says that this worker has a part of the state to
+        save.
+        """
         node = self._member.client.node_id
         own_index = 0 if group is None else group.rank
         nodes, do_write = zip(*_gather(group, [node, writes]), strict=True)
@@ -146,7 +155,7 @@ class FolderTrial:
         return places
 
     def _try_places(self, *, has_writer: bool, leaves_marks: bool) -> list[Finding]:
-        """Returns what is known by the deadline."""
+        """Try each folder in a thread, and return the findings that are ready within `ANSWER_S`."""
         places = self._all_places()
         findings = list[Finding]()
         whereabouts = self._member.client.node_id, self._host
@@ -165,6 +174,7 @@ class FolderTrial:
         return [*findings]
 
     def _leave_mark(self, folder: Path | None) -> str:
+        """Write a small file for other nodes to look for, and return its path; empty if none was written."""
         if folder is not None and not folders.is_remote(folder):
             with suppress(OSError):
                 remote.write_bytes(mark := folder / storage.trial_name(), b"1")
@@ -173,7 +183,11 @@ class FolderTrial:
         return ""
 
     def _check_sharing(self, group: Group | None, node: str, findings: Sequence[Finding]) -> None:
-        """Only where several nodes write one checkpoint does the job wait for the answer."""
+        """Check that each node sees the mark files of the node before it. Collective.
+
+        The job waits for the answer only where several nodes write one checkpoint; other folders are watched in the
+        background.
+        """
         needed = marks_to_see(node, [finding for finding in findings if finding.is_needed])
         wanted = marks_to_see(node, findings)
         rows = _gather(group, [self._look_for(needed, SEEN_S), bool(self._look_for(wanted, 0.0))])
@@ -193,6 +207,7 @@ class FolderTrial:
         self._remove_marks()
 
     def _look_for(self, findings: Sequence[Finding], timeout_s: float) -> list[Verdict]:
+        """Wait for the findings' mark files to appear, and return a warning for each one that doesn't in time."""
         deadline = Deadline(timeout_s)
         while findings := [finding for finding in findings if not self._sees(finding)]:
             if deadline.passed() or self._closing.wait(storage.POLL_S):
@@ -209,7 +224,10 @@ class FolderTrial:
         ]
 
     def _sees(self, finding: Finding) -> bool:
-        """Nodes may have other paths for one folder. A framework's unsharded checkpoints need no common one."""
+        """Return whether this node sees another node's mark file.
+
+        Nodes may have different paths for one folder. A framework's unsharded checkpoints need no common folder.
+        """
         mark = Path(finding.mark)
         places = self._all_places()
         paths = [place.marks / mark.name for place in places if place.marks and place.setting == finding.setting]
@@ -235,6 +253,7 @@ def _gather(group: Group | None, value: Any) -> list[Any]:
 
 
 def _follow(verdicts: Sequence[Verdict], *, informs_user: bool) -> None:
+    """Raise ConfigError for the first verdict that is a refusal; without one, log the verdicts as warnings."""
     for verdict in verdicts:
         if verdict.is_refusal:
             raise ConfigError(verdict.setting, verdict.folder, f"no checkpoint could be saved: {verdict.text}")

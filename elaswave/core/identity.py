@@ -49,7 +49,7 @@ CONTENT_BYTES_MAX = 1 << 20  # a larger file is not a settings file
 
 
 def command_identity(environ: Mapping[str, str]) -> dict[str, str]:
-    """The script and those of its arguments that affect the result, by readable name.
+    """Return a digest of the script, and those of its arguments that affect the result, by readable name.
 
     Empty for a process without a script, such as a notebook or `python -c`, and for ElasWave's trainer, which is fully
     described by its config.
@@ -69,7 +69,10 @@ def command_identity(environ: Mapping[str, str]) -> dict[str, str]:
 
 
 def argument_identity(words: Sequence[str]) -> dict[str, str]:
-    """Arguments by name, or by position if they have none; without those that may differ and those of the config."""
+    """Return the comparable values of a script's arguments, by name, or by position if they have none.
+
+    Arguments that may differ between workers, secrets and settings of the config are left out.
+    """
     texts: dict[str, str] = {}
     for name, value in _names_and_values(words):
         compared = _normalized(name) not in PLACE_ARGUMENTS and not is_secret(name)
@@ -114,7 +117,7 @@ def is_secret(name: str) -> bool:
 
 
 def public_command() -> str:
-    """The job's command line for reports, with the values of secret arguments redacted."""
+    """Return the job's command line for reports, with the values of secret arguments redacted."""
     command = Command.of_this_job()
     return str(replace(command, rest=redacted(command.rest)))
 
@@ -132,7 +135,9 @@ def redacted(arguments: Sequence[str]) -> list[str]:
 
 
 def _comparable_value(value: str) -> str:
-    """The value of an argument to compare: for a settings file its content, for an absolute path only that it is one.
+    """Return what is compared of an argument's value.
+
+    For a settings file that is its content, and for an absolute path only that it is one.
 
     What else exists at a path must not matter, as the job creates files there before further workers join.
     """
@@ -145,7 +150,7 @@ def _comparable_value(value: str) -> str:
 
 
 def _code_digest(script: Path) -> str:
-    """Digest of a script's code; comments and formatting don't count."""
+    """Return a digest of a script's code; comments and formatting don't count."""
     try:
         text = script.read_bytes()
     except OSError:
@@ -167,12 +172,12 @@ SETTINGS_BYTES_MAX = 4000  # for all settings of a worker. Its node reports them
 
 
 def job_identity(config: Config, data_identity: str, training: Mapping[str, str]) -> dict[str, str]:
-    """Everything that affects the result of a job, by name; the most useful names first."""
+    """Return everything that affects the result of a job, by name; the most useful names come first."""
     return {DATA: data_identity} | config_identity(config) | command_identity(os.environ) | dict(training)
 
 
 def readable_settings(identity: Mapping[str, str]) -> dict[str, str]:
-    """The readable settings that the digest covers, as many as fit; for the message to a refused worker."""
+    """Return as many of the fingerprint's settings as fit in a report, for the message to a refused worker."""
     shown = dict[str, str]()
     bytes_left = SETTINGS_BYTES_MAX
     for name, value in identity.items():
@@ -185,7 +190,10 @@ def readable_settings(identity: Mapping[str, str]) -> dict[str, str]:
 
 
 def config_identity(config: Config) -> dict[str, str]:
-    """Settings that are not defaults, by dotted key; without paths of data, which is compared by content."""
+    """Return the settings that must be equal on all workers and are not defaults, by dotted key.
+
+    Paths of data are left out, as data is compared by content.
+    """
     default = Config().model_dump(mode="json")
     values = config.model_dump(mode="json")
     for part in (values["data"], *values["data"]["switches"]):
@@ -215,13 +223,13 @@ def shapes_identity(shapes: Mapping[str, tuple[int, ...]]) -> dict[str, str]:
 
 
 def versions(device: str = "cpu") -> dict[str, str]:
-    """Versions and the kind of device: both affect numerical results."""
+    """Return the versions of torch and Python, and the kind of device; all affect numerical results."""
     python = ".".join(platform.python_version_tuple()[:2])
     return {"torch": torch.__version__, "python": python, DEVICE: device}
 
 
 def cpu_limits(config: Config) -> dict[str, str]:
-    """Capabilities that this CPU lacks and the config may need; its results would differ from the others'."""
+    """Return the capabilities that this CPU lacks and the config may need; its results would differ from others'."""
     keeps = config.training.denormals is Denormals.KEEP
     return {} if keeps or can_flush() else {DENORMALS: "kept"}
 
@@ -234,7 +242,10 @@ OPTION_TEXT_MAX = 200  # maximum length of a text; a longer one is cut, and a di
 
 
 def option_texts(optimizer: torch.optim.Optimizer) -> dict[str, str]:
-    """Class, attributes and the options of every group, by dotted key; of an optimizer before its first step."""
+    """Return an optimizer's class, attributes and group options as texts, by dotted key.
+
+    Call this before the optimizer's first step.
+    """
     kind = type(optimizer)
     texts = {"optimizer.class": f"{kind.__module__}.{kind.__qualname__}"}
     standard_attributes = vars(Optimizer([torch.zeros(1)], {}))
@@ -251,7 +262,7 @@ def option_texts(optimizer: torch.optim.Optimizer) -> dict[str, str]:
 
 
 def text_of(value: object) -> str:
-    """A value as text, without anything that depends on the process, such as memory addresses."""
+    """Return a value as text, without anything that depends on the process, such as memory addresses."""
     text = _text(value)
     if len(text) <= OPTION_TEXT_MAX:
         return text

@@ -85,7 +85,7 @@ class SoloClient:
         raise DeadlineExceeded(f"no view after {newer_than}: this job has one process and no launcher")
 
     def ignore(self, *_: object, **__: object) -> None:
-        """A no-op: a job of one process has no peers and no agent."""
+        """Do nothing, as a job of one process has no peers and no agent."""
 
     on_readable = suspect = depart = ignore
     report_progress = report_waiting = report_awaited = report_holders = report_error = ignore
@@ -110,7 +110,7 @@ SLACK_S = 10.0  # the coordinator ends a paused job; workers wait a little longe
 
 
 def patience_for_others_s(config: Config) -> float:
-    """The timeout for other workers, which may first be missing, and then take long to start."""
+    """Return how long to wait for other workers, which may first be missing, and then take long to start."""
     return config.elasticity.wait_for_workers_s + config.elasticity.start_timeout_s + SLACK_S
 
 

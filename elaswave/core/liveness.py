@@ -26,7 +26,7 @@ NAMED_MAX = 8  # maximum number of workers in such a report
 def patience_s(
     settings: Elasticity, steps_s: Sequence[float], point: StepPart | Phase, *, is_new: bool = False, losses: int = 0
 ) -> float:
-    """How long a worker may make no progress at a point before it counts as hung; 0: forever.
+    """Return how long a worker may make no progress at a point before it counts as hung; 0 for no limit.
 
     `is_new`: the last steps don't predict what the worker does now. `losses`: the failures in this step so far; if they
     were timeouts of merely slow workers, their successors need as long.
@@ -62,7 +62,7 @@ class Liveness:
         self._is_new = False
 
     def note_point(self, step: int, point: StepPart | Phase) -> None:
-        """The worker has reached a point of the step after `step`."""
+        """Report that the worker has reached a point of the step after `step`, with the timeout for the next one."""
         self._where = f"{point} of step {step + 1}"
         self._waiting = False
         losses = min(self.losses_after(step), LOSSES_MAX)
@@ -71,13 +71,16 @@ class Liveness:
         self._is_new = False
 
     def note_loading(self, step: int) -> None:
-        """The worker waits for a batch of the step after `step`, from storage that may be slow for all."""
+        """Report that the worker waits for a batch of the step after `step`.
+
+        The timeout is long, as the storage may be slow for all.
+        """
         self._where = f"loading of step {step + 1}"
         self._waiting = False
         self._client.report_progress(step, LOADING, patience_s(self._settings, (), StepPart.FORWARD))
 
     def note_batch_shape(self, shape: Hashable) -> None:
-        """The worker is about to reach the computation of a batch of this shape."""
+        """Record the shape of the batch that is computed next; a new shape gets a long timeout, as it may compile."""
         self._is_new = shape not in self._shapes and len(self._shapes) < SHAPES_MAX
         if self._is_new:
             self._shapes.add(shape)
@@ -86,11 +89,11 @@ class Liveness:
         self._steps_s.append(seconds)
 
     def forget_step_times(self) -> None:
-        """The worker holds other layers than before, which may have to be compiled."""
+        """Forget the step times, as the worker holds other layers than before, which may have to be compiled."""
         self._steps_s.clear()
 
     def losses_after(self, step: int) -> int:
-        """The failures in the step after `step`, so far."""
+        """Return how many failures the step after `step` has had so far."""
         return self._losses if step == self._step else 0
 
     def count_loss(self, step: int) -> None:
@@ -105,7 +108,7 @@ class Liveness:
             )
 
     def on_waiting(self, peers: Iterable[str], what: str, quiet_s: float) -> None:
-        """The worker is blocked until `peers` continue; see `links.mesh.Watcher`."""
+        """Report that the worker is blocked, and after a while that `peers` block it; see `links.mesh.WaitWatcher`."""
         peers = list(peers)
         self.check_peers(peers)
         if not self._waiting:
@@ -116,7 +119,10 @@ class Liveness:
                 self._client.report_awaited(peer, f"{self._where} ({what})", quiet_s)
 
     def on_device_stalled(self, suspect: str, what: str, stalled_s: float) -> None:
-        """The device waits in NCCL, and the main thread may wait for the device; see `links.guard.Guard`."""
+        """Report that the device waits in NCCL, and after a while that `suspect` may block it.
+
+        The main thread may be waiting for the device meanwhile; see `links.guard.Guard`.
+        """
         self._client.report_waiting(self._waiting)  # counts as progress, so that this worker isn't taken for hung
         if self._settings.hang_factor and stalled_s >= COMPLAINT_SHARE * self._settings.hang_s:
             self._client.report_awaited(suspect, f"{self._where} ({what})", stalled_s, is_guess=True)

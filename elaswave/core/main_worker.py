@@ -32,6 +32,7 @@ def restart_with_main_worker(member: Member) -> None:
 
 
 def _save_and_restart(member: Member) -> None:
+    """Save the last step and restart all workers from it; return only if that is impossible. Collective."""
     world = member.world()
     restart = member.restart
     if not all(gather_json(world, restart.is_possible and not member.client.is_leaving)):

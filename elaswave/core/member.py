@@ -64,7 +64,7 @@ def _is_first_process(client: "Client") -> bool:
 
 
 def device_of(config: Config, local_rank: int) -> torch.device:
-    """This worker's device, once it has this rank."""
+    """Return the device of the worker with this local rank."""
     wanted = config.training.device
     return device.CPU if wanted == device.CPU.type else device.choose(wanted, gpu_claim.index_for(local_rank))
 
@@ -165,7 +165,10 @@ class Member:
         return self._step
 
     def set_step(self, step: int) -> None:
-        """A step is committed, or the engine has restored the state after one; a loop does so by `Loop.move_to`."""
+        """Set the last committed step, after a commit or after the engine has restored the state of a step.
+
+        A script's own loop does so through `Loop.move_to`.
+        """
         self._step = step
 
     def close(self) -> None:
@@ -198,7 +201,12 @@ class Member:
         return chosen
 
     def wait_for_local_rank(self) -> tuple[int, bool]:
-        """See `NodeClient.wait_for_local_rank`; a spare that is not needed exits in here."""
+        """Wait for this worker's local rank; return it, and whether another process held it before.
+
+        A spare that is not needed exits in here. See `NodeClient.wait_for_local_rank`.
+
+        A spare that is not needed exits in here. See `NodeClient.wait_for_local_rank`.
+        """
         try:
             return self.client.wait_for_local_rank()
         except Dismissed as dismissed:
@@ -227,7 +235,7 @@ class Member:
             self.mesh.await_device(device.record_event(self.device))
 
     def keep_pace(self) -> None:
-        """After a pass was enqueued: bound how far the device lags behind the host, so that progress is known."""
+        """Limit how far the device lags behind the host, so that progress is known. Call it after enqueueing a pass."""
         if not self._computes_elsewhere:
             return
         self._passes.append(device.record_event(self.device))
@@ -236,6 +244,7 @@ class Member:
 
     @property
     def _computes_elsewhere(self) -> bool:
+        """Whether this worker has chosen a device other than the CPU."""
         return "device" in vars(self) and self.device != device.CPU
 
     def device_usage(self) -> Usage:
@@ -264,7 +273,10 @@ class Member:
 
     @cached_property
     def device_kind(self) -> str:
-        """A warm spare waits in here until it has a rank; raises Dismissed if it is not needed."""
+        """The kind of this worker's device.
+
+        A warm spare waits in here until it has a rank, unless it uses the CPU; raises Dismissed if it is not needed.
+        """
         chosen = device.choose(self.config.training.device, 0)
         return device.kind(
             chosen if chosen == device.CPU else device_of(self.config, self.client.wait_for_local_rank()[0])
@@ -272,7 +284,7 @@ class Member:
 
     @cached_property
     def identity(self) -> dict[str, str]:
-        """What must be equal on all members, by name. The data must be known before this is read."""
+        """The settings that must be equal on all members, by name. The data must be known before this is read."""
         return self.engine.identity()
 
     @cached_property
@@ -280,7 +292,7 @@ class Member:
         return digest_of(self.identity)
 
     def prepare_offer(self) -> Offer:
-        """The fingerprint that this process joins with, as of the first step of its first training."""
+        """Return the fingerprint that this process joins with, as of the first step of its first training."""
         if self._offer is None:
             facts = cpu_limits(self.config) | readable_settings(self.identity)
             self._offer = self.settings_digest, facts
@@ -292,6 +304,7 @@ class Member:
         return self.view is not None or this_worker.is_replaying
 
     def mark_begun(self) -> None:
+        """Record, also in the run folder, that the job has committed a step."""
         if not self.has_committed_step:
             self.has_committed_step = True
             background.write((self.run_folder, mark_begun), partial(mark_begun, self.run_folder), retries=True)
@@ -300,6 +313,7 @@ class Member:
         self.recorder.emit(Metrics, step=self.step, **values)
 
     def _on_view(self, view: View) -> None:
+        """Store a view that has just arrived, and interrupt the current work if the view invalidates it."""
         self.has_had_main |= bool(view.main)
         has_device = view.successor is not None and view.member(view.successor.replaces) is None
         if has_device and self.engine.takes_newcomers:  # the main worker's successor takes part in the interrupted step

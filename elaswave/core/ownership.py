@@ -29,7 +29,10 @@ UNPROTECTED = (
 
 
 def records_of_framework(folder: Path) -> Path:
-    """Beside the folder: scripts take each entry in it for a checkpoint, or refuse to start unless it is empty."""
+    """Return where the lease records of a framework's checkpoint folder go: beside the folder, if possible.
+
+    Scripts take each entry in the folder for a checkpoint, or refuse to start unless it is empty.
+    """
     if folders.is_remote(folder):
         return folder / RECORDS_FOLDER
     folder = folder.resolve()
@@ -39,7 +42,7 @@ def records_of_framework(folder: Path) -> Path:
 
 
 class Ownership:
-    """One worker's part, for one training."""
+    """One worker's part in holding the leases of the checkpoint folders, for one training."""
 
     def __init__(self, client: "Client", run: str) -> None:
         self._client = client
@@ -55,11 +58,11 @@ class Ownership:
         return bool(self._folders)
 
     def add_folder(self, folder: Path) -> None:
-        """Call this before the first step."""
+        """Add a checkpoint folder whose lease is to be held. Call this before the first step."""
         self._folders[folder / RECORDS_FOLDER] = folder
 
     def add_framework_folder(self, folder: Path, file_pattern: str = "") -> Path:
-        """The same for a folder that a framework writes to; returns the place of its records.
+        """Add a folder that a framework writes checkpoints to, and return the place of its lease records.
 
         Jobs with different patterns of names may share the folder.
         """
@@ -72,7 +75,10 @@ class Ownership:
         return records
 
     def acquire(self, *, waits: bool) -> None:
-        """This worker has a rank. Raises NotOwner if another job uses a folder; without `waits`, a later step does."""
+        """Take the leases of all folders, once this worker has a rank.
+
+        Raises NotOwner if another job uses a folder; without `waits`, a later step raises it.
+        """
         self._has_rank = True
         lease.held.clear()  # of a job that the script has abandoned
         tried = dict(self._start(records, folder) for records, folder in self._folders.items())
@@ -82,7 +88,7 @@ class Ownership:
         self.check()
 
     def _start(self, records: Path, folder: Path) -> tuple[Lease, threading.Event]:
-        """The event is set when the lease has been tried."""
+        """Start the thread that keeps a folder's lease; return the lease, and an event set after the first try."""
         job = self._client.newest_view.lineage
         held = Lease(folder, records, job=job, run=self._run, pids=self._pids, on_wait=self._tell_user)
         lease.held.append(held)
@@ -98,13 +104,16 @@ class Ownership:
                 raise NotOwner(held.refusal)
 
     def confirm(self) -> None:
-        """A framework is about to write or delete checkpoints: ask the storage, whose errors are left to it."""
+        """Check on the storage that this job still owns its folders, before a framework writes or deletes there.
+
+        Errors of the storage are ignored, and left to the framework.
+        """
         for held in () if self._stopping.is_set() or seal.is_sealed() else self._threads:
             with suppress(OSError):
                 held.confirm()
 
     def release(self) -> None:
-        """The training is over, and all its checkpoints are written."""
+        """Give up the leases, once the training is over and all its checkpoints are written."""
         if self._stopping.is_set():
             return
         self._releases = True
@@ -115,12 +124,13 @@ class Ownership:
                 lease.held.remove(held)
 
     def close(self, *, has_finished: bool) -> None:
-        """This worker ends; the others may continue, if there are any."""
+        """Stop renewing the leases as this worker ends; release them only if no other worker continues the job."""
         if self._threads and (has_finished or self._client.fileno() is None or self._client.newest_view.finished):
             self.release()
         self._stopping.set()
 
     def _keep(self, held: Lease, tried: threading.Event) -> None:
+        """Take or confirm a lease, and keep it renewed until told to stop; runs in the lease's thread."""
         with seal.outside_of_sandbox():  # a resumed run replays its steps in there
             try:
                 with suppress(OSError):
@@ -150,7 +160,10 @@ class Ownership:
 
     @property
     def _renews(self) -> bool:
-        """Two members do, whatever the size of the job, so that the failure of one leaves no gap."""
+        """Whether this worker renews the leases.
+
+        The first and the last member do, whatever the size of the job, so that the failure of one leaves no gap.
+        """
         members = self._client.newest_view.members
         return any(member.worker_id == self._client.worker_id for member in (*members[:1], *members[-1:]))
 

@@ -56,11 +56,11 @@ class Timings:
 
     @property
     def step_s(self) -> float:
-        """0 before the first step."""
+        """The median duration of this worker's last steps; 0 before the first step."""
         return median(self._steps_s or [0.0])
 
     def note_view(self, view: View) -> None:
-        """A view has arrived: note which ranks became free and which were taken again."""
+        """Record which ranks a new view frees and which it fills again, to measure how long replacements take."""
         before = self._newest_view
         self._newest_view = view
         if before is None:
@@ -81,14 +81,14 @@ class Timings:
             self._admits_s.append(seconds)
 
     def row(self, step: int) -> list[int]:
-        """This worker's report: its last committed step, and its medians in microseconds."""
+        """Return this worker's report: its last committed step, and its medians in microseconds."""
         series = (self._steps_s, self._shrinks_s, self._admits_s, self._arrivals_s)
         medians_us = [round(1e6 * median(times_s)) if times_s else NOT_MEASURED for times_s in series]
         return [LOOP_LEFT if self.is_loop_left else step, *medians_us]
 
 
 def merge_timings(rows: Sequence[Sequence[int]], last_step: int) -> MedianTimings:
-    """From the `Timings.row` of every member."""
+    """Return the medians over all members, from the `Timings.row` of each."""
     committed_steps, *columns = zip(*rows, strict=True)
     newest_step = max(committed_steps)
     medians_s = map(_median_s, columns)
@@ -101,12 +101,12 @@ def _median_s(times_us: Sequence[int]) -> float | None:
 
 
 def choose_replacement(timings: MedianTimings, before: View | None, view: View) -> tuple[Choice | None, str]:
-    """What to do about failed members, and why; nothing if none has failed or is being replaced.
+    """Return what to do about failed members, and a text that says why; None if none has failed or is being replaced.
 
     Each choice is rated by when the run would finish. Without measurements, at the first failure, nobody is waited for.
     A step with fewer members is assumed to take longer in proportion.
 
-    The words promise no replacement, since a view is often published before the agent decides not to restart a rank.
+    The text promises no replacement, since a view is often published before the agent decides not to restart a rank.
     """
     lost = lost_between(before, view) if before is not None else ()
     retaken_ranks = {member.rank for member in lost} & set(view.ranks())
@@ -133,9 +133,10 @@ def choose_replacement(timings: MedianTimings, before: View | None, view: View) 
 
 
 def wait_for_standby(member: "Member", view: View) -> View | None:
-    """The view with a failed worker's replacement, which can replay from then on; None if it takes too long.
+    """Wait for the view with a failed worker's replacement, and return it; None if it takes too long. Collective.
 
-    Only after the first failure in a step: replacements that fail, too, would interrupt it again and again. Collective.
+    The replacement can replay from then on. The members wait only after the first failure in a step: replacements that
+    fail, too, would interrupt it again and again.
     """
     if not view.coming:
         return None

@@ -55,10 +55,10 @@ class Request:
 
 
 class Restart:
-    """One worker's part.
+    """One worker's part in restarting all workers from a checkpoint.
 
     Attributes:
-        request: the one for which this process was started, until the job has committed a step.
+        request: the request for which this process was started, until the job has committed a step.
     """
 
     def __init__(self, member: "Member") -> None:
@@ -74,7 +74,7 @@ class Restart:
 
     @property
     def num_coming(self) -> int:
-        """Of the replacements that are no members of this worker's view yet."""
+        """The number of replacements that are not members of this worker's view yet."""
         client = self._member.client
         view = self._member.view
         assert view is not None
@@ -98,7 +98,10 @@ class Restart:
 
     @property
     def checkpoint(self) -> str:
-        """Where this training resumes after a restart; empty: as `checkpoint.resume` says."""
+        """The checkpoint or folder from which this training resumes after a restart.
+
+        If it is empty, `checkpoint.resume` decides.
+        """
         if self.request is None:
             return ""
         if self.request.training == self._member.training_index:
@@ -109,17 +112,20 @@ class Restart:
     # -- the workers that end ----------------------------------------------------------------------------------
 
     def ask(self, request: Request) -> None:
-        """Every worker writes the request, as any may fail."""
+        """Write the restart request to the run folder. Every worker does so, as any may fail."""
         assert self._folder is not None
         write_file(self._folder / GOING_BACK_FILE, json.dumps(asdict(request)))
 
     def follow_others(self) -> None:
-        """End, if others have asked for a restart while this worker was interrupted, or had no state yet."""
+        """End this process if others have asked for a restart while it was interrupted, or had no state yet."""
         if outages.attempt(self._read_request, None) not in (None, self.request):  # no recovery waits for storage
             self.end_process()
 
     def end_process(self) -> NoReturn:
-        """Without the script's handlers, which might save a model that is wrong."""
+        """Leave the job, and exit with the status that makes the agent start this worker again.
+
+        The script's exit handlers don't run, as they might save a model that is wrong.
+        """
         member = self._member
         member.client.depart()
         member.recorder.emit(Left, step=member.step, reason=GOES_BACK)
@@ -179,7 +185,7 @@ class Restart:
         self.end_process()
 
     def _note_going_back(self, run_folders: Sequence[Path], message: str) -> None:
-        """Among the events of the earlier trainings."""
+        """Record the restart among the events of the script's earlier trainings."""
         for training, run_folder in enumerate(run_folders):
             checkpoints, recorder = self._of_training(training, run_folder)
             step = 0 if (newest := checkpoints.newest()) is None else folders.step_of(newest)
@@ -189,7 +195,11 @@ class Restart:
             recorder.close()
 
     def _of_training(self, training: int, run_folder: Path) -> tuple[Checkpoints, Recorder]:
-        """Its checkpoints and events. If all workers have failed in it, the new ones are still in the first."""
+        """Return the checkpoints and the event recorder of one of the script's trainings.
+
+        That may not be this worker's: if all workers have failed in a later training, the new ones are still in the
+        first.
+        """
         member = self._member
         if training == member.training_index:
             return member.checkpoints, member.recorder
@@ -199,7 +209,10 @@ class Restart:
         return checkpoints, recorder
 
     def _count_try(self, run_folder: Path, step: int) -> tuple[bool, int]:
-        """Whether this worker is the first to go back from its view, and how often the job went to `step` before."""
+        """Record an attempt to go back to `step`.
+
+        Returns whether this worker is the first to go back from its view, and how often the job went to `step` before.
+        """
         folder = run_folder / LOST_STATES_FOLDER
         folder.mkdir(exist_ok=True)
         mark = folder / f"step-{step}-view-{self._member.entered_epoch}"
@@ -221,7 +234,10 @@ class Restart:
             return None
 
     def await_others(self) -> None:
-        """This worker has a rank. All begin together, as in a new job: a model may be too large for the first few."""
+        """Wait for the other workers of a restart, once this worker has a rank.
+
+        All begin together, as in a new job: a model may be too large for the first few.
+        """
         if self.request is None or patient_reads.wait_out(self._read_request) is None:
             self.request = None  # the restart has ended while this worker was a spare
             return
@@ -233,7 +249,7 @@ class Restart:
         member.views.agreed_next = view or member.client.newest_view
 
     def _await_view(self, request: Request) -> View | None:
-        """With all new workers; None if they don't come."""
+        """Wait for a view with all the restarted workers, and return it; None if they don't come."""
         member = self._member
         client = member.client
         settings = member.config.elasticity
@@ -247,6 +263,7 @@ class Restart:
         return view
 
     def note_commit(self) -> None:
+        """Delete the restart request, as the restarted job has committed a step."""
         if self.request is not None and self._folder is not None:
             self.request = None
             patient_reads.wait_out(partial((self._folder / GOING_BACK_FILE).unlink, missing_ok=True))

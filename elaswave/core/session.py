@@ -66,6 +66,7 @@ def check_resume(config: Config, training: int) -> None:
 def open_recorder(
     config: Config, loggers: Sequence[Logger | Callable[[], Logger]] = (), callbacks: Sequence[object] = ()
 ) -> Recorder:
+    """Return a recorder that sends events to the run folder, and to the configured loggers and callbacks."""
     extras.check_packages(config)
     all_loggers = [*loggers, *(import_named("run.loggers", name, ()) for name in config.run.loggers)]
     all_callbacks = [*callbacks, *(import_named("run.callbacks", name, ())() for name in config.run.callbacks)]

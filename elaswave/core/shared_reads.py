@@ -1,6 +1,6 @@
-"""What several members need from a checkpoint is read by one, so that the load on the storage doesn't grow with them.
+"""Lets one member read what several need from a checkpoint, so that the load on the storage doesn't grow with them.
 
-If that one can't read it, all raise its error.
+If that member can't read it, all raise its error.
 """
 
 from collections.abc import Callable, Sequence
@@ -14,7 +14,10 @@ Value = TypeVar("Value")
 
 
 def read_once(group: Group | None, read: Callable[[], Value], ranks: Sequence[int] | None = None) -> Value:
-    """Collective among `ranks`, by default all members. The value must be `states.storable`. Raises PeerLost."""
+    """Call `read` on one member, and return its value on all.
+
+    Collective among `ranks`, by default all members. The value must be `states.storable`. Raises PeerLost.
+    """
     if group is None:
         return read()
     reader, *others = ranks or range(group.size)

@@ -63,7 +63,7 @@ class Speeds:
         self._agreed = add_reports(self.agreed, step, reports, self._rules)
 
     def version(self) -> list[int]:
-        """Version of this worker's cost model, in a few integers."""
+        """Return the version of this worker's cost model, as a few integers."""
         return [self.agreed.step, int(self.agreed.token, 16) >> 1]  # 63 bits, to fit into an int64
 
     def share_newest(self, member: Member, rows: Sequence[Sequence[int]]) -> bool:
@@ -84,7 +84,7 @@ class Speeds:
         self._agreed = replace(self.agreed, relieved=(*self.agreed.relieved, rank))
 
     def worker_to_swap(self, member: Member, now: StepTime, best: StepTime) -> str | None:
-        """The worker id of the straggler that a spare replaces now, if any; the same on every member.
+        """Return the id of the straggler that a spare should replace, or None; it is the same on every member.
 
         This fixes a slow process, but not a slow device, so each rank is replaced only once. A new straggler first gets
         less work, as it may soon recover. `now` and `best`: step times with the current and the best plan.

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Stay:
-    """A member between two trainings of its script; if it fails there, it is replaced."""
+    """A process's membership in the job between two trainings of its script; if it fails there, it is replaced."""
 
     training_index: int
     client: NodeClient
@@ -36,11 +36,11 @@ class Stay:
 
     @property
     def worker_ids(self) -> tuple[str, ...]:
-        """Those that have ended the training, in the order of their group."""
+        """The ids of the workers that have ended the training, in the order of their group."""
         return self.successors[1:]
 
     def gone(self) -> frozenset[str]:
-        """Those of the others that have failed or ended since."""
+        """Return the ids of the other workers that have failed or ended since the training."""
         return frozenset(self.worker_ids).difference(self.client.newest_view.worker_ids(), [self.client.worker_id])
 
     @property
@@ -60,6 +60,7 @@ _is_exiting = False
 
 
 def begin_stay(stay: Stay) -> None:
+    """Keep this process a member of the job after a training, until the next training or the script's end."""
     global _stay
     stay.client.report_training_ended()
     stay.client.on_view = partial(_note_view, stay.views, stay.mesh)  # the member's would keep the job in memory
@@ -84,6 +85,7 @@ def next_training() -> int:
 
 
 def end_stay() -> Stay | None:
+    """End this process's membership between trainings, and return it; None if there is none."""
     global _stay
     stay = current_stay()
     if stay is not None:
@@ -101,7 +103,10 @@ def leave_at_exit(end_open_training: Callable[[], None] | None = None) -> None:
 
 
 def _leave_job() -> None:
-    """The script has ended, and with it the job: all workers run the same script."""
+    """End an open training and leave the job, when the script has ended.
+
+    The job ends with it, as all workers run the same script.
+    """
     global _is_exiting
     _is_exiting = True
     try:

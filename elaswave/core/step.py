@@ -74,14 +74,17 @@ def begin_attempt(member: Member) -> None:
 
 
 def finish_step(member: Member) -> None:
-    """This worker has computed its batches; raises PeerLost or Damaged only before the commit."""
+    """Reduce the gradients, update the weights and commit, once this worker has computed its batches.
+
+    Raises PeerLost or Damaged only before the commit.
+    """
     member.engine.reduce()
     member.engine.update()
     commit_step(member)
 
 
 def commit_step(member: Member) -> None:
-    """After the optimizer's step: commit it, and snapshot it so that it survives the failure of any worker."""
+    """Commit the step after the optimizer's update, and snapshot it so that it survives the failure of any worker."""
     result = member.engine.agree_on_step()
     if result is not None:
         record_commit(member, result)
@@ -126,13 +129,16 @@ def exchange_reports(member: Member, group: Group, report: Sequence[Any], gather
 
 
 def report_holders(member: Member, holders: Group) -> None:
-    """These members have the state, with all its snapshots."""
+    """Tell the agent which members hold the state with all its snapshots, and how many of them may fail at once."""
     failures_max = len(holders.members) if member.engine.has_whole_state else member.config.snapshot.copies
     member.client.report_holders(tuple(holders.members), failures_max)
 
 
 def _leave_with_nodes(member: Member, group: Group, signals: Mapping[str, int]) -> None:
-    """The workers of a node leave after the same step, also those that have not read its message yet."""
+    """Add all workers of the signalled nodes to the leavers.
+
+    They leave after the same step, also those that have not read their node's message yet.
+    """
     assert member.view is not None
     node_ids = {peer.worker_id: peer.node_id for peer in member.view.members}
     node_signals = {node_ids[worker_id]: signal for worker_id, signal in signals.items()}
@@ -156,7 +162,7 @@ def end_attempt(member: Member, error: BaseException | None) -> bool:
 
 
 def change_members(member: Member) -> bool:
-    """Between two steps: let members leave or join, or relieve a straggler; false if nothing has changed."""
+    """Let members leave or join, or relieve a straggler, between two steps; return False if nothing has changed."""
     engine = member.engine
     try:
         if member.leavers:

@@ -13,11 +13,11 @@ from elaswave.launch.worker.exit_report import this_worker
 
 
 def first_interrupting(current: View, received: Sequence[View], *, is_recovered: bool) -> View | None:
-    """The first view that interrupts a worker in view `current`, or None.
+    """Return the first received view that interrupts a worker in view `current`, or None.
 
-    Once the worker has recovered and trains, only a failure interrupts it; joins and planned leaves wait for the step
-    boundary. During a recovery any departure interrupts, and so does a change of primary, after which views that others
-    have seen may never arrive.
+    Once the worker has recovered and trains, only a failure or a relink interrupts it; joins and planned leaves wait
+    for the step boundary. During a recovery any departure interrupts, and so does a change of primary, after which
+    views that others have seen may never arrive.
     """
     for view in received:
         if view.epoch <= current.epoch:
@@ -38,7 +38,10 @@ def end_of_interruptions(start: View, received: Sequence[View]) -> View:
 
 
 def at_boundary(current: View, received: Sequence[View], agreed_epoch: int) -> View | None:
-    """The view to enter at a step boundary, or None to stay; all members have received views up to `agreed_epoch`."""
+    """Return the view to enter at a step boundary, or None to stay.
+
+    All members have received the views up to `agreed_epoch`.
+    """
     first_agreed = next((view for view in received if current.epoch < view.epoch <= agreed_epoch), None)
     return None if first_agreed is None else end_of_interruptions(first_agreed, received)
 
@@ -66,7 +69,7 @@ class WorkerViews:
         return None if interruption is None else interruption.epoch
 
     def next_to_enter(self, worker_id: str, epoch_of_peers: int) -> View | None:
-        """The view to enter: the end of the chain from the current one; None if there is none yet, or it is paused.
+        """Return the view to enter, at the end of the chain from the current one; None if none yet, or it is paused.
 
         A worker whose node was unreachable for a moment gets only the newest view, and enters that, while others may
         enter an earlier one. Nothing interrupts those others, so they follow once they hear from it.

@@ -26,7 +26,7 @@ class Review(NamedTuple):
     """What all survivors know after one round of a wait.
 
     Attributes:
-        newest_epoch: of the views that all have received.
+        newest_epoch: the epoch of the newest view that all have received.
         why_over: why the wait is in vain; empty if it goes on.
         is_stopped: all were told to stop.
     """
@@ -37,9 +37,12 @@ class Review(NamedTuple):
 
 
 class ReplacementWait:
-    """Args:
-    survivors: gives the group of those that wait, which changes with each view.
-    patience_s: of a wait that only saves time; it begins now, and the user isn't told, as it is part of a recovery.
+    """The survivors' joint wait for the replacements of failed workers.
+
+    Args:
+        survivors: returns the group of the workers that wait, which changes with each view.
+        patience_s: the limit of a wait that only saves time. Such a wait begins at once, and the user isn't told, as
+            it is part of a recovery.
     """
 
     def __init__(self, member: "Member", survivors: Callable[[], Group], patience_s: float | None = None) -> None:
@@ -52,7 +55,7 @@ class ReplacementWait:
 
     @classmethod
     def to_save_time(cls, member: "Member", patience_s: float) -> Self:
-        """For all members, which could also go on without the replacements."""
+        """Return a wait of all members that only saves time, as they could also go on without the replacements."""
         return cls(member, member.world, patience_s)
 
     @property
@@ -63,17 +66,26 @@ class ReplacementWait:
         return settings.wait_for_workers_s + settings.start_timeout_s
 
     def review(self, reason: str, *, is_coming: bool = True) -> Review:
-        """Collective; raises PeerLost. `reason`: for what the survivors need further workers."""
+        """Agree with the other survivors on whether the wait goes on, and call `on_review`.
+
+        Collective; raises PeerLost. `reason` says what the survivors need further workers for.
+        """
         review = self._review(reason, is_coming=is_coming, is_leaving=self._member.client.is_leaving)
         self.on_review(review)
         return review
 
     def review_between_steps(self, reason: str, *, is_coming: bool = True) -> Review:
-        """For a wait that no stop ends, as the step boundary lets workers leave. By default a new node may join."""
+        """Agree on whether the wait goes on, ignoring requests to stop, as the step boundary lets workers leave.
+
+        By default, `is_coming` assumes that a new node may join.
+        """
         return self._review(reason, is_coming=is_coming, is_leaving=False)
 
     def next_view(self, reason: str = "") -> View | None:
-        """In a recovery: the view with further members, once all have it; None if none comes. Collective."""
+        """Wait in a recovery until all have a view with further members, and return it; None if none comes.
+
+        Collective.
+        """
         member = self._member
         is_needed = self._patience_s is None
         while True:
@@ -89,13 +101,14 @@ class ReplacementWait:
             poll_views(member)
 
     def await_view(self, reason: str) -> None:
-        """Raises PeerLost, which makes the recovery enter the `next_view`; returns if none comes."""
+        """Wait for the `next_view`, and raise PeerLost to make the recovery enter it; return if none comes."""
         if (view := self.next_view(reason)) is not None:
             self._member.views.agreed_next = view
             raise PeerLost(view.epoch)
         self.end()
 
     def _review(self, reason: str, *, is_coming: bool, is_leaving: bool) -> Review:
+        """Exchange the survivors' states, and decide whether the wait is over; the first round announces the wait."""
         member = self._member
         group = self._survivors()
         now_s = member.recorder.clock.monotonic()
@@ -120,7 +133,10 @@ class ReplacementWait:
         return Review(min(epochs), why_over, is_stopped=is_stopped)
 
     def end(self) -> None:
-        """Every survivor records it, as the one that has recorded the beginning may have failed."""
+        """Record that the wait has ended, and tell the user.
+
+        Every survivor records it, as the one that has recorded the beginning may have failed.
+        """
         if self._since_s is not None:
             waited_s = self._member.recorder.clock.monotonic() - self._since_s
             self._since_s = None
@@ -140,7 +156,7 @@ def poll_views(member: "Member") -> None:
 
 
 def show_progress(member: "Member") -> None:
-    """A member that waits must not be taken for hung."""
+    """Report progress to the agent and the peers, so that a member that waits isn't taken for hung."""
     if not member.has_finished:
         member.liveness.note_point(member.step, StepPart.SNAPSHOT)
     member.mesh.announce_progress()

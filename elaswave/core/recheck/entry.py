@@ -38,7 +38,7 @@ CHANNELS = 4
 
 
 def one_round(own_device: torch.device, seed: int, size: int) -> int:
-    """The digest of typical training operations on fixed operands; `size` is a multiple of 64.
+    """Run typical training operations on fixed operands, and return their digest; `size` is a multiple of 64.
 
     It starts nothing that a fork would lack, such as autograd's threads, and imports no optimizer.
     """
@@ -62,17 +62,24 @@ def one_round(own_device: torch.device, seed: int, size: int) -> int:
 
 @cache
 def burn_in() -> str:
-    """The kind of this host, and the digest of its round; a spare doesn't know its accelerator yet."""
+    """Return the fingerprint of this host, and the digest of its burn-in round.
+
+    The round runs on the CPU, as a spare doesn't know its accelerator yet.
+    """
     return f"{fingerprint_of_host()} {one_round(device.CPU, 0, SIZE_AT_ENTRY):016x}"
 
 
 def are_checks_on(member: "Member", *, is_on_cpu: bool) -> bool:
-    """Whether the default of `elasticity.recheck` applies: only where everything is known to be deterministic."""
+    """Return whether batches are rechecked for silent data corruption.
+
+    The default of `elasticity.recheck` applies only where everything is known to be deterministic.
+    """
     elasticity = member.config.elasticity
     return elasticity.recheck > 0 and ("recheck" in elasticity.model_fields_set or (member.is_exact and is_on_cpu))
 
 
 def address_entries(member: "Member") -> dict[str, str]:
+    """Return the burn-in result to add to this worker's address; empty if it isn't compared with others."""
     is_compared = member.client.fileno() is not None and are_checks_on(member, is_on_cpu=member.device_kind == "cpu")
     return {BURN_IN: burn_in()} if is_compared else {}
 
@@ -124,6 +131,7 @@ def _has_bars(run_folder: Path) -> bool:
 
 
 def _bar_against(member: "Member") -> Path | None:
+    """Return the file that excludes this worker's device from the run, or None."""
     if member.run_folder is None or not _has_bars(member.run_folder):
         return None
     path = _path_of_bar(member, member.run_folder)
@@ -134,7 +142,10 @@ def _bar_against(member: "Member") -> Path | None:
 
 
 def _path_of_bar(member: "Member", run_folder: Path) -> Path:
-    """A GPU is known by its serial number, as another agent may count GPUs otherwise."""
+    """Return the path of the file that would exclude this worker's device.
+
+    A GPU is named by its serial number, as another agent may number GPUs differently.
+    """
     local_rank, _ = member.client.wait_for_local_rank()
     serial = device.serial(device.choose(member.config.training.device, gpu_claim.index_for(local_rank)))
     name = serial or f"{socket.gethostname()}-local-rank-{local_rank}"

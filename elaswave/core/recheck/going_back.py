@@ -67,7 +67,7 @@ class GoingBack:
     # -- while the training runs -------------------------------------------------------------------------------
 
     def differs(self, step: int, digest: int) -> bool:
-        """Whether a repeated step has given other weights than before."""
+        """Return whether a repeated step has given other weights than before."""
         return self.digests.get(step) not in (UNKNOWN, digest)
 
     def record(self, step: int, digest: int) -> None:
@@ -82,7 +82,10 @@ class GoingBack:
             self.search = replace(self.search, has_other_start=digest != self.digests.get(0))
 
     def older_checkpoint(self, search: Search, distance: int = 0) -> str:
-        """The path of an intact checkpoint for the next rollback, or `START`; empty for none. One worker calls this."""
+        """Return the path of an intact checkpoint for the next rollback, or `START`; empty if there is none.
+
+        Only one worker calls this.
+        """
         checkpoints = self._member.checkpoints
         if not self._member.restart.is_possible or self._member.training_index or checkpoints.folder is None:
             return ""
@@ -144,7 +147,11 @@ class GoingBack:
             tell_user(message)
 
     def leave(self, *, removes_newer: bool) -> NoReturn:
-        """Delete newer checkpoints, so that no run resumes from them; they will be written again."""
+        """End this process for the rollback's restart.
+
+        With `removes_newer`, first delete newer checkpoints, so that no run resumes from them; they will be written
+        again.
+        """
         if removes_newer and self.search is not None:
             self._member.checkpoints.remove_after(self.search.origin)
         self._member.restart.end_process()

@@ -43,7 +43,7 @@ def fingerprint_of_host() -> str:
 
 
 def _describe_cpu() -> str:
-    """Clouds give many kinds of CPUs the same name."""
+    """Return the CPU's name with a digest of its features, as clouds give many kinds of CPUs the same name."""
     core = _first_core()
     return f"{core.get('model name', 'CPU')} (features {_short_digest([*map(core.get, FEATURES)])})"
 

@@ -37,15 +37,17 @@ class RecordingMode(TorchDispatchMode):
 
     @contextmanager
     def recording(self) -> Iterator[None]:
-        """Compiled code runs uncompiled meanwhile, as its operations can't be seen."""
+        """Record torch's operations in this block. Compiled code runs eagerly, as its operations can't be seen."""
         is_compiler_loaded = "torch._dynamo" in sys.modules
         with torch.compiler.set_stance("force_eager") if is_compiler_loaded else nullcontext(), self:
             yield
 
 
 class OperationLog(RecordingMode):
-    """Attributes:
-    operations: by the digest of their name and arguments, in order.
+    """A record of the torch operations that run while it is active, with digests of their arguments and results.
+
+    Attributes:
+        operations: the recorded operations, in order, by the digest of their name and arguments.
     """
 
     def __init__(self, place_in_script: Callable[[], str] = str) -> None:
@@ -70,7 +72,7 @@ class OperationLog(RecordingMode):
         return {arguments: operation.results for arguments, operation in self.operations.items()}
 
     def compare(self, reference: Mapping[str, str], *, has_same_gradients: bool) -> Difference:
-        """How this log differs from the `results` of another one."""
+        """Return how this log differs from the `results` of another one."""
         for arguments, operation in self.operations.items():
             if reference.get(arguments, operation.results) != operation.results:
                 return Difference(Divergence.RESULT, operation.name, operation.place)
@@ -82,7 +84,7 @@ class OperationLog(RecordingMode):
 
 
 def _depends_only_on_arguments(func: Any) -> bool:
-    """Whether it computes something, and has no other input, such as a generator or a message."""
+    """Return whether an operation computes something, and has no hidden input, such as a generator or a message."""
     is_about_memory = func.is_view or torch.Tag.inplace_view in func.tags
     return func.namespace == "aten" and not is_about_memory and torch.Tag.nondeterministic_seeded not in func.tags
 
@@ -99,7 +101,7 @@ def has_values(tensor: torch.Tensor) -> bool:
 
 
 def digest_of_values(value: Any) -> str | None:
-    """None if it has a tensor whose values can't be read."""
+    """Return a digest of a nested value and its tensors; None if it has a tensor whose values can't be read."""
     parts = []
     for leaf in tree_leaves(value):
         if not isinstance(leaf, torch.Tensor):

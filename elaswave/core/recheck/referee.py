@@ -46,7 +46,7 @@ LEAVING = (Cause.PROCESSOR, Cause.NEW_WORKER)
 
 
 class Workers(Protocol):
-    """The members with the state."""
+    """The members that have the state, as far as the referee needs them."""
 
     @property
     def ids(self) -> tuple[str, ...]: ...
@@ -79,16 +79,20 @@ class Docket:
         return [worker_id for worker_id, checked_in in self.newcomers.items() if checked_in == step]
 
     def forces(self, step: int) -> bool:
-        """Whether some batch of this step is checked in any case."""
+        """Return whether some batch of this step is checked whatever is drawn."""
         return step in self.forced_steps or step in self.newcomers.values()
 
     def forcing(self, step: int) -> "Docket":
+        """Return a copy in which this step is checked whatever is drawn, and earlier forced steps are dropped."""
         return replace(self, forced_steps=[step, *(later for later in self.forced_steps if later > step)])
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Evidence:
-    """This worker's results for the batch of an inquiry; see `Testimony`. `logged`: the digest in its `log`."""
+    """This worker's results for the batch of an inquiry; see `Testimony`.
+
+    `logged` is the digest of the gradients that were computed while `log` recorded.
+    """
 
     earlier: Sequence[int]
     repeated: Sequence[int]
@@ -134,6 +138,7 @@ class Referee:
 
     @property
     def is_asked_for(self) -> bool:
+        """Whether the user has set `elasticity.recheck` explicitly."""
         return "recheck" in self._member.config.elasticity.model_fields_set
 
     @property
@@ -145,13 +150,21 @@ class Referee:
 
     @property
     def checks_newcomers(self) -> bool:
-        """Also where no share of the batches is checked by default: a new worker on a GPU may have other kernels."""
+        """Whether new workers are checked.
+
+        That holds even where no batches are rechecked by default, as a new worker on a GPU may have other kernels.
+
+        They are also where no share of the batches is by default, as a new worker on a GPU may have other kernels.
+        """
         member = self._member
         is_wanted = member.config.elasticity.recheck > 0 and (self.is_asked_for or member.is_exact)
         return is_wanted and not self.docket.is_stopped
 
     def checks_of(self, seed: int, step: int, num_batches: int, num_workers: int) -> schedule.Checks:
-        """A single worker checks itself only on request: its script may carry state from batch to batch."""
+        """Return which batches are computed again in a step.
+
+        A single worker checks itself only on request, as its script may carry state from batch to batch.
+        """
         share = self.share
         is_forced = self.docket.forces(step) and self.checks_newcomers
         is_alone = min(num_batches, num_workers) == 1
@@ -160,7 +173,10 @@ class Referee:
         return schedule.checks_of(seed, step, num_batches, num_workers, share, is_forced=is_forced)
 
     def begin_training(self, digest_state: Callable[[], int] | None) -> None:
-        """This worker begins with the state, and so may others; `digest_state` is None if fewer couldn't make it."""
+        """Set up the checks on a worker that has the state from the start, as others may.
+
+        `digest_state` returns the digest of that state; it is None if fewer workers couldn't recreate the state.
+        """
         is_repeatable = self.share > 0 and self._member.step == 0 and self._member.checkpoints.origin is None
         self.going_back.note_start(digest_state() if digest_state and is_repeatable else None)
         forced_steps = [self._member.step + FIRST_CHECK_AFTER] if self.share else []
@@ -171,12 +187,12 @@ class Referee:
         self.docket = self.docket.forcing(self._member.step + 1)
 
     def note_newcomers(self, worker_ids: Iterable[str], step: int) -> None:
-        """These workers are checked in that step."""
+        """Schedule a check of these new workers in `step`."""
         waiting = {worker_id: due for worker_id, due in self.docket.newcomers.items() if due > self._member.step}
         self.docket = replace(self.docket, newcomers=waiting | dict.fromkeys(worker_ids, step))
 
     def rulings_so_far(self) -> list[Any]:
-        """What rulings have changed, for workers that a failure has interrupted before they could enforce one."""
+        """Return what rulings have changed, for workers that a failure interrupted before they could enforce one."""
         search = self.going_back.search
         return [asdict(self.docket), search and asdict(search)]
 
@@ -186,11 +202,14 @@ class Referee:
         self.going_back.search = search and Search(**search)
 
     def state(self) -> list[Any]:
-        """The state of the checks, for a new worker."""
+        """Return the state of the checks, for a new worker to pass to `join`."""
         return [self.rulings_so_far(), self.going_back.digests.as_json()]
 
     def join(self, state: Sequence[Any], *, is_late: bool) -> None:
-        """This worker has got the state; `is_late`: the others have trained without it."""
+        """Adopt the `state` of the checks from another worker, once this worker has got the training state.
+
+        `is_late` says that the others have trained without this worker.
+        """
         rulings, digests = state
         self.adopt_rulings(rulings)
         self.going_back.digests = StepDigests(*digests)
@@ -250,7 +269,7 @@ class Referee:
     def _compare_operations(
         self, workers: Workers, evidence: Evidence | None, witnesses: Sequence[str]
     ) -> dict[str, Difference]:
-        """By worker id, how its operations differ from those of some witnesses."""
+        """Return, by worker id, how each worker's operations differ from those of the witnesses. Collective."""
         results = dict[str, str]()
         logged = 0
         for source in map(workers.ids.index, witnesses):
@@ -281,16 +300,20 @@ class Referee:
     # -- rulings: all workers prepare one together, which changes nothing yet ------------------------------------
 
     def set_inquiry(self, workers: Workers, batch: int | None) -> Ruling:
+        """Return a ruling that opens an inquiry into `batch`, or with None leaves no inquiry open."""
         return Ruling(
             epoch=self._member.entered_epoch, docket=replace(self.docket, inquiry=batch), speaker=workers.ids[0]
         )
 
     def force_checks(self, workers: Workers, step: int) -> Ruling:
-        """Each worker checks another one when the pass is recomputed."""
+        """Return a ruling that makes each worker check another one when the pass is recomputed."""
         return replace(self.set_inquiry(workers, None), docket=self.docket.forcing(step))
 
     def rule_on(self, workers: Workers, finding: Finding, chance_of_check: float, *, steps_repeat: bool) -> Ruling:
-        """`steps_repeat`: repeated steps would be bitwise identical, as far as this worker knows."""
+        """Prepare the ruling on a finding, with a rollback if earlier steps may be corrupted. Collective.
+
+        `steps_repeat` says that repeated steps would be bitwise identical, as far as this worker knows.
+        """
         ruling = self._describe(workers, finding)
         assert ruling.suspect is not None
         cause = finding.verdict.cause
@@ -308,6 +331,7 @@ class Referee:
         return replace(ruling, search=search, checkpoint=checkpoint)
 
     def _describe(self, workers: Workers, finding: Finding) -> Ruling:
+        """Return the ruling on a finding, with its message but without a rollback. Collective."""
         verdict = finding.verdict
         rows = workers.gather("has found a wrong result", asdict(self._own_profile()))
         others = {worker_id: WorkerProfile(**row) for worker_id, row in zip(workers.ids, rows, strict=True)}
@@ -394,7 +418,7 @@ class Referee:
             self.going_back.leave(removes_newer=speaks)
 
     def _wait_for_all(self, workers: Workers, ruling: Ruling) -> None:
-        """A barrier: nobody leaves before all have enforced the ruling, and have written their checkpoints."""
+        """Wait until all workers have enforced the ruling and written their checkpoints, so that none leaves before."""
         member = self._member
         member.engine.wait_saved(member.checkpoints.stop_estimate.timeout_s / 2)
         if member.entered_epoch == ruling.epoch:  # otherwise a failure has ended the wait of the others
@@ -424,6 +448,7 @@ class Referee:
 
 
 def _docket_after(docket: Docket, finding: Finding) -> Docket:
+    """Return the state of the checks after a finding: with a further strike, without the suspects', or stopped."""
     suspect = finding.verdict.suspects[0]
     strikes = {
         worker_id: steps for worker_id, steps in docket.strikes.items() if worker_id not in finding.verdict.suspects

@@ -1,4 +1,4 @@
-"""Which worker recomputes which batch of another one (pure).
+"""Decides which worker recomputes which batch of another one (pure).
 
 All members draw the same schedule, so no message is needed. They check in the same steps, so none waits for another.
 """
@@ -29,12 +29,15 @@ NO_CHECKS = Checks()
 
 
 def chance_of_check(share: float, num_batches: int, num_workers: int) -> float:
-    """The probability that a step is checked, if this `share` of all batches is to be computed twice."""
+    """Return the probability that a step is checked, if this `share` of all batches is to be computed twice."""
     return min(1.0, share * num_batches / min(num_workers, num_batches))
 
 
 def is_drawn(seed: int, step: int, chance: float) -> bool:
-    """Monotonic: a step that is drawn with some probability is drawn with any larger one, too."""
+    """Return whether a step is drawn for a check that has this probability.
+
+    A step that is drawn with some probability is drawn with any larger one, too.
+    """
     return _draw(seed, step) / DRAWS < chance
 
 
@@ -43,7 +46,9 @@ def drawn_batch(seed: int, step: int, num_batches: int) -> int:
 
 
 def checks_of(seed: int, step: int, num_batches: int, num_workers: int, share: float, *, is_forced: bool) -> Checks:
-    """Every pair of workers comes up sooner or later; only a worker that computes all batches checks itself.
+    """Draw the batch that each worker recomputes in a step; `NO_CHECKS` if the step isn't checked.
+
+    Every pair of workers comes up sooner or later; only a worker that computes all batches checks itself.
 
     In a step that `is_forced` each worker checks the next one. So an old worker checks some new one in any case.
     """
@@ -60,7 +65,9 @@ def checks_of(seed: int, step: int, num_batches: int, num_workers: int, share: f
 
 
 def checks_of_newcomers(new_turns: Collection[int], num_owners: int, num_workers: int) -> Checks:
-    """One computation for each new worker; the first `num_owners` turns have batches, and not all of these are new.
+    """Return checks that cost one computation for each new worker.
+
+    The first `num_owners` turns have batches, and not all of these are new.
 
     The worker before a new one computes that one's first batch. If it is new itself, it is checked in the same way, and
     so on up to an old one. A new worker without batches computes one of another.

@@ -31,18 +31,23 @@ class Search:
         return max(distance, 2 * (self.last - self.origin))
 
     def is_worth_starting_over(self, distance: int, steps_between_checkpoints: int) -> bool:
-        """Whether the start is near enough for the next rollback: nobody wants a long run repeated unasked."""
+        """Return whether the run's start is near enough for the next rollback to go there.
+
+        Nobody wants a long run repeated unasked.
+        """
         return self.last <= 2 * self._reach(distance) + steps_between_checkpoints
 
     def next_origin(self, checkpoints: Collection[int], distance: int = 0) -> int | None:
-        """The checkpoint for the next rollback: `distance` steps back, or twice as far as before; None if none is
-        older."""
+        """Return the step of the checkpoint for the next rollback; None if no checkpoint is older than `origin`.
+
+        It goes back `distance` steps, or twice as far as before if that is further.
+        """
         older = [step for step in checkpoints if step < self.origin]
         wanted = max(self.joined, self.last - self._reach(distance))
         return max((step for step in older if step <= wanted), default=min(older, default=None))
 
     def proves_origin(self, first_wrong: int | None) -> bool:
-        """Whether the checkpoint counts as correct, given the first repeated step that differs.
+        """Return whether the checkpoint rolled back to counts as correct, given the first repeated step that differs.
 
         An older fault with n corrupted results has all of them in the second half with the probability 2**-n. If no
         step differs, the fault is rarer than these steps, and nothing is known of earlier ones.
@@ -55,5 +60,8 @@ class Search:
 
 
 def first_distance(chance_of_check: float, steps_since_first_strike: int) -> int:
-    """Twice the likely age of the fault, so that its first corrupted step falls into the second half."""
+    """Return how many steps the first rollback goes back.
+
+    That is twice the likely age of the fault, so that its first corrupted step falls into the second half.
+    """
     return 2 * (math.ceil(CHECKS_UNTIL_FOUND / chance_of_check) + steps_since_first_strike)

@@ -76,7 +76,10 @@ class Verdict:
 
 
 def disputed_batch(results: Sequence[Mapping[str, Sequence[int]]]) -> int | None:
-    """The first batch with two different digests; `results`: of each worker, by the number of the batch."""
+    """Return the first batch that has two different digests, or None.
+
+    `results` has each worker's digests, by the number of the batch.
+    """
     return min((number for number, digests in _by_batch(results).items() if len(set(digests)) > 1), default=None)
 
 
@@ -85,7 +88,7 @@ def count_compared(results: Sequence[Mapping[str, Sequence[int]]]) -> int:
 
 
 def unchecked(results: Sequence[Mapping[str, Sequence[int]]]) -> list[int]:
-    """The workers that have results, but none for a batch that another one has computed, too."""
+    """Return the workers that have results, but none for a batch that another worker has computed, too."""
     num_workers = Counter(number for of_worker in results for number in of_worker)
     return [
         worker
@@ -103,19 +106,25 @@ def _by_batch(results: Sequence[Mapping[str, Sequence[int]]]) -> dict[int, list[
 
 
 def reference_of(testimonies: Sequence[Testimony]) -> Testimony:
-    """The oldest of the workers that repeat the most common result."""
+    """Return the testimony of the oldest worker among those that repeat the most common result."""
     steady = [testimony for testimony in testimonies if testimony.is_steady] or testimonies
     votes = Counter(testimony.repeated[0] for testimony in steady)
     return min(steady, key=lambda testimony: (-votes[testimony.repeated[0]], testimony.seniority))
 
 
 def speaker_of(team: Sequence[Testimony]) -> Testimony:
-    """Of workers that have computed a batch together, the one with a faulty operation, if any."""
+    """Return the testimony that stands for a team of workers that have computed a batch together.
+
+    It is that of a worker with a faulty operation, or else the first.
+    """
     return next((testimony for testimony in team if testimony.divergence is Divergence.RESULT), team[0])
 
 
 def with_teammates(verdict: Verdict, teams: Collection[Sequence[Testimony]]) -> Verdict:
-    """Where no operation tells which member of a suspected team is at fault, users must test them all."""
+    """Add a suspect's teammates to the verdict if no operation tells which of them is at fault.
+
+    Users must then test them all.
+    """
     if verdict.cause not in (Cause.ONCE, Cause.UNDECIDED):
         return verdict
     teammates = {
@@ -126,7 +135,7 @@ def with_teammates(verdict: Verdict, teams: Collection[Sequence[Testimony]]) -> 
 
 
 def judge(testimonies: Sequence[Testimony], strikes: Strikes) -> Verdict | None:
-    """The verdict; None if all agree, because the deviating worker has failed since."""
+    """Return the cause of a mismatch and the suspects; None if all agree, as the deviating worker has failed since."""
     reference = reference_of(testimonies)
     dissenters = [testimony for testimony in testimonies if not testimony.agrees_with(reference)]
     if not dissenters:
@@ -151,7 +160,10 @@ def judge(testimonies: Sequence[Testimony], strikes: Strikes) -> Verdict | None:
 
 
 def _judge_scripts(testimonies: Sequence[Testimony], dissenters: Sequence[Testimony]) -> Verdict:
-    """The oldest workers have the script's true state, however few they are."""
+    """Return the verdict for workers whose scripts ran different operations: new workers, or the script itself.
+
+    The oldest workers have the script's true state, however few they are.
+    """
     seniority = min(testimony.seniority for testimony in testimonies)
     oldest = [testimony for testimony in testimonies if testimony.seniority == seniority]
     if not all(testimony.agrees_with(oldest[0]) for testimony in oldest):
@@ -162,7 +174,7 @@ def _judge_scripts(testimonies: Sequence[Testimony], dissenters: Sequence[Testim
 
 
 def _judge_processors(testimonies: Sequence[Testimony], dissenters: Sequence[Testimony], strikes: Strikes) -> Verdict:
-    """Whether some operation has given other results for the same arguments."""
+    """Return the verdict for workers on which some operation has given other results for the same arguments."""
     suspects = _ids(dissenters)
     if strikes.keys() - set(suspects):
         return Verdict(Cause.KERNEL, suspects)
@@ -176,7 +188,10 @@ def _judge_processors(testimonies: Sequence[Testimony], dissenters: Sequence[Tes
 
 
 def judge_unproved(suspects: Collection[str], strikes: Strikes, num_workers: int) -> Verdict:
-    """Transient mismatches are blamed on a processor if they keep hitting one worker, and never another."""
+    """Return the verdict on a transient mismatch.
+
+    A processor is blamed if such mismatches keep hitting one worker, and never another.
+    """
     if len({*suspects, *strikes}) > 1:
         return Verdict(Cause.KERNEL, tuple(suspects))
     (suspect,) = suspects
@@ -186,13 +201,17 @@ def judge_unproved(suspects: Collection[str], strikes: Strikes, num_workers: int
 
 
 def strikes_until_faulty(num_workers: int) -> int:
+    """Return how many transient mismatches of one worker alone make it count as faulty; see `FALSE_ALARM`."""
     if num_workers == 1:
         return STRIKES_ALONE
     return 1 + math.ceil(round(math.log(1 / FALSE_ALARM, num_workers), 9))
 
 
 def outvoted(digests: Sequence[str]) -> int | None:
-    """The one worker whose digest differs from that of two or more others; a digest that isn't known is empty."""
+    """Return the index of the one worker whose digest differs from that of two or more others, or None.
+
+    A digest that isn't known is empty.
+    """
     votes = Counter(filter(None, digests)).most_common()
     if len(votes) != 2 or votes[0][1] < 2 or votes[1][1] != 1:
         return None
@@ -202,12 +221,14 @@ def outvoted(digests: Sequence[str]) -> int | None:
 def outvoted_owner(
     announced: Sequence[int], copies: Sequence[Mapping[int, int]], conditions: Sequence[str]
 ) -> tuple[int, int] | None:
-    """The one worker whose shard differs from two or more agreeing snapshots of it; and their digest.
+    """Return the one worker whose shard differs from two or more agreeing snapshots of it, and their digest.
+
+    The result is None unless there is exactly one such worker.
 
     Args:
-        announced: by each worker, for its own shard.
-        copies: of each worker, the digests of its snapshots by owner.
-        conditions: of each worker, all that changes results without any fault.
+        announced: for each worker, the digest of its own shard.
+        copies: for each worker, the digests of its snapshots by owner.
+        conditions: for each worker, all that changes results without any fault.
     """
     outvoted_owners = list[tuple[int, int]]()
     for owner, digest in enumerate(announced):
@@ -220,11 +241,11 @@ def outvoted_owner(
 
 
 def wrong_shares(parts: Sequence[Sequence[int]], totals: Sequence[int]) -> list[int]:
-    """The workers whose share of the reduction isn't the sum of its parts; digests are linear modulo 2**64.
+    """Return the workers whose share of the reduction isn't the sum of its parts; digests are linear modulo 2**64.
 
     Args:
-        parts: of each worker, the digests of what it has added to each share.
-        totals: of each worker, the digest of the share that it has summed.
+        parts: for each worker, the digests of what it has added to each share.
+        totals: for each worker, the digest of the share that it has summed.
     """
     expected = [sum(column) % (1 << 64) for column in zip(*parts, strict=True)]
     return [worker for worker, total in enumerate(totals) if total != expected[worker]]
