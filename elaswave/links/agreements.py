@@ -45,6 +45,7 @@ def exchange_notes(
 
 
 def _receive_notes(group: "Group", tag: int, senders: Sequence[int]) -> list[bytes]:
+    """Wait for the notes of `senders` in the round `tag`, and return them in that order."""
     inbox = group.mesh.inbox
     keys = [group.key(rank, tag) for rank in senders]
 
@@ -64,7 +65,7 @@ def _receive_notes(group: "Group", tag: int, senders: Sequence[int]) -> list[byt
 
 
 def split_head(payload: bytes) -> tuple[bytes, int]:
-    """The start of a note from its first frame, and how many of its bytes follow."""
+    """Return the start of a note from its first frame, and how many of its bytes follow."""
     size = int.from_bytes(payload[:SIZE_BYTES])
     if size > NOTE_BYTES_MAX:
         raise ProtocolError(f"a member sent a note of {size} bytes; the bound is {NOTE_BYTES_MAX}")
@@ -74,7 +75,7 @@ def split_head(payload: bytes) -> tuple[bytes, int]:
 
 
 def reduce_bytes(group: "Group", value: bytes, merge: Merge) -> bytes:
-    """The members' values are merged on their way up the tree, and the result comes down to all."""
+    """Merge the members' values on their way up the tree, and return the result on all members."""
     tag = group.next_tag()
     if group.size <= DIRECT_MEMBERS_MAX:
         values = exchange_notes(group, tag, value, receivers=group.peer_ranks, senders=group.peer_ranks)
@@ -92,13 +93,14 @@ def reduce_bytes(group: "Group", value: bytes, merge: Merge) -> bytes:
 
 
 def checked(group: "Group", value: bytes, size: int) -> bytes:
+    """Return a received value; raise ProtocolError unless it has `size` bytes."""
     if len(value) != size:
         raise ProtocolError(f"a member did not send the {size} bytes that group {group.name} expects")
     return value
 
 
 def agree(group: "Group", vote: bool) -> bool:
-    """Whether all members pass true."""
+    """Return whether all members vote true. Collective."""
 
     def count(votes: list[bytes], _: bool) -> bytes:
         return bytes([{checked(group, vote, len(YES)) for vote in votes} == {YES}])
@@ -107,7 +109,10 @@ def agree(group: "Group", vote: bool) -> bool:
 
 
 def all_reduce_in_order(group: "Group", source: np.ndarray, out: np.ndarray, dtype: torch.dtype) -> None:
-    """Only the first member adds, as a sum of floats depends on its order."""
+    """Sum `source` over all members into `out`, along the tree and in order of rank.
+
+    The values are added only once all are together, as a sum of floats depends on its order.
+    """
 
     def merge(values: list[bytes], is_whole: bool) -> bytes:
         if not is_whole:
@@ -120,7 +125,10 @@ def all_reduce_in_order(group: "Group", source: np.ndarray, out: np.ndarray, dty
 
 
 def all_reduce_integers(group: "Group", source: np.ndarray, out: np.ndarray, dtype: torch.dtype) -> None:
-    """Every subtree adds its own. They travel compressed, as a member fills only its own few slots of a vote."""
+    """Sum integers over all members into `out`, with every subtree adding its own.
+
+    They travel compressed, as a member fills only its own few slots of a vote.
+    """
 
     def unpacked(value: bytes) -> np.ndarray:
         try:

@@ -40,11 +40,12 @@ class BackgroundReader:
         self._never_set = threading.Event()  # to pause on
 
     def serves(self, group: "Group") -> bool:
+        """Return whether this reader belongs to the group, and the mesh has not been edited since."""
         return group is self._group and group.mesh.edit_count == self._mesh_edit_count
 
     @contextmanager
     def exposing(self, tensors: Sequence[torch.Tensor | None]) -> Iterator[ExposedTensors]:
-        """See `Group.exposing`."""
+        """Let all members read each other's tensors in place during this block; see `Group.exposing`."""
         table = packed_table_of(tensors)
         addresses = self._barrier(table.buffer_info()[0])
         yield ExposedTensors(self.rank, table, addresses, self._copy_from_member, self._barrier)

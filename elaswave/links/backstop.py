@@ -40,7 +40,7 @@ class _PollRequest(ctypes.Structure):
 
 
 def _revoke_function() -> Any:
-    """That of the NCCL which torch calls, perhaps a preloaded one; None if it has none."""
+    """Return `ncclCommRevoke` of the NCCL that torch calls, perhaps a preloaded one; None if it has none."""
     with contextlib.suppress(OSError, AttributeError):
         of_torch = ctypes.CDLL("libtorch_cuda.so").ncclCommRevoke
         return getattr(ctypes.CDLL(None), "ncclCommRevoke", of_torch)
@@ -48,7 +48,7 @@ def _revoke_function() -> Any:
 
 
 def _communicator_of(backend: Any) -> int:
-    """Its address; 0 if this torch doesn't tell."""
+    """Return the address of a backend's NCCL communicator; 0 if this torch doesn't tell."""
     if hasattr(backend, "comm_ptr"):  # the backend nccl2
         return backend.comm_ptr
     if NCCL_BACKSTOP.problem():
@@ -58,7 +58,10 @@ def _communicator_of(backend: Any) -> int:
 
 
 class Backstop:
-    """Signs of a failure are one of the `links` that closes, or unread news in one of the `control` descriptors."""
+    """A thread in C that revokes an NCCL communicator after a failure, if Python can't run.
+
+    Signs of a failure are one of the `links` that closes, or unread data in one of the `control` descriptors.
+    """
 
     def __init__(self, links: Sequence[int], control: Sequence[int]) -> None:
         requests = [*((fd, select.POLLRDHUP) for fd in links), *((fd, select.POLLIN) for fd in control)]
@@ -67,7 +70,10 @@ class Backstop:
         self._disarm: Any = None
 
     def arm(self, backend: Any) -> None:
-        """The group has connected, and its GPU is this thread's."""
+        """Start the watching thread, if this NCCL and torch allow it.
+
+        Call this once the group has connected, from a thread whose current GPU is the group's.
+        """
         compiled = library.load(library.BACKSTOP)
         if compiled is None or (revoke := _revoke_function()) is None:
             return
@@ -91,7 +97,10 @@ class Backstop:
         return self._shared.state >= REVOKING
 
     def disarm(self) -> None:
-        """Call this just before the communicator is freed."""
+        """Stop the thread from revoking, and wait for a revocation in progress.
+
+        Call this just before the communicator is freed.
+        """
         deadline = Deadline(REVOKE_TIMEOUT_S)
         while self._disarm is not None and not self._disarm(ctypes.byref(self._shared)) and not deadline.passed():
             time.sleep(POLL_MS / 1e3)

@@ -43,12 +43,12 @@ def wait(group: "Group", handles: Iterable[PendingMessage]) -> None:
 
 
 def _other_ranks(group: "Group") -> list[int]:
-    """The other ranks, starting after this one, so that not all send to the same member at once."""
+    """Return the other ranks, starting after this one, so that not all send to the same member at once."""
     return [(group.rank + i) % group.size for i in range(1, group.size)]
 
 
 def broadcast(group: "Group", data: np.ndarray, src: int) -> None:
-    """In a large group it follows the tree, whose links exist."""
+    """Send `data` from member `src` to all others. In a large group it follows the tree, whose links exist."""
     tag = group.next_tag()
     mesh = group.mesh
     if group.is_large:
@@ -64,7 +64,10 @@ def broadcast(group: "Group", data: np.ndarray, src: int) -> None:
 def reduce_scatter(
     group: "Group", source: np.ndarray, out: np.ndarray, cuts: list[np.ndarray], dtype: torch.dtype
 ) -> None:
-    """Every member sends each other member its part in pieces, and sums each piece as soon as all have sent it."""
+    """Sum this member's spans of `source` over all members into `out`.
+
+    Every member sends each other member its part in pieces, and sums each piece as soon as all have sent it.
+    """
     runs = [pieces(cut, _piece_bytes(group)) for cut in cuts]
     exchange = PieceExchange(group, source, runs, out)
     offset = 0
@@ -76,7 +79,10 @@ def reduce_scatter(
 
 
 def all_gather(group: "Group", source: np.ndarray, out: np.ndarray, cuts: list[np.ndarray]) -> None:
-    """Every member sends its part to all others; whole spans are received in place."""
+    """Gather all members' parts into `out`, with every member sending its part to all others.
+
+    Whole spans are received in place.
+    """
     tag = group.next_tag()
     mesh = group.mesh
     receiving = []
@@ -96,7 +102,10 @@ def all_gather(group: "Group", source: np.ndarray, out: np.ndarray, cuts: list[n
 
 
 def all_gather_in_ring(group: "Group", source: np.ndarray, out: np.ndarray, cuts: list[np.ndarray]) -> None:
-    """Every member passes the parts on to the next one: as many bytes as in `all_gather`, over two links."""
+    """Gather all members' parts into `out`, with every member passing the parts on to the next one.
+
+    That sends as many bytes as `all_gather`, over two links.
+    """
     tag = group.next_tag()
     mesh = group.mesh
     previous = group.key((group.rank - 1) % group.size, tag)
@@ -109,7 +118,9 @@ def all_gather_in_ring(group: "Group", source: np.ndarray, out: np.ndarray, cuts
 
 
 def all_reduce_large(group: "Group", source: np.ndarray, out: np.ndarray, dtype: torch.dtype) -> None:
-    """Every member sums a slice in pieces, and sends each piece of the sum while the next one arrives.
+    """Sum a large tensor over all members into `out`, through sockets.
+
+    Every member sums a slice in pieces, and sends each piece of the sum while the next one arrives.
 
     `out` may be `source`: a member sends a piece of the sum only after it has received the data that the piece
     overwrites.
@@ -137,7 +148,7 @@ def all_reduce_large(group: "Group", source: np.ndarray, out: np.ndarray, dtype:
 
 
 def _piece_bytes(group: "Group") -> int:
-    """The piece size, the same on all members; one piece of every member fits into the cache."""
+    """Return the piece size, which is the same on all members; one piece of every member fits into the cache."""
     return min(PIECE_BYTES, ROUND_BYTES // (group.size * ALIGN_BYTES) * ALIGN_BYTES)
 
 
@@ -169,7 +180,10 @@ class PieceExchange:
             self._send(number)
 
     def take(self, number: int) -> list[np.ndarray]:
-        """All members' values of piece `number` of this one's share, in order of rank; valid until the next call."""
+        """Wait for all members' values of piece `number` of this member's share, and return them in order of rank.
+
+        They are valid until the next call.
+        """
         if number:
             self._post(number - 1 + BUFFERS_PER_MEMBER)
         self._send(number + PIECES_AHEAD)
@@ -208,6 +222,7 @@ class PieceExchange:
 
 
 def piece_of(source: np.ndarray, run: np.ndarray) -> np.ndarray:
+    """Return the bytes of a run of spans as one array: a view for a single span, or else a copy."""
     spans = run.tolist()
     if len(spans) == 1:
         return source[spans[0][0] : spans[0][1]]
@@ -266,7 +281,10 @@ def reduce_in_place(
 
 
 def all_reduce_in_place(group: "Group", source: np.ndarray, out: np.ndarray, dtype: torch.dtype) -> None:
-    """Every member sums a slice, and copies those of the others. `out` may be `source`."""
+    """Sum a tensor over all members into `out`, by reading their memory directly.
+
+    Every member sums a slice, and copies those of the others. `out` may be `source`.
+    """
     width = torch.empty(0, dtype=dtype).element_size()
     cuts = byte_spans(equal_spans(len(out) // width, group.size), width)
     summed = np.empty(size_of(cuts[group.rank]), np.uint8)
@@ -331,7 +349,7 @@ def table_of(tensors: Sequence[torch.Tensor | None]) -> Table:
 
 
 def packed_table_of(tensors: Sequence[torch.Tensor | None]) -> "array[int]":
-    """In one piece of memory, for other members to read."""
+    """Return the tensors' addresses and element sizes in one piece of memory, for other members to read."""
     return array("Q", chain.from_iterable(table_of(tensors)))
 
 

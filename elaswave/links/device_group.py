@@ -25,7 +25,7 @@ _BUFFERS_STILL_IN_USE = list[torch.Tensor]()  # buffers that a device still used
 
 
 def block_elements(num_members: int) -> int:
-    """Elements of each member in one block; equal on all members."""
+    """Return how many elements of each member go into one block; it is equal on all members."""
     return max(1, min(TRANSFER_BLOCK, BLOCK_TOTAL // num_members))
 
 
@@ -40,6 +40,7 @@ class BounceBuffers:
         self._copied: list[torch.Event | None] = [None] * BUFFERS_PER_DIRECTION
 
     def take(self, size: int, dtype: torch.dtype) -> torch.Tensor:
+        """Return the next buffer with `size` elements, once the device has finished its last copy with it."""
         turn = (self._turn + 1) % BUFFERS_PER_DIRECTION
         self._turn = turn
         if (copied := self._copied[turn]) is not None:
@@ -51,15 +52,16 @@ class BounceBuffers:
         return self._buffers[turn][:num_bytes].view(dtype)
 
     def take_like(self, pieces: Sequence[torch.Tensor]) -> Sequence[torch.Tensor]:
-        """The next buffer, cut into pieces of as many bytes as these have."""
+        """Return the next buffer, cut into pieces of as many bytes as `pieces` have."""
         sizes = [piece.nbytes for piece in pieces]
         return self.take(sum(sizes), torch.uint8).split_with_sizes(sizes)
 
     def release_after(self, copied: torch.Event) -> None:
+        """Keep the buffer that was taken last in use until the event `copied` completes."""
         self._copied[self._turn] = copied
 
     def __del__(self) -> None:
-        """Never free memory that the device still uses, and never wait for a device that may hang."""
+        """Keep the buffers that the device still uses alive for good, rather than wait for a device that may hang."""
         with suppress(Exception):  # at interpreter exit, or after a device error
             _BUFFERS_STILL_IN_USE.extend(
                 buffer
@@ -91,7 +93,10 @@ class DeviceGroup(NoMemoryAccess):
 
     @contextmanager
     def reducing(self, x: torch.Tensor, blocks: Sequence[Spans | None]) -> Iterator[Callable[[torch.Tensor], None]]:
-        """See `Group.reducing`; a block has at most `block_elements(size)` of each member."""
+        """Reduce a device tensor block by block through host memory; see `Group.reducing`.
+
+        A block has at most `block_elements(size)` elements of each member.
+        """
         staging = self._staging
         remaining = [spans or equal_spans(x.numel(), self.size) for spans in reversed(blocks)]
         if self.size == 1:
@@ -168,7 +173,10 @@ class DeviceGroup(NoMemoryAccess):
             staging.copies.join()
 
     def shift(self, sends: Messages, receives: Messages) -> None:
-        """See `Group.shift`; in rounds, each with the next `SHIFT_BYTES` of every tensor."""
+        """Send and receive device tensors through host memory; see `Group.shift`.
+
+        It works in rounds, each with the next `SHIFT_BYTES` of every tensor.
+        """
         staging = self._staging
         longest = max((tensor.nbytes for _, tensor in (*sends, *receives)), default=0)
         try:
@@ -188,6 +196,7 @@ class DeviceGroup(NoMemoryAccess):
             staging.copies.join()
 
     def _copy_to_host(self, x: torch.Tensor, spans: Spans) -> tuple[torch.Event, torch.Tensor, Spans]:
+        """Begin to copy spans of `x` into a pinned buffer; return the copy's event, the buffer, and the spans in it."""
         packed_spans = _packed(spans)
         on_host = self._staging.outgoing.take(packed_spans[-1][0][1], x.dtype)
         offset = 0
@@ -214,5 +223,6 @@ def _with_ranks(tensors: Sequence[torch.Tensor], messages: Messages) -> Messages
 
 
 def _packed(spans: Spans) -> list[list[tuple[int, int]]]:
+    """Return each member's single span in a buffer that holds the members' elements one after another."""
     bounds = list(accumulate(map(count, spans), initial=0))
     return [[bound] for bound in pairwise(bounds)]

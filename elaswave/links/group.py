@@ -73,14 +73,14 @@ class Group:
 
     @property
     def neighbour_ranks(self) -> list[int]:
-        """Those with which this member has links in any case."""
+        """The ranks with which this member always has links: tree neighbours in a large group, or else all peers."""
         return self.position.neighbours if self.is_large else self.peer_ranks
 
     def key(self, rank: int, tag: int) -> Key:
         return self.members[rank], self.id, self.epoch, tag
 
     def next_tag(self) -> int:
-        """A tag for one round of a collective; all members count the same rounds."""
+        """Return the tag for the next round of a collective; all members count the same rounds."""
         self._sequence = (self._sequence + 1) & TAG_MAX
         return COLLECTIVE_TAG_BIT | self._sequence
 
@@ -198,14 +198,17 @@ class Group:
             collectives.reduce_scatter(self, source, result, cuts, x.dtype)
 
     def _avoids_full_mesh(self, num_bytes: int) -> bool:
-        """Tensors that have needed a full mesh before keep using it, as all its links work at once."""
+        """Return whether a collective of this size follows the tree, so that a large group needs no further links.
+
+        A group that has needed a full mesh before keeps using it, as all its links work at once.
+        """
         return self.is_large and num_bytes <= TREE_BYTES_MAX and not self._has_full_mesh
 
     def _reads_in_place(self, num_bytes: int) -> bool:
         return self.size > 1 and num_bytes >= IN_PLACE_BYTES_MIN and self._all_can_read()
 
     def _all_can_read(self) -> bool:
-        """Whether all members can read each other's memory; they agree on it once in an epoch."""
+        """Return whether all members can read each other's memory; they agree on it once in an epoch."""
         if self._can_read_in_place is None:
             are_on_one_host = all(map(self.mesh.is_on_this_host, self.peers))  # the same on all members
             self._can_read_in_place = are_on_one_host and agreements.agree(self, self._can_read_all())
@@ -213,6 +216,7 @@ class Group:
         return self._can_read_in_place
 
     def _can_read_all(self) -> bool:
+        """Return whether this member can read the memory of all its peers, after waiting for their links."""
         self.mesh.await_links(self.peers)
         return all(link is not None and link.memory is not None for link in map(self.mesh.links.get, self.peers))
 
@@ -235,7 +239,7 @@ class Group:
             collectives.all_gather(self, source, result, cuts)
 
     def reduce_bytes(self, value: bytes, merge: agreements.Merge) -> bytes:
-        """What `merge` makes of all members' values, whose lengths may differ."""
+        """Return what `merge` makes of all members' values, whose lengths may differ."""
         return agreements.reduce_bytes(self, value, merge)
 
     def exchange_notes(self, note: bytes, receivers: Sequence[int], senders: Sequence[int]) -> list[bytes]:

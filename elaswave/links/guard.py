@@ -78,7 +78,10 @@ class Guard:
 
     @contextmanager
     def launching(self) -> Iterator[None]:
-        """Around the launch of an operation, and the `wait()` that orders the present stream behind it."""
+        """Watch the operation that this block launches.
+
+        The block also contains the `wait()` that orders the current stream behind the operation.
+        """
         self._launch_count += 1
         operation = WatchedOperation(self._launch_count, record_event(self._group.device))
         self._pending.append(operation)
@@ -89,7 +92,10 @@ class Guard:
             self.last_finished = operation.finished
 
     def _watch(self) -> None:
-        """Reads nothing from the links, so the main thread may."""
+        """Watch for failures and stalled operations until the group ends; runs in the guard's thread.
+
+        It reads nothing from the links, so the main thread may.
+        """
         closed = select.poll()
         for link in self._links:
             closed.register(link.fd, select.POLLRDHUP)
@@ -109,6 +115,10 @@ class Guard:
         return any(link.is_closed for link in self._links) or self._mesh.is_interrupted_since(self._epoch)
 
     def _check_progress(self) -> None:
+        """Fail the group if its running operation has an error or has timed out; otherwise report a stall.
+
+        Links to unreachable hosts are shut down instead of a report.
+        """
         operation = self._running_operation()
         if operation is None:
             return
@@ -129,7 +139,7 @@ class Guard:
             watcher.on_device_stalled(self._predecessor, what, stalled_s)
 
     def _running_operation(self) -> WatchedOperation | None:
-        """The oldest operation that hasn't finished; None also if the device still computes what comes before it."""
+        """Return the oldest unfinished operation; None if there is none, or the device has not reached it yet."""
         if self._pending:
             torch.accelerator.set_device_index(self._group.device.index)  # a new thread would begin to use device 0
         while self._pending:

@@ -47,6 +47,7 @@ class Send(PendingMessage):
         self.sent_bytes = 0
 
     def push(self, link: Link) -> None:
+        """Send as much of the message as the link allows, and set `done` once the buffer may change again."""
         if self.patient and link.peer_reads_memory and len(self.buffer) > OFFER_BYTES:
             self._push_offers(link)
         elif not self.patient and link.peer_reads_memory and len(self.buffer) > LOAN_BYTES_MIN:
@@ -179,6 +180,7 @@ class Inbox:
         self._links_awaiting_epoch: dict[str, Link] = {}
 
     def enter(self, epoch: int, members: set[str]) -> None:
+        """Enter a new epoch: drop all posted receives, and what has arrived for older epochs."""
         self.epoch = epoch
         self.members = members
         self.progressing_peers.clear()
@@ -192,6 +194,7 @@ class Inbox:
             del self.notes[key]
 
     def post(self, key: Key, buffer: np.ndarray) -> Receive:
+        """Begin to receive the next message of a key into `buffer`, starting with frames that have arrived early."""
         receive = Receive(key[0], buffer)
         self._posted.setdefault(key, deque()).append(receive)
         while not receive.done and self._next_receive(key) is receive:
@@ -203,6 +206,7 @@ class Inbox:
         return receive
 
     def payload_target(self, link: Link, frame: Frame) -> memoryview:
+        """Return the memory to read a frame's payload into: the posted receive's if it fits, or else new memory."""
         if frame.kind == FrameKind.DATA and frame.epoch >= self.epoch:
             receive = self._next_receive((link.peer, frame.group, frame.epoch, frame.tag))
             if receive is not None and len(receive.view) - receive.received_bytes >= frame.size:
@@ -210,6 +214,7 @@ class Inbox:
         return memoryview(bytearray(frame.size))
 
     def on_frame(self, link: Link, frame: Frame, payload: Payload | None) -> None:
+        """Handle a received frame: act on a control frame, store a note, and deliver or stash data."""
         kind = frame.kind
         epoch = frame.epoch
         if kind == FrameKind.READER:
@@ -267,6 +272,7 @@ class Inbox:
             _pop(self._posted, key)
 
     def _stash(self, link: Link, frame: Frame, payload: Payload | None, key: Key) -> None:
+        """Keep a frame that has arrived before its receive was posted."""
         if frame.kind == FrameKind.LOAN:  # a peer that has too many loans could not send what this worker waits for
             copy = np.empty(frame.size, np.uint8)
             if not _read_offer(link, frame, copy):
@@ -288,7 +294,10 @@ class Inbox:
 
 
 def _pop(queues: dict[Key, deque[T]], key: Key) -> T | None:
-    """The first item of a queue; an empty one is deleted, as every operation has a key of its own."""
+    """Remove and return the first item of a key's queue, or None.
+
+    An emptied queue is deleted, as every operation has a key of its own.
+    """
     queue = queues.get(key)
     if not queue:
         return None
@@ -333,7 +342,10 @@ class EpochWatch:
         self.broken_since_s.clear()
 
     def epoch_to_await(self, now: float, newest_peer_epoch: int, needs: Callable[[], Iterable[str]]) -> int | None:
-        """The epoch to wait for instead, if any; `needs` returns the workers whose messages are missing."""
+        """Return the newer epoch to wait for if the current one is over, or else None.
+
+        `needs` returns the workers whose messages are missing.
+        """
         if self.interrupted_by_epoch > self.epoch:
             return self.interrupted_by_epoch
         # a short lead is normal: who enters the next view at the end of a step is ahead of those without the commit

@@ -65,7 +65,10 @@ class PeerMemory:
         return True
 
     def _copy_some(self, transfers: Sequence[Transfer]) -> int:
-        """Returns the number of bytes, of which Linux copies a little less than 2 GiB in one call; or -1."""
+        """Copy with one system call, and return the number of bytes copied, or -1.
+
+        Linux copies at most a little less than 2 GiB in one call.
+        """
         if _PROCESS_VM_READV is None:
             return -1
         remote = array("Q")
@@ -87,7 +90,7 @@ def _left_after(transfers: Sequence[Transfer], num_copied: int) -> list[Transfer
 
 
 def attach_peer_memory(sock: socket.socket, probe: bytes) -> PeerMemory | None:
-    """The memory of the process at the other end of a unix socket, which has sent `probe`; None if unreadable."""
+    """Return access to the memory of a unix socket's peer, which has sent `probe`; None if it can't be read."""
     if len(probe) != PROBE_BYTES:
         return None
     memory = PeerMemory(credentials(sock)[0])
@@ -235,7 +238,7 @@ class Link:
         self._enqueue(_QueuedFrame([memoryview(data)], started=True))
 
     def open_memory(self) -> None:
-        """From now on read the peer's memory in place, if that is permitted, and notify the peer."""
+        """Begin to read the peer's memory in place, if that is permitted, and notify the peer."""
         self.memory = attach_peer_memory(self.sock, self._peer_probe) if self.is_on_same_host else None
         if self.memory is not None:
             self.send(pack(FrameKind.READER))
@@ -365,6 +368,7 @@ class Link:
         return True
 
     def _parse(self, data: bytes) -> None:
+        """Pass the complete frames in `data` to the owner, and keep an incomplete header or payload for later reads."""
         offset = 0
         end = len(data)
         while end - offset >= HEADER_BYTES and not self.is_closed:
@@ -390,6 +394,7 @@ class Link:
         self._unparsed = data[offset:] if not self._payload_missing_bytes else b""
 
     def _read_introduction(self) -> bool:
+        """Read the next part of the handshake, or of the peer's hello that follows it."""
         wanted = self._handshake.wanted_bytes
         if wanted:
             data = self.sock.recv(wanted)

@@ -49,7 +49,7 @@ class Listeners:
         return listener
 
     def accept(self, fd: int) -> socket.socket | None:
-        """A new connection at the listener `fd`; None when it has closed already, or there are too many strangers."""
+        """Accept a connection at the listener `fd`; return None if it has closed, or there are too many strangers."""
         try:
             sock, _ = self.sockets[fd].accept()
         except OSError as error:
@@ -64,7 +64,7 @@ class Listeners:
         return None
 
     def is_local(self, address: Mapping[str, object]) -> bool:
-        """Whether a link to this address goes through a unix socket."""
+        """Return whether a link to this address goes through a unix socket."""
         is_same_host = self._transport is not Transport.TCP and address.get("host_id") == self._host_id
         return is_same_host and isinstance(address.get("unix"), str)
 

@@ -38,13 +38,16 @@ POLL_MAX_S = 1.0  # longest time between two polls while a device computes
 
 class WaitWatcher(Protocol):
     def on_waiting(self, peers: Iterable[str], what: str, quiet_s: float) -> None:
-        """Called every second while messages of `peers` are missing; `quiet_s`: since the last message on any link."""
+        """Handle a wait for messages of `peers`; called every second while they are missing.
+
+        `quiet_s` is the time since the last message on any link.
+        """
         ...
 
     def on_wait_ended(self) -> None: ...
 
     def on_device_stalled(self, suspect: str, what: str, stalled_s: float) -> None:
-        """Called every second, from another thread, while the device waits for a worker that may be `suspect`."""
+        """Handle a device's wait for a worker that may be `suspect`; called every second, from another thread."""
         ...
 
 
@@ -183,19 +186,22 @@ class Mesh:
             self.request_link(peer)
 
     def notes_with(self, tag: int) -> dict[str, bytes]:
-        """The newest note of this tag and epoch, by sender."""
+        """Return each sender's newest note of this tag in the current epoch."""
         wanted = NO_GROUP, self.epoch, tag
         return {key[0]: bytes(payload) for key, payload in self.inbox.notes.items() if key[1:] == wanted}
 
     def newest_note(self, tag: int) -> bytes:
-        """Of any sender; empty if there is none."""
+        """Return the newest (greatest) note of this tag from any sender; empty if there is none."""
         return max(self.notes_with(tag).values(), default=b"")
 
     def forget_note(self, peer: str, tag: int) -> None:
         del self.inbox.notes[peer, NO_GROUP, self.epoch, tag]
 
     def scratch(self, num_bytes: int) -> np.ndarray:
-        """Temporary memory for one collective, reused because page faults in new memory take longer than a sum."""
+        """Return temporary memory for one collective.
+
+        It is reused, because page faults in new memory take longer than a sum.
+        """
         if len(self._scratch) < num_bytes:
             self._scratch = np.empty(num_bytes, np.uint8)
         return self._scratch[:num_bytes]
@@ -209,7 +215,7 @@ class Mesh:
         self._epoll.close()
 
     def listeners(self) -> list[int]:
-        """Inodes of this process's listening sockets; no process may hold them after its end."""
+        """Return the inodes of this process's listening sockets; no process may hold them after this one has ended."""
         return [os.fstat(fd).st_ino for fd in self._listeners.sockets]
 
     def edit(self, epoch: int, addresses: Mapping[str, Mapping[str, object]], groups: Mapping[str, GroupSpec]) -> None:
@@ -243,7 +249,7 @@ class Mesh:
         return self._listeners.is_local(self._view_addresses[peer])
 
     def request_link(self, peer: str) -> None:
-        """It is made while both workers poll or wait."""
+        """Ask for a link to a peer, without blocking. It is made while both workers poll or wait."""
         self._wanted.setdefault(peer, 0.0)
 
     def await_links(self, peers: Iterable[str]) -> None:
@@ -253,7 +259,10 @@ class Mesh:
             self._wait_until_linked(missing)
 
     def _may_link(self, peer: str) -> bool:
-        """Messages may have been lost with a broken link, so it is made again only in the next epoch."""
+        """Return whether a link to this peer of the view may be made in this epoch.
+
+        Messages may have been lost with a broken link, so it is made again only in the next epoch.
+        """
         return peer in self._view_addresses and peer not in self._epoch_watch.broken_since_s and peer != self.worker_id
 
     def _wait_until_linked(self, peers: Collection[str]) -> None:
@@ -347,7 +356,7 @@ class Mesh:
         self._send_progress(self.links)
 
     def _relay_progress(self) -> None:
-        """Along the tree, to workers that have no link to the one that advances."""
+        """Pass received progress frames on along the tree, to workers that have no link to the one that advances."""
         senders = self.inbox.progressing_peers
         worker_ids = [*self._view_addresses]
         if senders and tree.is_large(len(worker_ids)):
@@ -382,6 +391,7 @@ class Mesh:
         return self._epoll.poll(timeout_s)
 
     def _progress(self, timeout_s: float, busy_until_s: float = 0.0) -> None:
+        """Wait up to `timeout_s` for events and handle them; also dial wanted peers, and push pending sends."""
         if self._wanted:
             self._dial_wanted()
             timeout_s = min(timeout_s, REDIAL_S)
@@ -440,7 +450,10 @@ class Mesh:
         return link
 
     def on_link_up(self, link: Link) -> None:
-        """A link is ready; of two links to the same worker, keep the newer one."""
+        """Put an authenticated link to use; of two links to the same worker, keep the newer one.
+
+        A connection from the smaller id only asks for a link, so it is dropped.
+        """
         if self._end_introduction(link) == (self.worker_id < link.peer):  # the smaller id only asks for a link
             self._drop(link)
             if link.peer not in self.links:
@@ -458,14 +471,14 @@ class Mesh:
             link.send(frame)
 
     def _end_introduction(self, link: Link) -> bool:
-        """Returns whether this worker has dialled the connection."""
+        """Remove a link from the connections that are not up yet, and return whether this worker has dialled it."""
         self._listeners.strangers.pop(link.fd, None)
         num_dialled = len(self._dialled)
         self._dialled = {peer: other for peer, other in self._dialled.items() if other is not link}
         return len(self._dialled) < num_dialled
 
     def on_link_broken(self, link: Link, why: str) -> None:
-        """A link has broken: drop it and report the peer as suspect; the nodes decide whether the worker is dead."""
+        """Drop a broken link, and report the peer as suspect; the nodes decide whether the worker is dead."""
         is_current = self.links.get(link.peer) is link
         self.outbox.push()  # what the kernel has taken counts as sent, even if the peer has left since
         self._drop(link)

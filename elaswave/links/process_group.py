@@ -116,7 +116,10 @@ class ElasticProcessGroup(dist.ProcessGroup):
     def alltoall_base(
         self, output: torch.Tensor, input: torch.Tensor, output_sizes: Any = (), input_sizes: Any = (), opts: Any = None
     ) -> dist.Work:
-        """The sizes are those of the ranks' parts along the first dimension; by default they are equal."""
+        """Send each rank its part of `input`, and receive each rank's part into `output`.
+
+        The sizes are those of the ranks' parts along the first dimension; by default they are equal.
+        """
         group = self.group
         sources = _parts(input.detach().contiguous(), input_sizes, group.size)
         peers = [rank for rank in range(group.size) if rank != group.rank]
@@ -173,7 +176,10 @@ OPERATIONS = (
 
 
 class AnyDeviceProcessGroup(ElasticProcessGroup):
-    """Also for tensors on an accelerator, which it copies: the links only carry host memory."""
+    """An `ElasticProcessGroup` that also takes tensors on an accelerator.
+
+    It copies them, as the built-in transport only carries host memory.
+    """
 
     def read(self, tensors: Tensors) -> list[torch.Tensor]:
         return self._mesh.read(tensors)
@@ -183,7 +189,10 @@ def _through_host(name: str) -> Callable[..., dist.Work]:
     operation = getattr(ElasticProcessGroup, name)
 
     def method(self: AnyDeviceProcessGroup, *args: Any, **options: Any) -> dist.Work:
-        """All operations but `send` write to the tensors of their first argument."""
+        """Run the operation on host copies of device tensors, and copy the results back.
+
+        All operations but `send` write to the tensors of their first argument.
+        """
         on_device = [leaf for leaf in tree_leaves(args) if isinstance(leaf, torch.Tensor) and not leaf.is_cpu]
         if not on_device:
             return operation(self, *args, **options)
@@ -220,6 +229,7 @@ def _parts(whole: torch.Tensor, sizes: Sequence[int], num_ranks: int) -> Sequenc
 
 
 def _in_place(tensor: torch.Tensor, operation: Callable[[torch.Tensor], object]) -> None:
+    """Apply an in-place operation to a tensor without autograd, through a contiguous copy if needed."""
     with torch.no_grad():
         if tensor.is_contiguous():
             operation(tensor)

@@ -31,11 +31,13 @@ def _unchanged(value: Any) -> Any:
 
 
 class Summary(NamedTuple):
-    """Attributes:
-    value: this member's part, as JSON.
-    merge: makes one part from consecutive ones; the result must not depend on how they are grouped.
-    finish: makes what all members get from the merged parts of all; only one member may call it.
-    decode: each member makes its result from that.
+    """A value to which each member contributes a part, and which is merged along the tree.
+
+    Attributes:
+        value: this member's part, as JSON.
+        merge: makes one part from consecutive ones; the result must not depend on how they are grouped.
+        finish: makes what all members get from the merged parts of all; only one member may call it.
+        decode: makes each member's result from what `finish` has returned.
     """
 
     value: Any
@@ -54,7 +56,10 @@ class TopicsDiffer(ProtocolError):
 
 
 def exchange(group: Group, row: Any, topic: str = "", **summaries: Summary) -> Reports:
-    """Collective, in one round."""
+    """All-gather every member's row, and merge the summaries. Collective, in one round.
+
+    Raises TopicsDiffer if the members pass different topics or summaries.
+    """
     own_values = {name: summary.value for name, summary in summaries.items()}
     if group.size <= DIRECT_MEMBERS_MAX:
         return _exchange_directly(group, _encode([topic, own_values, row]), topic, summaries)
@@ -68,7 +73,10 @@ def exchange(group: Group, row: Any, topic: str = "", **summaries: Summary) -> R
 
 
 def _exchange_directly(group: Group, own_message: bytes, topic: str, summaries: Mapping[str, Summary]) -> Reports:
-    """Each gets all messages. To encode and parse a merged one would cost a short step several percent."""
+    """Exchange rows and summaries in a tiny group, in which each member gets all messages and merges them itself.
+
+    To encode and parse a merged message would cost a short step several percent.
+    """
     parts = list[dict[str, Any]]()
     rows = list[Any]()
     for message in read_row(group.reduce_bytes(own_message, lambda messages, _: b"[%b]" % b",".join(messages))):
@@ -93,6 +101,7 @@ def _check_number_of_rows(group: Group, num_rows: int) -> None:
 
 
 def _merge(topic: str, summaries: Mapping[str, Summary], messages: list[bytes], is_whole: bool) -> bytes:
+    """Merge the messages of consecutive members into one, with equal neighbouring rows sent once."""
     head_lines, runs = zip(*map(_split, messages), strict=True)
     by_row = groupby(chain.from_iterable(runs), key=itemgetter(1))
     merged_runs = [(sum(count for count, _ in equal), line) for line, equal in by_row]
@@ -112,7 +121,7 @@ def _merge_summaries(
 
 
 def _values_in(head_line: bytes, topic: str, summaries: Mapping[str, Summary]) -> dict[str, Any] | None:
-    """None if it belongs to another exchange."""
+    """Return the summaries' values in a message's first line; None if it belongs to another exchange."""
     match read_row(head_line):
         case [its_topic, dict(values)] if its_topic == topic and values.keys() == summaries.keys():
             return values
@@ -147,12 +156,12 @@ def read_row(data: bytes) -> Any:
 
 
 def concatenation(items: Iterable[Any], finish: Callable[[list[Any]], Any] = _unchanged) -> Summary:
-    """The items of all members, in order of rank; or only what `finish` makes of them."""
+    """Return a summary that gives the items of all members in order of rank, or only what `finish` makes of them."""
     return Summary([*items], lambda parts: [*chain.from_iterable(parts)], finish)
 
 
 def sparse_rows(group: Group, row: list[Any] | dict[str, Any]) -> Summary:
-    """Every member's row, by rank, for rows that are empty in most steps."""
+    """Return a summary that gives every member's row, by rank; it suits rows that are empty in most steps."""
 
     def decode(pairs: list[Any]) -> list[Any]:
         rows: list[Any] = [type(row)()] * group.size
@@ -164,7 +173,7 @@ def sparse_rows(group: Group, row: list[Any] | dict[str, Any]) -> Summary:
 
 
 def maxima(numbers: Sequence[float], dtype: type = float) -> Summary:
-    """For each place, the largest number of any member; none may be NaN."""
+    """Return a summary that gives, for each position, the largest number of any member; none may be NaN."""
 
     def merge(parts: list[memoryview]) -> Iterable[float]:
         if sum(map(len, parts)) < NUMPY_NUMBERS_MIN:
@@ -175,7 +184,7 @@ def maxima(numbers: Sequence[float], dtype: type = float) -> Summary:
 
 
 def digest_sums(digests: Sequence[int]) -> Summary:
-    """For each place, the sum over all members modulo 2**64."""
+    """Return a summary that gives, for each position, the sum over all members modulo 2**64."""
     return _packed(digests, "Q", lambda parts: (sum(place) % 2**64 for place in zip(*_as_table(parts), strict=True)))
 
 
@@ -184,13 +193,16 @@ def digests_by_rank(digest: int) -> Summary:
 
 
 def _as_table(parts: list[memoryview]) -> list[memoryview]:
-    """A member with another model must not end the one that merges; their rows will tell how it differs."""
+    """Cut all parts to the length of the shortest.
+
+    A member with another model must not crash the member that merges; their rows will tell how it differs.
+    """
     width = min(map(len, parts))
     return [part[:width] for part in parts]
 
 
 def _packed(own_numbers: Sequence[float], code: Any, merge: Callable[[list[memoryview]], Iterable[float]]) -> Summary:
-    """`code` is a format character of `struct`."""
+    """Return a summary of numbers that travel packed in base64; `code` is a format character of `struct`."""
 
     def as_text(numbers: Sequence[float]) -> str:
         return base64.b64encode(struct.pack(f"{len(numbers)}{code}", *numbers)).decode()

@@ -16,7 +16,7 @@ def equal_spans(num_elements: int, num_members: int) -> list[tuple[tuple[int, in
 
 
 def byte_spans(spans: Spans, element_size: int) -> list[np.ndarray]:
-    """Per member an array (spans, 2) of byte offsets, ascending, without empty spans."""
+    """Return each member's spans as an array (spans, 2) of byte offsets, ascending, without empty spans."""
     return [
         np.array([(a * element_size, b * element_size) for a, b in member if b > a], np.int64).reshape(-1, 2)
         for member in spans
@@ -65,7 +65,7 @@ def collect(x: torch.Tensor, spans: Sequence[tuple[int, int]], out: torch.Tensor
 
 
 def spread(x: torch.Tensor, spans: Sequence[tuple[int, int]], out: torch.Tensor) -> None:
-    """The inverse of `collect`; skips spans that are already in place."""
+    """Copy consecutive parts of `x` to spans of `out`, the inverse of `collect`; skip spans already in place."""
     at = 0
     for start, stop in spans:
         place = out[start:stop]
@@ -84,7 +84,7 @@ def gather(source: np.ndarray, cuts: np.ndarray, out: np.ndarray) -> None:
 
 
 def scatter(source: np.ndarray, cuts: np.ndarray, out: np.ndarray) -> None:
-    """The inverse of `gather`."""
+    """Copy consecutive bytes of `source` to the `cuts` of `out`, the inverse of `gather`."""
     offset = 0
     for start, stop in cuts.tolist():
         out[start:stop] = source[offset : offset + stop - start]
@@ -106,7 +106,7 @@ BLOCK_BYTES = 128 << 10
 
 
 def flat(tensor: torch.Tensor) -> np.ndarray:
-    """The bytes of a contiguous CPU tensor, as a flat uint8 array on the same memory."""
+    """Return the bytes of a contiguous CPU tensor, as a flat uint8 array on the same memory."""
     if not tensor.is_cpu or not tensor.is_contiguous():
         raise ValueError(
             f"the tensor must be contiguous and on the CPU; it has strides {tuple(tensor.stride())} on {tensor.device}"
@@ -118,7 +118,10 @@ def flat(tensor: torch.Tensor) -> np.ndarray:
 
 
 def add(parts: Sequence[np.ndarray], out: np.ndarray, dtype: torch.dtype) -> None:
-    """out = ((parts[0] + parts[1]) + parts[2]) ..., flat uint8 arrays of `dtype`; `out` may be the first part."""
+    """Sum the parts into `out` in their order: ((parts[0] + parts[1]) + parts[2]) and so on.
+
+    All are flat uint8 arrays that hold values of `dtype`; `out` may be the first part.
+    """
     kind = _NUMPY_DTYPES.get(dtype)
     size = len(out) if len(parts) == 2 and kind is not None else BLOCK_BYTES  # of two parts, blocks would bring nothing
     for start in range(0, len(out), size or 1):

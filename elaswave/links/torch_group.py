@@ -60,14 +60,14 @@ OLDEST_TORCH = "2.10"  # before, two threads of torch ask NCCL at once how far a
 
 
 def resolve(kind: Collectives, device: torch.device) -> Collectives:
-    """What carries the tensors of a device: `auto` stands for NCCL where that is possible, and else for the links."""
+    """Return the collective backend for a device: `auto` means NCCL where possible, or else the built-in transport."""
     if kind is not Collectives.AUTO:
         return kind
     return Collectives.LINKS if _problem(Collectives.NCCL, device) else Collectives.NCCL
 
 
 def why_slow(device: torch.device) -> str:
-    """Why `auto` stands for the links although the device is a GPU of NVIDIA; else empty."""
+    """Return a warning if `auto` means the built-in transport although the device is an NVIDIA GPU; else empty."""
     if device.type != "cuda" or not _problem(Collectives.NCCL, device):
         return ""
     return (
@@ -83,6 +83,7 @@ def check(kind: Collectives, device: torch.device) -> None:
 
 
 def _problem(kind: Collectives, device: torch.device) -> str:
+    """Return why process groups of this kind can't be used for a device; empty if they can."""
     by_nccl = kind is Collectives.NCCL
     if by_nccl and device.type != "cuda":
         return f"needs gradients on CUDA devices, and here they are on {device.type!r}; use 'links' or 'gloo'"
@@ -104,12 +105,12 @@ def _create_gloo_group(store: dist.Store, rank: int, size: int, timeout: timedel
 
 
 def _is_nccl2() -> bool:
-    """From torch 2.16 on, `ProcessGroupNCCL` is another name of a new class."""
+    """Return whether `ProcessGroupNCCL` is another name of the class `ProcessGroupNCCL2`, as from torch 2.16 on."""
     return dist.ProcessGroupNCCL is getattr(dist, "ProcessGroupNCCL2", None)
 
 
 def _create_nccl_group(store: dist.Store, rank: int, size: int, device: torch.device) -> Any:
-    """An NCCL process group that connects with its first operation.
+    """Create an NCCL process group that connects with its first operation.
 
     Non-blocking mode limits the time for this. In torch 2.13, `_reduce_scatter_base` and `_allgather_base` wait for a
     connection that is in progress; others fail, such as `alltoall_base`.
@@ -140,7 +141,7 @@ def _create_nccl_group(store: dist.Store, rank: int, size: int, device: torch.de
 
 
 class NoMemoryAccess:
-    """Members that can't read each other's memory; see `Group`."""
+    """A base for groups whose members can't read each other's memory; see `Group.exposing`."""
 
     @contextmanager
     def exposing(self, tensors: Sequence[torch.Tensor | None]) -> Iterator[None]:
@@ -208,13 +209,17 @@ class TorchGroup(NoMemoryAccess):
 
     @property
     def _live_backend(self) -> Any:
-        """Raises RuntimeError if the group has ended: operations that were aborted seem to have worked."""
+        """The process group of torch.
+
+        Raises RuntimeError if the group has ended, as operations that were aborted seem to have worked.
+        """
         backend = self._backend
         if self.ended.is_set() or self._guard.backstop.has_revoked or backend is None:
             raise RuntimeError("the process group was aborted, as a link to a worker has closed")
         return backend
 
     def _form(self, create_backend: Callable[[], Any]) -> None:
+        """Create, connect and test the process group, and set `state`; runs in a separate thread."""
         try:
             self._backend = create_backend()
             sums = self._connect()
@@ -247,9 +252,10 @@ class TorchGroup(NoMemoryAccess):
             return shifted.cpu().amin(0).tolist()
 
     def new_entries(self) -> dict[str, str]:
-        """New entries of this member's store, to be sent to the others as JSON, who need the first ones to connect.
+        """Return the new entries of this member's store, to be sent as JSON to the others.
 
-        With NCCL only the first member makes some. Others would wait for the next step to hear of late ones.
+        The others need the first entries to connect, and would wait for the next step to hear of late ones. With NCCL
+        only the first member makes entries.
         """
         if self._awaits_entries:
             self._awaits_entries = False  # only once, or every collective would wait as long as forming hangs
@@ -283,12 +289,16 @@ class TorchGroup(NoMemoryAccess):
             offset += local_size
 
     def _needs_no_blocks(self, whole: torch.Tensor, part: torch.Tensor, spans: Spans | None) -> bool:
-        """Whether NCCL takes both as they are, without copies in blocks: the members' parts are equal, and in order."""
+        """Return whether NCCL takes both tensors as they are, without copies in blocks.
+
+        It does if they are on its device, and the members' parts are equal and in order.
+        """
         if not (whole.device == part.device == self.device != CPU and whole.numel() == part.numel() * self.size > 0):
             return False
         return spans is None or [*map(tuple, spans)] == equal_spans(whole.numel(), self.size)
 
     def _reduce_rows(self, rows: torch.Tensor, run: Callable[[Launch], object]) -> torch.Tensor:
+        """Return the sum over all members of this member's row; `rows` has one row for each member."""
         part = rows.new_empty(rows.shape[1])
         if self.device == CPU:  # gloo doesn't report the completion of a reduction, only that of an exchange
             received = torch.empty_like(rows)
@@ -319,14 +329,17 @@ class TorchGroup(NoMemoryAccess):
         yield lambda out: self.reduce_scatter(x, out, next(remaining))
 
     def shift(self, sends: Messages, receives: Messages) -> None:
-        """See `Group.shift`."""
+        """Send tensors to some members, and receive from some; see `Group.shift`."""
         if self.device == CPU:  # gloo doesn't report the completion of a send, and is no faster than the links
             self._over_links.shift(sends, receives)
         else:
             self._run(partial(self._launch_shift, sends, receives))
 
     def _launch_shift(self, sends: Messages, receives: Messages) -> dist.Work:
-        """As one batch: single sends would wait for each other in a ring, and get a communicator for each pair."""
+        """Launch all sends and receives as one batch.
+
+        Single sends would wait for each other in a ring, and get a communicator for each pair.
+        """
         backend = self._live_backend
         backend._start_coalescing()
         try:
@@ -376,7 +389,7 @@ class TorchGroup(NoMemoryAccess):
                 raise DeadlineExceeded(what)
 
     def backend_error(self) -> str:
-        """What NCCL has told torch's watchdog, as when a network has failed; empty if nothing."""
+        """Return the error that NCCL has told torch's watchdog, as when a network has failed; empty if none."""
         get_error = getattr(self._backend, "get_error", None)
         name = "SUCCESS" if get_error is None else get_error().name
         return "" if name == "SUCCESS" else name
@@ -404,7 +417,10 @@ class TorchGroup(NoMemoryAccess):
         self.thread = ending
 
     def join_threads(self, deadline: Deadline) -> None:
-        """Call this after `end`: the process aborts if a thread is in torch while the interpreter ends."""
+        """Wait for the group's threads to end, up to the deadline.
+
+        Call this after `end`: the process aborts if a thread is in torch while the interpreter ends.
+        """
         self.thread.join(deadline.left_s())
         self._guard.join(deadline.left_s())
 

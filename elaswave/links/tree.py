@@ -30,7 +30,7 @@ class TreePosition(NamedTuple):
         return self.children if self.parent is None else [self.parent, *self.children]
 
     def towards(self, other_rank: int) -> int | None:
-        """The neighbour on the way to another member."""
+        """Return the neighbour on the way to another member."""
         return next((subtree.start for subtree in self.subtrees if other_rank in subtree), self.parent)
 
 
@@ -64,7 +64,10 @@ class Branches(NamedTuple):
 
 @lru_cache(maxsize=4)
 def branches_of(own_id: str, worker_ids: tuple[str, ...], gone: frozenset[str] = frozenset()) -> Branches:
-    """The children of a worker that is gone pass to its parent, so all other links stay in use."""
+    """Return one worker's view of the tree, without the workers that are `gone`.
+
+    The children of a worker that is gone pass to its parent, so all other links stay in use.
+    """
     children = {worker_id: list[str]() for worker_id in worker_ids if worker_id not in gone}
     root = next(iter(children))
 

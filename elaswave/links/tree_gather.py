@@ -19,7 +19,10 @@ NOT_SENT = -1  # in place of a value's size
 
 
 class TreeGather:
-    """`tag` is the same on all workers, and that of no other gather in the mesh's epoch."""
+    """One worker's part in an all-gather along the tree.
+
+    `tag` must be the same on all workers, and differ from that of any other gather in the mesh's epoch.
+    """
 
     def __init__(self, mesh: Mesh, tag: int, worker_ids: Sequence[str], value: bytes) -> None:
         self._mesh = mesh
@@ -30,11 +33,14 @@ class TreeGather:
         self._receiving = dict[str, Iterator[bool]]()
 
     def values(self) -> list[bytes]:
-        """Those that have arrived, in the order of the workers."""
+        """Return the values that have arrived, in the order of the workers."""
         return [self._values[worker_id].tobytes() for worker_id in self._worker_ids if worker_id in self._values]
 
     def advance(self, branches: Branches) -> bool:
-        """Never blocks; true when this worker has the values of all that are in the tree."""
+        """Send and receive what is possible without blocking.
+
+        Returns whether this worker has the values of all workers that are in the tree.
+        """
         awaited = {neighbour for neighbour, workers in branches.behind.items() if self._awaits(neighbour, workers)}
         for neighbour in branches.neighbours:
             if awaited <= {neighbour}:
@@ -42,6 +48,7 @@ class TreeGather:
         return not awaited
 
     def _awaits(self, neighbour: str, workers: frozenset[str]) -> bool:
+        """Take what a neighbour has delivered, and return whether values of these `workers` are still missing."""
         deliveries = self._receiving.setdefault(neighbour, self._receive(neighbour))
         while not self._values.keys() >= workers:
             if not next(deliveries):
@@ -49,7 +56,7 @@ class TreeGather:
         return False
 
     def _send(self, neighbour: str) -> None:
-        """First the sizes, then each value."""
+        """Send a neighbour the values that it lacks: first their sizes, then each value."""
         unsent = self._values.keys() - self._known_to[neighbour]
         if not unsent:
             return
@@ -61,7 +68,7 @@ class TreeGather:
                 self._mesh.outbox.start(self._key(neighbour), message)
 
     def _receive(self, neighbour: str) -> Iterator[bool]:
-        """Yields whether further values have arrived."""
+        """Receive a neighbour's values without blocking; yield at each step whether further values have arrived."""
         inbox = self._mesh.inbox
         key = self._key(neighbour)
         sizes = np.empty(len(self._worker_ids), np.int64)
