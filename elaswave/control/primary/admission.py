@@ -17,9 +17,8 @@ NEWCOMERS_MAX = 1024  # limit of new nodes whose first request is remembered
 def _counted_nodes(now: float, hello: msg.NodeHello, registry: NodeRegistry) -> list[KnownNode]:
     """Return the nodes that count towards the job's node limit.
 
-    Nodes that are leaving don't count, nor does an earlier node of the newcomer's process.
-
-    If all are leaving, they do count: the job is being stopped, and the newcomer belongs to another one.
+    An earlier node of the newcomer's process doesn't count, nor do nodes that are leaving. If all are leaving, they do
+    count: the job is being stopped, and the newcomer belongs to another one.
     """
     process = (hello.node.host_id, hello.node.pid, hello.node.started_ticks)
     live = [
