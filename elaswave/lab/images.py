@@ -1,4 +1,4 @@
-"""Perceptrons for small grey images, with ordinary layers or with weights of +1 and -1."""
+"""Models and data sets for small grey images: an MLP-Mixer, perceptrons (also with weights of +1 and -1), digits."""
 
 import hashlib
 import math
@@ -29,6 +29,8 @@ from elaswave.state.rng import Streams
 
 
 class Patches(nn.Module):
+    """The Mixer's first layer, which cuts an image into square patches and embeds each patch."""
+
     def __init__(self, config: Model) -> None:
         super().__init__()
         self.patch = config.patch
@@ -46,7 +48,7 @@ class Patches(nn.Module):
 
 
 class Mixing(nn.Module):
-    """A network over the patches of each channel, then one over the channels of each patch, each with a residual."""
+    """A Mixer block: an MLP across the patches, then an MLP across the channels, each with a residual connection."""
 
     def __init__(self, config: Model, layer: int) -> None:
         super().__init__()
@@ -84,7 +86,10 @@ class _Classifier:
         self._costs = type(self).shape(config).costs
 
     def layers(self) -> list[LayerSpec]:
-        """(batch, pixels) int64 -> logits (batch, classes). Costs are multiplications per image."""
+        """Return the model's layers, which map (batch, pixels) int64 images to (batch, classes) logits.
+
+        Their costs are multiplications per image.
+        """
         first, inner, last = self.names
         names = [first, *(f"{inner}.{number}" for number in range(self._config.layers)), last]
         named = enumerate(zip(names, self._costs, strict=True))
@@ -98,7 +103,7 @@ class _Classifier:
 
 
 class Mixer(_Classifier):
-    """Raises ConfigError when the image cannot be cut into square patches."""
+    """An MLP-Mixer that classifies images. Raises ConfigError when an image cannot be cut into square patches."""
 
     names = ("patches", "blocks", "pool")
     shape = staticmethod(shapes.mixer)
@@ -116,7 +121,7 @@ def _network(width: int, hidden: int) -> nn.Module:
 
 
 class BinaryLinear(StreamUser):
-    """Products with binary weights, sampled once per row from the Gaussian that approximates them.
+    """A linear layer with binary weights, whose products are sampled once per row from a Gaussian approximation.
 
     In evaluation, and without a source of noise, each weight is the sign of its field. `anneal_steps`: over which the
     inverse temperature rises; 0: it is always 1.
@@ -138,6 +143,8 @@ class BinaryLinear(StreamUser):
 
 
 class Grey(nn.Module):
+    """A perceptron's first layer: it scales grey values to between 0 and 1, then applies a linear layer and ReLU."""
+
     def __init__(self, config: Model, linear: nn.Module) -> None:
         super().__init__()
         self.white = config.vocabulary - 1
@@ -158,7 +165,7 @@ class Hidden(nn.Module):
 
 
 class Perceptron(_Classifier):
-    """With `layers` + 1 hidden layers."""
+    """A multilayer perceptron that classifies images, with `layers` + 1 hidden layers."""
 
     names = ("grey", "hidden", "classes")
     shape = staticmethod(shapes.perceptron)
@@ -188,7 +195,7 @@ _WHITEST = 16
 
 
 class Digits:
-    """1797 images, each with its digit.
+    """A data set of scikit-learn's 1797 images of handwritten digits, each labelled with its digit.
 
     Raises ConfigError when the model is not for 64 pixels and 10 classes, or scikit-learn is not installed.
     """
@@ -209,11 +216,11 @@ class Digits:
         return len(self._rows)
 
     def sample(self, index: int) -> torch.Tensor:
-        """Image `index` as int64, (pixels + 1,): grey values below model.vocabulary, and the digit."""
+        """Return image `index` as (pixels + 1,) int64: its grey values, below model.vocabulary, and then its digit."""
         return self._rows[index]
 
     def inputs_and_targets(self, rows: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-        """(batch, pixels + 1) -> images (batch, pixels) and digits (batch, 1)."""
+        """Split (batch, pixels + 1) samples into images (batch, pixels) and digits (batch, 1)."""
         return rows[:, :-1], rows[:, -1:]
 
     def identity(self) -> str:
@@ -221,6 +228,7 @@ class Digits:
 
 
 def check_model(model: Model, pixels: int = PIXELS) -> None:
+    """Raise ConfigError unless the model takes images of `pixels` pixels and has a class for every digit."""
     if model.sequence_length != pixels:
         raise ConfigError("model.sequence_length", model.sequence_length, f"digits have {pixels} pixels")
     if model.classes < CLASSES:
@@ -238,7 +246,7 @@ class PermutedDigits(Digits):
 
 
 class Clusters(Digits):
-    """Ten clusters of random points, others for each `number`, with one grey value per pixel of a digit."""
+    """A data set of random points in ten clusters, shaped like the digit images. Each `number` has other clusters."""
 
     def __init__(self, config: Config, number: int = 0) -> None:
         check_model(config.model)

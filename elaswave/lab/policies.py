@@ -28,7 +28,10 @@ Groups = Sequence[Sequence[int]]  # of members
 def assemble(
     before: View | None, view: View, profile: Profile, stages: Groups, teams: Groups, tasks: Sequence[Task], reason: str
 ) -> Plan:
-    """A plan in which every member holds the layers that it computes; one without a leg belongs to no stage."""
+    """Build a plan from its tasks, in which every member holds the layers that it computes.
+
+    A member that computes no leg of any task belongs to no stage.
+    """
     held: list[set[int]] = [set() for _ in view.members]
     for member, start, stop in {(leg.member, leg.start, leg.stop) for task in tasks for leg in task.legs}:
         held[member].update(range(start, stop))
@@ -49,7 +52,7 @@ def assemble(
 
 
 def through(pipelines: Sequence[Pipeline], of_micro_batch: Sequence[int], num_layers: int) -> tuple[Task, ...]:
-    """The tasks of a step; `of_micro_batch`: for each micro-batch the number of the pipeline that it goes through."""
+    """Return the tasks of a step in which micro-batch i goes through pipeline number `of_micro_batch[i]`."""
     legs = [
         tuple(Leg(member=m, start=a, stop=b) for m, (a, b) in zip(members, pairwise(bounds), strict=True))
         for members, bounds in pipelines
@@ -61,7 +64,10 @@ def through(pipelines: Sequence[Pipeline], of_micro_batch: Sequence[int], num_la
 def in_turns(
     config: Config, previous: View | None, view: View, profile: Profile, replicas: Groups, reason: str
 ) -> Plan:
-    """A plan in which whole replicas, all cut alike, take the micro-batches in turns; everyone else idles."""
+    """Return a plan in which complete replicas, all with the same cut, take the micro-batches round-robin.
+
+    All other members are idle.
+    """
     bounds = cut(profile.costs, [1.0] * config.parallelism.stages)
     turns = [i % len(replicas) for i in range(config.micro_batches)]
     tasks = through([(tuple(members), bounds) for members in replicas], turns, profile.num_layers)
@@ -69,14 +75,14 @@ def in_turns(
 
 
 def _depth(config: Config, system: str) -> int:
-    """The number of stages, which this system keeps whole."""
+    """Return the number of stages. Raises ConfigError for virtual stages, as the `system` plans whole stages only."""
     if (virtual_stages := config.parallelism.virtual_stages) > 1:
         raise ConfigError("parallelism.virtual_stages", virtual_stages, f"{system} plans whole stages: use 1")
     return config.parallelism.stages
 
 
 def _by_replica(view: View, depth: int) -> list[tuple[int, ...]]:
-    """Members that are left of each replica; those of which nobody is left are not told."""
+    """Return the indices of the surviving members, grouped by replica. A replica without survivors is omitted."""
     replicas: dict[int, list[int]] = {}
     for index, member in enumerate(view.members):
         replicas.setdefault(member.rank // depth, []).append(index)
@@ -92,6 +98,7 @@ def _by_replica(view: View, depth: int) -> list[tuple[int, ...]]:
 
 
 def recycle_plan(config: Config, previous: View | None, view: View, profile: Profile = SINGLE_LAYER) -> Plan:
+    """Return ReCycle's plan, in which a failed worker's micro-batches go to its stage in other replicas."""
     depth = _depth(config, "ReCycle")
     if len(view.members) < depth:
         raise ConfigError("parallelism.stages", depth, f"only {len(view.members)} workers are left: use fewer stages")
@@ -105,7 +112,7 @@ def recycle_plan(config: Config, previous: View | None, view: View, profile: Pro
 
 
 def _normalised(ranks: Sequence[int], depth: int, replicas: int) -> list[dict[int, int]]:
-    """Per stage its members by replica, after workers have moved from stages with many to stages with few."""
+    """Return each stage's members by replica, after moving workers until stage sizes differ by at most one."""
     grid: list[dict[int, int]] = [{} for _ in range(depth)]
     for index, rank in enumerate(ranks):
         grid[rank % depth][rank // depth] = index
@@ -120,7 +127,10 @@ def _normalised(ranks: Sequence[int], depth: int, replicas: int) -> list[dict[in
 
 
 def _routed(grid: Sequence[dict[int, int]], bounds: Sequence[int], num_micro_batches: int) -> tuple[Task, ...]:
-    """Micro-batch i goes through replica i mod D, and around its holes through whichever peer has least to do."""
+    """Return the tasks of a step in which micro-batch i goes through replica i modulo the number of replicas.
+
+    Where that replica lacks a stage's worker, the least loaded worker of that stage stands in.
+    """
     replicas = 1 + max(replica for row in grid for replica in row)
     loads = [{member: len(range(r, num_micro_batches, replicas)) for r, member in row.items()} for row in grid]
     whole = ((0, bounds[-1]),)
@@ -144,6 +154,7 @@ ROOM = 1.25  # memory of a worker, in units of what the largest stage of the hea
 
 
 def oobleck_plan(config: Config, previous: View | None, view: View, profile: Profile = SINGLE_LAYER) -> Plan:
+    """Return Oobleck's plan: pipelines from templates that cover all workers, chosen to end the step soonest."""
     depth = _depth(config, "Oobleck")
     templates = _templates(profile, depth, len(view.members))
     left = [len(members) for members in _by_replica(view, depth)]
@@ -169,7 +180,7 @@ def oobleck_plan(config: Config, previous: View | None, view: View, profile: Pro
 
 
 def _templates(profile: Profile, depth: int, workers: int) -> dict[int, tuple[int, ...]]:
-    """By number of workers the bounds of a pipeline that fits them."""
+    """Return the layer bounds of a pipeline for each number of workers whose memory the model fits into."""
     sizes = [float(size) for size in profile.unit_elements[: profile.num_layers]]
     healthy = cut(profile.costs, [1.0] * depth)
     limit = ROOM * max(sum(sizes[start:stop]) for start, stop in pairwise(healthy))
@@ -183,7 +194,10 @@ def _templates(profile: Profile, depth: int, workers: int) -> dict[int, tuple[in
 
 
 def _instantiations(left: list[int], workers: int, templates: Container[int]) -> list[list[int]]:
-    """Sizes of pipelines that fit: as they are left, or with workers borrowed; merged ones if neither fits."""
+    """Return the possible lists of pipeline sizes, such that every size has a template.
+
+    The pipelines stay as the failures `left` them, or borrow workers; if neither fits, they are merged.
+    """
     for pipelines in range(len(left), 0, -1):
         sizes = [left, _even(workers, pipelines)] if pipelines == len(left) else [_even(workers, pipelines)]
         fitting = [each for each in sizes if all(size in templates for size in each)]
@@ -199,9 +213,10 @@ def _even(workers: int, pipelines: int) -> list[int]:
 def _shares(
     costs: Sequence[float], templates: Sequence[tuple[int, ...]], num_micro_batches: int
 ) -> tuple[float, list[int]]:
-    """When the last pipeline ends, in turns of its slowest stage, and the pipeline of each micro-batch.
+    """Assign micro-batches to pipelines; return the time at which all are done, and each micro-batch's pipeline.
 
-    Every micro-batch goes to the pipeline that would end first with it, counting the time to fill it.
+    A pipeline's time is counted in turns of its slowest stage. Every micro-batch goes to the pipeline that would end
+    first with it, counting the time to fill that pipeline.
     """
     slowest = [max(sum(costs[start:stop]) for start, stop in pairwise(bounds)) for bounds in templates]
     queue = [(slow * len(bounds), i) for i, (slow, bounds) in enumerate(zip(slowest, templates, strict=True))]
@@ -224,6 +239,7 @@ OOBLECK = Policy(make_plan=oobleck_plan)
 
 
 def restart_plan(config: Config, previous: View | None, view: View, profile: Profile = SINGLE_LAYER) -> Plan:
+    """Return the plan after a restart, in which the survivors form as many complete replicas as they can."""
     depth = _depth(config, "a restart")
     replicas = len(view.members) // depth
     if not replicas:
@@ -242,6 +258,7 @@ RESTART = Policy(make_plan=restart_plan)
 
 
 def torchft_plan(config: Config, previous: View | None, view: View, profile: Profile = SINGLE_LAYER) -> Plan:
+    """Return torchft's plan, in which only replicas without a failed worker compute."""
     depth = _depth(config, "torchft")
     replicas = _by_replica(view, depth)
     whole = [members for members in replicas if len(members) == depth]

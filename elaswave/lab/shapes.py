@@ -1,4 +1,4 @@
-"""What the models for images are made of, as numbers and without torch."""
+"""Profiles of the image models: the costs and parameter counts of their layers, computed without torch."""
 
 import math
 from functools import partial

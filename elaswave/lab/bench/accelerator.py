@@ -1,4 +1,4 @@
-"""What only an accelerator can tell: bits, jobs that lose workers on it, and how long steps take beside torch's."""
+"""Checks that need an accelerator: bitwise results, jobs with worker failures, and step times compared with torch."""
 
 import argparse
 import importlib.util
@@ -87,7 +87,7 @@ def run(arguments: argparse.Namespace) -> Result:
 
 
 class Checks:
-    """What was found so far; a part that fails leaves the others alone."""
+    """Runs the parts of the bench and collects their findings in `result`. A failed part doesn't stop the others."""
 
     def __init__(self, folder: Path, workers: int) -> None:
         self._folder = folder
@@ -109,6 +109,7 @@ class Checks:
             self.result.notes.append("left out: NCCL, which needs two GPUs; gloo has taken its place")
 
     def do(self, part: str) -> None:
+        """Run one part unless the bench's time is over, and record a BenchError as a missed target."""
         PROGRESS.tell(JOBS[part][0] if part in JOBS else part)
         if self._deadline.passed():
             self.result.notes.append(f"left out: {part}, as the time is over")
@@ -132,6 +133,7 @@ class Checks:
             self._alone(part)
 
     def _tell(self, name: str, is_true: bool, why: str = "") -> None:
+        """Record a yes-or-no target, and a note with the reason if it isn't met."""
         self.result.targets.append(holds(name, is_true))
         if not is_true:
             self.result.notes.append(f"{name}: no{why and f', {why}'}")
@@ -139,6 +141,7 @@ class Checks:
     # -- in one process ----------------------------------------------------------------------------------------
 
     def _alone(self, part: str) -> None:
+        """Run a part that needs no job of several workers, and record its figures and targets."""
         contenders = self.result.contenders
         targets = self.result.targets
         if part == "step":
@@ -170,6 +173,7 @@ class Checks:
                 self._tell(name, is_so)
 
     def _part(self, *words: str) -> dict[str, Any]:
+        """Run `accelerator_parts` with these arguments in a new process, and return the JSON that it prints."""
         return json.loads(self._run(["-m", MODULE, *words]).splitlines()[-1])
 
     def _run(self, words: Sequence[str], cwd: Path | None = None, **environment: str) -> str:
@@ -194,6 +198,7 @@ class Checks:
     # -- in jobs -----------------------------------------------------------------------------------------------
 
     def _job(self, kind: str) -> None:
+        """Train a job in which workers are killed, and check its bits, its collective backend and its use of GPUs."""
         name, kills = JOBS[kind]
         if kind in TRAINERS and importlib.util.find_spec("transformers") is None:
             self.result.notes.append(f"left out: {name}, as transformers is not installed")
@@ -212,7 +217,7 @@ class Checks:
         self._gpus(kind, workers, re.findall(r"gpu (\S+) (\d+)", shown))
 
     def _gpus(self, kind: str, workers: int, used: Sequence[tuple[str, str]]) -> None:
-        """Whether each worker has a GPU of its own at the end, and no other process has memory there."""
+        """Check that each worker has a GPU of its own at the end, and that no other process has memory there."""
         if self._shares or "-" in dict(used):
             return
         self._tell(f"{kind}: each worker has its own GPU, also a replacement", len(dict(used)) == workers)
@@ -220,6 +225,7 @@ class Checks:
             self._tell(f"{kind}: no other process uses it", max(int(count) for _, count in used) == 1)
 
     def _strained_job(self, kind: str) -> None:
+        """Train a job under the `STRAINS` of its kind, and check that it goes on and has the bits of one worker."""
         alone = self._reference(kind)
         strained, _ = self._train(kind, self._workers, (), self._by)
         for strain in STRAINS[kind]:
@@ -273,12 +279,13 @@ class Checks:
         return max(times_ms)
 
     def _tell_bits(self, name: str, alone: History, together: History) -> None:
+        """Record whether the run `together` is bitwise equal to the single worker's run `alone`."""
         comparison = compare(alone, together)
         why = "; ".join(filter(None, (comparison.reason, _errors(together))))
         self._tell(f"{name}: has the bits of one worker", comparison.verdict is Verdict.EQUAL, why)
 
     def _reference(self, kind: str) -> History:
-        """What one worker trains, to whom nothing happens."""
+        """Return the history of the same training by one worker without faults, which is run only once."""
         kind = SAME_BITS_AS.get(kind, kind)
         if kind not in self._references:
             self._references[kind], _ = self._train(kind, 1, (), Collectives.LINKS)

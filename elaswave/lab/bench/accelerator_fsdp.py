@@ -23,7 +23,7 @@ BATCHES = 2  # of each worker
 
 
 def _sharded_model(device: torch.device, *, small: bool) -> tuple[nn.Module, torch.optim.Optimizer, torch.Tensor]:
-    """A transformer of 600 million parameters with a batch of 8,192 tokens, or a tiny one."""
+    """Return a sharded transformer, its optimizer and a batch: 600 million parameters and 8,192 tokens, or tiny."""
     width, layers, length = (64, 2, 16) if small else (2048, 12, 2048)
     torch.manual_seed(0)
     blocks = [
@@ -46,6 +46,7 @@ def _train_step(model: nn.Module, optimizer: torch.optim.Optimizer, x: torch.Ten
 
 
 def _plain_steps(*, small: bool) -> Iterator[bool]:
+    """Train with plain FSDP2, and yield at the beginning of each step whether the step is typical."""
     device = devices.choose(devices.AUTO, int(os.environ["LOCAL_RANK"]))
     torch.accelerator.set_device_index(device.index)
     dist.init_process_group("nccl" if device.type == "cuda" else f"{device.type}:gloo")
@@ -56,7 +57,7 @@ def _plain_steps(*, small: bool) -> Iterator[bool]:
 
 
 def _steps_of_job(numerics: str, *, small: bool) -> Iterator[bool]:
-    """Yields when a step begins, whether it is typical."""
+    """Train in an ElasWave job, and yield at the beginning of each step whether the step is typical."""
     workers = int(os.environ["WORLD_SIZE"])
     with ew.join(ew.load_config(None, [f"--training.numerics={numerics}", "--run.progress=false"])) as job:
         model, optimizer, x = _sharded_model(job.device, small=small)
@@ -69,7 +70,7 @@ def _steps_of_job(numerics: str, *, small: bool) -> Iterator[bool]:
 
 
 def sharded_step_ms(contender: str, *, small: bool) -> float | None:
-    """The median of the last typical steps, by the device's own clock; None if there were none."""
+    """Return the median milliseconds of the last typical steps, by the device's own clock; None if there were none."""
     steps = _plain_steps(small=small) if contender == PLAIN else _steps_of_job(contender, small=small)
     beginnings = list[tuple[torch.Event, bool]]()
     for is_typical in steps:

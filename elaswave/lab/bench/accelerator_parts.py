@@ -54,6 +54,7 @@ STEP_TOLD = "step_ms"
 
 
 def seconds(work: Callable[[], object]) -> float:
+    """Return the mean seconds of a call of `work`, including the device's work, after one call to warm up."""
     work()
     torch.accelerator.synchronize()
     began = time.perf_counter()
@@ -64,7 +65,7 @@ def seconds(work: Callable[[], object]) -> float:
 
 
 def config_for(*, small: bool, steps: int, collectives: str = Collectives.AUTO) -> Config:
-    """A GPT of 124 million parameters, or one that a pretended device can bear."""
+    """Return the config of a GPT of 124 million parameters, or of a `small` one that an emulated device can run."""
     sizes = {"layers": 2, "width": 64, "heads": 4, "sequence_length": 64} if small else {}
     large = {"layers": 12, "width": 768, "heads": 12, "sequence_length": 1024, "vocabulary": 50304, "tied": True}
     batch = {"train_batch_size": 8, "micro_batch_size": 2} if small else {"train_batch_size": 32, "micro_batch_size": 4}
@@ -80,6 +81,7 @@ def config_for(*, small: bool, steps: int, collectives: str = Collectives.AUTO) 
 
 
 def bits(device: torch.device, *, small: bool) -> dict[str, bool]:
+    """Check that the device's results are bitwise reproducible, and return by name whether each check holds."""
     checks = {"training twice gives the same bits": _trained(device, small=small) == _trained(device, small=small)}
     generator = torch.Generator().manual_seed(1)
     x = torch.randn(512, 1024, generator=generator).to(device)
@@ -108,7 +110,7 @@ def bits(device: torch.device, *, small: bool) -> dict[str, bool]:
 
 
 def _attends_in_blocks(device: torch.device, size: int = 4096, heads: int = 8) -> bool:
-    """Whether float32 attention with a mask is computed without its scores in memory, as bfloat16 without one is."""
+    """Return whether masked float32 attention runs without its scores in memory, as unmasked bfloat16 does."""
     x = torch.randn(1, heads, size, 64, device=device, requires_grad=True)
     mask = (torch.arange(size, device=device) < size - 9).expand(1, 1, size, size)
     before = torch.cuda.memory_allocated(device)
@@ -118,7 +120,7 @@ def _attends_in_blocks(device: torch.device, size: int = 4096, heads: int = 8) -
 
 
 def attention(device: torch.device, *, small: bool) -> dict[str, float]:
-    """What deterministic attention costs: without that mode torch may choose cuDNN's kernel."""
+    """Time attention with and without deterministic mode, in ms. Without it, torch may choose cuDNN's kernel."""
     x = torch.randn(1, 2, 16, 8) if small else torch.randn(4, 16, 2048, 128)
     x = x.to(device, half_dtype(device)).requires_grad_()
     figures = dict[str, float]()
@@ -137,7 +139,7 @@ def _trained(device: torch.device, *, small: bool) -> list[bytes]:
 
 
 def copies(device: torch.device, *, small: bool) -> dict[str, float]:
-    """How fast bytes leave and arrive, and whether they do so behind the computing."""
+    """Measure the speed of copies between device and host, and whether they overlap with computation."""
     size = 1 << 20 if small else 1 << 28
     far = torch.ones(size, device=device)
     near = torch.empty(size, pin_memory=True)
@@ -168,7 +170,10 @@ def copies(device: torch.device, *, small: bool) -> dict[str, float]:
 
 
 class Twins:
-    """The host's part of a reduction by two members with the same numbers, as far as one process can do it."""
+    """A stand-in for a group of two members with the same values, which does the host's part of their reduction.
+
+    It does as much of that as one process can.
+    """
 
     rank = 0
     size = 2
@@ -180,6 +185,7 @@ class Twins:
 
 
 def _over_links(device: torch.device, size: int) -> dict[str, float]:
+    """Time a reduction of device sums on the host, as the built-in transport does it, and its overlap with copies."""
     with ew.join(config_for(small=True, steps=1)) as job:
         staging = device_group.HostStaging(device, job.member.mesh)
         twins = Twins()
@@ -209,6 +215,7 @@ def _over_links(device: torch.device, size: int) -> dict[str, float]:
 
 
 def step(device: torch.device, contender: str, *, small: bool) -> dict[str, float | None]:
+    """Train a few steps as one contender, and return its step time, peak memory and number of host waits."""
     count = 3 if small else 8
     config = config_for(small=small, steps=count + 1)
     steps = _plain(config, device) if contender == PLAIN else _joined(config, {LOOP: _loop, LAYERS: _layers}[contender])
@@ -227,7 +234,7 @@ def step(device: torch.device, contender: str, *, small: bool) -> dict[str, floa
 
 @contextmanager
 def _waits(device: torch.device) -> Iterator[Callable[[], float | None]]:
-    """Counts how often the host waits for the device without saying so; None where nobody can tell."""
+    """Yield a function that counts the host's implicit waits for the device; it returns None if that is unknown."""
     count = getattr(torch.get_device_module(device), "host_waits", None)  # a device may count them itself
     if count is not None:
         before = count()
@@ -286,7 +293,7 @@ def _layers(config: Config, job: Job) -> Iterator[Any]:
 
 
 def learning(steps: int = 60) -> dict[str, list[float]]:
-    """The loss of each step of a small model, by how gradients are summed."""
+    """Train a small model with exact and with compact gradient sums, and return each step's loss for both."""
     losses = dict[str, list[float]]()
     for numerics in (Numerics.EXACT, Numerics.COMPACT):
         config = config_for(small=True, steps=steps)
@@ -305,7 +312,7 @@ FORMS_S = 0.5  # time that a step leaves for a process group to form
 
 
 class Reader(nn.Module):
-    """Reads pictures of different size by a convolution, and attention that leaves out the padding."""
+    """A classifier of pictures of different sizes: a convolution, then attention that leaves out the padding."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -321,7 +328,7 @@ class Reader(nn.Module):
 
 
 def _script(config: Config) -> Iterator[Job]:
-    """Does before the join what scripts do."""
+    """Train like a typical script, which uses the GPU before it joins the job, and yield the job after each step."""
     torch.backends.cudnn.benchmark = True
     matrix = torch.ones(64, 64, device=devices.choose(devices.AUTO, int(os.environ.get("LOCAL_RANK", "0"))))
     (matrix @ matrix).sum().item()
@@ -342,7 +349,10 @@ def _script(config: Config) -> Iterator[Job]:
 
 
 def _trainer(deepspeed: Any, after: Callable[[Job], None]) -> None:
-    """Evaluates with transformers before the training, and during it."""
+    """Train a tiny GPT-2 with the Trainer, which evaluates before and during the training.
+
+    `after` is called after each step.
+    """
     from transformers import GPT2Config, GPT2LMHeadModel, TrainerCallback, TrainingArguments, set_seed
 
     from elaswave.integrations.transformers import Trainer
@@ -355,7 +365,7 @@ def _trainer(deepspeed: Any, after: Callable[[Job], None]) -> None:
     class Arguments(TrainingArguments):
         @property
         def device(self) -> torch.device:
-            """A sharded model is also on an accelerator that transformers doesn't know."""
+            """The device of transformers; for a sharded model, also an accelerator that transformers doesn't know."""
             known = super().device
             return devices.choose(devices.AUTO, 0) if deepspeed and known == devices.CPU else known
 
@@ -381,7 +391,7 @@ def _trainer(deepspeed: Any, after: Callable[[Job], None]) -> None:
 
 
 def job(kind: str, workers: int, collectives: str, *, small: bool) -> None:
-    """Train, and tell which device this worker has used, and how many processes have."""
+    """Train as a worker of a job of this kind, then print which GPU it used and how many processes are on that GPU."""
 
     def after(job: Job) -> None:
         """Let lost workers be replaced, and process groups form, before such a short job is over."""

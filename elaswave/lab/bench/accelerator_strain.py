@@ -33,7 +33,7 @@ STRAINS = {"backward": (KILL, KILL_WHEN_FULL), "sleep": (SLEEP,)}
 
 
 def strained_loop(config: Config, strains: Iterable[str], workers: int, *, small: bool) -> Iterator[Job]:
-    """Train a step for each item; strains change no bit."""
+    """Train under these strains, and yield the job after each step. The strains change no bit of the result."""
     torch.manual_seed(0)
     model = nn.Sequential(*(nn.Linear(WIDTH, WIDTH) for _ in range(LAYERS)))
     loader = DataLoader(TensorDataset(torch.randn(64, WIDTH)), 4)
@@ -48,7 +48,7 @@ def strained_loop(config: Config, strains: Iterable[str], workers: int, *, small
 
 
 def _due(job: Job, strains: Iterable[str], workers: int) -> str:
-    """The next strain, if all workers compute, and a process group has carried their last step; else empty."""
+    """Return the next strain, or "" unless all workers compute and a process group carried their last step."""
     if this_worker.is_replaying or len(loop_of(job).workers.ids) < workers:
         return ""
     if job.member.carrier.used is Collectives.LINKS:
@@ -78,6 +78,7 @@ def _is_last_batch(job: Job, step: Any) -> bool:
 
 
 def _strike(strain: str) -> None:
+    """Carry out a strain unless it has happened already: sleep, or kill this worker."""
     if Path(strain).exists():  # a batch may be computed twice
         return
     time.sleep(SLEEP_S if strain == SLEEP else HEAD_START_S)
@@ -87,7 +88,7 @@ def _strike(strain: str) -> None:
 
 
 def _ballast(job: Job, *, small: bool) -> torch.Tensor:
-    """This worker's share of what fills its device."""
+    """Allocate this worker's share of the memory that fills its device."""
     free, total = devices.memory(job.device)
     sharers = -(-job.member.size // torch.accelerator.device_count())
     size = SMALL_BYTES if small else max(0, int(free - (1 - USED_SHARE) * total)) // sharers
@@ -95,13 +96,16 @@ def _ballast(job: Job, *, small: bool) -> torch.Tensor:
 
 
 def half_dtype(device: torch.device) -> torch.dtype:
-    """bfloat16, or float16 on GPUs without it, such as the T4."""
+    """Return bfloat16, or float16 on GPUs without it, such as the T4."""
     lacks_bfloat16 = device.type == "cuda" and not torch.cuda.is_bf16_supported(including_emulation=False)
     return torch.float16 if lacks_bfloat16 else torch.bfloat16
 
 
 def frozen(device: torch.device, *, small: bool) -> dict[str, float]:
-    """What steps need beside frozen 16-bit weights, whose digests must not be made of copies."""
+    """Measure the size of a model's frozen 16-bit weights, and the transient memory of its steps, in MiB.
+
+    The digests of such weights must not be computed from copies of them.
+    """
     width = 256 if small else 4096
     dtype = half_dtype(device)
     layers = [nn.Linear(width, width, device=device, dtype=dtype).requires_grad_(False) for _ in range(64)]

@@ -24,6 +24,7 @@ ROW = {f"finding {number}": None for number in range(12)}
 
 
 def measure() -> dict[str, float]:
+    """Measure an agreement's processor time for each level of the tree, and for each worker."""
     (few_s, many_s), *_ = run_ranks(MEMBERS, partial(_take_part, secrets.token_bytes(32)), TIMEOUT_S)
     few, many = SUBTREES
     return {"level_ms": 1e3 * few_s, "per_worker_us": 1e6 * (many_s - few_s) / (MEMBERS * (many - few))}
@@ -41,7 +42,10 @@ def _take_part(secret: bytes, process: Rank) -> list[float]:
 
 
 def _round_s(group: Group, workers: int) -> float:
-    """Like the largest exchange of a step: maxima of each gradient, and a loss for each worker's batch."""
+    """Return the processor seconds of an exchange like a step's largest one, for a subtree of `workers` workers.
+
+    It has the maximum of each gradient, and a loss for each worker's batch.
+    """
     losses = [[batch, 1 / (batch + 3), 8192.0] for batch in range(workers)]
     began = time.process_time()
     exchange(

@@ -32,7 +32,11 @@ GREY = 0.3  # about the mean of the digits' pixels; binarised nets see what is a
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Fields:
-    """`divergence`: from the step before, as in the paper. `annealed`: the inverse temperature rises."""
+    """The settings of a variational net with binary weights.
+
+    `divergence`: penalize the divergence from the step before, as in the paper. `annealed`: the inverse temperature
+    rises.
+    """
 
     lr: float
     divergence: bool = True
@@ -41,7 +45,7 @@ class Fields:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Binarised:
-    """Hidden weights, of which only the signs are used; `metaplasticity` is m, and 0 means none."""
+    """The settings of a net that uses only the signs of its hidden weights. `metaplasticity` is m; 0 means none."""
 
     lr: float
     metaplasticity: float = 0.0
@@ -73,8 +77,13 @@ def train(stream: Stream, setting: Fields | Binarised, seeds: Sequence[int], epo
 
 
 class FieldNets:
+    """Variational nets with binary weights, one lane per seed, whose fields are trained by `FieldAdam`."""
+
     def __init__(self, setting: Fields, seeds: Sequence[int], widths: Sequence[int], steps: int, **prior: Any) -> None:
-        """`prior`: options of `FieldAdam` for another divergence than that from the step before."""
+        """Draw the nets' fields, and create their optimizer.
+
+        `prior`: options of `FieldAdam` for another divergence than that from the step before.
+        """
         self._fields = _drawn(seeds, widths, torch.randn)
         self._anneal_steps = steps if setting.annealed else 0
         self._step = 0
@@ -94,7 +103,7 @@ class FieldNets:
         descend(self._optimizer, loss_of(x, y))
 
     def end_task(self, task: Task) -> None:
-        """What has been learned is in the fields."""
+        """Do nothing, as the fields hold all that has been learned."""
 
     def logits(self, x: Tensor) -> Tensor:
         for layer, field in enumerate(self._fields):
@@ -104,7 +113,7 @@ class FieldNets:
 
 
 class BinarisedNets:
-    """Nets of signs of hidden weights, with signs for activations and each batch's own norm, in lanes."""
+    """Binarised nets, one lane per seed: weights and activations are signs, and each batch is normalized by itself."""
 
     def __init__(self, setting: Binarised, seeds: Sequence[int], widths: Sequence[int]) -> None:
         drawn = _drawn(seeds, widths, torch.rand)
@@ -116,7 +125,7 @@ class BinarisedNets:
         descend(self._optimizer, loss_of(self.logits(x), y))
 
     def end_task(self, task: Task) -> None:
-        """Moments start anew with each task; what is kept of earlier ones is how large hidden weights are."""
+        """Reset the optimizer's moments. Only the sizes of the hidden weights remember earlier tasks."""
         self._optimizer = MetaplasticAdam(self._weights, self._setting.lr, self._setting.metaplasticity)
 
     def logits(self, x: Tensor) -> Tensor:
@@ -148,6 +157,7 @@ class MetaplasticAdam(torch.optim.Adam):
 
 
 def part_on_nets(stream: Stream, seeds: Sequence[int]) -> Experiment:
+    """Train all binary nets of `SETTINGS` on a stream of tasks, and return their figures and targets."""
     runs = {name: train(stream, setting, seeds) for name, setting in SETTINGS.items()}
     about = f"{stream.about} Every weight is 1 or -1."
     part, leads = judged("binary weights", about, SETTINGS, runs, VARIATIONAL, epochs=EPOCHS)
@@ -160,7 +170,7 @@ def part_on_nets(stream: Stream, seeds: Sequence[int]) -> Experiment:
 
 
 def _drawn(seeds: Sequence[int], widths: Sequence[int], draw: Callable[..., Tensor]) -> list[nn.Parameter]:
-    """(lanes, in, out) for each layer; each lane's are a function of its seed."""
+    """Draw a (lanes, in, out) parameter for each layer. Each lane's values are a function of its seed."""
     generators = [torch.Generator().manual_seed(seed) for seed in seeds]
     return [
         nn.Parameter(torch.stack([draw(shape, generator=generator) for generator in generators]))
@@ -169,7 +179,7 @@ def _drawn(seeds: Sequence[int], widths: Sequence[int], draw: Callable[..., Tens
 
 
 def _straight_through(soft: Tensor, hard: Tensor) -> Tensor:
-    """The value of the second with the gradient of the first."""
+    """Return the value of `hard` with the gradient of `soft`."""
     return soft + (hard - soft).detach()
 
 
@@ -200,7 +210,10 @@ the limit, and at `BETA`. The tests solve the equations."""
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Scale:
-    """`width`: inputs of the perceptron; theory is about infinitely many. `runs`: for each cell."""
+    """The size of the experiment with two teachers.
+
+    `width`: inputs of the perceptron; theory is about infinitely many. `runs`: the number of runs for each cell.
+    """
 
     width: int = 200
     runs: int = 16
@@ -243,6 +256,7 @@ def run(
 
 
 def part_on_teachers(seed: int, scale: Scale) -> Experiment:
+    """Run the experiment with two teachers, and return its errors compared with those that theory predicts."""
     by_cell = run(seed, scale)
     means = [{name: fmean(values) for name, values in errors.items()} for errors in by_cell.values()]
 
@@ -268,6 +282,7 @@ def part_on_teachers(seed: int, scale: Scale) -> Experiment:
 
 
 def _learn(field: Tensor, prior: Tensor, x: Tensor, y: Tensor, gamma: float, steps: int) -> Tensor:
+    """Return the fields after training on these patterns, with `gamma` times the divergence from `prior` as penalty."""
     field = field.clone().requires_grad_()
     optimizer = torch.optim.AdamW([field], lr=LR, weight_decay=WEIGHT_DECAY if gamma else 0.0)
     for _ in range(steps):
@@ -284,12 +299,13 @@ def _signs(shape: tuple[int, ...], generator: torch.Generator) -> Tensor:
 
 
 def _like(teacher: Tensor, similarity: float, generator: torch.Generator) -> Tensor:
-    """Teachers whose mean overlap with the given ones is `similarity`."""
+    """Draw teachers whose mean overlap with the given ones is `similarity`."""
     kept = torch.rand(teacher.shape, generator=generator) < (1 + similarity) / 2
     return torch.where(kept, teacher, -teacher)
 
 
 def _patterns(teacher: Tensor, alpha: float, generator: torch.Generator) -> tuple[Tensor, Tensor]:
+    """Draw `alpha` random patterns per weight, and return them with the teacher's labels."""
     lanes, width = teacher.shape
     x = _signs((lanes, int(alpha * width), width), generator)
     return x, ((teacher[:, None] @ x.mT)[:, 0] + 0.5).sign()  # a tie is a yes

@@ -1,4 +1,4 @@
-"""Runs of the equivalence campaign: what a seed stands for, and whether the wounded run has the bits of one worker."""
+"""Runs of the equivalence campaign: derives a job with faults from a seed, and compares it bitwise with one worker."""
 
 import random
 from collections import Counter
@@ -77,6 +77,7 @@ class Case:
 
     @property
     def identity(self) -> tuple[str, Precision, str]:
+        """The settings that decide the result; cases with the same identity share a reference run."""
         return self.model, self.config.training.precision, self.grid.program
 
     def __str__(self) -> str:
@@ -95,6 +96,7 @@ class Case:
 
 
 def case_of(seed: int, *, faults: int, steps: int = STEPS) -> Case:
+    """Derive a case from a seed: its grid, model, settings and schedule of faults."""
     turn, column = divmod(seed, len(GRIDS))
     grid = GRIDS[column]
     models = TEXT_MODELS if grid.loop else tuple(MODELS)
@@ -123,7 +125,7 @@ def case_of(seed: int, *, faults: int, steps: int = STEPS) -> Case:
 
 
 def reference_config(case: Case) -> Config:
-    """The same training by one worker, with nothing that must not change a bit."""
+    """Return the config of the case's training by one worker, without the settings that must not change a bit."""
     return from_mapping(_values(case.model, case.config.training.precision, case.config.training.steps))
 
 
@@ -157,7 +159,10 @@ class CaseResult:
 
 
 def reference_of(starter: Starter, folder: Path, case: Case) -> History:
-    """The unharmed run of one worker; raises BenchError when it did not end in time."""
+    """Run the case's training on one worker without faults, and return its history.
+
+    Raises BenchError when it did not end in time.
+    """
     with MiniJob(starter, folder, workers=1, **_program(case, reference_config(case), folder)) as job:
         return job.wait(RUN_TIMEOUT_S)
 
@@ -170,7 +175,10 @@ def _program(case: Case, config: Config, folder: Path) -> dict[str, Any]:
 def run_case(
     starter: Starter, folder: Path, case: Case, reference: History, timeout_s: float = RUN_TIMEOUT_S
 ) -> CaseResult:
-    """Compare a case with the `reference_of` one of the same identity; never raises for what the run does."""
+    """Run a case with its faults, and compare it with the `reference_of` a case of the same identity.
+
+    A run that fails is reported in the result, and raises nothing.
+    """
     schedule = case.schedule
     job = MiniJob(
         starter,
@@ -210,7 +218,7 @@ def _replicas(history: History, epoch: int, grid: JobShape) -> int:
 
 
 def differences(history: History, reference: History) -> set[int]:
-    """Steps that are missing, or whose digest or loss some worker told differently from the unharmed run."""
+    """Return the steps that are missing, or whose digest or loss on some worker differs from the reference run."""
     wanted = {commit.step: (commit.digest, commit.loss) for commit in reference.commits}
     reported = [(commit.step, (commit.digest, commit.loss)) for commit in history.commits]
     wrong = {step for step, values in reported if wanted.get(step) != values}

@@ -1,4 +1,4 @@
-"""The dynamic communicator beside what is built on gloo: repair after a loss, collectives, and freeing the blocked."""
+"""Compares the dynamic communicator with gloo: repair after a failure, collectives, and freeing blocked survivors."""
 
 import argparse
 import os
@@ -137,7 +137,10 @@ _OF_GLOO = SimpleNamespace(
 
 
 def measure_collectives(repetitions: int, timeout_s: float) -> dict[str, dict[str, list[float]]]:
-    """Contender -> metric -> milliseconds per call, one value per repetition; wall of the slowest rank, CPU of all."""
+    """Time the collectives, and return the milliseconds per call by contender, metric and repetition.
+
+    Wall time is that of the slowest rank; CPU time is that of all ranks.
+    """
     with store() as environment:
         ranks = run_ranks(RANKS, lambda me: _laps(me, environment, repetitions), timeout_s)
     measured: dict[str, dict[str, list[float]]] = {name: {} for name in CONTENDERS}
@@ -154,7 +157,7 @@ def measure_collectives(repetitions: int, timeout_s: float) -> dict[str, dict[st
 
 
 def _laps(me: Rank, environment: Mapping[str, str], repetitions: int) -> dict[str, list[list[float]]]:
-    """What one rank does: laps of every operation, size and contender, as [wall seconds, CPU seconds] of one call."""
+    """Time every operation, size and contender on one rank; each lap is [wall seconds, CPU seconds] of one call."""
     torch.set_num_threads(1)
     os.environ.update(environment)
     connect(me.rank, me.size)
@@ -213,7 +216,7 @@ PIDFD = "pidfd"
 
 
 def measure_freed(repetitions: int) -> dict[str, dict[str, list[float]]]:
-    """Contender -> metric -> milliseconds since the SIGKILL, one value per repetition."""
+    """Time how soon a rank's death is noticed; return ms since the SIGKILL by contender, metric and repetition."""
     runs = []
     for repetition in range(repetitions):
         PROGRESS.tell(f"interrupting blocked operations: {repetition + 1} of {repetitions}")
@@ -256,6 +259,7 @@ class Worker:
 
 
 def _survivor(me: Rank) -> dict[str, float]:
+    """Block on a silent peer until the victim dies, and return the times at which this rank was freed and recovered."""
     worker = Worker()
     group = worker.mesh.group("world")
     names = me.exchange(worker.client.worker_id)
@@ -274,6 +278,7 @@ def _survivor(me: Rank) -> dict[str, float]:
 
 
 def _killer(me: Rank) -> dict[str, float]:
+    """Start the victim and kill it; return the times of the kill, of its socket's end of file, and of its pidfd."""
     near, far = FORK.Pipe()
     with near, Child(_victim, far) as victim:
         far.close()

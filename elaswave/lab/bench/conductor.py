@@ -19,7 +19,7 @@ LOOK_S = 0.02
 
 
 class Conductor:
-    """Starts workers, tells nodes to leave, and only then lets go of those who are held.
+    """Drives a job through a fault schedule: starts workers, tells nodes to leave, and only then releases held ones.
 
     `tally`: how often what was done to the run: "faults", which are "kills" and "hangs", and how many of them
     "in_recovery"; "leaves"; "joins", without replacements; "swaps", where a standby took a victim's place; "unplanned"
@@ -83,6 +83,10 @@ class Conductor:
                 self.tally["leaves"] += 1
 
     def _on_worker_end(self, pid: int, local_rank: int, status: int) -> None:
+        """Handle a worker's end: swap in a standby, restart it, or free its local rank for a scheduled start.
+
+        Raises BenchError if the worker ended with an error.
+        """
         if status == 0 or self._job.service.finished:
             return
         if status > 0 and status != EXIT_FENCED:
@@ -103,6 +107,7 @@ class Conductor:
             self._free_local_ranks[self._ranks[pid]] = local_rank
 
     def _do_what_is_due(self) -> None:
+        """Refill the standbys, carry out the starts and leaves that are due, and release holds once all have joined."""
         view = self._job.service.view
         if len(self._job.standbys) < self._num_standbys and not (view and view.finished):
             self._job.add_standby()

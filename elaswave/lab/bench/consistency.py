@@ -120,6 +120,7 @@ def _result(
 
 
 def campaign(folder: Path, arguments: argparse.Namespace, played: list[CaseResult]) -> None:
+    """Run cases with faults and append their results to `played`, until there were enough runs and faults."""
     runs = arguments.runs
     references = dict[object, History]()
 
@@ -138,6 +139,7 @@ def campaign(folder: Path, arguments: argparse.Namespace, played: list[CaseResul
 
 
 def faulty_processors(folder: Path, arguments: argparse.Namespace, findings: wrong_results.Findings) -> None:
+    """Measure the detection of wrong results, its false alarms and its cost, and add them to `findings`."""
     with closing(Starter()) as starter:
         wrong_results.inject_faults(starter, folder, arguments.wrong, arguments.seed, findings)
         if arguments.healthy_steps:
@@ -161,7 +163,10 @@ def failure_report(run: CaseResult) -> str:
 
 
 def deviations(played: Sequence[CaseResult]) -> dict[str, dict[str, list[float]]]:
-    """Of runs that have lost a whole replica, and compute in float32."""
+    """Return how far the losses would deviate under each `Behaviour` of other systems, for the same faults.
+
+    Only runs that compute in float32, and in which a whole replica has failed, are used.
+    """
     exact = [run for run in played if not run.failure and run.case.config.training.precision is Precision.FP32]
     usable = [run for run in exact if min(run.replicas.values()) < run.case.grid.replicas][:DEVIATION_RUNS]
     by_behaviour = {}

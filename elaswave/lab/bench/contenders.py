@@ -1,4 +1,4 @@
-"""Who takes part in the comparison of recoveries: what each does when a worker fails, and with which settings."""
+"""The contenders in the comparison of recoveries: what each does when a worker fails, and with which settings."""
 
 import json
 from collections.abc import Callable, Mapping
@@ -69,7 +69,7 @@ class ElasWaveJob(LoggedJob):
         return super().strike(processes, blow, pids)
 
     def outcome(self, processes: Processes, struck: InjectedFault) -> RecoveryCost | None:
-        """With the phases that the run's report tells."""
+        """Return the cost of the fault, with the recovery's phases from the run's report; None until it is over."""
         outcome = super().outcome(processes, struck)
         if outcome is None:
             return None
@@ -96,7 +96,10 @@ saves more seldom than the others."""
 
 
 class RestartJob(LoggedJob):
-    """A job of one torchrun, or of two that meet where the first one keeps a store; `word`: what its workers run."""
+    """A job under plain torchrun, which restarts all workers after a failure. `word` names the program they run.
+
+    It has one torchrun, or two that meet at the store of the first.
+    """
 
     returns = (*jobs.RETURNS, FaultKind.HANG)
 
@@ -128,7 +131,10 @@ class RestartJob(LoggedJob):
         self._launch(processes, f"torchrun-{number}", workers, more, variables)
 
     def _end_nodes(self, processes: Processes, blow: FaultKind, pids: Mapping[int, int]) -> float:
-        """Ranks go by when nodes have come, so the slots may be those of the other half."""
+        """SIGKILL the second torchrun for a node's failure, else the first; return the wall seconds just before.
+
+        Ranks follow the order in which nodes arrived, so the slots in `pids` may be those of the other half.
+        """
         return processes.end(f"torchrun-{int(blow is FaultKind.NODE)}")
 
     def outcome(self, processes: Processes, struck: InjectedFault) -> RecoveryCost | None:
@@ -147,7 +153,7 @@ class RestartJob(LoggedJob):
 
 
 class UneditedJob(RestartJob):
-    """The same program under ElasWave's agent, in a script that doesn't import elaswave."""
+    """The program of `RestartJob` under ElasWave's agent, in a script that doesn't import elaswave."""
 
     module = "script"
 
@@ -171,6 +177,7 @@ class UniversalJob(RestartJob):
         super().start(processes, FaultKind.KILL)
 
     def outcome(self, processes: Processes, struck: InjectedFault) -> RecoveryCost | None:
+        """Advance the recovery (convert the checkpoint, restart on fewer workers); return its cost, or None so far."""
         fewer = next(n for n in range(self._workers - len(struck.pids), 0, -1) if self._config.micro_batches % n == 0)
         if self._stage == 0:
             processes.end("torchrun-0")
@@ -240,7 +247,10 @@ class TorchftJob(LoggedJob):
         self._groups += 1
 
     def outcome(self, processes: Processes, struck: InjectedFault) -> RecoveryCost | None:
-        """The batches of a failed replica aren't computed until it is back: their time is lost, too."""
+        """Return the cost of the fault, or None until it is over.
+
+        The batches of a failed replica aren't computed until it is back, so their time counts as lost, too.
+        """
         outcome = super().outcome(processes, struck)
         if outcome is None or outcome.lost_s is None:
             return outcome
@@ -295,7 +305,7 @@ def _trainer(config: Config, workers: int, every_steps: int) -> LoggedJob:
 
 
 def _fine_tuning(model: str) -> dict[str, RecoveryContender]:
-    """The two that shard their model, with a pretrained one."""
+    """Return the two contenders that shard their model, ours and plain FSDP2, set to fine-tune a pretrained `model`."""
     return {
         f"{SHARDED}, {model}": RecoveryContender(
             does=f"as {SHARDED}, on {fine_tuning.REPOSITORY}; frozen weights are read again from their file",

@@ -1,4 +1,4 @@
-"""One task after another: what optimizers, elastic weights and binary weights keep of earlier tasks, at what cost.
+"""Measures continual learning: what optimizers, elastic and binary weights keep of earlier tasks, and at what cost.
 
 Settings are tuned on other seeds than they are judged on, and differences are taken seed by seed.
 """
@@ -34,7 +34,7 @@ from elaswave.launch.bootstrap import die_with_parent
 
 @dataclass(slots=True, kw_only=True)
 class Experiment(Result):
-    """Figures of some contenders, whose names say the part, too; all parts are put together into one result."""
+    """The result of one part of the bench. Its contenders' names include the part, as all parts form one result."""
 
     about: str
     accuracies: dict[str, Interval] = field(default_factory=dict)  # contender -> mean over tasks at the end
@@ -49,7 +49,7 @@ def judged(
     champion: str = perceptrons.CLASSP_FREE,
     **config: Any,
 ) -> tuple[Experiment, dict[str, float]]:
-    """What all contenders have done on one stream, and by how many points the champion is ahead of each."""
+    """Score all contenders' runs on one stream; return the experiment, and the champion's lead over each in points."""
     as_dicts = {of: asdict(setting) for of, setting in settings.items()}
     intervals = {}
     part = Experiment(bench=name, about=about, config={"settings": as_dicts, "intervals": intervals, **config})
@@ -85,7 +85,10 @@ def render(parts: Mapping[str, Experiment]) -> str:
 
 
 def _accuracies(part: Experiment) -> list[Table | Text]:
-    """The best first: means with their intervals, and matrices in which what is right is dark."""
+    """Render the mean accuracies with their intervals, and each contender's matrix of accuracies.
+
+    The best contender comes first, and higher accuracies are darker.
+    """
     order = sorted(part.accuracies, key=lambda contender: -part.accuracies[contender].mean)
     chart = Table("contender", "from 0 to 1", "accuracy", title="Mean on all tasks at the end, with its 95 % interval")
     for contender in order:
@@ -106,7 +109,7 @@ def _accuracies(part: Experiment) -> list[Table | Text]:
 
 
 def _cell(value: float, *, ahead: bool) -> Text:
-    """`ahead`: not learned yet."""
+    """Render an accuracy as a shaded percentage. `ahead` marks a task that is not learned yet."""
     grey = round(255 * (1 - value))
     ink = "white" if value > 0.5 else "black"
     return Text(f"{100 * value:.0f}", f"{ink} on rgb({grey},{grey},{grey}){' dim italic' if ahead else ''}")
@@ -163,6 +166,7 @@ def run(arguments: argparse.Namespace) -> Result:
 def _beside_one_another(
     chosen: Sequence[str], workers: int, arguments: argparse.Namespace, done: dict[str, Experiment]
 ) -> None:
+    """Run the chosen parts in a pool of processes, and store each result in `done` when it is ready."""
     PROGRESS.tell(f"{len(chosen)} parts, {workers} at once")
     with ProcessPoolExecutor(workers, multiprocessing.get_context("spawn"), _begin, (os.getpid(),)) as pool:
         # The longest are last, and so begin first.
@@ -208,6 +212,7 @@ def _begin(parent: int) -> None:
 
 
 def _alone(make: Make, arguments: argparse.Namespace) -> Experiment:
+    """Run one part with a single torch thread."""
     threads = torch.get_num_threads()
     torch.set_num_threads(1)
     try:
@@ -217,6 +222,7 @@ def _alone(make: Make, arguments: argparse.Namespace) -> Experiment:
 
 
 def part_on_stream(name: str, stream: Stream, seeds: Sequence[int], draws: int) -> Experiment:
+    """Train all perceptron contenders on a stream, after tuning them if `draws` is set; return figures and targets."""
     settings = dict(perceptrons.KNOWN[name])
     if draws:
         settings = {

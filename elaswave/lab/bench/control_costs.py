@@ -1,4 +1,7 @@
-"""What failures cost the coordinator, by ranks, and whether anybody who is healthy is expelled; see `light_nodes`."""
+"""Measures what failures cost the coordinator by the number of ranks, and whether healthy workers are expelled.
+
+The jobs are those of `light_nodes`.
+"""
 
 import json
 import subprocess
@@ -32,7 +35,7 @@ def duration_s(ranks: int) -> float:
 
 
 def measure(ranks: int, cases: Sequence[Case] = tuple(Case)) -> dict[str, dict[str, float]]:
-    """The cases happen to one job, one after the other."""
+    """Put one job of light workers through the cases, one after the other, and return the figures of each case."""
     lease_s = CROWDED_LEASE_S if ranks // PER_NODE > CROWDED_NODES else Timeouts().suspicion_s
     command = [sys.executable, "-m", light_nodes.__name__, str(ranks), str(PER_NODE), str(lease_s), *cases]
     timeout_s = 2 * light_nodes.TIMEOUT_S * len(cases)

@@ -1,4 +1,4 @@
-"""How far the losses of a wounded job come to lie from an unharmed one's when it goes on as other systems do.
+"""Measures how far a job's losses deviate from a healthy job's if it handles failures as other systems do.
 
 Losses are of the whole global batch, so that only what the parameters have become counts; that flatters the dropped
 batch.
@@ -32,7 +32,9 @@ class Behaviour(StrEnum):
 
 
 def deviation(behaviour: Behaviour, config: Config, replicas: Mapping[int, int], full: int) -> float:
-    """Mean |loss - loss of the unharmed job| over the steps after the first change of replicas; float32 only.
+    """Return the mean |loss - loss of the healthy job| over the steps after the first change of replicas.
+
+    The config must be float32.
 
     `replicas`: of the wounded job at each step, from 1 on without a gap. `full`: those of the unharmed job.
     """
@@ -53,12 +55,15 @@ class RankStreams:
         self.rank = 0
 
     def resize(self, ranks: int) -> None:
-        """Ranks that are lost take their generators with them; those who come begin with fresh ones."""
+        """Set the number of ranks. Failed ranks lose their generators, and new ranks begin with fresh ones."""
         fresh = {rank: torch.Generator().manual_seed(self._seed + rank) for rank in range(ranks)}
         self._generators = {rank: self._generators.get(rank, generator) for rank, generator in fresh.items()}
 
     def mask(self, layer: int, site: int, shape: tuple[int, ...], keep: float) -> torch.Tensor:
-        """True with probability `keep`; where it is used does not matter."""
+        """Draw a mask from the current rank's generator, True with probability `keep`.
+
+        The layer and the site do not matter.
+        """
         return torch.rand(shape, generator=self._generators[self.rank]) < keep
 
 
@@ -74,7 +79,7 @@ class Emulation(Workload):
         self._ranked = RankStreams(config.training.seed)
 
     def run(self, replicas: Sequence[int]) -> list[float]:
-        """The loss of each step, when so many replicas have a part in it."""
+        """Train one step for each item of `replicas`, with that many replicas, and return each step's loss."""
         losses = []
         micro_batches = range(self.config.micro_batches)
         for step, count in enumerate(replicas, start=1):
@@ -93,6 +98,7 @@ class Emulation(Workload):
         return self.loss(self.model, step, micro_batch) / self.config.micro_batches
 
     def _gradient(self, step: int, count: int) -> torch.Tensor:
+        """Return a step's flat gradient as `count` replicas would compute it under this behaviour."""
         total = self.config.micro_batches
         if self._behaviour is Behaviour.DROPPED_BATCH:
             kept = [micro_batch for rank in range(count) for micro_batch in range(rank, total, self._full)]
@@ -103,6 +109,7 @@ class Emulation(Workload):
         return torch.stack(parts).double().sum(0).float()
 
     def _share(self, step: int, rank: int, micro_batches: Sequence[int]) -> torch.Tensor:
+        """Return the flat gradient of these micro-batches, as computed by one rank."""
         self._ranked.rank = rank
         streams = self._ranked if self._behaviour is Behaviour.RANK_RNG else self._streams
         losses = torch.stack([self._part_of_loss(step, micro_batch, streams) for micro_batch in micro_batches])

@@ -40,7 +40,7 @@ STEP_TIMEOUT_S = 30.0
 
 
 def english_batches() -> list[torch.Tensor]:
-    """Tokens of the language reference that comes with Python."""
+    """Return the language reference that comes with Python as batches of tokens."""
     from pydoc_data.topics import topics
 
     from transformers import AutoTokenizer
@@ -54,7 +54,10 @@ def english_batches() -> list[torch.Tensor]:
 
 
 def _adapted_model() -> tuple[Any, torch.optim.Optimizer]:
-    """With the model's own dropout of 0.1, and as much before each adapter."""
+    """Return the pretrained model with LoRA adapters, and its optimizer.
+
+    The model keeps its own dropout of 0.1, and has as much before each adapter.
+    """
     from peft import LoraConfig, get_peft_model
     from transformers import AutoModelForCausalLM, logging
 
@@ -68,6 +71,7 @@ def _adapted_model() -> tuple[Any, torch.optim.Optimizer]:
 
 
 def measure(steps: int) -> Result:
+    """Fine-tune with and without a failure, and return the loss deviations of ElasWave and of a restart."""
     for package in ("transformers", "peft"):
         if importlib.util.find_spec(package) is None:
             raise ConfigError("--pretrained", steps, f"needs {package}: pip install '.[bench]'")
@@ -117,7 +121,10 @@ def _job_losses(starter: Starter, folder: Path, steps: int, workers: int, faults
 
 
 def _rank_keyed_losses(ranks_by_step: Sequence[int]) -> list[float]:
-    """As with DDP: each rank has a global generator, seeded with its rank, from which all of its dropout draws."""
+    """Train in one process as if with so many ranks in each step, and return each step's loss.
+
+    As with DDP, each rank has a global generator, seeded with its rank, from which all of its dropout draws.
+    """
     model, optimizer = _adapted_model()
     batches = iter(english_batches() * len(ranks_by_step))
     generators = [torch.Generator().manual_seed(rank).get_state() for rank in range(WORKERS)]

@@ -78,7 +78,7 @@ SETTINGS: Mapping[str, Setting] = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Memory:
-    """What the methods know of the old task, by the name of a matrix: from gradients of single texts."""
+    """What the methods know of the old task: statistics of single texts' gradients, by the name of a matrix."""
 
     fisher: Mapping[str, Tensor]  # means of squares
     sums: Mapping[str, Tensor]  # of absolute values: CLASSP's state after these texts, had no weight moved
@@ -96,7 +96,7 @@ class Lesson:
 
 
 def draw_facts(seed: int, count: int, *, for_tuning: bool) -> list[tuple[str, str]]:
-    """Prompts and their answers; tuning has people of its own."""
+    """Draw invented facts as (prompt, answer) pairs. The facts for tuning are about other people."""
     draws = random.Random(seed)
     facts = []
     for surname in draws.sample(SURNAMES[for_tuning::2], count):
@@ -115,7 +115,10 @@ def make_lesson(tokenizer: Any, facts: Sequence[tuple[str, str]]) -> Lesson:
 
 
 def paragraphs(*, for_tuning: bool) -> list[str]:
-    """Prose of the Python Language Reference, by the Python Software Foundation, which comes with every Python."""
+    """Return prose paragraphs of the Python Language Reference: one half for tuning, or the other half.
+
+    That text is by the Python Software Foundation, and comes with every Python.
+    """
     blocks = {" ".join(block.split()) for topic in topics.values() for block in topic.split("\n\n")}
     prose = sorted(block for block in blocks if re.fullmatch(PROSE, block))
     random.Random(0).shuffle(prose)
@@ -123,7 +126,7 @@ def paragraphs(*, for_tuning: bool) -> list[str]:
 
 
 def held_out(tokenizer: Any, scale: Scale, *, for_tuning: bool) -> Tensor:
-    """(texts, length) beginnings of paragraphs."""
+    """Return the first tokens of the paragraphs on which perplexity is measured, (texts, length)."""
     rows = tokenizer(paragraphs(for_tuning=for_tuning))["input_ids"]
     return torch.tensor([row[: scale.length] for row in rows if len(row) >= scale.length][: scale.held_out_texts])
 
@@ -139,7 +142,7 @@ def perplexity(model: nn.Module, texts: Tensor) -> float:
 
 
 def own_texts(model: Any, scale: Scale) -> Tensor:
-    """(texts, length) drawn from the model's own distribution, as the Fisher information is defined."""
+    """Sample (texts, length) tokens from the model's own distribution, on which the Fisher information is defined."""
     start = torch.full((scale.own_texts, 1), model.config.bos_token_id)
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(0)
@@ -152,6 +155,7 @@ def _matrices(model: nn.Module) -> dict[str, nn.Parameter]:
 
 
 def remember(model: nn.Module, texts: Tensor) -> Memory:
+    """Measure the importances of the target matrices from the gradients of single texts, then freeze the model."""
     matrices = {name: weight.requires_grad_() for name, weight in _matrices(model).items()}
     fisher = {name: torch.zeros_like(weight) for name, weight in matrices.items()}
     sums = copy.deepcopy(fisher)
@@ -204,7 +208,7 @@ def learn(model: Any, memory: Memory, lesson: Lesson, setting: Setting, steps_ma
 
 
 def load() -> tuple[Any, Any]:
-    """The frozen model and its tokenizer; raises ConfigError when they cannot be had."""
+    """Load the frozen model and its tokenizer. Raises ConfigError when they are not available."""
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
     try:
@@ -222,7 +226,10 @@ Run = dict[str, dict[str, float]]  # contender -> figure -> value
 def run(
     seeds: Sequence[int], scale: Scale, settings: Mapping[str, Setting] = SETTINGS, *, for_tuning: bool = False
 ) -> list[Run]:
-    """A seed draws the facts and the adapters' first values."""
+    """Teach the facts by every contender, and return the figures of each seed.
+
+    A seed draws the facts and the adapters' initial values.
+    """
     base, tokenizer = load()
     memory = remember(base, own_texts(base, scale))
     texts = held_out(tokenizer, scale, for_tuning=for_tuning)

@@ -26,13 +26,16 @@ WORDS = 50_257
 
 
 def import_libraries() -> None:
-    """So that their memory isn't counted as a model's."""
+    """Import peft and transformers in advance, so that their memory isn't counted as a model's."""
     import peft  # noqa: F401
     from transformers import GPT2LMHeadModel  # noqa: F401
 
 
 class NextTokens(nn.Module):
-    """(tokens,) -> (tokens, words); without dropout, so that all contenders have the same losses."""
+    """Pretrained GPT-2, which maps (tokens,) ids to (tokens, words) logits.
+
+    It has no dropout, so that all contenders have the same losses.
+    """
 
     def __init__(self, name: str) -> None:
         from peft import LoraConfig, get_peft_model
@@ -58,18 +61,18 @@ class NextTokens(nn.Module):
 
 
 def random_text() -> TensorDataset:
-    """Tokens and their successors; `TOKENS` of them make a batch."""
+    """Return a data set of random tokens and their successors. `TOKENS` of them make a batch."""
     text = torch.randint(0, WORDS, (NUM_BATCHES * TOKENS + 1,), generator=torch.Generator().manual_seed(0))
     return TensorDataset(text[:-1], text[1:])
 
 
 def sharded(name: str) -> tuple[nn.Module, TensorDataset, int]:
-    """See `trainers.WORKLOADS`."""
+    """Return the sharded model, its data set and the batch size, as an entry of `trainers.WORKLOADS` does."""
     return NextTokens(name).shard(), random_text(), TOKENS
 
 
 class FineTuning(Workload):
-    """In place of the config's model and data; a micro-batch is one batch of `random_text`."""
+    """A workload with GPT-2 in place of the config's model and data. A micro-batch is one batch of `random_text`."""
 
     def __init__(self, config: Config, name: str) -> None:
         torch.set_num_threads(config.training.threads)

@@ -47,13 +47,18 @@ def _run(parent: int, body: Callable[..., object], *arguments: object) -> None:
 
 
 class Rank:
+    """A forked rank's connection to its parent, through which it meets the other ranks."""
+
     def __init__(self, rank: int, size: int, link: Connection) -> None:
         self.rank = rank
         self.size = size
         self._link = link
 
     def exchange(self, value: Any = None) -> list[Any]:
-        """Everybody's value, in order of rank; everybody must call it. Returns at the same instant for all."""
+        """Share a value with all ranks, and return all their values in order of rank.
+
+        Every rank must call it, and it returns at the same instant for all.
+        """
         return self._meet(value)[1]
 
     def meet(self) -> float:
@@ -120,12 +125,13 @@ STORE = "ELASWAVE_BENCH_STORE"  # environment variable: the file by which a cont
 
 @contextmanager
 def store(**more: str) -> Iterator[Mapping[str, str]]:
-    """Where the ranks of one contender find one another through torch; yields their environment, with `more` in it."""
+    """Provide a file store through which a contender's ranks meet; yield their environment, with `more` in it."""
     with tempfile.TemporaryDirectory(prefix="elaswave-bench-") as folder:
         yield {STORE: f"file://{folder}/store", "GLOO_SOCKET_IFNAME": "lo", **more}
 
 
 def connect(rank: int, world: int) -> None:
+    """Initialize torch's gloo process group through the `store` that the environment names."""
     import torch.distributed as dist
 
     timeout = timedelta(seconds=START_TIMEOUT_S)

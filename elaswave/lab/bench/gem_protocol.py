@@ -47,7 +47,7 @@ class BatchEwc:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Gem:
-    """`images`: how many of its last ones are kept of each task."""
+    """The settings of GEM. `images` is how many of each task's last images are kept."""
 
     lr: float
     images: int
@@ -56,7 +56,10 @@ class Gem:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BinaryWeights:
-    """Variational, with the end of the task before as the prior; `strength` is that of the divergence from it."""
+    """The settings of variational binary weights, with the end of the task before as the prior.
+
+    `strength` is the weight of the divergence from that prior.
+    """
 
     lr: float
     strength: float
@@ -76,9 +79,10 @@ TUNED = {CLASSP: ("lr", "eps"), ONLINE_EWC: ("lr", "strength"), BINARY: ("lr", "
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Benchmark:
-    """`published`: percent right at the end, from table 1 of https://arxiv.org/abs/1810.11910 (MER).
+    """A stream of MNIST tasks, with the settings of each method and the published accuracies.
 
-    That paper learns from one image at a time, with settings of its own.
+    `published`: percent right at the end, from table 1 of https://arxiv.org/abs/1810.11910 (MER). That paper learns
+    from one image at a time, with settings of its own.
     """
 
     about: str
@@ -118,7 +122,10 @@ BENCHMARKS: Mapping[str, Benchmark] = {
 
 
 def part(name: str, seeds: Sequence[int], draws: int, tasks: int = mnist.TASKS) -> Experiment:
-    """`draws`: so many other settings are tried for each of `TUNED`."""
+    """Train every method on the benchmark `name`, and return the figures compared with the published ones.
+
+    `draws` other settings are tried first for each contender of `TUNED`.
+    """
     benchmark = BENCHMARKS[name]
     methods = dict(benchmark.methods)
     if draws:
@@ -168,7 +175,7 @@ def learner(method: Method, seed: int, tasks: int) -> Learner:
 
 
 def state_multiple(method: Method, tasks: int) -> float:
-    """Numbers kept per weight, besides the weight; for GEM the pixels of its images."""
+    """Return how many numbers a method keeps per weight, besides the weight; for GEM, the pixels of its images."""
     match method:
         case Setting():
             return perceptrons.state_multiple(method, tasks)
@@ -182,7 +189,7 @@ def state_multiple(method: Method, tasks: int) -> float:
 
 
 def initial(seed: int) -> dict[str, nn.Parameter]:
-    """The weights of one lane as in GEM's repository: Glorot's uniform ones, and biases of zero."""
+    """Return the initial weights of one lane as in GEM's repository: Glorot's uniform ones, and biases of zero."""
     generator = torch.Generator().manual_seed(seed)
     weights = {}
     for layer, (inner, outer) in enumerate(pairwise(WIDTHS)):
@@ -205,7 +212,7 @@ class _RecordingLearner(ABC):
 
     @abstractmethod
     def _remember(self, x: Tensor, y: Tensor) -> None:
-        """The images of a task that ends and their digits, in the order in which they were learned."""
+        """Keep what the method needs of a task that ends, given its images and digits in the order of training."""
 
     def learn(self, x: Tensor, y: Tensor) -> None:
         self._batches.append((x, y))
@@ -251,7 +258,7 @@ class GemLearner(_RecordingLearner):
 
 
 def _tuned(benchmark: Benchmark, contender: str, draws: int, tasks: int) -> Method:
-    """The best of the known setting and so many around it."""
+    """Return the most accurate of a contender's known setting and `draws` random settings around it."""
     known = benchmark.methods[contender]
     generator = np.random.default_rng([10, list(TUNED).index(contender)])
     candidates = [known]

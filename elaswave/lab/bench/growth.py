@@ -199,6 +199,7 @@ def _measure_workers(sizes: Sequence[int], folder: Path) -> Iterator[tuple[str, 
 
 
 def _measure(starter: Starter, folder: Path) -> Iterator[tuple[str, Mapping[str, float]]]:
+    """Run each workload at its usual and its tenfold size, and yield the name and resource use of each."""
     sizes = (("", 1), (f"{TIMES} times ", TIMES))
     for name, more in GROWN.items():
         lost = "recovery" in name
@@ -231,6 +232,7 @@ def _measure(starter: Starter, folder: Path) -> Iterator[tuple[str, Mapping[str,
 
 
 def _train(starter: Starter, folder: Path, changes: Settings, losses: Sequence[int]) -> None:
+    """Run a job with `changes` to the base settings, and kill a worker in each of the steps `losses`."""
     values = {section: {**BASE.get(section, {}), **changes.get(section, {})} for section in {*BASE, *changes}}
     faults = scenario_toml([Kill(ranks=(1,), step=step, phase="backward") for step in losses])
     PROGRESS.tell(folder.name.replace("-", " "))
@@ -239,6 +241,7 @@ def _train(starter: Starter, folder: Path, changes: Settings, losses: Sequence[i
 
 
 def _rows(folder: Path) -> list[list[dict[str, float]]]:
+    """Return the rows that each worker's `Meter` has written."""
     files = sorted((folder / METERS).glob("*.jsonl"))
     by_worker = [[json.loads(line) for line in path.read_text().splitlines()] for path in files]
     if not by_worker:
@@ -247,11 +250,12 @@ def _rows(folder: Path) -> list[list[dict[str, float]]]:
 
 
 def _used(rows: Sequence[Mapping[str, float]]) -> dict[int, float]:
-    """CPU seconds of each step that one worker has computed from its beginning."""
+    """Return by step the CPU seconds that one worker used, for each step that it computed from the beginning."""
     return {int(after["step"]): after["cpu_s"] - before["cpu_s"] for before, after in pairwise(rows)}
 
 
 def _step(folder: Path) -> dict[str, float]:
+    """Return the median CPU seconds of a step after the warm-up, and the peak MiB, both summed over workers."""
     workers = _rows(folder)
     steps = [_used(rows) for rows in workers]
     cpu_s = [sum(used.get(step, 0.0) for used in steps) for step in range(WARM_STEPS + 1, STEPS)]
@@ -259,7 +263,7 @@ def _step(folder: Path) -> dict[str, float]:
 
 
 def _recovery(folder: Path) -> dict[str, float]:
-    """What survivors use for the interrupted step on top of a healthy one."""
+    """Return the CPU seconds that the survivors use for the interrupted step beyond those of a healthy step."""
     survivors = [_used(rows) for rows in _rows(folder) if rows[0]["step"] == 1 and rows[-1]["step"] == STEPS]
     hit = STEPS // 2
     healthy = [median(s for step, s in used.items() if WARM_STEPS < step < hit) for used in survivors]
@@ -267,6 +271,7 @@ def _recovery(folder: Path) -> dict[str, float]:
 
 
 def _cpu_s(words: Sequence[str]) -> float:
+    """Run an `elaswave` command, and return the CPU seconds that it used."""
     before = resource.getrusage(resource.RUSAGE_CHILDREN)
     command = [sys.executable, "-m", "elaswave.cli.main", *words]
     done = subprocess.run(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True, check=False)

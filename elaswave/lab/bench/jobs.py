@@ -1,4 +1,4 @@
-"""Jobs that are hurt on purpose: their processes, the faults that they meet, and what those have cost."""
+"""Jobs into which faults are injected: their processes, the kinds of faults, and what a fault has cost."""
 
 import math
 import os
@@ -45,7 +45,7 @@ RETURNS = (FaultKind.KILL, FaultKind.TWO)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class InjectedFault:
-    """A blow, dealt at `t`, wall seconds; `pids`: of the workers that were hurt, by slot."""
+    """A fault of the kind `blow`, injected at `t` in wall seconds. `pids` has the workers that it hit, by slot."""
 
     blow: FaultKind
     t: float
@@ -53,7 +53,7 @@ class InjectedFault:
 
 
 def victims(blow: FaultKind, workers: int, repetition: int) -> tuple[int, ...]:
-    """Slots that are hurt: another one each time, never the first alone."""
+    """Return the slots that a fault hits. Single victims change with each repetition; slot 0 is never hit alone."""
     half = workers // 2
     first = 1 + repetition % (workers - 1)
     hurt: Mapping[FaultKind, Sequence[int]] = {
@@ -70,7 +70,7 @@ HEALTHY_STEPS = 20  # most recent steps before the fault that tell how long a he
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LoggedCommit:
-    """A worker says that a step is complete; the attempt at it began at `begun`, wall seconds."""
+    """A worker's report that a step is complete. The attempt at that step began at `begun`, in wall seconds."""
 
     slot: int
     pid: int
@@ -82,7 +82,7 @@ class LoggedCommit:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RecoveryCost:
-    """What one blow has cost. Where somebody joins: the longest pause between two commits of the same worker."""
+    """The time that one fault has cost. For a join, that is the longest pause between two commits of one worker."""
 
     struck_t: float
     slot: int  # the slowest survivor
@@ -100,7 +100,7 @@ class RecoveryCost:
 
 
 def healthy_step_s(commits: Sequence[LoggedCommit], until: float, slots: Sequence[int]) -> float:
-    """Median time between commits of the same worker, over its last typical steps before an instant."""
+    """Return the median time between a worker's commits, over the slots' last typical steps before `until`."""
     pairs = list[tuple[LoggedCommit, LoggedCommit]]()
     for slot in slots:
         pairs += pairwise(
@@ -111,7 +111,7 @@ def healthy_step_s(commits: Sequence[LoggedCommit], until: float, slots: Sequenc
 
 
 def next_commits(commits: Iterable[LoggedCommit], killed: float, slots: Sequence[int]) -> list[LoggedCommit] | None:
-    """Each survivor's first commit of an attempt that began after the kill; None while one is missing.
+    """Return each survivor's first commit of an attempt that began after the kill; None while one is missing.
 
     An older attempt does not count: it may still be completed by a reduction that was over before the kill.
     """
@@ -119,7 +119,7 @@ def next_commits(commits: Iterable[LoggedCommit], killed: float, slots: Sequence
 
 
 def new_steps(commits: Sequence[LoggedCommit], killed: float, slots: Sequence[int]) -> list[LoggedCommit] | None:
-    """Each slot's first commit of a step that nobody had committed before the restart; None while one is missing."""
+    """Return each slot's first commit of a step that nobody committed before the restart; None while one is missing."""
     old = {commit.pid for commit in commits if commit.t <= killed}
     last = max((commit.step for commit in commits if commit.pid in old), default=0)
     return _first((commit for commit in commits if commit.pid not in old and commit.step > last), slots)
@@ -147,7 +147,10 @@ def outcome(
     back_t: float | None,
     since_t: float | None = None,
 ) -> RecoveryCost:
-    """`since_t`: when it began to cost something, if not with the blow."""
+    """Compute the cost of a fault from the commits, of which `recovered` is the slowest survivor's first after it.
+
+    `since_t` is when the fault began to cost time, if that was not at `struck_t`.
+    """
     healthy_s = healthy_step_s(commits, struck_t, survivors)
     since_t = struck_t if since_t is None else since_t
     of_slot = [commit for commit in commits if commit.slot == recovered.slot and commit.t <= recovered.t]
@@ -173,7 +176,7 @@ def outcome(
 
 
 def joined(commits: Sequence[LoggedCommit], started_t: float, workers: int) -> RecoveryCost | None:
-    """What it has cost that a worker has come, which has the slot behind all others; None while it is not there."""
+    """Return the cost of a worker's join, or None until it has arrived. The new worker has the last slot."""
     members = range(workers)
     came_t = next((commit.t for commit in commits if commit.slot == workers), math.inf)
     if not {*members} <= {commit.slot for commit in commits if commit.t > came_t}:
@@ -201,7 +204,10 @@ Result = TypeVar("Result")
 
 
 class Processes(ExitStack):
-    """A folder, what runs in it, and the end of both. Processes ask the kernel to end them when this one ends."""
+    """A temporary folder and the processes that run in it; leaving the context ends the processes and removes it.
+
+    The processes ask the kernel to end them when this process ends.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -226,6 +232,7 @@ class Processes(ExitStack):
             )
 
     def watch(self, pid: int) -> None:
+        """Open a pidfd of a worker, so that it can be signalled safely and is killed at the end if it is left over."""
         if pid not in self._watched:
             try:
                 self._watched[pid] = linux.pidfd_open(pid)
@@ -241,11 +248,12 @@ class Processes(ExitStack):
         return before
 
     def starter_of(self, pid: int) -> str:
+        """Return the name under which the parent of a process was started, or "" if it wasn't started here."""
         starter = parent_pid(pid)
         return next((name for name, process in self._started.items() if process.pid == starter), "")
 
     def signal(self, name: str, number: int) -> None:
-        """Send a signal to what was started under this name, whose end is no surprise from now on."""
+        """Send a signal to the process started under this name. From this call on, `wait` tolerates its end."""
         self._may_end.add(name)
         self._started[name].send_signal(number)
 
@@ -259,12 +267,12 @@ class Processes(ExitStack):
         return before
 
     def ended(self, name: str) -> int | None:
-        """Exit status of a process whose end is no surprise from now on; None while it runs."""
+        """Return the exit status of a process, or None while it runs. From this call on, `wait` tolerates its end."""
         self._may_end.add(name)
         return self._started[name].poll() if name in self._started else 0
 
     def wait(self, look: Callable[[], Result | None], timeout_s: float, what: str) -> Result:
-        """The first thing other than None that `sample_process` finds.
+        """Poll `look` until it returns something other than None, and return that.
 
         Raises BenchError, with the end of what was printed, when it took too long or a process ended by itself.
         """
@@ -292,7 +300,10 @@ class Processes(ExitStack):
 
 
 def torchrun_arguments(workers: int, *words: str, more: Sequence[str] = ()) -> list[str]:
-    """Arguments of a torchrun that may restart its workers many times; of one node, unless `more` says otherwise."""
+    """Return the arguments of a torchrun that may restart its workers many times.
+
+    It runs a single node, unless `more` says otherwise.
+    """
     return [
         *(more or ["--standalone"]),
         f"--nproc-per-node={workers}",
@@ -353,9 +364,11 @@ class LoggedJob:
         self._follower = Follower(folder)
 
     def ready(self) -> bool:
+        """Return whether all that the job needs before a fault is there, such as its standbys."""
         return True
 
     def strike(self, processes: Processes, blow: FaultKind, pids: Mapping[int, int]) -> InjectedFault:
+        """Inject a fault of the kind `blow` into the workers `pids`, or add a worker for a join; return its record."""
         if blow is FaultKind.JOIN:
             started_t = time.time()
             self._add_worker(processes)
@@ -374,10 +387,11 @@ class LoggedJob:
         self._start_node(processes, 1, 1)
 
     def _end_nodes(self, processes: Processes, blow: FaultKind, pids: Mapping[int, int]) -> float:
-        """SIGKILL what has started these workers; returns the wall seconds just before."""
+        """SIGKILL the agents that started these workers, and return the wall seconds just before."""
         return processes.end(*{processes.starter_of(pid) for pid in pids.values()})
 
     def commits(self) -> list[LoggedCommit]:
+        """Read the workers' new events, and return all commits so far in order of time."""
         for event in self._follower.poll():
             self._observe(event)
         self._commits.sort(key=lambda commit: commit.t)
@@ -392,7 +406,7 @@ class LoggedJob:
         return [slot for slot in range(self._workers) if slot not in struck.pids]
 
     def outcome(self, processes: Processes, struck: InjectedFault) -> RecoveryCost | None:
-        """What it has cost, once survivors have gone on and those who were lost are back; None before."""
+        """Return the fault's cost once the survivors have gone on and the expected replacements are back; else None."""
         commits = self.commits()
         survivors = self.survivors(struck)
         if struck.blow is FaultKind.JOIN:

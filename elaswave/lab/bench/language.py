@@ -48,7 +48,10 @@ Batch = tuple[Tensor, Tensor]  # (batch, length) tokens, and (batch, length) wei
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Scale:
-    """`rank`: of one adapter for queries, keys and values, three times the paper's 8; alpha / rank is 4 as there."""
+    """The sizes of the language model and of its training.
+
+    `rank` is that of one adapter for queries, keys and values, three times the paper's 8; alpha / rank is 4 as there.
+    """
 
     width: int = 64
     layers: int = 2
@@ -70,7 +73,7 @@ class Sources:
         self._chain = (SHARPNESS * torch.randn(shape, generator=self.generator)).softmax(-1)
 
     def old(self, count: int) -> Batch:
-        """Walks along the chain; every token is a target."""
+        """Draw sequences of the old source, which are walks along the chain. Every token is a target."""
         tokens = list(torch.randint(0, CHAIN_TOKENS, (2, count), generator=self.generator))
         while len(tokens) < LENGTH + 1:
             chances = self._chain[tokens[-2], tokens[-1]]
@@ -78,7 +81,7 @@ class Sources:
         return torch.stack(tokens, 1), torch.ones(count, LENGTH + 1)
 
     def new(self, count: int) -> Batch:
-        """Ten items, a question, an answer; only the answer is a target."""
+        """Draw sequences of the new source: ten items, a question and an answer. Only the answer is a target."""
         items = torch.randint(0, KINDS, (count, ITEMS), generator=self.generator)
         asked = torch.randint(0, KINDS, (count, 1), generator=self.generator)
         number = (items == asked).sum(1, keepdim=True).clamp(max=MOST)
@@ -115,7 +118,10 @@ def targets(runs: Sequence[Mapping[str, Mapping[str, float]]]) -> list[Target]:
 
 
 def run(seed: int, scale: Scale) -> dict[str, dict[str, float]]:
-    """contender -> "old_perplexity" and "new_accuracy"; "base" is the model before it learns the new source."""
+    """Pretrain a model, adapt it by each contender, and return "old_perplexity" and "new_accuracy" by contender.
+
+    "base" is the model before it learns the new source.
+    """
     sources = Sources(seed)
     torch.manual_seed(seed)
     base = _model(scale)
@@ -126,7 +132,11 @@ def run(seed: int, scale: Scale) -> dict[str, dict[str, float]]:
     fisher = mean_squares(dict(base.named_parameters()), losses)
 
     def learned(lr: float, strength: float | None = None) -> dict[str, float]:
-        """By adapters that are held back with this strength, which may be 0; by all weights without one."""
+        """Train a copy of the base model on the new source, and return its scores.
+
+        With a `strength`, which may be 0, adapters are trained and held back by it; without one, all weights are
+        trained.
+        """
         model = copy.deepcopy(base)
         regularizer = None
         if strength is not None:

@@ -50,7 +50,7 @@ class Case(StrEnum):
 
 
 class Cell(IntEnum):
-    """A node's figures, in memory that it shares with the bench."""
+    """The columns of a node's figures, in memory that the node shares with the bench."""
 
     MEMBERS = 0
     EXPELLED = 1
@@ -64,7 +64,10 @@ class Cell(IntEnum):
 
 
 class LeaseOnly(Timeouts):
-    """A longer lease, for nodes that wait for a core, does not put off the verdict on a broken connection."""
+    """Timeouts in which a longer lease doesn't delay the verdict on a broken connection.
+
+    The longer lease is for nodes that wait for a core.
+    """
 
     @property
     def reconnect_s(self) -> float:
@@ -72,6 +75,8 @@ class LeaseOnly(Timeouts):
 
 
 class Board:
+    """A table in shared memory, with a row for each node and a column for each `Cell`."""
+
     def __init__(self, nodes: int) -> None:
         self._cells = memoryview(mmap.mmap(-1, 8 * nodes * len(Cell))).cast("d")
 
@@ -83,9 +88,10 @@ class Board:
 
 
 class LightNode(NodeService):
-    """Plays its workers in the service's own thread."""
+    """A node service that simulates its workers' messages in the service's own thread."""
 
     def play(self, number: int, worker_ids: Sequence[str], row: "memoryview[float]") -> None:
+        """Start the service as node `number`, and join its simulated workers. Its figures go to `row`."""
         self._real_host = self.host_id  # for the workers' addresses: a job refuses loopback between hosts
         self.host_id = secrets.token_hex(6)  # as on a host of its own, where no other node sees its process end
         self._row = row
@@ -122,6 +128,7 @@ class LightNode(NodeService):
             self._row[Cell.CPU_S] = time.process_time()
 
     def _play_workers(self, core: NodeCore, now: float) -> None:
+        """Send every local worker's heartbeat, and its complaints about dead workers and about a busy rank 0."""
         messages: list[msg.Suspect | msg.Await] = []
         dead = range(int(self._row[Cell.DEAD_START]), int(self._row[Cell.DEAD_STOP]))
         if dead and dead != self._dead:
@@ -151,7 +158,10 @@ class LightNode(NodeService):
 
 
 class LightJob:
-    """Needs five nodes for all cases. It forks, so its process must have no other threads."""
+    """A job of light nodes, each in a forked process.
+
+    It needs five nodes for all cases. As it forks, its process must have no other threads.
+    """
 
     def __init__(self, ranks: int, per_node: int, lease_s: float, folder: Path) -> None:
         self._per_node = per_node
@@ -174,6 +184,7 @@ class LightJob:
             os.waitpid(pid, 0)
 
     def measure(self, case: Case) -> dict[str, float]:
+        """Cause a case, and return the coordinator's costs and the seconds until all nodes have the new view."""
         before = self._totals()
         began = time.monotonic()
         self._cause(case)
@@ -233,6 +244,7 @@ class LightJob:
                 self._wait(Case.START, lambda node=node: first[Cell.HAS_COORDINATED] and first[Cell.SENT] >= node)
 
     def _be_node(self, number: int) -> int:
+        """Run node `number` in this forked process until the bench ends. Never returns."""
         try:
             os.close(self._lifeline[1])
             if number >= COORDINATORS and self._nodes > CROWDED_NODES:

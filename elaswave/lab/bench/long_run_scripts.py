@@ -182,7 +182,7 @@ fully_shard(net, mesh=init_device_mesh("cpu", (2,)))"""
 
 
 class FrontEnd(NamedTuple):
-    """Scripts for two workers, without `COMMON`."""
+    """A front end's elastic and plain scripts for two workers, without their `COMMON` beginning."""
 
     elastic: str  # for `elaswave run`
     plain: str  # for torchrun

@@ -28,7 +28,7 @@ METRICS = ("resume_s", "replacement_s")
 
 
 class Stamp(NamedTuple):
-    """A worker has ended a step."""
+    """The record that a worker has ended a step."""
 
     pid: int
     step: int
@@ -59,6 +59,7 @@ def prepare(front_end: str, steps: Sequence[int], folder: Path) -> None:
 
 
 def measure(step: int, folder: Path) -> dict[str, float]:
+    """Time the library's resume from the checkpoint of `step`, then our resume and a worker's replacement."""
     began = time.time()
     with _started(_plain(folder), {"RESUME_AT": str(step)}) as (processes, stamps):
         library_s = processes.wait(lambda: _first(stamps), TIMEOUT_S, "the library's resume").t - began
@@ -77,7 +78,7 @@ def measure(step: int, folder: Path) -> dict[str, float]:
 def ratios_of(
     measured: Mapping[str, Mapping[str, Sequence[float]]], front_ends: Sequence[str], steps: Sequence[int]
 ) -> dict[str, Spread]:
-    """Of the latest step: to the earliest one, and to the library."""
+    """Return the ratios of the times at the latest step to those at the earliest step, and to the library's resume."""
     ratios = dict[str, Spread]()
     for front_end in front_ends:
         early, late = (measured.get(contender_name(front_end, step)) for step in (min(steps), max(steps)))
@@ -100,7 +101,10 @@ def _plain(folder: Path) -> list[str]:
 
 @contextmanager
 def _started(command: Sequence[str], variables: Mapping[str, str]) -> Iterator[tuple[Processes, Path]]:
-    """A job, and the file of its stamps. torchrun's workers don't end with their agent, so they are watched."""
+    """Start a job, and yield its processes and the file of its stamps.
+
+    torchrun's workers don't end with their agent, so they are watched.
+    """
     with Processes() as processes:
         stamps = processes.folder / "stamps"
         stamps.touch()

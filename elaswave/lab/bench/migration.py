@@ -1,4 +1,4 @@
-"""A layer changes its stage: how long training stands still, blocking or not, with contiguous or interleaved ZeRO.
+"""Measures the stall when a layer moves to another stage: blocking or not, with contiguous or interleaved ZeRO.
 
 No worker fails: between two steps all members are told other costs of the layers, so that the planner shifts the
 boundary between two stages by one layer, and later back. Workers outnumber cores, so each layer sleeps for most of its
@@ -141,7 +141,7 @@ def prepare_arguments(arguments: argparse.Namespace) -> None:
 
 
 def compare(ranks: Sequence[Any]) -> None:
-    """Raises BenchError where some worker's state is not that of one worker without a move."""
+    """Raise BenchError if some worker's state differs from that of the last item, a single worker without a move."""
     truth = ranks[-1]["digests"]
     for number, rank in enumerate(ranks):
         wrong = [step for step, digest in rank["digests"].items() if truth[step] != digest]
@@ -150,13 +150,19 @@ def compare(ranks: Sequence[Any]) -> None:
 
 
 def figures(workers: Sequence[Sequence[Move]]) -> dict[str, list[float]]:
-    """Metric -> one value per move, from each worker's moves, there and back in turns; the last worker counts."""
+    """Return by metric one value per move, from each worker's moves, which go there and back in turns.
+
+    The slowest worker counts.
+    """
 
     def of(key: str) -> np.ndarray:
         return np.array([[move[key] for move in moves] for moves in workers])  # (workers, moves, ...)
 
     def usual(values: np.ndarray) -> np.ndarray:
-        """What healthy steps of the same layout take, (moves,), from values of all steps around each move."""
+        """Return for each move the median of healthy steps with the same layout, (moves,).
+
+        `values` has those of all steps around each move.
+        """
         return np.array([np.median(values[move % LAYOUTS :: LAYOUTS, 2:]) for move in range(len(values))])
 
     committed = of("committed").max(0)
@@ -217,7 +223,10 @@ def config_of(arguments: argparse.Namespace, kind: ZeroLayout, *, background: bo
 
 
 def measure(arguments: argparse.Namespace, width: int) -> list[Any]:
-    """What every worker of both jobs found, and behind them what one worker does to whom nothing happens."""
+    """Run both jobs, and return the moves and digests of each worker.
+
+    The last item is that of a single worker without a move.
+    """
     import_compiler()
     kinds = list(ZeroLayout)
     workers = arguments.workers
@@ -269,6 +278,7 @@ class _Training:
         return [outward, self._move(outward["committed"][-1], shifted=False)]
 
     def _move(self, before: float, *, shifted: bool) -> Move:
+        """Move a layer by changing the layers' costs, train a few steps, and return times and bytes received."""
         engine = self.engine
         stage = self.model.stage
         number = self.job.step + 1
@@ -300,7 +310,10 @@ def _unharmed(arguments: argparse.Namespace, width: int, steps: int) -> Any:
 
 
 def _work(me: Rank, arguments: argparse.Namespace, width: int, kind: ZeroLayout) -> Any:
-    """Move in turns with the other job, whose workers wait meanwhile."""
+    """Run one worker: move a layer there and back in turns with the other job, and return the moves and digests.
+
+    The other job's workers wait meanwhile.
+    """
     configs = {f"{kind}, {mode}": config_of(arguments, kind, background=mode == BACKGROUND) for mode in MODES}
     training = _Training(configs[f"{kind}, {BLOCKING}"], arguments.layers, width, arguments.layer_ms / 1e3)
     training.step()

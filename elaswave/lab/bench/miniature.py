@@ -147,6 +147,7 @@ class MiniJob:
         return self._free_local_rank - 1
 
     def add_node(self) -> int:
+        """Start another node with one worker, and return that worker's pid."""
         local_rank = self._unused_local_rank()
         self._nodes[local_rank] = self._make_node(self.service.address, 1)
         self._nodes[local_rank].start()
@@ -156,7 +157,10 @@ class MiniJob:
         self.standbys.add(self.spawn(self._unused_local_rank(), **{arrival.SPARE: "1"}))
 
     def standby_for(self, local_rank: int) -> int | None:
-        """The pid of the standby that takes the place of a worker that has ended; only the first node has any."""
+        """Give an ended worker's local rank to the standby that replaces it, and return its pid; None if none does.
+
+        Only the first node has standbys.
+        """
         activated = self.service.spare_pid_for(local_rank) if self._nodes[local_rank] is self.service else None
         if activated is None or (pid := activated[0]) not in self.running:
             return None
@@ -166,6 +170,7 @@ class MiniJob:
         return pid
 
     def spawn(self, local_rank: int, **env: str) -> int:
+        """Start a worker with this local rank and these extra environment variables, and return its pid."""
         node = self._nodes.get(local_rank, self.service)
         size = max(self._workers, local_rank + 1)
         rank = {"LOCAL_RANK": str(local_rank), "RANK": str(local_rank), "WORLD_SIZE": str(size)}
@@ -190,14 +195,14 @@ class MiniJob:
 
     @property
     def all_have_joined(self) -> bool:
-        """Every worker that runs is a member or a standby, and every node with a worker has told its workers so."""
+        """Whether every running worker is a member or a standby, in the view of every node that has a worker."""
         workers = self.running.keys() - self.standbys
         nodes = {self._nodes.get(local_rank, self.service) for local_rank in self.running.values()}
         views = [node.view for node in (self.service, *nodes)]
         return all(view and workers <= {member.pid for member in view.members} for view in views)
 
     def leave(self, pid: int) -> bool:
-        """Have the node of a worker leave the job; false when the job would not survive that or it is leaving."""
+        """Have a worker's node leave the job, and return whether it was told to. The first node never leaves."""
         node = self._nodes.get(self.running.get(pid, -1), self.service)
         if node is self.service:
             return False
@@ -206,7 +211,7 @@ class MiniJob:
         return True
 
     def ended(self, timeout_s: float) -> tuple[int, int, int] | None:
-        """The next worker that ends, as (pid, local rank, exit code or -signal); None when none does in time."""
+        """Wait for the next worker to end, and return (pid, local rank, exit code or -signal); None on timeout."""
         pids = {linux.pidfd_open(pid): pid for pid in self.running}
         try:
             ready = connection.wait(pids, timeout_s)
@@ -225,14 +230,20 @@ class MiniJob:
         return pid, local_rank, status
 
     def _report_retired(self) -> None:
-        """As a launcher does, so that the survivors wait for no replacement."""
+        """Tell each node which of its local ranks have no worker left, as a launcher does.
+
+        The survivors then wait for no replacement.
+        """
         for node in {*self._nodes.values()}:
             node.set_retired(
                 frozenset(rank for rank in self._nodes if self._nodes[rank] is node) - {*self.running.values()}
             )
 
     def wait(self, timeout_s: float = WAIT_TIMEOUT_S) -> History:
-        """Replace the dead until the job is done; raises BenchError if it did not end in time, or a worker failed."""
+        """Wait until the job is done, replacing killed workers if `replace` is set, and return its history.
+
+        Raises BenchError if the job did not end in time, or a worker ended with an error.
+        """
         deadline = Deadline(timeout_s)
         while self.running:
             ended = self.ended(deadline.left_s())

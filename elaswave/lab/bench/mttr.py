@@ -1,4 +1,4 @@
-"""From a fault to the survivors' next step: ElasWave, torchft, and restarts of torchrun and DeepSpeed.
+"""Times the recovery from a fault to the next step: ElasWave, torchft, and restarts of torchrun and DeepSpeed.
 
 All train the same and meet the same fault in the middle of a step, in turns. The rivals are set up to do well:
 
@@ -138,7 +138,7 @@ def case_name(blow: str, workers: int, millions: float = 0.0) -> str:
 
 
 def grouped(rows: Sequence[Row]) -> dict[str, dict[str, list[Row]]]:
-    """Case -> contender -> what that did."""
+    """Group the rows by case, and then by contender."""
     groups: dict[str, dict[str, list[Row]]] = {}
     for row in rows:
         groups.setdefault(row.case, {}).setdefault(row.contender, []).append(row)
@@ -146,7 +146,7 @@ def grouped(rows: Sequence[Row]) -> dict[str, dict[str, list[Row]]]:
 
 
 def report(rows: Sequence[Row], grown: Growth, on: Mapping[str, Any]) -> str:
-    """Everything as Markdown; `grown`: how recoveries grow with the workers, where that was measured."""
+    """Return the whole report as Markdown. `grown` has how recoveries grow with the workers, if that was measured."""
     parts = [f"# {TITLE}", machine_text(on)]
     parts += [f"- {name}: {CONTENDERS[name].does}" for name in dict.fromkeys(row.contender for row in rows)]
     for title, contenders in grouped(rows).items():
@@ -192,6 +192,7 @@ GROWTH_EXPLAINED = (
 
 
 def measure(config: Config, counts: Sequence[int], folder: Path) -> Growth:
+    """Measure the phases of a recovery, and the repair of communication alone, for each number of workers."""
     counts = sorted(set(counts))
     PROGRESS.tell(f"repair of communication alone, {', '.join(map(str, counts))} workers")
     repairs = {size: repair.measure(size, REPAIRS, TIMEOUT_S) for size in counts}  # forks, so before there are threads
@@ -205,7 +206,7 @@ def measure(config: Config, counts: Sequence[int], folder: Path) -> Growth:
 
 
 def _phases(starter: Starter, config: Config, workers: int, folder: Path) -> dict[str, float]:
-    """Seconds by phase, and of the step that is computed again, in a job that loses one worker after another."""
+    """Return the median seconds of each phase and of the repeated step, as one worker after another is killed."""
     PROGRESS.tell(f"recoveries of {workers} workers in miniature")
     faults = [
         Kill(ranks=(1 + number % (workers - 1),), step=STEPS_APART * (number + 1), phase="backward")
@@ -360,6 +361,7 @@ def _write(folder: Path, rows: Sequence[Row], grown: Growth) -> None:
 def _rounds(
     config: Config, arguments: argparse.Namespace, blow: FaultKind, workers: int, millions: float, folder: Path
 ) -> Iterator[Row]:
+    """Inject the fault into every contender in every repetition, in rotating order, and yield a row for each."""
     names = arguments.contenders
     case = case_name(blow, workers, millions)
     config = sizes.sized(config, millions, workers, arguments.batches) if millions else config
@@ -421,7 +423,10 @@ def once(job: LoggedJob, workers: int, blow: FaultKind, repetition: int, raw: Pa
 
 
 def workload(path: str | None, workers: int = 4) -> Config:
-    """The config that all contenders train, without an end of its own; every worker has a micro-batch at least."""
+    """Return the config that all contenders train, which has no end of its own.
+
+    By default every worker has at least one micro-batch.
+    """
     if path is not None:
         return load(path, ["--training.steps", str(STEPS), "--run.progress", "false"])
     return from_mapping(
@@ -435,7 +440,7 @@ def workload(path: str | None, workers: int = 4) -> Config:
 
 
 def prepare_arguments(arguments: argparse.Namespace) -> None:
-    """Check them, and add the default `contenders` and the `workload`; raises ConfigError."""
+    """Check the arguments, and add the default `contenders` and the `workload`. Raises ConfigError."""
     least = min(arguments.workers)
     if least < 2:
         raise ConfigError("--workers", least, "give at least 2: one is killed")
@@ -464,7 +469,7 @@ def _check_installed(contenders: Sequence[str]) -> None:
 
 
 def figures(rows: Sequence[Row]) -> Metrics:
-    """What recovering has cost one contender; empty if it never did."""
+    """Return the spreads of one contender's recovery costs; empty if it never recovered."""
     outcomes = [row.outcome for row in rows if row.outcome is not None]
     values = {metric: [v for outcome in outcomes if (v := getattr(outcome, metric)) is not None] for metric in METRICS}
     if not outcomes:

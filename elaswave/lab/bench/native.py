@@ -113,7 +113,7 @@ def _option(name: str) -> str:
 
 
 def _speed(word: str) -> float:
-    """As `parse_amount`, and also a small number such as 5e-6."""
+    """Parse a speed or a time as `parse_amount` does, but also accept a small number such as 5e-6."""
     try:
         value = float(word)
     except ValueError:
@@ -200,7 +200,7 @@ def _check_layout(setup: Setup) -> None:
 
 
 def conditions_of(speeds: Speeds) -> dict[str, Speeds]:
-    """At which one recording is played."""
+    """Return by name the variants of the speeds at which a recording is played back."""
     equal = speeds.with_equal_attention()
     return {
         WHOLE_PRICE: speeds,
@@ -212,7 +212,10 @@ def conditions_of(speeds: Speeds) -> dict[str, Speeds]:
 
 
 def record(setup: Setup, conditions: Mapping[str, Speeds], contenders: Sequence[str]) -> dict[str, dict[str, Played]]:
-    """A step of each contender, in each condition; in another process, as recording changes torch."""
+    """Record a step of each contender, and return it played back in each condition.
+
+    This runs in another process, as recording changes torch.
+    """
     order = {
         "setup": setup,
         "conditions": conditions,
@@ -239,7 +242,7 @@ def _title(setup: Setup) -> str:
 
 
 def goal_of(setup: Setup, numerics: str, plain_step_s: float) -> float | None:
-    """How many times as long as the plain step ours may take, at equal attention; None if nothing is promised."""
+    """Return how many times as long as the plain step ours may take at equal attention; None without a promise."""
     if plain_step_s < GOALS_FROM_S or setup.workers > GOALS_UP_TO_WORKERS:
         return None
     if setup.is_model_parallel:
@@ -249,7 +252,7 @@ def goal_of(setup: Setup, numerics: str, plain_step_s: float) -> float | None:
 
 
 def add_played(result: Result, setup: Setup, played: Mapping[str, Mapping[str, Played]]) -> None:
-    """`played`: by contender and condition."""
+    """Add one setup's figures, ratios, targets and notes to the result. `played` is by contender and condition."""
     title = _title(setup)
     if is_beyond_limit(setup.workers, setup.per_node):
         result.notes.append(f"{title} is {BEYOND_LIMIT}: a real job would be refused")

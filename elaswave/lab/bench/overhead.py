@@ -1,4 +1,4 @@
-"""What a healthy step costs beside those of trainers that survive nothing: DDP, FSDP2, ZeRO optimizers, 1F1B pipelines.
+"""Compares a healthy step with trainers without fault tolerance: DDP, FSDP2, ZeRO optimizers, 1F1B pipelines.
 
 All are alive at once and take turns. The first step of each must have the same loss, or nothing is told. Every rival is
 measured as it comes, and once more tuned with two settings that ElasWave makes in each worker: denormal numbers, which
@@ -135,7 +135,10 @@ def run(arguments: argparse.Namespace) -> Result:
 
 
 def _result(arguments: argparse.Namespace, base: Config, absent: Sequence[str], measured: Measured) -> Result:
-    """`absent`: contenders that were left out because they are not installed."""
+    """Build the bench's result from the measurements. Raises BenchError if the contenders' first losses differ.
+
+    `absent` has the contenders that were left out because they are not installed.
+    """
     for model in ("", *LOOPS):
         losses = {name: metrics["first_loss"][0] for name, metrics in measured.items() if _model_of(name) == model}
         if losses and max(losses.values()) - min(losses.values()) > LOSS_TOLERANCE * abs(max(losses.values())):
@@ -179,7 +182,7 @@ def workload(path: str | None) -> Config:
 
 
 def contender(name: str, base: Config, workers: int, *, in_parts: bool) -> Contender:
-    """Everything that `take_turns` must know; raises ConfigError if the config cannot be trained in this way."""
+    """Build the named contender for `take_turns`. Raises ConfigError if the config cannot be trained in this way."""
     plain = name.removeprefix(TUNED)
     model = _model_of(name)
     is_ours = name.startswith((EXACT, FAST))
@@ -215,7 +218,7 @@ def contender(name: str, base: Config, workers: int, *, in_parts: bool) -> Conte
 
 
 class _Watched:
-    """A worker that has done its first step."""
+    """A wrapper that runs a worker's first step, and adds peak memory, first loss and part costs to its figures."""
 
     def __init__(self, trainer: TurnTaker, idle_bytes: int) -> None:
         trainer.steps(1)
@@ -266,7 +269,10 @@ def memory_name(ours: str, rival: str) -> str:
 
 
 def targets_of(measured: Measured, ratios: Mapping[str, Spread]) -> list[Target]:
-    """Against the best rival of each kind, the fastest for time and the smallest for memory; and against DDP."""
+    """Return the targets for step time and memory against the best rival of each kind, and for time against DDP.
+
+    The best rival is the fastest for time, and the smallest for memory.
+    """
     targets = []
     for kind, rivals in RIVALS.items():
         present = [name for name in rivals if name in measured]

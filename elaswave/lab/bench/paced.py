@@ -19,7 +19,7 @@ HALF_SPEED = signal.SIGRTMIN + 1
 
 
 class Device:
-    """What a worker's layers wait for. Its slowdowns are factors of their time."""
+    """The simulated device that a worker's layers wait for. Its slowdowns multiply the layers' time."""
 
     def __init__(self) -> None:
         self.clock_slowdown = 1.0
@@ -35,7 +35,7 @@ DEVICE = Device()  # of this process
 
 
 class Blocks:
-    """Attention and a feed-forward network per layer; each position predicts the next vector.
+    """A model of paced layers with attention and a feed-forward network; each position predicts the next vector.
 
     A layer has 12 * width^2 parameters, without biases, so that its shards can be equal. Its forward takes `layer_s` at
     least, and its backward pass twice that.
@@ -46,7 +46,7 @@ class Blocks:
         self._make: Callable[[], nn.Module] = partial(PacedBlock, width, layer_s)
 
     def layers(self) -> list[LayerSpec]:
-        """(batch, sequence, width) -> the same."""
+        """Return the model's layers, each of which keeps the shape (batch, sequence, width)."""
         return [LayerSpec(self._make, name=f"blocks.{number}") for number in range(self._layers)]
 
     def loss_sum(self, output: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
@@ -67,12 +67,12 @@ class Vectors:
         return f"random vectors {self._shape}"
 
     def inputs_and_targets(self, rows: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-        """Vectors and, one further, those that follow; each (batch, sequence, width)."""
+        """Split samples into input vectors and their successors as targets, each (batch, sequence, width)."""
         return rows[:, :-1], rows[:, 1:]
 
 
 class PacedLayer(nn.Module):
-    """Its forward takes `layer_s` at least, and its backward pass `backward` times that."""
+    """A layer whose forward pass takes at least `layer_s` seconds, and its backward pass `backward` times that."""
 
     def __init__(self, layer_s: float, backward: int) -> None:
         super().__init__()
@@ -136,7 +136,7 @@ class _Clock:
 
 
 class _Border(torch.autograd.Function):
-    """Where a pass through a layer begins or ends: calls one function in the forward, and another in the backward."""
+    """An identity at a layer's input or output that calls one function in forward, and another in backward."""
 
     @staticmethod
     def forward(
@@ -171,7 +171,7 @@ class Awake(Blocks):
 
 
 class OnDevice(Blocks):
-    """What the jobs of `elaswave bench throughput` train. The signal `HALF_SPEED` makes a straggler of its worker.
+    """The model of `elaswave bench throughput`'s jobs. The signal `HALF_SPEED` makes a straggler of its worker.
 
     A layer is a single matrix, so that fourteen workers don't wait for two cores.
     """

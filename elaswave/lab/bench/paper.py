@@ -91,7 +91,7 @@ def run(arguments: argparse.Namespace) -> Result:
 
 
 def measure(part: str, folder: Path) -> None:
-    """Store the result of a part; if this process is stopped, what the part has by then."""
+    """Run a part's bench and store its result in the folder; if this process is stopped, the result so far."""
     command = [sys.executable, "-m", train.__name__, "tied", "elaswave.cli.main", "bench", *shlex.split(PARTS[part])]
     variables = {**os.environ, **bootstrap.worker_variables(os.environ), bootstrap.PARENT_PID: str(os.getpid())}
     options = {"cwd": folder, "env": variables, "stdout": subprocess.PIPE, "start_new_session": True}

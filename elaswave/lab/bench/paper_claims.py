@@ -45,7 +45,7 @@ class Claim:
 
 
 def kills_by_size(result: Result) -> Iterator[tuple[float, str]]:
-    """Millions of parameters and the name of the case, for those of a result of `mttr`."""
+    """Yield the millions of parameters and the name of the kill case, for each model size in a result of `mttr`."""
     for millions in result.config.get("sizes", ()):
         yield millions, case_name("kill", result.config["workers"][0], millions)
 
@@ -115,7 +115,10 @@ CLAIMS = (
 
 
 def claims(results: Sequence[Result]) -> list[Claim]:
-    """Of several results that have a claim's figures, that of the largest model counts; of these, the last one."""
+    """Return each claim of the paper with our figure from the results.
+
+    If several results have a claim's figures, that of the largest model counts; among those, the last one.
+    """
     ordered = sorted(results, key=lambda result: max(result.config.get("sizes") or [0]))
     lines = []
     for what, paper, bench, text_of, how in CLAIMS:

@@ -46,7 +46,7 @@ def page(claims: Sequence[Claim], results: Sequence[Stored]) -> str:
 
 
 def _ours(claim: Claim) -> Markup:
-    """All that is long in one cell, as only the last column wraps."""
+    """Render our figure, its method and its command in one cell, as only the table's last column wraps."""
     method = [f" ({claim.how})", el("div", el("code", claim.command))] if claim.command else []
     return el("div", el("strong", claim.ours), *method)
 

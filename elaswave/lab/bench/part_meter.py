@@ -40,7 +40,10 @@ _ONLY_USER = 1 << 5 | 1 << 6
 
 
 def counter(kind: int = 0, event: int = 1) -> Callable[[], int] | None:
-    """Reads a count, by default of instructions, of this thread and those that it begins; None where there is none."""
+    """Return a function that reads a perf counter, by default of instructions; None if the machine has none.
+
+    It counts for this thread and the threads that it starts.
+    """
     number = _SYSCALLS.get(platform.machine())
     if number is None or not hasattr(ctypes.CDLL(None), "syscall"):
         return None
@@ -50,7 +53,7 @@ def counter(kind: int = 0, event: int = 1) -> Callable[[], int] | None:
 
 
 class PartMeter:
-    """Counts by part, from `begin` on; before that it counts nothing."""
+    """A meter of instructions or processor time for each part of a step. It counts nothing before `begin`."""
 
     def __init__(self) -> None:
         self._count: Callable[[], int] = lambda: 0
@@ -71,12 +74,14 @@ class PartMeter:
         self._at = self._count()
 
     def enter(self, part: str) -> None:
+        """Charge the count since the last call to the current part, and begin `part`."""
         now = self._count()
         self._taken[self._part] += now - self._at
         self._part = part
         self._at = now
 
     def follow(self, member: Any) -> None:
+        """Patch a job's member, so that each point of a step that it reaches begins the matching part."""
         if not self._unit:
             return
         reach = member.reach
@@ -89,7 +94,10 @@ class PartMeter:
         member.reach = entering
 
     def take(self, steps: int) -> dict[str, float]:
-        """What each part, and all, have taken per step since the last call, in millions; empty before `begin`."""
+        """Return the count per step of each part and of all parts since the last call, in millions, and reset it.
+
+        The result is empty before `begin`.
+        """
         if not self._unit:
             return {}
         self.enter(REST)

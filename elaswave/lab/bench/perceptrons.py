@@ -22,7 +22,7 @@ BATCH_MEAN = "batch_mean"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Setting:
-    """One contender with all that it was tuned for."""
+    """The optimizer and the tuned hyperparameters of one contender."""
 
     optimizer: str
     lr: float = 0.0
@@ -39,7 +39,7 @@ class Setting:
 def make_optimizer(
     setting: Setting, parameters: Iterable[torch.nn.Parameter], first_task_steps: int
 ) -> torch.optim.Optimizer:
-    """`first_task_steps`: length of the first task, for CLASSP's schedule."""
+    """Create the setting's optimizer. `first_task_steps` is the length of the first task, for CLASSP's schedule."""
     kinds = {"sgd": torch.optim.SGD, "adam": torch.optim.Adam, "adagrad": torch.optim.Adagrad}
     if setting.optimizer in kinds:
         return kinds[setting.optimizer](parameters, lr=setting.lr)
@@ -48,7 +48,10 @@ def make_optimizer(
 
 
 def state_multiple(setting: Setting, tasks: int) -> int:
-    """Numbers kept per weight, besides the weight; for elastic weights as many as the paper keeps, not collapsed."""
+    """Return how many numbers a setting keeps per weight, besides the weight.
+
+    For elastic weights that is as many as the paper keeps, without merging the springs.
+    """
     of_optimizer = {"sgd": 0, "adam": 2, "adagrad": 1, "classp": 1}[setting.optimizer]
     if setting.strength is None:
         return of_optimizer
@@ -128,23 +131,23 @@ KNOWN: Mapping[str, Mapping[str, Setting]] = {stream: _known(at) for at, stream 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Run:
-    """What one seed has done: (tasks, tasks) accuracies after each task on each, and (tasks,) before any."""
+    """The accuracies of one seed: (tasks, tasks) on each task after each task, and (tasks,) before any training."""
 
     matrix: list[list[float]]
     untrained: list[float]
 
 
 class Learner(Protocol):
-    """Learns in as many lanes as there are seeds."""
+    """A learner that trains one independent model per seed, side by side. Each of these is called a lane."""
 
     def learn(self, x: Tensor, y: Tensor) -> None:
-        """Make one step: (lanes, batch, features), and (lanes, batch) classes."""
+        """Take one training step on (lanes, batch, features) inputs and their (lanes, batch) classes."""
         ...
 
     def end_task(self, task: Task) -> None: ...
 
     def logits(self, x: Tensor) -> Tensor:
-        """(lanes, samples, features) -> (lanes, samples, classes), to be judged by."""
+        """Return the (lanes, samples, classes) logits for evaluation of (lanes, samples, features) inputs."""
         ...
 
 
@@ -175,7 +178,7 @@ def follow(
 
 
 def _stacked(tasks: Sequence[Task]) -> Task:
-    """The same task of all seeds as one, (lanes, samples, ...), each as long as the shortest."""
+    """Stack the same task of all seeds into one of (lanes, samples, ...), cutting each to the shortest."""
     fields = {}
     for name in ("train_x", "train_y", "test_x", "test_y"):
         each = [getattr(task, name) for task in tasks]
@@ -234,7 +237,7 @@ class Perceptrons:
 
 
 def initial(seeds: Sequence[int], widths: Sequence[int]) -> dict[str, nn.Parameter]:
-    """name -> (lanes, ...) initial weights, each lane's a function of its seed."""
+    """Return the initial weights by name, (lanes, ...). Each lane's are a function of its seed."""
     layers: dict[str, list[Tensor]] = {}
     for seed in seeds:
         generator = torch.Generator().manual_seed(seed)
@@ -247,7 +250,7 @@ def initial(seeds: Sequence[int], widths: Sequence[int]) -> dict[str, nn.Paramet
 
 
 def logits(weights: Mapping[str, Tensor], x: Tensor) -> Tensor:
-    """(lanes, samples, features) -> (lanes, samples, classes)"""
+    """Apply each lane's perceptron to (lanes, samples, features) inputs; return (lanes, samples, classes) logits."""
     depth = len(weights) // 2
     for layer in range(depth):
         x = torch.baddbmm(weights[f"bias_{layer}"], x, weights[f"weight_{layer}"])
@@ -257,7 +260,7 @@ def logits(weights: Mapping[str, Tensor], x: Tensor) -> Tensor:
 
 
 def importance(weights: Mapping[str, Tensor], x: Tensor, y: Tensor, kind: str) -> dict[str, Tensor]:
-    """name -> (lanes, ...) how much each weight matters to what was learned: the diagonal of the Fisher information.
+    """Return the diagonal of the Fisher information by name, (lanes, ...): how much each weight matters.
 
     `EXACT`: each sample's squared gradient for every class, weighted with the model's probabilities. `BATCH_MEAN`: a
     batch's squared mean gradient for true classes. Both are compared in https://arxiv.org/abs/2502.11756.
@@ -270,7 +273,7 @@ def importance(weights: Mapping[str, Tensor], x: Tensor, y: Tensor, kind: str) -
 
 
 def loss_of(outputs: Tensor, targets: Tensor) -> Tensor:
-    """The mean of each lane, summed over lanes."""
+    """Return each lane's mean cross entropy, summed over lanes."""
     return functional.cross_entropy(outputs.flatten(0, 1), targets.flatten(), reduction="sum") / targets.shape[1]
 
 
@@ -282,7 +285,7 @@ def descend(optimizer: torch.optim.Optimizer, loss: Tensor) -> None:
 
 @torch.no_grad()
 def _exact(weights: Mapping[str, Tensor], x: Tensor) -> dict[str, Tensor]:
-    """In closed form, for all samples and classes in one backward pass.
+    """Compute the exact Fisher diagonal in closed form, for all samples and classes in one backward pass.
 
     A sample's squared gradient by a linear layer's weights is a product of two squares: its input's, and that of the
     slope at its output.
@@ -315,7 +318,7 @@ FINALISTS = 4
 
 
 def candidate(contender: str, number: int) -> Setting:
-    """The setting with this number, from 0; a function of the contender and the number."""
+    """Draw a contender's candidate setting `number`, counted from 0. The same arguments give the same setting."""
     generator = np.random.default_rng([5, list(DRAWS).index(contender), number])
     fixed, bounds = DRAWS[contender]
     drawn = {name: float(np.exp(generator.uniform(*np.log(between)))) for name, between in bounds.items()}
@@ -328,6 +331,7 @@ def accuracy(stream: Stream, setting: Setting, seeds: Sequence[int]) -> float:
 
 
 def best(stream: Stream, contender: str, known: Setting | None, draws: int) -> Setting:
+    """Tune a contender, and return the best of its `known` setting and `draws` candidates, each at several rates."""
     tried = [] if known is None else [known]
     tried += [candidate(contender, number) for number in range(draws)]
     tried = [replace(setting, lr=setting.lr * rate) for setting in tried for rate in RATES]

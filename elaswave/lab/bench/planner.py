@@ -45,7 +45,7 @@ class PlannerCase:
         return f"{self.ranks} workers, {self.stages} stages"
 
     def alive(self) -> np.ndarray:
-        """(ranks,) bool; who is dead is drawn without regard to stages."""
+        """Return which ranks are alive, (ranks,) bool. The dead ones are drawn without regard to stages."""
         alive = np.ones(self.ranks, bool)
         alive[np.random.default_rng(SEED).choice(self.ranks, self.dead, replace=False)] = False
         return alive
@@ -129,7 +129,7 @@ def _result(arguments: argparse.Namespace, balances: Mapping[str, Mapping[str, f
 
 
 def balance(grid: PlannerCase) -> dict[str, float]:
-    """Policy -> work per live worker over that of the busiest one."""
+    """Return for each policy the mean work per live worker, divided by the work of the busiest worker."""
     alive = grid.alive()
     profile = grid.profile()
     micro_batches = grid.num_micro_batches

@@ -10,17 +10,17 @@ _PROC = Path("/proc/self")
 
 
 def now_bytes() -> int:
-    """Memory of this process, without pages of files, such as the text of libraries."""
+    """Return the current memory of this process, without pages of files, such as the text of libraries."""
     return _values("status")["RssAnon"] + _values("smaps_rollup")["Pss_Shmem"]
 
 
 def forget_peak() -> None:
-    """Let the peak begin anew; see clear_refs in https://docs.kernel.org/filesystems/proc.html"""
+    """Reset this process's peak memory; see clear_refs in https://docs.kernel.org/filesystems/proc.html"""
     (_PROC / "clear_refs").write_text("5")
 
 
 def peak_bytes() -> int:
-    """The most that it was since `forget_peak`; what came and went in between was this process's alone."""
+    """Return the peak of `now_bytes` since `forget_peak`. Memory that was freed since then counts as unshared."""
     status = _values("status")
     return now_bytes() + max(0, status["VmHWM"] - status["VmRSS"])
 

@@ -29,7 +29,10 @@ TENSOR_PARALLEL = 8
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Published:
-    """`setup`: what is published of how the figure came about, and what is assumed beside."""
+    """A published figure, with its source and a function that simulates it.
+
+    `setup` says what is published of how the figure came about, and what is assumed besides.
+    """
 
     name: str
     figure: float
@@ -40,7 +43,10 @@ class Published:
 
 
 def whole_cuts_over(rival: str) -> float:
-    """Throughput of whole cuts under 1F1B, which is ElasWave as far as it is known, over a rival's."""
+    """Return the throughput of whole cuts under 1F1B divided by a rival's, on the paper's grid after a failure.
+
+    Whole cuts under 1F1B are the paper's ElasWave, as far as it is known.
+    """
     config = PAPER.config(Schedule.ONE_F_ONE_B, fluid=False)
     profile = PAPER.profile()
     plan = POLICIES["elaswave"].make_plan(config, PAPER.view(), PAPER.view(LOST, epoch=2), profile)
@@ -60,7 +66,7 @@ def recycle_over_oobleck() -> float:
 
 
 def committed(mtbf_s: float, step_s: float = 10.0, hours: float = 4.0) -> float:
-    """Share of torchft's steps that no failure spoils, with 30 replicas of 10 devices."""
+    """Simulate torchft with 30 replicas of 10 devices, and return the share of its steps that no failure spoils."""
     grid = Grid(replicas=30, stages=10, layers=10, micro_batches=30 * 8)
     work = SimulatedWork(profile=grid.profile(), stages=10, micro_batches=30 * 8, schedule=Schedule.ONE_F_ONE_B)
     cluster = Cluster(ranks=300, per_node=10, mtbf_h=300 * mtbf_s / HOUR_S, hang_share=0.0, repair_h=30 / HOUR_S)
@@ -72,7 +78,7 @@ def committed(mtbf_s: float, step_s: float = 10.0, hours: float = 4.0) -> float:
 
 
 def effective_time(policy: str, devices: int, days: float, **costs: Any) -> float:
-    """Share of the time in which something was done that counts, in pipelines that fail as often as Llama 3's."""
+    """Return the share of time spent on work that is kept, in pipelines that fail as often as Llama 3's."""
     workers = devices // TENSOR_PARALLEL
     hours = 24 * days
     grid = Grid(replicas=workers // 16, stages=16, layers=128, micro_batches=workers // 16 * 32)
@@ -177,7 +183,7 @@ FIGURES = (
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """There are none: everything that is simulated is published or told."""
+    """Add no options, as everything that is simulated is published or stated in the result."""
 
 
 def duration_s(arguments: argparse.Namespace) -> float:

@@ -47,7 +47,7 @@ AllReduce = Callable[[str, torch.Tensor], object]  # in a group of this rank, by
 
 
 def groups_of(size: int) -> Groups:
-    """Data-parallel groups, then pipeline groups, of more than one rank."""
+    """Return the data-parallel groups and then the pipeline groups of a job, without groups of a single rank."""
     replicas, stages = GRIDS[size]
     groups = {f"data {s}": [p * stages + s for p in range(replicas)] for s in range(stages)}
     groups |= {f"pipeline {p}": [p * stages + s for s in range(stages)] for p in range(replicas)}
@@ -77,7 +77,7 @@ def rebuild_in_part(rank: int, survivors: Groups) -> dict[str, Any]:
 
 
 def rebuild_bare(store: Store, prefix: str, rank: int, survivors: Groups) -> dict[str, ProcessGroupGloo]:
-    """The same with the bare constructor, which skips torch's bookkeeping."""
+    """Rebuild groups that have lost a member with gloo's bare constructor, which skips torch's bookkeeping."""
     timeout = timedelta(seconds=TIMEOUT_S)
     return {
         name: ProcessGroupGloo(PrefixStore(f"{prefix}.{name}", store), members.index(rank), len(members), timeout)
@@ -87,7 +87,7 @@ def rebuild_bare(store: Store, prefix: str, rank: int, survivors: Groups) -> dic
 
 
 class Contestant:
-    """One forked rank: prepares, loses the last rank, and repairs, by every way in turn."""
+    """One forked rank, which times every way of repairing its groups after the last rank has failed."""
 
     def __init__(self, me: Rank, port: int) -> None:
         torch.set_num_threads(1)
@@ -105,7 +105,11 @@ class Contestant:
         self._numbers = count(1)  # of epochs and stores
 
     def run(self, repetitions: int) -> dict[str, list[tuple[float, float, float]]]:
-        """By contender: seconds to repair groups and use them, to use all others, and of CPU time for the former."""
+        """Time every way of repair, and return the laps of each contender.
+
+        A lap has the seconds to repair groups and use them, the seconds to use all other groups, and the CPU seconds of
+        the former.
+        """
         for name in self.meshes:
             self._prepare(name, self.groups)()
         for repetition in range(repetitions + 1):  # the first warms everything up
@@ -143,12 +147,16 @@ class Contestant:
                 raise BenchError(f"{name}: the sum in group {group} is wrong: {float(tensors[group][0])}")
 
     def _meet_later(self) -> float:
-        """Ranks that are done do not wake the parent, which takes CPU time, while others are still at it."""
+        """Pause briefly, then meet the other ranks.
+
+        Without the pause, ranks that are done would wake the parent, which takes CPU time from ranks that are still
+        timed.
+        """
         time.sleep(QUIET_S)
         return self.me.meet()
 
     def _rebuilt(self, name: str) -> None:
-        """Repair a world of torch's that has been used and still contains the lost rank."""
+        """Time a rebuild of torch's process groups, which have been used and still contain the lost rank."""
         os.environ[LAZY] = str(int(name == FULL_LAZY))  # gloo reads it when it makes a device
         rank = self.me.rank
         everyone = range(self.me.size)
@@ -175,13 +183,14 @@ class Contestant:
         self.me.meet()
 
     def _prepare(self, name: str, groups: Groups) -> Callable[[], None]:
-        """The edit to the next epoch with these groups, as a call whose arguments are ready."""
+        """Return a call that edits the mesh to these groups in the next epoch, with its arguments computed ahead."""
         members = {member for group in groups.values() for member in group}
         specs = {group: GroupSpec(tuple(map(worker_id, of))) for group, of in groups.items() if self.me.rank in of}
         addresses = {worker_id(member): self.addresses[name][member] for member in members}
         return partial(self.meshes[name].edit, next(self._numbers), addresses, specs)
 
     def _edited(self, name: str) -> None:
+        """Time an edit of the mesh that removes the lost rank, then add that rank again for the next lap."""
         links = self.meshes[name]
         shrink = self._prepare(name, self.survivors)
 
@@ -206,13 +215,13 @@ def worker_id(rank: int) -> str:
 
 
 def mesh(me: Rank, transport: Transport) -> Mesh:
-    """This rank's end of a communicator between forked ranks."""
+    """Create this rank's end of a communicator between forked ranks."""
     own_id = worker_id(me.rank)
     return Mesh(worker_id=own_id, host_id="bench", secret=bytes(32), transport=transport, timeout_s=TIMEOUT_S)
 
 
 def world(me: Rank, transport: Transport) -> Mesh:
-    """The same with a group of all ranks, `world`."""
+    """Create this rank's end of a communicator with one group of all ranks, named `world`."""
     links = mesh(me, transport)
     ids = tuple(map(worker_id, range(me.size)))
     links.edit(1, dict(zip(ids, me.exchange(links.address), strict=True)), {"world": GroupSpec(ids)})
@@ -220,7 +229,10 @@ def world(me: Rank, transport: Transport) -> Mesh:
 
 
 def measure(size: int, repetitions: int, timeout_s: float) -> dict[str, dict[str, list[float]]]:
-    """Contender -> metric -> one value per repetition, milliseconds; the slowest survivor's."""
+    """Time the repairs among `size` ranks, and return milliseconds by contender, metric and repetition.
+
+    Wall times are those of the slowest survivor; CPU time is the survivors' mean.
+    """
     port = free_port()
     measured = {}
     survivors = run_ranks(size, lambda me: Contestant(me, port).run(repetitions), timeout_s)[:-1]
@@ -239,7 +251,7 @@ def ratio(above: Sequence[float], below: Sequence[float]) -> Spread:
 
 
 def ratios_of(measured: Measured, size: int) -> dict[str, Spread]:
-    """Ratios to the edit, by what repairing the groups takes, and by what it takes until every group was used."""
+    """Return each contender's time relative to the edit's: to repair the groups, and until every group was used."""
     repaired = {name: measured[name]["recovered_ms"] for name in CONTENDERS}
     repaired[BEST_PARTIAL] = list(map(min, repaired[PARTIAL], repaired[PARTIAL_BARE]))
     ratios = {f"{n} / {EDIT}, {size} ranks": ratio(of, repaired[EDIT]) for n, of in repaired.items() if n != EDIT}

@@ -51,16 +51,17 @@ def spread(values: float | Iterable[float]) -> Spread:
 
 
 def summary(measured: Mapping[str, Mapping[str, float | Iterable[float]]]) -> dict[str, Metrics]:
+    """Return the spread of each contender's values for each metric."""
     return {name: {metric: spread(values) for metric, values in metrics.items()} for name, metrics in measured.items()}
 
 
 def gathered(runs: Sequence[Mapping[str, Mapping[str, float]]]) -> dict[str, dict[str, list[float]]]:
-    """One value per run, by contender and metric; all runs have the same ones."""
+    """Regroup runs into one value per run, by contender and metric. All runs must have the same keys."""
     return {name: {key: [run[name][key] for run in runs] for key in metrics} for name, metrics in runs[0].items()}
 
 
 def complete(measured: Measured) -> dict[str, dict[str, list[float]]]:
-    """The repetitions that all contenders have done; raises ValueError when there are none."""
+    """Return only the repetitions that all contenders have done. Raises ValueError when there are none."""
     least = min((len(values) for metrics in measured.values() for values in metrics.values()), default=0)
     if not least or not all(measured.values()):
         raise ValueError("no repetition was measured")
@@ -68,7 +69,7 @@ def complete(measured: Measured) -> dict[str, dict[str, list[float]]]:
 
 
 def paired_ratios(numerator: Sequence[float | None], denominator: Sequence[float | None]) -> list[float]:
-    """Ratios of values that were taken in the same repetition; a repetition that failed on either side is left out."""
+    """Return the ratios of values from the same repetition. A repetition that failed on either side is left out."""
     pairs = zip(numerator, denominator, strict=True)
     return [above / below for above, below in pairs if above is not None and below is not None and below > 0]
 
@@ -169,7 +170,7 @@ def as_table(result: Result) -> RenderableType:
 
 
 def _table(title: str, columns: Sequence[str], rows: Iterable[Sequence[str]], left: int = 1) -> Table:
-    """Columns after the first `left` ones have numbers."""
+    """Build a table whose first `left` columns are aligned left; the others, which have numbers, are aligned right."""
     table = Table(title=escape(title), title_justify="left")
     for number, column in enumerate(columns):
         table.add_column(column, justify="left" if number < left else "right")
@@ -188,7 +189,7 @@ def _figures(result: Result) -> Table:
 
 
 def _medians(bench: str, rows: Mapping[str, Metrics]) -> list[RenderableType]:
-    """A table for each run of contenders that have the same metrics, and the same word before a colon if any."""
+    """Return tables of medians, one for each run of contenders with the same metrics and prefix before a colon."""
 
     def kind(item: tuple[str, Metrics]) -> tuple[str, tuple[str, ...]]:
         return item[0].rpartition(": ")[0], tuple(item[1])

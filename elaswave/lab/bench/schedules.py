@@ -39,7 +39,10 @@ GATHER_SHARE = {False: 0.75, True: 0.25}
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Start:
-    """Workers are started once the step before is committed, or as soon as a fault of this step has ended a worker."""
+    """A scheduled start of workers, once the step before `step` is committed.
+
+    With `after_loss` they start instead as soon as a fault of this step has ended a worker, or this step is committed.
+    """
 
     step: int
     after_loss: bool = False
@@ -49,7 +52,10 @@ class Start:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Leave:
-    """The node of a worker, which has no other, leaves as on SIGTERM, once the step before has been committed."""
+    """A scheduled leave of a worker's node, as on SIGTERM, once the step before `step` is committed.
+
+    The node has no other worker.
+    """
 
     step: int
     rank: int
@@ -57,7 +63,10 @@ class Leave:
 
 @dataclass(slots=True, kw_only=True)
 class FaultSchedule:
-    """What happens in a run; the last `guests` workers have a node of their own each, and the first node `standbys`."""
+    """The faults, starts and leaves of one run.
+
+    The last `guests` workers have a node of their own each, and the first node has `standbys` standbys.
+    """
 
     workers: int
     guests: int
@@ -93,6 +102,8 @@ def random_faults(
 
 
 class _ScheduleWriter:
+    """Fills a schedule step by step, and tracks which ranks will be members so that the job can survive it."""
+
     def __init__(self, rng: random.Random, seed: int, plan: FaultSchedule, wanted: int, copies: int) -> None:
         workers = plan.workers
         self.rng = rng
@@ -114,7 +125,7 @@ class _ScheduleWriter:
 
     @property
     def losses_allowed(self) -> int:
-        """Members that may be lost in this step."""
+        """The number of members that may fail in this step."""
         return max(0, min(self.copies, self.num_with_state - 1) - (self.step <= self.leaving_until))
 
     @property
@@ -123,6 +134,7 @@ class _ScheduleWriter:
         return self.step > self.plan.steps - 2
 
     def write(self) -> None:
+        """Draw what happens in the current step, if anything: faults, a leave, a join, replacements or a hold."""
         recovering = self.recovering
         self.recovering = False
         before = len(self.members)
@@ -194,6 +206,7 @@ class _ScheduleWriter:
         self.recovering = True
 
     def _strike(self, recovering: bool) -> None:
+        """Schedule a kill or hang of one or two members, and perhaps their replacements and a fault of one of those."""
         point = self._phase() if recovering and self.rng.random() < 0.6 else self._part()
         pair = self.losses_allowed > 1 and self.num_faults + 1 < self.wanted and self.rng.random() < PAIR_SHARE
         # a member that is lost between two steps may meet those that the step before was to lose

@@ -40,7 +40,10 @@ def label(millions: float) -> str:
 
 
 def sized(config: Config, millions: float, workers: int, batches: int = 1) -> Config:
-    """The config with a GPT of about so many parameters, and so many short micro-batches for each worker."""
+    """Return the config with a GPT of about `millions` million parameters, and `batches` micro-batches per worker.
+
+    The micro-batches are short.
+    """
     values = config.model_dump(mode="json")
     squared, linear = 12 * LAYERS, 2 * config.model.vocabulary + TOKENS + 13 * LAYERS  # parameters by the width
     width = (math.sqrt(linear**2 + 4e6 * squared * millions) - linear) / (2 * squared)
@@ -50,13 +53,13 @@ def sized(config: Config, millions: float, workers: int, batches: int = 1) -> Co
 
 
 def parameters(config: Config) -> int:
-    """Of a built-in model; 0 for any other."""
+    """Return the number of parameters of a built-in model, or 0 for any other model."""
     shape = shape_of(config.model)
     return 0 if shape is None else sum(shape.unit_elements)
 
 
 def lack_of_memory(millions: float, workers: int) -> str:
-    """Why so many workers of this size can't run here now; empty if they can."""
+    """Return why so many workers of this size don't fit into this machine's available memory, or "" if they do."""
     needed = round(1e6 * millions * workers * WORKER_BYTES)
     fields = dict(line.split(":") for line in Path("/proc/meminfo").read_text().splitlines())
     available = int(fields["MemAvailable"].split()[0]) << 10
@@ -65,7 +68,7 @@ def lack_of_memory(millions: float, workers: int) -> str:
 
 @cache
 def copy_s(num_bytes: int) -> float:
-    """The least time in which so many bytes get over TCP's loopback, between buffers that are in memory already."""
+    """Measure the least seconds to send so many bytes over TCP loopback, between buffers already in memory."""
     source, target = bytearray(b"\1") * num_bytes, memoryview(bytearray(b"\2") * num_bytes)
     with (
         ThreadPoolExecutor(1) as thread,

@@ -64,7 +64,10 @@ def _measure(
 
 
 def _by_size(arguments: argparse.Namespace, base: Config) -> Result:
-    """The default beside no snapshots. These steps have few tokens, so differences count, and not ratios."""
+    """Compare the default snapshots with none, for each model size.
+
+    These steps have few tokens, so the result has differences, and not ratios.
+    """
     config = {name: getattr(arguments, name) for name in ("workers", "repetitions", "sizes")}
     about = "added_*: by the snapshots to a step; it doesn't depend on the tokens of a step, of which these have few"
     result = Result(bench="snapshot", config=config, notes=[about, SENT])
@@ -124,7 +127,10 @@ class Sender(LayersTrainer):
 
 
 def contenders(base: Config) -> dict[str, Config]:
-    """A config per job, without an end of its own: without snapshots, and with one or two in both modes."""
+    """Return a config for each job: without snapshots, and with one or two in both modes.
+
+    No config has an end of its own.
+    """
     settings: dict[str, dict[str, Any]] = {NONE: {"copies": 0}}
     for mode in SnapshotMode:
         settings |= {f"{mode}, 1 copy": {"copies": 1, "mode": mode}, f"{mode}, 2 copies": {"copies": 2, "mode": mode}}

@@ -102,7 +102,7 @@ def run(arguments: argparse.Namespace) -> Result:
 
 
 def _program(model: str, steps: int, folder: Path, *, sharded: bool) -> tuple[tuple[str, ...], dict[str, str]]:
-    """What workers run, and their variables; the learning rate does not depend on how long the run is."""
+    """Return the workers' command and environment variables. The learning rate doesn't depend on the run's length."""
     values = {
         "model": {"name": f"elaswave.lab.bench.paced:{model}", "layers": 2},
         "data": {"source": "elaswave.lab.bench.paced:Numbers"},
@@ -119,7 +119,7 @@ _ELASTICITY |= {"heartbeat_s": 0.1, "suspicion_s": LEASE_S}
 
 
 def _soak(job: "SoakJob", arguments: argparse.Namespace, rng: random.Random, counts: dict[str, int]) -> int:
-    """Hurt the job until the time is up, and count what is done; returns the pid of the worker that was spared."""
+    """Inject faults until the time is up, count them in `counts`, and return the pid of the worker that was spared."""
     seconds = 60 * arguments.minutes
     spared = job.members[max(job.members)]
     deadline = Deadline(seconds)
@@ -140,6 +140,7 @@ def _soak(job: "SoakJob", arguments: argparse.Namespace, rng: random.Random, cou
 
 
 def _compare(folder: Path, wounded: Mapping[int, str], *, sharded: bool) -> set[int]:
+    """Repeat the training on one worker without faults, and return the steps whose digests in `wounded` differ."""
     last = max(wounded)
     words, variables = _program("Awake", last, folder / "unharmed", sharded=sharded)
     alone = partial(MiniJob, config="", workers=1, script=("-m", *words), variables=variables)
@@ -150,7 +151,7 @@ def _compare(folder: Path, wounded: Mapping[int, str], *, sharded: bool) -> set[
 
 
 class SoakJob:
-    """Nodes of equally many workers each, which all come back whatever happens to them.
+    """A job on nodes of equally many workers, in which every failed worker or node is replaced.
 
     `words`: module and arguments that each worker runs, with these `variables`.
     `mismatches`: steps that two workers have told different digests of. `events`: all but those of the parts of steps.
@@ -214,10 +215,11 @@ class SoakJob:
         return self.left()
 
     def left(self) -> int:
+        """Return how many processes that have been members are still there."""
         return sum(processes.started_ticks(pid) > 0 for pid in self._seen)
 
     def until(self, done: Callable[[], bool], kind: str) -> None:
-        """Take in events and what processes take until something is so; raises BenchError if that takes too long."""
+        """Read events and sample the processes until `done` returns true. Raises BenchError if that takes too long."""
 
         def look() -> bool | None:
             events = self._follower.poll()
@@ -268,7 +270,7 @@ class SoakJob:
         self.until(whole, "all workers train")
 
     def strike(self, kind: str, ranks: Sequence[int], node: str, rng: random.Random) -> None:
-        """Do it to these workers, or to a whole node, and wait until the job is whole again."""
+        """Inject a fault into these ranks, or into `node` without any, and wait until all ranks train again."""
         since = SYSTEM.wall()
         members = self.members
         victims = {rank: members[rank] for rank in ranks}
@@ -293,6 +295,7 @@ class SoakJob:
         self._wait_until_whole(since)
 
     def _replace(self, kind: str, node: str, workers: set[int]) -> None:
+        """Signal a node's agent, wait until the others go on without it, and start a new node if it has ended."""
         self._started.signal(node, FAULT_KINDS[kind][2])
         self.until(lambda: not workers & {*self.members.values()}, f"{kind}: the others go on")
         if kind is PAUSE:  # it wakes up to a job that has gone on without it; one that led gives way, and stays
@@ -363,7 +366,7 @@ def _result(
 
 
 def by_cause(measured: Sequence[MeasuredRecovery]) -> dict[str, dict[str, list[float]]]:
-    """What recoveries have taken, the most frequent cause first."""
+    """Return the times of completed recoveries, grouped by cause, with the most frequent cause first."""
     causes: dict[str, list[dict[str, float]]] = {}
     for recovery in measured:
         if recovery.mttr_s is not None and recovery.superseded_by is None:

@@ -1,4 +1,4 @@
-"""A process that has imported this, or was forked from one, writes what its threads do to standard error on SIGUSR1."""
+"""Makes a process that imports this module, and its forks, print all thread stacks to standard error on SIGUSR1."""
 
 import faulthandler
 import signal

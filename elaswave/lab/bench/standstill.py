@@ -1,4 +1,4 @@
-"""Fails a bench in words when it tells of no progress, and none of its processes works."""
+"""Fails a bench with an error message when it reports no progress and none of its processes works."""
 
 import os
 import signal
@@ -25,7 +25,10 @@ class Usage(NamedTuple):
 
 
 def has_moved(before: Mapping[int, Usage], now: Mapping[int, Usage]) -> bool:
-    """Whether a process has begun, ended, computed, or moved data, as a download does. Both are by pid."""
+    """Return whether a process has begun, ended, computed, or moved data, as a download does.
+
+    Both arguments are by pid.
+    """
     if before.keys() != now.keys():
         return True
     cpu_s = [usage.cpu_s - before[pid].cpu_s for pid, usage in now.items()]
@@ -34,7 +37,7 @@ def has_moved(before: Mapping[int, Usage], now: Mapping[int, Usage]) -> bool:
 
 
 def _usages_from(pid: int) -> dict[int, Usage]:
-    """Of a process and its descendants, whichever thread has started them."""
+    """Return by pid the usage of a process and of its descendants, whichever thread has started them."""
     usages = {pid: Usage(cpu_seconds(pid), io_bytes(pid))}
     with suppress(OSError):  # it has just ended
         for children in Path(f"/proc/{pid}/task").glob("*/children"):
@@ -45,7 +48,9 @@ def _usages_from(pid: int) -> dict[int, Usage]:
 
 @contextmanager
 def failing_at_standstill(progress: Progress, look_s: float = LOOK_S) -> Iterator[None]:
-    """Raise BenchError in the main thread, wherever it waits. An alarm does that, as benches fork and want no thread.
+    """Raise BenchError in the main thread, wherever it waits, if the bench stands still within this context.
+
+    An alarm signal does that, as benches fork and must have no threads.
 
     It does nothing if the caller has an alarm of its own, or if the kernel lists no children.
     """

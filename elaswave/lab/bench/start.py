@@ -98,7 +98,7 @@ def _result(arguments: argparse.Namespace, measured: Mapping[str, Mapping[str, S
 
 
 def commands(workers: int) -> Mapping[str, tuple[str, Sequence[str]]]:
-    """By contender a module and its arguments, without the path where the script says that its step is done."""
+    """Return each contender's module and arguments, without the path of the file that marks the first step's end."""
     each = f"--nproc-per-node={workers}"
     return {
         DDP: (TORCHRUN, ["--standalone", each, "ddp.py"]),

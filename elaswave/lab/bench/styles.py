@@ -64,7 +64,7 @@ class Pictures:
         self.styled = torch.stack([draw(plain).flatten(1) for draw in RESTYLED.values()])  # (styles, images, pixels)
 
     def draw(self, count: int, noise: float, generator: torch.Generator) -> tuple[Tensor, Tensor, Tensor]:
-        """(count, pixels) noisy images, and of each its style and its digit, (count,)."""
+        """Draw noisy images, (count, pixels), and return them with the style and the digit of each, (count,)."""
         chosen = torch.randint(0, len(self.digits), (count,), generator=generator)
         style = torch.randint(0, len(STYLES), (count,), generator=generator)
         images = self.styled[style, chosen]
@@ -73,7 +73,7 @@ class Pictures:
 
 
 class SmallEncoders(nn.Module):
-    """Images and texts like "thick 7" or "plain digit" to directions of one space."""
+    """Encoders that map images, and texts like "thick 7" or "plain digit", to directions in one space."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -90,7 +90,7 @@ class SmallEncoders(nn.Module):
         return self.image(pixel_values)
 
     def get_text_features(self, input_ids: Tensor) -> Tensor:
-        """Of (texts, 2) numbers of a style and a digit; behind the last style and digit stands any."""
+        """Embed texts given as (texts, 2) indices of a style and a digit. The index after the last one means any."""
         styles, digits = input_ids.unbind(1)
         return self.text(torch.cat([self.digit(digits), self.style(styles)], 1))
 
@@ -136,6 +136,7 @@ DECAY_SHARE = 0.25
 
 
 def adapt(world: World, wording: Wording, objective: Objective, steps: int, generator: torch.Generator) -> nn.Module:
+    """Train a copy of the source generator towards the wording's style with this objective, and return it."""
     source = world.source
     fisher_latents = (source.latents(1, generator) for _ in range(FISHER_SAMPLES))
     restyling = Restyling(
@@ -162,6 +163,7 @@ def find_wording(
 
 
 def make_world(seed: int, scale: Scale) -> World:
+    """Train the encoders, the source generator and the two judges from scratch."""
     generator = torch.Generator().manual_seed(seed)
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
@@ -186,7 +188,10 @@ def save(world: World, wording: Wording, path: Path) -> None:
 
 
 def load(path: str) -> tuple[SmallEncoders, SmallGenerator, Wording]:
-    """What was kept, frozen; raises ConfigError when the file cannot be read."""
+    """Load the frozen encoders and generator, and the wording, from a file that `save` wrote.
+
+    Raises ConfigError when the file cannot be read.
+    """
     try:
         tensors = load_file(path)
         with torch.random.fork_rng(devices=[]):
@@ -201,6 +206,7 @@ def load(path: str) -> tuple[SmallEncoders, SmallGenerator, Wording]:
 
 
 def _learn_words(encoders: SmallEncoders, pictures: Pictures, steps: int, generator: torch.Generator) -> None:
+    """Train the image and text encoders with a contrastive loss, as CLIP is trained."""
     warmth = nn.Parameter(torch.tensor(2.3))
     optimizer = torch.optim.Adam([*encoders.parameters(), warmth], 2e-3)
     for _ in range(steps):
@@ -219,7 +225,7 @@ def _learn_words(encoders: SmallEncoders, pictures: Pictures, steps: int, genera
 def _learn_images(
     source: SmallGenerator, critic: nn.Module, real: Tensor, steps: int, generator: torch.Generator
 ) -> None:
-    """An adversarial pair, the critic with a penalty on its slope at real images."""
+    """Train the generator against the critic as a GAN, with a penalty on the critic's gradient at real images."""
     source_optimizer, critic_optimizer = (
         torch.optim.Adam(part.parameters(), 1e-3, betas=(0.0, 0.99)) for part in (source, critic)
     )
@@ -293,6 +299,7 @@ def run(
 
 @torch.no_grad()
 def look(world: World, generator: nn.Module, style: str) -> dict[str, float]:
+    """Rate a generator's images: the share in the wanted style, their diversity, and the entropy of their digits."""
     images = generator(world.source.latents(JUDGED, torch.Generator().manual_seed(9)))
     embedded = embed_images(world.encoders, images)
     digits = world.digit_judge(images).softmax(1).mean(0)
@@ -307,7 +314,10 @@ def look(world: World, generator: nn.Module, style: str) -> dict[str, float]:
 
 
 def part(seeds: Sequence[int], scale: Scale, keep: Path | None = None) -> Experiment:
-    """All objectives on some seeds, and what is promised of the full one; `keep` is for the first seed's world."""
+    """Run all objectives on the seeds, and return their figures and the targets of the full objective.
+
+    `keep` is a file for the first seed's world.
+    """
     runs = [run(seed, scale, keep=None if number else keep) for number, seed in enumerate(seeds)]
     looks = gathered([of for of, _ in runs])
     ratios = paired_ratios(looks[FULL]["diversity"], looks[DIRECTION]["diversity"])
@@ -338,7 +348,7 @@ LATENTS = 1 << 20
 
 
 class Thickener:
-    """The synthesis network, which begins where the kept one, the config's `base`, ended."""
+    """The synthesis network as a job's model, which starts from the weights in the config's `base` file."""
 
     def __init__(self, config: Model) -> None:
         encoders, self._source, wording = load(config.base)
@@ -347,13 +357,13 @@ class Thickener:
         self._restyling = Restyling(self._source, encoders, wording, objective)
 
     def layers(self) -> list[LayerSpec]:
-        """(samples, 64) latents -> (samples, pixels)."""
+        """Return the network's layers, which map (samples, 64) latents to (samples, pixels) images."""
         parts = list(self._source.synthesis)
         starts = range(0, len(parts), 2)
         return [LayerSpec(lambda n=n: _layer(parts[n], parts[n + 1]), name=f"layer.{n}") for n in starts]
 
     def loss_sum(self, images: Tensor, latents: Tensor) -> Tensor:
-        """Once for each number of the latents, which is what the job divides by."""
+        """Return the loss times the number of elements in `latents`, which the job divides by."""
         return self._restyling.loss_of(images, latents) * latents.numel()
 
 
@@ -365,11 +375,11 @@ class Latents:
         return LATENTS
 
     def sample(self, index: int) -> Tensor:
-        """(64,)"""
+        """Return the latent with this index, (64,)."""
         return self._source.latents(1, torch.Generator().manual_seed(index))[0]
 
     def inputs_and_targets(self, rows: Tensor) -> tuple[Tensor, Tensor]:
-        """The latents twice: to be drawn, and for the source's images of them."""
+        """Return the latents as both inputs and targets, as the loss needs the source's images of them."""
         return rows, rows
 
     def identity(self) -> str:
@@ -377,7 +387,10 @@ class Latents:
 
 
 def _layer(linear: nn.Module, activation: nn.Module) -> nn.Sequential:
-    """A copy that can be trained, a little beside the original: where both are equal no direction has a gradient."""
+    """Return a trainable copy of a layer with a little noise on its weights.
+
+    Where the copy equals the original, no direction has a gradient.
+    """
     if not isinstance(linear, nn.Linear):
         raise TypeError(f"{type(linear).__name__}: a synthesis network has linear layers, each with an activation")
     trainable = nn.Linear(linear.in_features, linear.out_features)

@@ -82,6 +82,7 @@ def run(arguments: argparse.Namespace) -> Result:
 
 
 def time_jobs(grids: Sequence[str], schedule: Schedule) -> Result:
+    """Time real jobs of every contender on these grids, and return their throughput in each phase."""
     from elaswave.lab.bench import contenders, paced
     from elaswave.lab.bench import throughput_jobs as jobs
     from elaswave.lab.bench.miniature import Starter
@@ -127,6 +128,7 @@ def time_jobs(grids: Sequence[str], schedule: Schedule) -> Result:
 
 
 def simulate(arguments: argparse.Namespace, schedule: Schedule) -> Result:
+    """Simulate every policy in every case, and check the simulator against real processes unless that is turned off."""
     result = Result(
         bench="throughput",
         config={
@@ -184,13 +186,16 @@ def simulate(arguments: argparse.Namespace, schedule: Schedule) -> Result:
 
 
 def lost_ranks(case: LossCase, draw: int) -> tuple[int, ...]:
-    """The ranks that fail, ascending; drawn without regard to stages and replicas."""
+    """Draw the ranks that fail, ascending, without regard to stages and replicas."""
     rng = np.random.default_rng([SEED, draw])
     return tuple(sorted(rng.choice(case.grid.ranks, case.lost, replace=False).tolist()))
 
 
 def pacing_targets(case: LossCase, rows: "Mapping[str, Emulated]") -> Iterator[Target]:
-    """On a wall clock a step takes as long as simulated; nothing is said where the machine did not keep the pace."""
+    """Yield the target that a step takes as long on a wall clock as simulated.
+
+    Policies for which the machine did not keep the pace are left out.
+    """
     accepted = [row.deviation for row in rows.values() if row.accepted]
     if accepted:
         count = f"{len(accepted)} of {len(rows)} policies accepted"
@@ -198,7 +203,7 @@ def pacing_targets(case: LossCase, rows: "Mapping[str, Emulated]") -> Iterator[T
 
 
 def emulation_targets(case: LossCase, rows: "Mapping[str, Emulated]") -> Iterator[Target]:
-    """The pipeline takes as long as the simulator says, and all policies find the same losses."""
+    """Yield the targets that the pipeline takes as long as simulated, and that all policies get the same losses."""
     worst = max(row.deviation for row in rows.values())
     yield at_most(f"emulated beside simulated, {case}, all policies, deviation", worst, DEVIATION_GOAL)
     distinct = len({tuple(sorted(row.losses.items())) for row in rows.values()})
@@ -206,7 +211,7 @@ def emulation_targets(case: LossCase, rows: "Mapping[str, Emulated]") -> Iterato
 
 
 def targets_of(case: LossCase, result: Result) -> Iterator[Target]:
-    """What is promised of one case: near the bound in every draw, and no rival ahead in any."""
+    """Yield the targets of one case: near the bound in every draw, and no rival ahead in any."""
     paper = case.grid == PAPER
     goal = PAPER_BOUND_GOAL if paper else BOUND_GOAL
     share = result.contenders[f"{OURS}, {case}"]["share_of_bound"]

@@ -1,4 +1,4 @@
-"""Plans on the real pipeline: real processes, layers and messages, but the time that is modelled.
+"""Runs plans on the real pipeline, with real processes, layers and messages, but with modelled time.
 
 Each message carries its sender's time. A worker's time is that of its last message or of its own last operation,
 whichever is later, and grows by what the operation costs in the planner's model. It passes at once, or at real pace:
@@ -108,7 +108,10 @@ def _stage(grid: Grid, config: Config) -> Stage:
 def _tries(
     me: Rank, real: Group, grid: Grid, profile: Profile, machine: Overheads, job: Job, unit_s: float
 ) -> dict[str, Any]:
-    """Losses that this member has found; and per try the time of a step of all members, and this one's overshoot."""
+    """Run a plan's steps on this member, and return its losses and the timing of each try.
+
+    A try has the time of a step of all members, and this member's overshoot.
+    """
     policy, config, plan = job
     stage = _stage(grid, config)
     own_buckets = [bucket for bucket in plan.buckets if me.rank in bucket.members]
@@ -159,6 +162,7 @@ class TimedGroup:
 
     @contextmanager
     def span(self, part: StepPart, *, micro_batch: int, layer: int, **rest: int) -> Iterator[None]:
+        """Make the operation in this context last as long as its layers cost, and count its planned and real time."""
         begin = self.clock()
         amount = self._total[self._stops[micro_batch, layer]] - self._total[layer]
         yield
@@ -170,7 +174,10 @@ class TimedGroup:
         return (time.monotonic() - self._zero_s) / self._unit_s if self._unit_s else self._now
 
     def until(self, instant: float) -> None:
-        """It is this late, unless it is later; at real pace sleep until shortly before, and stay awake for the rest."""
+        """Advance the clock to `instant`, unless it is later already.
+
+        At real pace, sleep until shortly before that instant, and busy-wait for the rest.
+        """
         self._now = max(self._now, instant)
         if self._unit_s and (left_s := (instant - self.clock()) * self._unit_s - AWAKE_S) > 0:
             time.sleep(left_s)
@@ -178,7 +185,7 @@ class TimedGroup:
             continue
 
     def gather(self, value: float, members: Iterable[int], me: int) -> float:
-        """The largest value of these members, who all ask each other."""
+        """Return the largest `value` among these members, who must all call this with each other."""
         others = sorted(set(members) - {me})
         sent = torch.tensor([value], dtype=torch.float64)
         room = torch.empty(len(others), 1, dtype=torch.float64)
@@ -196,7 +203,7 @@ class TimedGroup:
         return _Stamped(tensor, room, self._group.irecv(room, src, tag))
 
     def wait(self, handles: PendingMessage | Sequence[PendingMessage]) -> None:
-        """As `Group.wait`; a message that was received moves the time."""
+        """Wait for messages as `Group.wait` does, and advance the clock to each received message's arrival."""
         for handle in [handles] if isinstance(handles, PendingMessage) else handles:
             if isinstance(handle, _Stamped):
                 self._group.wait(handle.inner)
@@ -208,7 +215,10 @@ class TimedGroup:
 
 
 class _Stamped(PendingMessage):
-    """A message that is to be received; taken for done, so that nothing is moved into the time of waiting for it."""
+    """A pending receive of a message that carries its sender's time.
+
+    It counts as done, so that no work is moved into the time of waiting for it.
+    """
 
     __slots__ = ("inner", "room", "tensor")
 

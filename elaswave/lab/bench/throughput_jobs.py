@@ -66,7 +66,7 @@ PACED_CONTENDERS = {
 
 
 def capacities(workers: int) -> dict[str, float]:
-    """What the workers of each phase could do, in healthy workers."""
+    """Return for each phase what its workers could compute, counted in healthy workers."""
     return {HEALTHY: workers, STRAGGLER: workers - 0.5, FAILURE: workers - 1, SCALE_OUT: workers - 1 + JOINERS}
 
 
@@ -113,7 +113,10 @@ class MiniatureJob(LoggedJob):
 
 
 def measure(name: str, grid: Grid, schedule: Schedule, starter: Starter) -> Iterator[tuple[str, float]]:
-    """Each phase of one job, and its micro-batches per second; raises BenchError if it doesn't get through them."""
+    """Run one contender's job through its phases, and yield each phase with its micro-batches per second.
+
+    Raises BenchError if the job doesn't get through them.
+    """
     contender = PACED_CONTENDERS[name]
     config = config_of(grid, schedule, contender)
     if contender.is_torchft:
@@ -146,7 +149,7 @@ def measure(name: str, grid: Grid, schedule: Schedule, starter: Starter) -> Iter
 
 
 def settled_step_s(commits: Sequence[LoggedCommit], since: float, workers: int, phase: str) -> float | None:
-    """The median time of the first settled steps that so many workers have committed; None while there are too few."""
+    """Return the median time of the first settled steps that `workers` workers committed; None while too few."""
     by_step: dict[int, list[float]] = {}
     for commit in commits:
         if commit.t > since:
@@ -172,7 +175,10 @@ def _train(config: Config) -> None:
 
 
 def _at_pace(backward_weight: Callable[[int, int, int], None]) -> Any:
-    """The half of a backward pass that the pipeline may postpone; it doesn't run through the model's code."""
+    """Wrap the weight-gradient half of a backward pass, so that it takes its time on the simulated device.
+
+    The pipeline may postpone that half, which doesn't run through the model's code.
+    """
 
     def paced_half(micro_batch: int, start: int, stop: int) -> None:
         began_s = time.monotonic()

@@ -29,7 +29,9 @@ MANAGER_TIMEOUT_S = 30
 
 
 def program(word: str, config: "Config", folder: Path, **more: Any) -> tuple[tuple[str, ...], dict[str, str]]:
-    """Module and arguments of workers that run one of these programs, or train "layers" of a config; and variables.
+    """Return the module, arguments and environment variables of workers that run the program `word`.
+
+    That is one of this module's programs, or "layers" to train the config with `elaswave.train`.
 
     `more`: what a `Worker` is told besides.
     """
@@ -45,7 +47,7 @@ def program(word: str, config: "Config", folder: Path, **more: Any) -> tuple[tup
 
 
 class Worker:
-    """One of several, each with its share of every step; logs steps as jobs of ElasWave do.
+    """One worker of a compared job, with its share of every step. It logs steps as ElasWave's jobs do.
 
     `options`: the `config`, the `folder` of logs, `rank` and `world` if these are not torchrun's, `timeout_ms` of
     the process group, `every_steps` between checkpoints, a `pretrained` model in place of the config's, and what
@@ -70,13 +72,13 @@ class Worker:
         self._sink = JsonlSink(self.folder, node_id=f"slot-{self.rank}")
 
     def log(self, step: int, begun: float) -> None:
-        """`begun`: the wall seconds at which the step began."""
+        """Write the event that a step is committed. `begun` is the wall seconds at which the step began."""
         t = time.time()
         event = {"t": t, "kind": "step_committed", "rank": self.rank, "pid": os.getpid(), "step": step}
         self._sink.emit({**event, "step_s": t - begun})
 
     def steps(self, done: int, save: Callable[[int], object]) -> Iterator[int]:
-        """Those that are left after so many; logs each, and saves a checkpoint every K steps."""
+        """Yield the steps that remain after `done`, log each, and save a checkpoint every `every_steps` steps."""
         for step in range(done + 1, self.workload.config.training.steps + 1):
             begun = time.time()
             yield step
@@ -86,7 +88,7 @@ class Worker:
 
 
 def deepspeed(worker: Worker) -> None:
-    """An engine of DeepSpeed under torchrun: ZeRO stage 1 over gloo, and its own checkpoints every K steps."""
+    """Train with DeepSpeed under torchrun: ZeRO stage 1 over gloo, and its own checkpoints every `every_steps`."""
     from elaswave.lab.bench.trainers import deepspeed_engine, import_deepspeed
 
     import_deepspeed().init_distributed(dist_backend="gloo", timeout=worker.timeout, verbose=False)
@@ -103,6 +105,7 @@ def deepspeed(worker: Worker) -> None:
 
 
 def engine(worker: Worker) -> None:
+    """Train with a stock DeepSpeed engine inside an ElasWave job."""
     from elaswave.integrations.deepspeed import elastic
     from elaswave.lab.bench.trainers import import_deepspeed, settings
 
@@ -125,7 +128,7 @@ def engine(worker: Worker) -> None:
 
 
 def loop(worker: Worker, *, sharded: bool = False) -> None:
-    """A training loop of one's own; `sharded`: its model is cut by FSDP2."""
+    """Train with a custom loop in an ElasWave job. With `sharded`, FSDP2 shards the model."""
     import torch
     from torch.utils.data import DataLoader, TensorDataset
 
@@ -147,7 +150,7 @@ def loop(worker: Worker, *, sharded: bool = False) -> None:
 
 
 def trainer(worker: Worker) -> None:
-    """The Trainer of transformers fine-tunes all weights of a pretrained model."""
+    """Fine-tune all weights of a pretrained model with the Trainer of transformers, in an ElasWave job."""
     from transformers import AutoModelForCausalLM, TrainingArguments
 
     import elaswave as ew
@@ -164,7 +167,10 @@ def trainer(worker: Worker) -> None:
 
 
 def restart(worker: Worker) -> None:
-    """DistributedDataParallel under plain torchrun: a checkpoint every K steps, from which all go on after a death."""
+    """Train with DistributedDataParallel under plain torchrun.
+
+    A checkpoint is saved every `every_steps` steps, from which all workers resume after a failure.
+    """
     import torch
     import torch.distributed as dist
     from torch.nn.parallel import DistributedDataParallel
@@ -191,7 +197,10 @@ def restart(worker: Worker) -> None:
 
 
 def fsdp(worker: Worker) -> None:
-    """FSDP2 under plain torchrun: a distributed checkpoint every K steps, from which all go on after a death."""
+    """Train with FSDP2 under plain torchrun.
+
+    A distributed checkpoint is saved every `every_steps` steps, from which all workers resume after a failure.
+    """
     import torch.distributed as dist
     from torch.distributed import checkpoint
     from torch.distributed.checkpoint.state_dict import StateDictOptions, get_state_dict, set_state_dict
@@ -220,7 +229,7 @@ def fsdp(worker: Worker) -> None:
 
 
 def torchft(worker: Worker) -> None:
-    """One replica group of torchft, one worker large, as in `train_ddp.py` of https://github.com/meta-pytorch/torchft.
+    """Train as a torchft replica group of one worker, as `train_ddp.py` in https://github.com/meta-pytorch/torchft.
 
     Unlike there, gradients of several micro-batches are reduced once per step, as in the other contenders.
     """

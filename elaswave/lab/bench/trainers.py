@@ -47,7 +47,10 @@ from elaswave.state.numerics.threads import pin_threads
 
 @contextmanager
 def node_service(name: str, config: Config, workers: int) -> Iterator[Mapping[str, str]]:
-    """A job's node and a folder for its events; yields the workers' environment. Call it before there are threads."""
+    """Run a job's node with a folder for its events, and yield the workers' environment.
+
+    Call it before this process has threads.
+    """
     run_id = "bench-" + "".join(letter if letter.isalnum() else "-" for letter in name)
     # Its workers come only when all earlier contenders have started, for which the bench has its own deadline.
     timeouts = replace(Timeouts.from_settings(config.elasticity), wait_for_workers_s=timedelta(days=1).total_seconds())
@@ -59,7 +62,7 @@ def node_service(name: str, config: Config, workers: int) -> Iterator[Mapping[st
 
 
 class LayersTrainer:
-    """One worker; it stays in the job, since a node ends workers that have hung up."""
+    """One worker of a job that trains the config's layers. It stays in the job, as a node ends workers that hang up."""
 
     def __init__(self, config: Config) -> None:
         self.job = join(config)
@@ -119,7 +122,7 @@ class Words(nn.Module):
 
 
 def _resnet() -> tuple[nn.Module, TensorDataset, int]:
-    """The layout of ResNet-18 for images of 32 x 32, with half as many channels."""
+    """Return a ResNet-18 for images of 32 x 32 with half as many channels, random data, and the batch size."""
     parts = [nn.Conv2d(3, 32, 3, 1, 1, bias=False), nn.BatchNorm2d(32), nn.ReLU()]
     channels = 32
     for wanted, stride in ((32, 1), (64, 2), (128, 2), (256, 2)):
@@ -155,7 +158,7 @@ StepFigures = dict[
 
 
 class Steps:
-    """Takes steps of a generator that goes on for ever."""
+    """An adapter that lets `take_turns` take steps from an endless generator of training steps."""
 
     def __init__(self, taken: Iterator[StepFigures]) -> None:
         self._taken = taken
@@ -177,6 +180,7 @@ def _build_loop(name: str, *, fused: bool = True) -> tuple[Any, DataLoader, torc
 
 
 def plain_loop(name: str, config: Config, rank: int, world: int) -> Iterator[StepFigures]:
+    """Train the workload `name` with plain DDP or FSDP2 without end, and yield each step's loss."""
     pin_threads(config.training.threads)
     connect(rank, world)
     model, loader, optimizer = _build_loop(name)
@@ -195,6 +199,7 @@ def plain_loop(name: str, config: Config, rank: int, world: int) -> Iterator[Ste
 
 
 def elastic_loop(name: str, config: Config, workers: int) -> Iterator[StepFigures]:
+    """Train the workload `name` in an ElasWave job, and yield each step's loss and the MiB of snapshots or sums."""
     job = join(config)
     exact = config.training.numerics is Numerics.EXACT
     # on a CPU, fused kernels round by an element's place in memory, and so by the number of shards
@@ -230,7 +235,7 @@ def elastic_loop(name: str, config: Config, workers: int) -> Iterator[StepFigure
 
 
 def ddp(config: Config, rank: int, world: int, *, sharded: bool = False) -> Iterator[StepFigures]:
-    """`sharded` cuts the optimizer's state over the ranks."""
+    """Train with DDP without end, and yield each step's loss. `sharded` shards the optimizer's state over the ranks."""
     connect(rank, world)
     workload = Workload(config)
     model = DistributedDataParallel(workload.model, gradient_as_bucket_view=True)
@@ -269,7 +274,7 @@ def deepspeed_zero(config: Config, rank: int, world: int) -> Iterator[StepFigure
 
 
 def import_deepspeed() -> Any:
-    """The module, quiet, and told to compile nothing."""
+    """Import and return DeepSpeed, set to log only errors and to compile nothing."""
     warnings.filterwarnings("ignore", category=FutureWarning)  # of names that newer releases of torch have renamed
     import deepspeed
 
@@ -287,7 +292,7 @@ def deepspeed_engine(workload: Workload, accumulation: int, *, universal: bool =
 
 
 def settings(config: Config, accumulation: int) -> dict[str, Any]:
-    """DeepSpeed's config for the same training, with so many micro-batches of one rank and step."""
+    """Return DeepSpeed's config for the same training, with `accumulation` micro-batches per rank and step."""
     train = config.training
     return {
         "train_batch_size": train.train_batch_size,
@@ -318,6 +323,7 @@ class StageLayers(nn.Module):
 
 
 def pipelining(config: Config, rank: int, world: int) -> Iterator[StepFigures]:
+    """Train one stage of torch's 1F1B pipeline without end, and yield each step's loss; None before the last stage."""
     connect(rank, world)
     workload = Workload(config)
     is_first = rank == 0

@@ -30,7 +30,7 @@ class TurnTaker(Protocol):
     def steps(self, count: int) -> None: ...
 
     def figures(self) -> Mapping[str, float | None]:
-        """What else is to be told of this worker, by metric; None where another one tells it. Not timed."""
+        """Return this worker's further figures by metric; None for one that another worker reports. Not timed."""
         ...
 
 
@@ -62,7 +62,10 @@ def take_turns(
     measured: dict[str, dict[str, list[float]]] = {name: {} for name in names}
 
     def heard(values: list[Any]) -> None:
-        """Only the workers of one contender tell something: what they are about to do, or their laps."""
+        """Report progress, or store the laps that the workers have exchanged.
+
+        Only one contender's workers send a value: what they are about to do, or their laps.
+        """
         told = {rank: value for rank, value in enumerate(values) if value is not None}
         name = names[min(told) // workers]
         if STARTS in values:
@@ -98,6 +101,7 @@ def _so_far(result: Callable[[Measured], Result], measured: Measured) -> Result:
 
 
 def _compute(me: Rank, start: Callable[[], TurnTaker], turn: int, turns: int, steps: int, repetitions: int) -> None:
+    """Start this rank's trainer in its turn, then compute a timed block in its turn of each repetition."""
     for _ in range(turn):  # one job starts after the other
         me.meet()
     me.exchange(STARTS)
@@ -122,6 +126,6 @@ def _block(trainer: TurnTaker, steps: int) -> Lap:
 
 
 def merged(block: Sequence[Lap]) -> dict[str, float]:
-    """What the workers of a contender tell of the same steps, as one."""
+    """Merge the laps of a contender's workers into one: the maximum of `step_ms`, and the mean of other metrics."""
     by_metric = {metric: [value for lap in block if (value := lap[metric]) is not None] for metric in block[0]}
     return {metric: (max if metric == "step_ms" else fmean)(values) for metric, values in by_metric.items()}

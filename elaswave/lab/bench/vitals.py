@@ -30,7 +30,7 @@ def sample_process(t: float, pid: int, role: str, recoveries: int) -> Sample | N
 
 
 def growth(samples: Sequence[Sample], settled: int = 0) -> dict[str, float] | None:
-    """Figures of one process at the beginning and at the end of its life; None when too little is known of it.
+    """Compare a process's memory, files and threads early and late in its life; None if there are too few samples.
 
     The first `settled` recoveries are left out: buffers are made when they are needed for the first time.
     """

@@ -85,7 +85,7 @@ class Meter:
 
 
 def train(starter: Starter, folder: Path, kind: str, workers: int, batches: int, layers: int) -> list[list[Row]]:
-    """The rows of each worker's meter. If there are several workers, one is killed and replaced."""
+    """Run a job, and return the rows of each worker's meter. With several workers, one is killed and replaced."""
     faults = scenario_toml([Kill(ranks=(1,), step=KILLED_IN, phase="forward")]) if workers > 1 else ""
     pipeline = [
         *(f"--model.layers={STAGES}", "--model.width=32", "--model.sequence_length=8"),
@@ -110,7 +110,10 @@ def results_of(workers: Sequence[Sequence[Row]]) -> set[tuple[int, str, float]]:
 
 
 def measure(starter: Starter, folder: Path, kind: str, num_workers: int, layers: int = LAYERS) -> dict[str, float]:
-    """Sent and received in a step, with one batch for each worker; raises BenchError if one process has other bits."""
+    """Measure the messages and bytes of a worker's step, and its connections, with one batch for each worker.
+
+    Raises BenchError if the job's results differ bitwise from those of one process.
+    """
     workers = train(starter, folder / "all", kind, num_workers, num_workers, layers)
     if results_of(workers) != results_of(train(starter, folder / "alone", kind, 1, num_workers, layers)):
         raise BenchError(f"{kind}: {num_workers} workers don't have the losses and weights of one process")
@@ -135,7 +138,7 @@ def duration_s(num_workers: int) -> float:
 
 
 def targets(measured: Mapping[str, Mapping[str, Sequence[float]]], sizes: Sequence[int]) -> list[Target]:
-    """The costs in the largest job, beside those in the smallest."""
+    """Return the targets that bound the costs in the largest job relative to those in the smallest."""
     ratios = list[Target]()
     for kind, cost in product(KINDS, COSTS) if len(sizes) > 1 else ():
         small, large = (measured.get(contender_name(kind, size)) for size in (min(sizes), max(sizes)))

@@ -59,7 +59,7 @@ class Workload:
         self.model = self.new_model()
 
     def new_model(self) -> WholeModel:
-        """From now on the one that is trained, with the initial weights again."""
+        """Build the model again with the initial weights, make it the one that is trained, and return it."""
         seed = self.config.training.seed
         self.model = WholeModel(Layers(build_model(self.config.model, seed), seed=seed)).to(self._device)
         set_streams(self.model, self._streams)
@@ -82,11 +82,11 @@ class Workload:
         return torch.optim.AdamW(model.parameters(), **self.adamw, fused=fused)
 
     def share(self, index: int, of: int) -> list[int]:
-        """Micro-batches of replica `index` when `of` replicas share a step."""
+        """Return the micro-batches of replica `index` when `of` replicas share a step."""
         return list(range(index, self.config.micro_batches, of))
 
     def loss(self, wrapped: Callable[[torch.Tensor], torch.Tensor], step: int, micro_batch: int) -> torch.Tensor:
-        """Mean loss per token of one micro-batch, computed through `wrapped`."""
+        """Return the mean loss per token of one micro-batch, computed through `wrapped`."""
         self.draw_for(step, micro_batch)
         inputs, targets = self.batch(step, micro_batch)
         return self.model.loss_sum(wrapped(inputs), targets) / targets.numel()
@@ -113,9 +113,9 @@ class Workload:
         return total
 
     def batch(self, step: int, micro_batch: int) -> tuple[torch.Tensor, torch.Tensor]:
-        """Inputs and targets, (micro_batch_size, sequence) int64 where these are tokens."""
+        """Return a micro-batch's inputs and targets on the device; tokens are (micro_batch_size, sequence) int64."""
         return copy_to_device(self._source.batch(self._source.ids(step, micro_batch)), self._device)
 
     def draw_for(self, step: int, micro_batch: int) -> None:
-        """Dropout of what is computed next belongs to the samples of this micro-batch."""
+        """Key the dropout of the next computation to the samples of this micro-batch."""
         self._streams.select(step, self._source.ids(step, micro_batch))

@@ -45,9 +45,11 @@ RIVAL = (
 
 @dataclass(slots=True)
 class Findings:
-    """Attributes:
-    steps_until_found: by kind of fault; None for one whose worker was not named and left out.
-    costs: by model, the time of the checks as a share of all steps, with the default of `elasticity.recheck`.
+    """The measurements of the checks for faulty processors.
+
+    Attributes:
+        steps_until_found: by kind of fault; None for one whose worker was not named and left out.
+        costs: by model, the time of the checks as a share of all steps, with the default of `elasticity.recheck`.
     """
 
     steps_until_found: dict[str, list[int | None]] = field(default_factory=dict)
@@ -79,7 +81,10 @@ class Findings:
 
 
 def inject_faults(starter: Starter, folder: Path, number: int, seed: int, findings: Findings) -> None:
-    """Each kind in turn, on each worker in turn, with the default of `elasticity.recheck`."""
+    """Run `number` jobs with a faulty processor, and record how many steps it takes to find each.
+
+    The kinds of faults and the workers take turns, and `elasticity.recheck` has its default.
+    """
     for run in range(number):
         kind, keys = [*FAULTS.items()][run % len(FAULTS)]
         rank = run % WORKERS
@@ -128,7 +133,10 @@ def _words(sizes: tuple[int, int], steps: int, setting: str) -> list[str]:
 
 
 def _cost_of_checks(history: History) -> float:
-    """What checked steps take beyond unchecked neighbours, from commit to commit, times their share by default."""
+    """Return the share of time that the checks would add at the default of `elasticity.recheck`.
+
+    It is what checked steps take beyond unchecked neighbours, from commit to commit, times their share by default.
+    """
     commits = [commit for commit in history.commits if commit.rank == 0]
     steps = [
         (bool(commit.rechecked), commit.t - before.t)

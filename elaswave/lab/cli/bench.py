@@ -46,7 +46,7 @@ ends it, and the figures that are complete by then are printed."""
 
 
 class Stopped(KeyboardInterrupt):
-    """A signal has asked the bench to end; its argument is the number."""
+    """Raised when a signal asks the bench to end. Its argument is the signal's number."""
 
 
 def run(argv: Sequence[str]) -> int:
@@ -90,7 +90,7 @@ def run(argv: Sequence[str]) -> int:
 
 
 def _so_far(make: "Callable[[], Result] | None", name: str) -> "Result | None":
-    """What was measured until a signal of this name; None when that is too little for the bench's figures."""
+    """Return what was measured until the signal `name` stopped the bench, or None if that is too little to show."""
     from elaswave.lab.bench.result import STOPPED
 
     try:

@@ -39,6 +39,7 @@ elaswave/lab/simulator/goodput.py. The same seed is the same run."""
 
 
 def run(argv: Sequence[str]) -> int:
+    """Simulate the job under every policy, print the table of results, and write the report if one is asked for."""
     arguments, overrides = _parser().parse_with_settings(argv)
     config = load(arguments.config, overrides)
     profile = footprint_of(config).profile
@@ -117,7 +118,10 @@ def _write(folder: Path, report: Mapping[str, Any]) -> None:
 
 
 def _cluster(arguments: argparse.Namespace) -> Cluster:
-    """The cluster in workers instead of devices: a worker fails as often as all its devices together."""
+    """Build the cluster from the arguments, counted in workers instead of devices.
+
+    A worker fails as often as all its devices together.
+    """
     each = arguments.devices_per_worker
     if each < 1 or arguments.per_node % each:
         raise ConfigError("--devices-per-worker", each, f"must divide --per-node = {arguments.per_node}")

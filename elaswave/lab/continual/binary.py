@@ -16,18 +16,22 @@ from elaswave.lab.continual.ewc import ByParameter, Options, State
 
 
 def moments(field: Tensor, beta: float) -> tuple[Tensor, Tensor]:
+    """Return the mean and the variance of binary weights with these fields, at the inverse temperature `beta`."""
     mean = torch.tanh(beta * field)
     return mean, 1 - mean.square()
 
 
 def divergence(field: Tensor, prior: Tensor, beta: float) -> Tensor:
-    """() KL divergence of the weights' distribution from the prior's; fields of 0: both signs equally likely."""
+    """Return the KL divergence of the weights' distribution from the prior's, as a scalar.
+
+    A field of 0 makes both signs equally likely.
+    """
     mean = torch.tanh(beta * field)
     return (beta * (field - prior) * mean - log_cosh(beta * field) + log_cosh(beta * prior)).sum()
 
 
 def divergence_slope(field: Tensor, prior: Tensor, beta: float) -> Tensor:
-    """The gradient of `divergence` by the field: beta^2 (theta - theta') (1 - tanh^2), elementwise."""
+    """Return the gradient of `divergence` by the field: beta^2 (theta - theta') (1 - tanh^2), elementwise."""
     return beta**2 * (field - prior) * moments(field, beta)[1]
 
 
@@ -36,7 +40,9 @@ def log_cosh(x: Tensor) -> Tensor:
 
 
 def preactivation(x: Tensor, field: Tensor, beta: float, noise: Tensor) -> Tensor:
-    """Sums over many binary weights are Gaussian: one draw of each, in a layer scaled by the root of its inputs.
+    """Sample a binary layer's outputs, divided by the root of its number of inputs.
+
+    Sums over many binary weights are Gaussian, so each output takes one draw.
 
     `x` is (..., in), and `noise` standard normal, (..., out). `field` is (in, out), or has one such for each net.
     """
@@ -47,12 +53,15 @@ def preactivation(x: Tensor, field: Tensor, beta: float, noise: Tensor) -> Tenso
 
 
 def beta_at(step: int, anneal_steps: int, top: float = 10.0) -> float:
-    """Inverse temperature of a step, counted from 1, that rises over so many steps and then stays; 1 without them."""
+    """Return the inverse temperature of a step, counted from 1.
+
+    It rises over `anneal_steps` steps and then stays; without such steps it is 1.
+    """
     return top * math.tanh(0.1 + 2 * min(step, anneal_steps) / anneal_steps) if anneal_steps else 1.0
 
 
 def perceptron_loss(field: Tensor, x: Tensor, y: Tensor, beta: float = 1.0) -> Tensor:
-    """(runs,) minus the log-likelihood of a perceptron with binary weights, summed over its patterns.
+    """Return the negative log-likelihood of a perceptron with binary weights, summed over its patterns, (runs,).
 
     `field` is (runs, inputs), `x` (runs, patterns, inputs) and `y` (runs, patterns), both of +1 and -1.
     """
@@ -63,7 +72,10 @@ def perceptron_loss(field: Tensor, x: Tensor, y: Tensor, beta: float = 1.0) -> T
 
 
 def generalisation_error(field: Tensor, teacher: Tensor) -> Tensor:
-    """(runs,) share of random patterns on which the signs of the fields and the teacher, (runs, inputs), disagree."""
+    """Return the share of random patterns on which the signs of the fields and the teacher disagree, (runs,).
+
+    Both arguments are (runs, inputs).
+    """
     overlap = (field.sign() * teacher).mean(1).clamp(-1, 1)
     return torch.arccos(overlap) / math.pi
 

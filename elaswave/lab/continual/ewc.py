@@ -22,7 +22,10 @@ Spring = tuple[Tensor, Tensor]  # importance and anchor
 
 
 def joined(spring: Spring | None, added: Tensor, weight: Tensor, *, online: bool) -> Spring:
-    """One spring in place of an earlier one, and of another that holds the weight where it is now."""
+    """Merge an earlier spring with a new one of importance `added`, anchored at the current weight.
+
+    A spring is an (importance, anchor) pair. With `online`, the merged spring is anchored at the current weight.
+    """
     held, anchor = spring or (torch.zeros_like(added), weight)
     importance = held + added
     if online:
@@ -79,14 +82,17 @@ class ElasticWeights(Penalty):
         self.anchors = self._placed(state["anchors"])
 
     def add(self, name: str, parameter: nn.Parameter, added: Tensor) -> None:
-        """Weights rest during a measurement, so the springs of its steps join to that of the whole task."""
+        """Add to the importances of a parameter's local shard, and update its anchor.
+
+        Weights don't change during a measurement, so the springs of its steps merge into that of the whole task.
+        """
         earlier = (local(self.importances[name]), local(self.anchors[name])) if name in self.anchors else None
         importance, anchor = joined(earlier, added, local(parameter).to(added.dtype), online=self._online)
         self.importances[name] = placed_like(importance, parameter)
         self.anchors[name] = placed_like(anchor, parameter)
 
     def _stretches(self) -> Iterator[tuple[nn.Parameter, Tensor, Tensor]]:
-        """Each parameter that is held; and of this worker's elements, the importance and distance from the anchor."""
+        """Yield each held parameter, with the importance of its local shard and that shard's offset from the anchor."""
         for name, parameter in self.parameters().items() if self.anchors else ():
             yield parameter, local(self.importances[name]), local(parameter) - local(self.anchors[name])
 
@@ -110,7 +116,7 @@ class ElasticWeights(Penalty):
 
     @torch.no_grad()
     def penalty(self) -> float:
-        """The penalty's value, for a log. With a sharded model all workers call this together."""
+        """Return the penalty's value, for a log. With a sharded model all workers call this together."""
         total = 0.0
         for parameter, importance, stretch in self._stretches():
             summed: Any = placed_like(importance * stretch.square(), parameter).sum()
@@ -119,10 +125,13 @@ class ElasticWeights(Penalty):
 
 
 class EWC:
-    """Springs for plain tensors by name, with importances from anywhere; for experiments that need no job."""
+    """Elastic weight consolidation for plain named tensors and given importances, for experiments without a job."""
 
     def __init__(self, strength: float, *, online: bool = False) -> None:
-        """`online`: hold weights where the last task left them; otherwise every task pulls to where it has been."""
+        """Start without any springs.
+
+        `online`: hold weights where the last task left them; otherwise every task pulls to where it has been.
+        """
         self.strength = strength
         self._online = online
         self.springs: dict[str, Spring] = {}
@@ -134,7 +143,10 @@ class EWC:
             self.springs[name] = joined(self.springs.get(name), added, weights[name].detach(), online=self._online)
 
     def penalty(self, weights: Mapping[str, Tensor]) -> Tensor:
-        """() strength / 2 * sum, without what springs of several tasks hold against each other, which moves nothing."""
+        """Return the penalty strength / 2 * sum of importance * (w - anchor)^2, as a scalar.
+
+        It omits the constant from springs of several tasks that pull against each other, which moves no weight.
+        """
         parts = [(stiff * (weights[name] - anchor).square()).sum() for name, (stiff, anchor) in self.springs.items()]
         return torch.stack(parts).sum() * (self.strength / 2) if parts else torch.zeros(())
 
@@ -151,7 +163,7 @@ class EWC:
 
 
 def mean_squares(weights: Mapping[str, Tensor], losses: Iterable[Tensor]) -> dict[str, Tensor]:
-    """How much each weight matters to what a model has learned: its mean squared gradient over losses, by name.
+    """Return each weight's mean squared gradient over the losses, by name: how much it matters to the model.
 
     With the losses of single samples that is the Fisher information's diagonal, https://arxiv.org/abs/1612.00796; with
     those of batches, as some libraries have it, gradients cancel before they are squared.
@@ -202,7 +214,7 @@ class ByParameter(torch.optim.Optimizer):
                 group.setdefault(name, value)
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Load a state as it is, although torch would round it to the parameter's type."""
+        """Load a state in float32 or better, where torch would round it to the parameter's dtype."""
         super().load_state_dict(state_dict)
         numbers = [number for group in state_dict["param_groups"] for number in group["params"]]
         parameters = [parameter for group in self.param_groups for parameter in group["params"]]
@@ -232,7 +244,7 @@ class ByParameter(torch.optim.Optimizer):
 
 
 def _wide(parameter: Tensor) -> Tensor:
-    """A parameter in float32 or better: itself, where it is so already."""
+    """Return a parameter in float32 or better; the parameter itself if it has such a dtype already."""
     return parameter.to(torch.promote_types(parameter.dtype, torch.float32))
 
 
@@ -283,7 +295,10 @@ class ElasticSGD(ByParameter):
 
     @property
     def measures(self) -> Callable[[int], bool] | None:
-        """Step, from 1 -> whether its gradients must be the means of squared gradients per sample; None: never."""
+        """A function that tells whether a step, counted from 1, only measures importances; None if no step does.
+
+        The gradients of such a step must be the means of squared gradients per sample.
+        """
         of = self.defaults
         if not of["per_sample"]:
             return None
@@ -315,7 +330,7 @@ class ElasticSGD(ByParameter):
 
 
 def estimated_steps(step: int, task_ends: Sequence[int], fisher_steps: int) -> int:
-    """How many squared gradients are in the sum after this step, counted from 1; 0 if it isn't summed now."""
+    """Return how many squared gradients are in a task's sum after this step, counted from 1; 0 if it adds none."""
     start = max((end for end in task_ends if end < step), default=0)
     end = min((end for end in task_ends if end >= step), default=None)
     if end is None:

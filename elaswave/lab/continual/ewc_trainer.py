@@ -85,7 +85,7 @@ class _Calls(TrainerCallback):
 
 
 class _KeepingImportances(Trainer):
-    """Carries importances through a training, and from one to the next."""
+    """A Trainer that carries importances through a training, and from one training to the next."""
 
     model: Any
     optimizer: Any
@@ -102,7 +102,10 @@ class _KeepingImportances(Trainer):
         raise NotImplementedError
 
     def create_optimizer(self, *args: Any, **more: Any) -> Any:
-        """See transformers. The model is sharded by now."""
+        """Create the optimizer as transformers does, and make the importances part of its state.
+
+        The model is sharded by this point.
+        """
         if not any(module is self.ewc.model for module in self.model.modules()):
             why = "holds the weights of another model than the Trainer's; make it for that one, without model_init"
             raise ConfigError("ewc", type(self.ewc).__name__, why)
@@ -112,7 +115,10 @@ class _KeepingImportances(Trainer):
         return optimizer
 
     def _gather_if_unsharded_next(self) -> None:
-        """With ZeRO-1 and 2, a job of the Trainer's own ends with the training, and its shards with it."""
+        """Gather the unsharded importances at the end of a training, if their shards won't outlive it.
+
+        With ZeRO-1 and 2, a job of the Trainer's own ends with the training, and its shards with it.
+        """
         if self._given_job is None and not any(map(is_sharded, self.model.parameters())):
             state: dict[str, dict[str, Any]] = self.ewc.state_dict()
             self._whole_state = {
@@ -121,7 +127,7 @@ class _KeepingImportances(Trainer):
             }
 
     def train(self, *args: Any, **more: Any) -> Any:
-        """See transformers."""
+        """Train as transformers does, then load the unsharded importances if they were gathered at the end."""
         output = super().train(*args, **more)
         if self._whole_state is not None:
             self.ewc.load_state_dict(self._whole_state)
@@ -152,7 +158,10 @@ class EWCTrainer(_KeepingImportances):
 
     @contextmanager
     def _following_sharding(self) -> Iterator[None]:
-        """A measurement may shard the model, after the script has made its optimizer."""
+        """Switch the optimizer to the sharded parameters if the model is sharded within this context.
+
+        A measurement may shard the model after the script has made its optimizer.
+        """
         optimizer: Any = self.optimizer
         wholes = {} if optimizer is None else dict(self.model.named_parameters())
         yield
@@ -164,7 +173,7 @@ class EWCTrainer(_KeepingImportances):
 
 
 class _Measurement(_KeepingImportances):
-    """A batch is a list of single samples, each with a backward pass of its own."""
+    """A Trainer that measures importances. A batch is a list of single samples, each with its own backward pass."""
 
     def __init__(self, trainer: EWCTrainer, samples: Any) -> None:
         arguments = copy.copy(trainer.args)
@@ -186,7 +195,11 @@ class _Measurement(_KeepingImportances):
         return super().create_optimizer(*args, **more)
 
     def training_step(self, model: Any, inputs: Any, num_items_in_batch: Any = None) -> Tensor:
-        """All workers of a sharded model call it equally often: a short batch repeats a sample, times zero."""
+        """Accumulate the squared gradient of each sample of a batch, and return the batch's part of the mean loss.
+
+        All workers of a sharded model must run equally many passes, so a short batch repeats samples with a loss of
+        zero.
+        """
         model.eval()
         samples = inputs["samples"]
         total = torch.zeros((), device=self.args.device)
@@ -201,16 +214,19 @@ class _Measurement(_KeepingImportances):
         return total / len(samples) / self.current_gradient_accumulation_steps
 
     def _clip_grad_norm(self, model: Any) -> None:
-        """Squares are never clipped."""
+        """Do nothing, as squared gradients are never clipped."""
 
     def _get_grad_norm(self, model: Any, grad_norm: Any = None) -> None:
-        """Nor is their norm of use."""
+        """Do nothing, as the norm of squared gradients is of no use."""
 
     def log(self, logs: dict[str, Any], *args: Any, **more: Any) -> None:
-        """Its summary would look like that of the script's training."""
+        """Log nothing, as a measurement's summary would look like that of the script's training."""
 
     def _before_optimizer(self) -> None:
-        """The Trainer has taken the mean over the step's batches, times the number of batches of one process."""
+        """Add the step's squared gradients to the importances, rescaled to a mean over all samples.
+
+        The Trainer has taken the mean over the step's batches, times the number of batches of one process.
+        """
         step = loop_of(self.job).present_step
         assert step is not None
         self.ewc.absorb(self.job, len(step.batches) / self.current_gradient_accumulation_steps / self._num_samples)

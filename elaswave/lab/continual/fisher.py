@@ -46,7 +46,10 @@ class Fisher:
         self._owners = {name: model.get_submodule(name.rpartition(".")[0]) for name in chosen}
 
     def parameters(self) -> dict[str, nn.Parameter]:
-        """By name, the measured parameters as an optimizer has them; not within a forward or backward pass."""
+        """Return the measured parameters by name, as an optimizer has them.
+
+        Don't call it within a forward or backward pass.
+        """
         return {name: optimized(parameter) for name, parameter in self._of_model().items()}
 
     def _of_model(self) -> dict[str, nn.Parameter]:
@@ -55,14 +58,15 @@ class Fisher:
     # -- state -------------------------------------------------------------------------------------------------
 
     def state_dict(self) -> dict[str, dict[str, Tensor]]:
-        """No tensor of it is ever changed in place."""
+        """Return the importances without copying them. None of these tensors is ever changed in place."""
         return {"importances": dict(self.importances)}
 
     def load_state_dict(self, state: Mapping[str, Mapping[str, Tensor]]) -> None:
-        """Of whole tensors, a worker keeps its shards."""
+        """Load the importances. A worker keeps only its local shards of unsharded tensors."""
         self.importances = self._placed(state["importances"])
 
     def _placed(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """Return loaded tensors placed like their parameters. Raises ConfigError if names or shapes don't match."""
         parameters = self.parameters()
         if tensors and (differing := sorted(tensors.keys() ^ parameters.keys())):
             why = "is measured either here or in the state that is loaded; use the same model and names"
@@ -109,7 +113,10 @@ class Fisher:
                 self.absorb(job, len(step.batches) / num_samples)
 
     def _keep_in(self, job: Job) -> None:
-        """A job sums the gradients only of parameters that its optimizers have."""
+        """Have the job keep the importances, and sum the gradients of all measured parameters.
+
+        A job sums only the gradients of its optimizers' parameters, so the others get an optimizer that never steps.
+        """
         loop_of(job).close_left_step()  # the state of the step before a `break` must not have what is kept only now
         kept = loop_of(job).kept
         names = kept.names_by_id()
@@ -126,7 +133,7 @@ class Fisher:
 
     @contextmanager
     def measuring(self) -> Iterator[None]:
-        """In this context the model is in `eval()`, and all measured parameters get gradients."""
+        """Put the model in `eval()` and let all measured parameters get gradients, within this context."""
         modes = {module: module.training for module in self.model.modules()}
         frozen = [name for name, parameter in self._of_model().items() if not parameter.requires_grad]
         self.model.eval()
@@ -145,7 +152,10 @@ class Fisher:
 
     @torch.no_grad()
     def absorb(self, job: Job, factor: float) -> None:
-        """After the batches of a step: add its squares, times a factor, and leave no gradient to any optimizer."""
+        """Add a step's squared gradients, times `factor`, to the importances, and discard all gradients.
+
+        Call it after the step's batches. No optimizer gets a gradient.
+        """
         loop = loop_of(job)
         if (step := loop.present_step) is not None and not step.has_finite_gradients:
             why = "has a sample whose squared gradient is infinite or NaN, as that of a text without labels; drop it"
@@ -160,7 +170,7 @@ class Fisher:
         loop.kept.discard_gradients()
 
     def add(self, name: str, parameter: nn.Parameter, added: Tensor) -> None:
-        """Add to the importances of this worker's elements of a parameter."""
+        """Add to the importances of a parameter's local shard, or of all of an unsharded parameter."""
         total = local(self.importances[name]) + added if name in self.importances else added
         self.importances[name] = placed_like(total, parameter)
 
@@ -174,7 +184,7 @@ class Penalty(Fisher, ABC):
 
 
 def count_samples(samples: Any) -> int:
-    """Raises ConfigError unless these are a data set, with at least one sample."""
+    """Return the number of samples. Raises ConfigError unless they are a data set with at least one sample."""
     if isinstance(samples, DataLoader | IterableDataset) or not isinstance(samples, Sized) or not len(samples):
         why = "must be a list or data set with a length, and not empty; a DataLoader has its own in `.dataset`"
         raise ConfigError("samples", type(samples).__name__, why)
@@ -182,12 +192,12 @@ def count_samples(samples: Any) -> int:
 
 
 def resting_optimizer(parameters: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
-    """One without a state, for which the job sums the gradients of these parameters. It never gets any."""
+    """Return a stateless optimizer that only makes the job sum these parameters' gradients. It never gets any."""
     return torch.optim.SGD([*parameters], lr=0.0)
 
 
 def backward_squared(job: Job, loss: Tensor) -> None:
-    """A backward pass that adds the squares of its gradients to `.grad`, before any worker's are summed."""
+    """Run a backward pass that adds the squares of its gradients to `.grad`, before any sum over workers."""
     if loss.numel() != 1:
         raise ConfigError("loss", f"of shape {tuple(loss.shape)}", "must be one number for the sample")
     squared = set[int]()
@@ -200,6 +210,10 @@ def backward_squared(job: Job, loss: Tensor) -> None:
 
 
 def _square(squared: set[int], number: int, gradient: Tensor) -> Tensor:
+    """Return the square of parameter `number`'s gradient, and note that parameter in `squared`.
+
+    Raises ConfigError for a float16 gradient, and for the parameter's second gradient in one backward pass.
+    """
     shape = f"a parameter of shape {tuple(gradient.shape)}"
     if number in squared:
         why = "gets its gradient in parts, whose squares don't add up: use checkpoints with use_reentrant=False"

@@ -65,7 +65,10 @@ class EpisodicMemory:
 
     @torch.no_grad()
     def gradients(self, parameters: Sequence[Tensor]) -> list[Tensor]:
-        """For each parameter (tasks, its elements): the gradients of each task's mean loss, all in one pass."""
+        """Return the gradients of each earlier task's mean loss, as one (tasks, elements) tensor per parameter.
+
+        All are computed in one pass.
+        """
         weights = [weight.view(weight.shape[-2:]) for weight in parameters[::2]]
         biases = [bias.view(-1) for bias in parameters[1::2]]
         classes = torch.stack(self._classes)
@@ -85,7 +88,7 @@ class EpisodicMemory:
 
 
 def nearest_multiples(gram: Tensor, products: Tensor, margin: float) -> Tensor:
-    """(tasks,) v >= margin that minimises |g + G'v|, given G G' and G g for the gradients G of earlier tasks.
+    """Return the (tasks,) v >= margin that minimises |g + G'v|, given G G' and G g for earlier tasks' gradients G.
 
     This is the dual of the search for the nearest gradient. With G G' = L L' it is a problem
     of least squares in v - margin, which must not be negative. Needs SciPy, which comes with scikit-learn.
@@ -99,7 +102,7 @@ def nearest_multiples(gram: Tensor, products: Tensor, margin: float) -> Tensor:
 
 
 class _SparseRows:
-    """Matrices below one another, without their zeros, which are four of five pixels of a handwritten digit.
+    """Matrices stacked by rows and stored without their zeros, which are four of five pixels of a handwritten digit.
 
     `blocks`: (matrices, rows, columns). `diagonal`: each matrix has columns of its own.
     """

@@ -21,19 +21,22 @@ from elaswave.lab.continual.ewc import EWC, mean_squares
 
 
 class Encoder(Protocol):
-    """Both methods return (samples, width) features, or an output that has them as its `pooler_output`."""
+    """A model that embeds images and texts, such as CLIP.
+
+    Both methods return (samples, width) features, or an output that has them as its `pooler_output`.
+    """
 
     get_image_features: Callable[..., Any]  # of pixel_values=
     get_text_features: Callable[..., Any]  # of what a tokenizer returns, as keywords
 
 
 def embed_images(encoder: Encoder, pixel_values: Tensor) -> Tensor:
-    """(samples, width) of length 1."""
+    """Return the images' embeddings, (samples, width), each of length 1."""
     return _unit_rows(encoder.get_image_features(pixel_values=pixel_values))
 
 
 def embed_texts(encoder: Encoder, tokens: Mapping[str, Any]) -> Tensor:
-    """(texts, width) of length 1."""
+    """Return the texts' embeddings, (texts, width), each of length 1."""
     return _unit_rows(encoder.get_text_features(**tokens))
 
 
@@ -43,7 +46,7 @@ def _unit_rows(output: Any) -> Tensor:
 
 
 def clip_pixels(images: Tensor, size: int = 224) -> Tensor:
-    """Square images (samples, 1 or 3, side, side) with values from 0 to 1, scaled and normalized as CLIP wants them.
+    """Resize and normalize square images (samples, 1 or 3, side, side) with values from 0 to 1 for CLIP.
 
     CLIP's own image processor would cut off their gradients.
     """
@@ -59,7 +62,7 @@ def clip_pixels(images: Tensor, size: int = 224) -> Tensor:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Wording:
-    """What the words say of a style."""
+    """The text embeddings that describe a change of style."""
 
     before: Tensor  # (width,) embedding of what images are
     changes: Tensor  # (variations + 1, width) from there to what they are to be, and to its variations
@@ -108,12 +111,12 @@ def semantic_variations(
 
 
 def variations(target: Tensor, offsets: Tensor) -> Tensor:
-    """(variations, width) points around a text's embedding, (width,), as far from it as it is long."""
+    """Return (variations, width) points around a text's embedding, (width,), as far from it as it is long."""
     return target + target.norm() * functional.normalize(offsets, dim=1)
 
 
 def variation_loss(target: Tensor, offsets: Tensor, diversity: float = 1.0) -> Tensor:
-    """() variations should mean what the text means, and differ from one another; needs at least two.
+    """Return a scalar loss that keeps variations close to the text and apart from one another. Needs at least two.
 
     `diversity`: weight of the mean absolute cosine between offsets. `least_variation_loss` is the least value.
     """
@@ -125,7 +128,10 @@ def variation_loss(target: Tensor, offsets: Tensor, diversity: float = 1.0) -> T
 
 
 def least_variation_loss(count: int) -> float:
-    """1 - sqrt((1 + 1 / sqrt K) / 2), for any text whose embedding is wider than K."""
+    """Return the minimum of `variation_loss` for K = `count` variations: 1 - sqrt((1 + 1 / sqrt K) / 2).
+
+    It holds for any text whose embedding is wider than K.
+    """
     return 1 - math.sqrt((1 + 1 / math.sqrt(count)) / 2)
 
 
@@ -133,12 +139,15 @@ def least_variation_loss(count: int) -> float:
 
 
 def direction_loss(images: Tensor, text: Tensor) -> Tensor:
-    """() each image's change, (samples, width), should go the way of the text's, (width,): the paper's comparison."""
+    """Return the mean cosine distance of each image's change, (samples, width), from the text's change, (width,).
+
+    This scalar loss is the baseline that the paper compares with.
+    """
     return (1 - functional.cosine_similarity(images, text[None], dim=1)).mean()
 
 
 def moment_loss(images: Tensor, texts: Tensor, covariance: float, *, centred: bool = True) -> Tensor:
-    """() changes of images should have the mean direction of changes of texts, and spread as they do.
+    """Return a scalar loss that gives the changes of images the mean direction and spread of the changes of texts.
 
     As printed in the paper, second moments are neither centred nor divided by the numbers of samples: a batch's mean
     then outweighs its spread, and small models collapse. That is `centred=False`; the default departs from the paper.
@@ -157,7 +166,9 @@ def _second_moment(rows: Tensor, centred: bool) -> Tensor:
 
 
 def relation_loss(source: Tensor, adapted: Tensor) -> Tensor:
-    """() images that are alike before should be alike after: mean KL divergence of each image's likeness to all others.
+    """Return the mean KL divergence of each image's similarities to all others, before and after the adaptation.
+
+    This scalar loss keeps images alike that were alike before.
 
     Both are (samples, width) embeddings of images from the same latents.
     """
@@ -166,7 +177,9 @@ def relation_loss(source: Tensor, adapted: Tensor) -> Tensor:
 
 
 def reach_loss(images: Tensor, text: Tensor, reach: float) -> Tensor:
-    """() each image's change, (samples, width), should cover this share of the way of the text's, (width,).
+    """Return a scalar loss for images whose change covers less than the share `reach` of the text's change.
+
+    `images` are (samples, width), and `text` is (width,).
 
     It is not in the paper. A cosine asks for no length, and neither do centred moments: without this loss, images stop
     anywhere on the way to the new style.
@@ -184,7 +197,7 @@ REACH_WEIGHT = 10.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Objective:
-    """What is minimised; the weights suit the small models of the bench, and batches of 32."""
+    """The terms of a generator's loss and their weights, which suit the bench's small models and batches of 32."""
 
     moments: bool = True  # without, each change alone counts, to which the paper compares
     centred: bool = True
@@ -196,7 +209,10 @@ class Objective:
 
 
 def trainable_copy(source: nn.Module, generator: torch.Generator | None = None) -> nn.Module:
-    """A copy to adapt, with a little noise on the parameters that aren't frozen; `generator` is on the CPU."""
+    """Return a copy of `source` to adapt, with a little noise on its unfrozen parameters.
+
+    `generator` draws the noise, and is on the CPU.
+    """
     adapted = copy.deepcopy(source)
     with torch.no_grad():
         for weight in _trained(adapted).values():
@@ -252,12 +268,12 @@ class Restyling:
         return embed_images(self._encoder, self._to_pixels(images))
 
     def loss(self, adapted: nn.Module, latents: Tensor) -> Tensor:
-        """() of a batch of at least two latents; `adapted` is a `trainable_copy` of the source."""
+        """Return the scalar loss for a batch of at least two latents. `adapted` is a `trainable_copy` of the source."""
         loss = self.loss_of(adapted(latents), latents)
         return loss + self._springs.penalty(dict(adapted.named_parameters())) if self._objective.elastic else loss
 
     def loss_of(self, images: Tensor, latents: Tensor) -> Tensor:
-        """() the same without the springs, of images that have been made already."""
+        """Return the scalar loss without the springs, for images that were already generated from `latents`."""
         objective = self._objective
         with torch.no_grad():
             before = self._embed(self._source(latents))

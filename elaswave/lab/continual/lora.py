@@ -28,14 +28,14 @@ class _Adapter:
     weight_name: str  # of the frozen matrix in the model
 
     def factors(self) -> tuple[nn.Parameter, nn.Parameter]:
-        """A and B, as an optimizer has them."""
+        """Return the LoRA factors A and B, as an optimizer has them."""
         layer = self.layer
         if isinstance(layer, lora.Embedding):
             return optimized(layer.lora_embedding_A[self.name]), optimized(layer.lora_embedding_B[self.name])
         return optimized(layer.lora_A[self.name].weight), optimized(layer.lora_B[self.name].weight)
 
     def like_product(self, weight: Tensor) -> Tensor:
-        """(outputs, inputs) view of a tensor that has the shape of the frozen matrix."""
+        """Return a tensor of the frozen matrix's shape as an (outputs, inputs) view, like the product B A."""
         is_transposed = isinstance(self.layer, lora.Embedding) or getattr(self.layer, "fan_in_fan_out", False)
         return weight.T if is_transposed else weight.flatten(1)
 
@@ -108,7 +108,7 @@ class ElasticAdapters(Penalty):
                     self.anchors[f"{path}.{letter}"] = placed_like(local(factor).to(added.dtype, copy=True), factor)
 
     def _stretch(self, path: str) -> tuple[Tensor, Tensor, Tensor, Tensor]:
-        """Whole matrices: A, B, the change of the merged weight, and its importances."""
+        """Return an adapter's unsharded A and B, the merged weight's change from the anchor, and its importances."""
         adapter = self._adapters[path]
         if adapter.layer.active_adapters != [adapter.name] or adapter.layer.merged:
             why = f"had the adapter {adapter.name!r} active and not merged; make a new ElasticAdapters for another"
@@ -139,7 +139,7 @@ class ElasticAdapters(Penalty):
 
     @torch.no_grad()
     def penalty(self) -> float:
-        """The penalty's value, for a log. With a sharded model all workers call this together."""
+        """Return the penalty's value, for a log. With a sharded model all workers call this together."""
         total = 0.0
         for path in self._adapters if self.anchors else ():
             _, _, change, importance = self._stretch(path)
@@ -148,7 +148,10 @@ class ElasticAdapters(Penalty):
 
 
 def _whole(tensor: Any) -> Tensor:
-    """Products of whole matrices have the same bits on any number of workers; sums over shards would not."""
+    """Return a tensor unsharded, gathering it if it is sharded.
+
+    Products of unsharded matrices have the same bits on any number of workers; sums over shards would not.
+    """
     return tensor.full_tensor() if is_sharded(tensor) else tensor
 
 
@@ -163,7 +166,10 @@ def _add_gradient(parameter: nn.Parameter, whole: Tensor) -> None:
 
 
 def _find_adapters(model: nn.Module) -> dict[str, _Adapter]:
-    """By the path of their layers."""
+    """Return the model's active LoRA adapters by the path of their layers.
+
+    Raises ConfigError if there is none, or if the penalty can't hold one of them.
+    """
     weight_names = {id(parameter): name for name, parameter in model.named_parameters()}
     adapters = {}
     for path, layer in model.named_modules():
@@ -183,6 +189,7 @@ def _find_adapters(model: nn.Module) -> dict[str, _Adapter]:
 
 
 def _why_not_held(layer: Any, active: list[str]) -> str | None:
+    """Return why the penalty can't hold this layer's active adapter, or None if it can."""
     base = layer.get_base_layer()
     weight: Any = getattr(base, "weight", None)
     if len(layer.active_adapters) > 1:

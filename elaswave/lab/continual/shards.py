@@ -12,7 +12,7 @@ from elaswave.script.kept import is_sharded
 
 
 def local(tensor: Tensor) -> Tensor:
-    """This worker's elements as a plain tensor, in the same memory."""
+    """Return a tensor's local shard, or all of an unsharded tensor, as a plain tensor in the same memory."""
     if not is_sharded(tensor):
         return tensor.detach()
     from elaswave.engines.sharded.torch_fsdp import own_rows
@@ -21,7 +21,7 @@ def local(tensor: Tensor) -> Tensor:
 
 
 def placed_like(values: Tensor, parameter: Tensor) -> Tensor:
-    """A tensor that lies where a parameter does, from all its values or from this worker's."""
+    """Return `values` on a parameter's device and sharded like it. They may be unsharded or the local shard."""
     if is_sharded(values):
         return values
     if not is_sharded(parameter):
@@ -34,6 +34,6 @@ def placed_like(values: Tensor, parameter: Tensor) -> Tensor:
 
 
 def optimized(parameter: nn.Parameter) -> nn.Parameter:
-    """What an optimizer steps for a model's parameter: itself, or with ZeRO-1 and 2 its sharded master weight."""
+    """Return what an optimizer updates for a parameter: itself, or with ZeRO-1 and 2 its sharded master weight."""
     masters = sys.modules.get("elaswave.engines.sharded.master_weights")
     return parameter if masters is None else masters.optimized(parameter)

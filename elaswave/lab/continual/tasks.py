@@ -33,6 +33,7 @@ _CHARACTERS = 100_000
 
 @functools.cache
 def domain_text(domain: str) -> str:
+    """Return the standard library's prose, code or tables as one text in the alphabet `SYMBOLS`."""
     library = Path(sysconfig.get_path("stdlib"))
     parts = list[str]()
     for path in (path for pattern in DOMAINS[domain] for path in sorted(library.glob(pattern))):
@@ -44,7 +45,7 @@ def domain_text(domain: str) -> str:
 
 
 def _part(tree: ast.Module, domain: str) -> str:
-    """All docstrings of a program, or the program again without comments and with all texts empty."""
+    """Return a program's docstrings for "prose"; otherwise its code, without comments and with all strings empty."""
     nodes = list(ast.walk(tree))
     if domain == "prose":
         kinds = ast.Module | ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef
@@ -56,12 +57,16 @@ def _part(tree: ast.Module, domain: str) -> str:
 
 
 def plain(text: str) -> str:
+    """Reduce a text to the alphabet `SYMBOLS`."""
     text = re.sub(r"[0-9]", "0", text.lower())
     return re.sub(f"[^{re.escape(SYMBOLS[1:])}]+", " ", text)
 
 
 def windows(domain: str, count: int, generator: np.random.Generator) -> tuple[Tensor, Tensor]:
-    """Places drawn without repetition: (count, CONTEXT * symbols) one-hot, and the next symbols' numbers."""
+    """Draw different windows of a domain's text, and return them with the index of the symbol that follows each.
+
+    The windows are one-hot, (count, CONTEXT * symbols).
+    """
     symbols = torch.tensor([SYMBOLS.index(letter) for letter in domain_text(domain)])
     starts = torch.from_numpy(generator.choice(len(symbols) - CONTEXT, count, replace=False))
     places = symbols[starts[:, None] + torch.arange(CONTEXT + 1)]  # (count, CONTEXT + 1)
@@ -85,7 +90,7 @@ class Task:
 
 
 def scikit_learn(module: str) -> Any:
-    """One of its modules, such as "datasets"; raises ConfigError when it is not installed."""
+    """Import a module of scikit-learn, such as "datasets". Raises ConfigError when that is not installed."""
     try:
         return import_module(f"sklearn.{module}")
     except ImportError as error:
@@ -104,7 +109,10 @@ def permuted_digits(seed: int, tasks: int = 5) -> list[Task]:
 
 
 def split_digits(seed: int, *, by_domain: bool = False) -> list[Task]:
-    """Two digits per task, in a drawn order; which of all ten is asked, or whether it is the second of the two."""
+    """Return five tasks of two digits each, in a random order.
+
+    The label is the digit, or with `by_domain` whether the digit is the second of the task's two.
+    """
     base = _digits(seed)
     tasks = []
     for first, second in np.random.default_rng([3, seed]).permutation(CLASSES).reshape(-1, 2).tolist():
@@ -119,7 +127,7 @@ def split_digits(seed: int, *, by_domain: bool = False) -> list[Task]:
 
 
 def clusters(seed: int) -> tuple[np.ndarray, np.ndarray]:
-    """As many points as there are digits, (1797, 64) from 0 to 1, and in which of ten clusters they are."""
+    """Return random points in ten clusters, (1797, 64) from 0 to 1 like the digit images, and each point's cluster."""
     shape = {"n_informative": 24, "n_redundant": 16, "n_classes": CLASSES, "n_clusters_per_class": 1}
     x, y = scikit_learn("datasets").make_classification(1797, 64, **shape, class_sep=2.0, random_state=seed)
     return (x - x.min(0)) / (x.max(0) - x.min(0)), y
@@ -188,7 +196,10 @@ Matrix = Sequence[Sequence[float]]
 
 
 def scores(matrix: Matrix, untrained: Sequence[float]) -> dict[str, float]:
-    """Scores of one run; transfers of a single task are 0. `untrained`: (tasks,) accuracies before any learning."""
+    """Return one run's accuracy, transfer and forgetting scores from its matrix of accuracies.
+
+    With a single task the transfers are 0. `untrained` has the (tasks,) accuracies before any learning.
+    """
     tasks = len(matrix)
     if not tasks or any(len(row) != tasks for row in matrix) or len(untrained) != tasks:
         raise ValueError(f"matrix: {[len(row) for row in matrix]} and {len(untrained)} untrained; give tasks x tasks")
@@ -219,7 +230,7 @@ class Interval:
 
 
 def interval(values: Sequence[float]) -> Interval:
-    """Student's 95 % interval of the mean of values that are drawn independently, such as one for each seed.
+    """Return Student's 95 % interval of the mean of independent values, such as one for each seed.
 
     Needs SciPy, which comes with scikit-learn.
     """
@@ -233,4 +244,5 @@ def interval(values: Sequence[float]) -> Interval:
 
 
 def paired(ours: Sequence[float], theirs: Sequence[float]) -> Interval:
+    """Return the 95 % interval of the mean difference between paired values, `ours` minus `theirs`."""
     return interval([a - b for a, b in zip(ours, theirs, strict=True)])

@@ -1,4 +1,4 @@
-"""How long a step would take on GPUs: real training code runs on tensors without memory, and its trace is played back.
+"""Estimates step times on GPUs: real training code runs on tensors without memory, and its trace is played back.
 
 `recording` runs a contender on `recorded_device`, with the others of `mirrored_workers`; `player` times the `trace`.
 """

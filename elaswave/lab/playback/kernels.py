@@ -40,7 +40,7 @@ def tensors_in(value: Any) -> list[torch.Tensor]:
 
 
 def bytes_of(value: Any) -> int:
-    """Of all tensors in a value; what a tensor repeats by a stride of 0 is read once."""
+    """Return the bytes of all tensors in a value. Elements that a stride of 0 repeats count once."""
     return sum(
         tensor.itemsize * math.prod(size for size, stride in zip(tensor.shape, tensor.stride(), strict=True) if stride)
         for tensor in tensors_in(value)
@@ -48,7 +48,7 @@ def bytes_of(value: Any) -> int:
 
 
 def _moved_bytes(name: str, arguments: Sequence[Any], result: Any) -> int:
-    """What a kernel reads and writes; `arguments` has those given by keyword, too."""
+    """Return the bytes that a kernel reads and writes. `arguments` includes the keyword arguments."""
     if name in WRITE_ONLY:
         return bytes_of(result)
     if name in COPIES:
@@ -67,6 +67,7 @@ def _moved_bytes(name: str, arguments: Sequence[Any], result: Any) -> int:
 
 
 def _arithmetic(name: str, arguments: Sequence[Any]) -> tuple[Kind, float]:
+    """Return the kind of a kernel and its floating-point operations, which count only for products and attention."""
     if name in ("mm", "bmm"):
         return Kind.PRODUCT, 2.0 * arguments[0].numel() * arguments[1].shape[-1]
     if "flash_attention" in name:  # causal, so of half of all pairs; backward has five products, forward two
@@ -87,7 +88,7 @@ def _empty_like(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def _on_host(like: torch.Tensor) -> torch.Tensor:
-    """Zeros, whose memory exists only as far as it is used."""
+    """Return host zeros with the shape and dtype of `like`. A large tensor takes memory only where it is used."""
     if like.nbytes <= LARGE_BYTES:
         return torch.zeros(like.shape, dtype=like.dtype)
     memory = mmap.mmap(-1, like.nbytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | MAP_NORESERVE)
@@ -99,6 +100,8 @@ def _made_up(tensor: torch.Tensor) -> float:
 
 
 class KernelRecorder(TorchDispatchMode):
+    """A dispatch mode that writes torch's operations to a trace, and makes up the results of the device."""
+
     def __init__(self, trace: Trace) -> None:
         super().__init__()
         self._trace = trace
@@ -112,6 +115,7 @@ class KernelRecorder(TorchDispatchMode):
 
     @contextmanager
     def muted(self) -> Iterator[None]:
+        """Keep the kernels, host calls and Python calls of this context out of the trace."""
         was_muted = self._is_muted
         self._is_muted = True
         try:
@@ -140,6 +144,7 @@ class KernelRecorder(TorchDispatchMode):
             sys.setprofile(counter)
 
     def _record(self, func: Any, types: Sequence[type], args: Sequence[Any], options: dict[str, Any]) -> Any:
+        """Record an operation by where it runs (device, host, or a copy between them), and return its result."""
         if types or torch._guards.active_fake_mode() is not None:  # DTensor is working out shapes
             return func(*args, **options)
         name = func.overloadpacket.__name__
@@ -183,7 +188,7 @@ class KernelRecorder(TorchDispatchMode):
         return result
 
     def _exchange(self, name: str, args: Sequence[Any]) -> None:
-        """One of a stock process group."""
+        """Record a collective of one of torch's stock process groups."""
         size = max(map(bytes_of, tensors_in(args)), default=0)
         group = next(dist.ProcessGroup.unbox(value) for value in args if isinstance(value, torch.ScriptObject))
         ranks = dist.get_process_group_ranks(group)
@@ -193,6 +198,7 @@ class KernelRecorder(TorchDispatchMode):
             self._trace.launch(Kind.COLLECTIVE, name, 2 * size if "allreduce" in name else size, ranks=ranks)
 
     def _result_of(self, func: Any, name: str, args: Sequence[Any], options: dict[str, Any]) -> Any:
+        """Return a device operation's result, which has a shape but no values. Shapes are cached by signature."""
         schema = func._schema
         if name.endswith("_") and torch.Tag.inplace_view not in func.tags:
             return args[0] if schema.returns else None
@@ -218,6 +224,7 @@ class KernelRecorder(TorchDispatchMode):
         return self._copy_across(moved, tensor, is_asynchronous)
 
     def _copy_across(self, targets: Any, sources: Any, non_blocking: bool = False) -> Any:
+        """Record copies between host and device, and the host's waits for blocking copies and for pageable memory."""
         trace = self._trace
         for target, source in zip(tensors_in(targets), tensors_in(sources), strict=True):
             on_host = source if target.is_meta else target
@@ -258,6 +265,7 @@ class KernelRecorder(TorchDispatchMode):
         return result
 
     def _skip_on_host(self, func: Any, name: str, args: Sequence[Any], options: dict[str, Any], num_bytes: int) -> Any:
+        """Record a host operation on large tensors without computing it, and return a result of the right shape."""
         if name not in ALLOCATIONS:
             self._trace.block_host(Kind.HOST_COPY, f"{name} on the host", num_bytes)
         if name == "equal":

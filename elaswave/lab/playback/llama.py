@@ -32,7 +32,10 @@ def _normalize(x: torch.Tensor, weight: torch.Tensor) -> torch.Tensor:
 
 
 def _repeat(x: torch.Tensor, heads: int) -> torch.Tensor:
-    """(batch, position, head, element) with each head so often that there are `heads`; a copy unless there are."""
+    """Repeat each head of a (batch, position, head, element) tensor until there are `heads` heads.
+
+    This makes a copy, unless the tensor has that many already.
+    """
     return x.unsqueeze(3).expand(-1, -1, -1, heads // x.shape[2], -1).flatten(2, 3)
 
 
@@ -89,6 +92,7 @@ class Block(nn.Module):
 
 
 def _selective_contexts() -> Any:
+    """Return contexts for activation checkpointing that save attention and every second matrix product."""
     products = [0, 0]  # so far in the first computation, and in the second
 
     def policy(context: Any, operation: Any, *_: Any, **__: Any) -> CheckpointPolicy:
@@ -102,7 +106,7 @@ def _selective_contexts() -> Any:
 
 
 class Llama(nn.Module):
-    """Returns the loss of a batch of token ids; with context parallelism, of this worker's positions."""
+    """A Llama that returns the loss of a batch of token ids; with context parallelism, of this worker's positions."""
 
     def __init__(self, shape: Shape, recompute: Recompute, layout: Layout) -> None:
         super().__init__()

@@ -39,6 +39,8 @@ CALLS_OF_TRITON = 100  # in Python, for a launch; assumed
 
 
 class MirroredGroup(Group):
+    """A group that records its exchanges, and in which all other workers contribute what this worker does."""
+
     def _exchange(self, name: str, tensor: torch.Tensor | None = None) -> bool:
         """Record a round of messages; returns whether the tensor is small enough to have contents."""
         TRACE.block_host(Kind.AGREEMENT, Kind.AGREEMENT)
@@ -93,6 +95,8 @@ class MirroredGroup(Group):
 
 
 class MirroredMesh(mesh.Mesh):
+    """A mesh that opens no connections, and records its waits for the device."""
+
     def request_link(self, peer: str) -> None:
         pass
 
@@ -108,6 +112,8 @@ class MirroredMesh(mesh.Mesh):
 
 
 def _client_of(setup: Setup) -> type[joining.SoloClient]:
+    """Return a client class whose `join` makes this process rank 0 of a view with all the setup's workers."""
+
     class FirstOfMany(joining.SoloClient):
         def join(self, *, address: Mapping[str, object], **_: object) -> View:
             first = topology.ViewMember(
@@ -144,7 +150,10 @@ EMPTY_RESULTS = {
 
 
 def _as_one_kernel(recorder: KernelRecorder, name: str, in_operations: Callable[..., Any]) -> Callable[..., Any]:
-    """A kernel of Triton passes once over all its tensors, whose addresses go to the device first."""
+    """Wrap the plain torch operations that stand in for a Triton kernel, so that they are recorded as one kernel.
+
+    Such a kernel passes once over all its tensors, whose addresses are copied to the device first.
+    """
 
     def launch(*arguments: Any) -> Any:
         with recorder.muted():
@@ -163,11 +172,12 @@ def _as_one_kernel(recorder: KernelRecorder, name: str, in_operations: Callable[
 
 
 def _weighed_bytes(weighing: in_torch.Weighing) -> int:
-    """A tensor is given once for each of its spans, and only these are read."""
+    """Return the bytes that the `weigh` kernel reads: only its spans, though it is given a whole tensor for each."""
     return weighing.dtype.itemsize * sum(size for _, size, _ in weighing.spans)
 
 
 def install(setup: Setup, recorder: KernelRecorder) -> None:
+    """Patch the product for good, so that this process runs as rank 0 among the setup's mirrored workers."""
     os.environ.update(RANK="0", LOCAL_RANK="0", WORLD_SIZE=str(setup.workers))
     replace(device, "choose", lambda *_: DEVICE)
     replace(mesh, "Group", MirroredGroup)
@@ -182,6 +192,7 @@ def install(setup: Setup, recorder: KernelRecorder) -> None:
 
 
 def _form_process_groups_at_once() -> None:
+    """Patch process groups to form within their constructor, without connecting to other workers."""
     start_forming = torch_group.TorchGroup.__init__
 
     def form(process_group: Any, *arguments: Any) -> None:
@@ -197,7 +208,10 @@ def _form_process_groups_at_once() -> None:
 
 
 def _let_each_begin_with_its_state() -> None:
-    """Mirrored workers can't join later, and at the start each would offer the shard of the first one."""
+    """Patch the start of a job, so that every mirrored worker is an initial worker and offers its own shard.
+
+    Mirrored workers can't join later, and each would otherwise offer the shard of the first worker.
+    """
     choose = ring.choose
 
     def choose_with_all(offers: Mapping[str, Sequence[ring.ShardOffer]]) -> Any:
@@ -209,7 +223,11 @@ def _let_each_begin_with_its_state() -> None:
 
 
 def _let_each_report_its_batches() -> None:
-    """Otherwise those of the first one would be all, and gradients that were divided by more be reduced again."""
+    """Patch the totals of a step, so that the batches which mirrored workers report count as different batches.
+
+    Otherwise only the first worker's batches would count, and gradients that were divided by a larger number would be
+    reduced again.
+    """
     add_up = shared_batches.add_up
 
     def add_up_renumbered(results: Sequence[Sequence[Any]], _num_batches: int) -> shared_batches.BatchTotals:
@@ -219,7 +237,10 @@ def _let_each_report_its_batches() -> None:
 
 
 def _let_snapshots_take_no_memory() -> None:
-    """The recorder's tensors have no pages, so the limits of this machine don't count."""
+    """Replace the memory of snapshots by the recorder's tensors, and turn off the memory checks.
+
+    The recorder's tensors have no pages, so the limits of this machine don't count.
+    """
     replace(ShardMemory, "empty", lambda _, size, capacity: torch.empty(size, dtype=torch.uint8, pin_memory=True))
     replace(ShardMemory, "handle_of", lambda *_: Handle(0, 0, ""))
     replace(Handle, "map", lambda _, size: torch.empty(size, dtype=torch.uint8))

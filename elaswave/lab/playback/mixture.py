@@ -9,7 +9,7 @@ from elaswave.lab.playback.setup import Shape
 
 
 class Experts(nn.Module):
-    """Those of one worker. With equally many tokens for each, a grouped product is a batched one."""
+    """The experts of one worker. As each gets equally many tokens, their grouped product is a batched product."""
 
     def __init__(self, shape: Shape, axis: Axis) -> None:
         super().__init__()
@@ -43,6 +43,7 @@ class Mixture(nn.Module):
         return torch.zeros_like(tokens).index_add_(0, sources, weighted).view_as(x)
 
     def _ask(self, tokens: torch.Tensor, counts: torch.Tensor) -> torch.Tensor:
+        """Send tokens to the workers that hold their experts, and return the experts' outputs in the same order."""
         axis = self._axis
         if axis.size == 1:
             return self.experts(tokens).flatten(0, 1)

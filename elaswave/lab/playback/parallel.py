@@ -39,6 +39,8 @@ def _swapped(group: dist.ProcessGroup, x: torch.Tensor) -> torch.Tensor:
 
 
 class _Exchange(torch.autograd.Function):
+    """An autograd function that runs one collective in the forward pass, and another in the backward pass."""
+
     @staticmethod
     def forward(ctx: Any, x: torch.Tensor, there: Transfer, back: Transfer) -> torch.Tensor:
         ctx.back = back
@@ -50,7 +52,7 @@ class _Exchange(torch.autograd.Function):
 
 
 class Axis:
-    """A dimension of a mesh; without one, all stays as it is."""
+    """One dimension of a device mesh, with its collectives. Without a mesh they leave their tensors unchanged."""
 
     def __init__(self, mesh: DeviceMesh | None = None) -> None:
         self.size = 1 if mesh is None else mesh.size()
@@ -58,7 +60,7 @@ class Axis:
         self._group = self._mesh and self._mesh.get_group()
 
     def weight(self, *size: int, cut: int | None = None) -> nn.Parameter:
-        """Divided along the dimension `cut`, or else the same on all workers."""
+        """Create a parameter that is sharded along the dimension `cut`, or replicated on all workers without one."""
         own_size = [length // self.size if dim == cut else length for dim, length in enumerate(size)]
         own = torch.empty(own_size, device=DEVICE)
         if self._mesh is None:
@@ -66,15 +68,15 @@ class Axis:
         return nn.Parameter(DTensor.from_local(own, self._mesh, [Replicate() if cut is None else Shard(cut)]))
 
     def gather(self, x: torch.Tensor) -> torch.Tensor:
-        """All positions, of which each worker has some."""
+        """Gather all sequence positions, of which each worker has a part."""
         return self._exchange(x, _gathered, _scattered)
 
     def scatter(self, x: torch.Tensor) -> torch.Tensor:
-        """Some positions of the sum over all workers."""
+        """Reduce-scatter a tensor: return this worker's sequence positions of the sum over all workers."""
         return self._exchange(x, _scattered, _gathered)
 
     def swap(self, x: torch.Tensor) -> torch.Tensor:
-        """An all-to-all of equal parts."""
+        """Exchange equal parts of a tensor in an all-to-all."""
         return self._exchange(x, _swapped, _swapped)
 
     def add_up(self, x: torch.Tensor) -> None:
@@ -91,7 +93,10 @@ UNDIVIDED = Axis()
 
 
 def own_part(weight: torch.Tensor) -> torch.Tensor:
-    """A weight that all have sees other positions on each, so FSDP2 sums its gradients."""
+    """Return a weight's local tensor, with the gradient of a replicated weight marked as partial.
+
+    A replicated weight sees other positions on each worker, so FSDP2 sums its gradients.
+    """
     if not isinstance(weight, DTensor):
         return weight
     return weight.to_local(grad_placements=[Partial()] if weight.placements[0].is_replicate() else None)
@@ -99,7 +104,10 @@ def own_part(weight: torch.Tensor) -> torch.Tensor:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Layout:
-    """Who divides a model, and over which meshes FSDP2 shards the rest; by default a worker has all of it."""
+    """The axes of model parallelism, and the meshes over which FSDP2 shards the rest.
+
+    By default a worker has the whole model.
+    """
 
     tensor: Axis = UNDIVIDED
     context: Axis = UNDIVIDED

@@ -32,7 +32,7 @@ WAKE_S = 2e-5  # until a host that has waited goes on
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Played:
-    """The last complete step of a trace.
+    """The times and counts of the last complete step of a trace.
 
     Attributes:
         kernels_s: for how much of it the processors are busy; for the rest they wait for exchanges or for the host.
@@ -60,19 +60,19 @@ def _flops_per_s(operation: Operation, speeds: Speeds) -> float:
 
 
 def _issuing_s(operation: Operation, speeds: Speeds) -> float:
-    """What the host does since the operation before."""
+    """Return the seconds of the host's Python, torch calls and launch since the previous operation."""
     launch_s = 0.0 if operation.kind in ON_HOST else speeds.launch_s
     return operation.python_calls * speeds.python_s + operation.host_calls * speeds.call_s + launch_s
 
 
 def _far_share(operation: Operation, setup: Setup) -> float:
-    """Of the workers of an exchange, those on other hosts."""
+    """Return the share of an exchange's workers that are on other hosts."""
     ranks = operation.ranks or range(setup.workers)
     return sum(rank >= setup.per_node for rank in ranks) / len(ranks)
 
 
 def _transfers_s(operation: Operation, setup: Setup, speeds: Speeds) -> tuple[float, float]:
-    """What the bytes of an exchange take on the links, and on the network.
+    """Return the seconds that an exchange's bytes take on the links within the host, and on the network.
 
     A collective runs in rings, which enter each host by the network cards of all the workers that it has there.
     """
@@ -91,7 +91,7 @@ def _resource_of(operation: Operation, setup: Setup) -> str:
 
 
 def duration_s(operation: Operation, setup: Setup, speeds: Speeds) -> float:
-    """What an operation takes when nothing runs beside it."""
+    """Return the seconds that an operation takes when nothing runs beside it."""
     num_bytes = operation.num_bytes
     match operation.kind:
         case Kind.KERNEL | Kind.PRODUCT | Kind.ATTENTION:
@@ -133,7 +133,10 @@ class _Device:
         self._queues[self._operations[index].stream].append((index, now_s))
 
     def run_until_done(self, indices: Sequence[int]) -> float:
-        """Returns when the last of these operations ends. Others may be left, as earlier ones may yet be issued."""
+        """Execute operations until those at `indices` are done, and return the time at which the last of them ends.
+
+        Other operations may stay queued, as the host may yet issue some that start earlier.
+        """
         for index in indices:
             while index not in self.ends:
                 starts = [(self._start_s(stream), -stream) for stream, queue in self._queues.items() if queue]
@@ -142,12 +145,14 @@ class _Device:
         return max((self.ends[index] for index in indices), default=0.0)
 
     def _start_s(self, stream: int) -> float:
+        """Return the earliest start of a stream's next operation; infinite while one that it waits for hasn't run."""
         index, issued_s = self._queues[stream][0]
         operation = self._operations[index]
         events_s = [self.ends.get(earlier, float("inf")) for earlier in operation.after]
         return max(issued_s, self._stream_free_s[stream], self._resource_free_s[self._resources[index]], *events_s)
 
     def _execute(self, stream: int, start_s: float) -> None:
+        """Run a stream's next operation from `start_s`, slowed down by exchanges that run at the same time."""
         index, _ = self._queues[stream].popleft()
         resource = self._resources[index]
         free_s = self._resource_free_s
@@ -164,6 +169,7 @@ class _Device:
         free_s[resource] = end_s
 
     def _slow_down(self, index: int, factor: float, for_s: float) -> None:
+        """Lengthen an operation that runs `factor` times slower during its first `for_s` seconds."""
         slowed_s = min(factor * self.durations[index], max(0.0, for_s))
         self.durations[index] += slowed_s * (factor - 1) / factor
 

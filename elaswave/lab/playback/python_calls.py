@@ -22,7 +22,7 @@ UNCOUNTED_FILES = {
 
 
 def count_calls(trace: Trace) -> None:
-    """From now on, in this thread."""
+    """Start counting this thread's function calls in `trace.python_calls`."""
 
     def count(frame: FrameType, event: str, _: object) -> None:
         if event in ("call", "c_call") and frame.f_code.co_filename not in UNCOUNTED_FILES:

@@ -21,6 +21,8 @@ MEMORY_BYTES = 141 * 10**9
 
 
 class Stream:
+    """A stand-in for a GPU stream, which writes its dependencies and waits to the trace."""
+
     device = DEVICE
 
     def __init__(self, *_: object, number: int | None = None, **__: object) -> None:
@@ -61,7 +63,10 @@ def current_stream(*_: object) -> Stream:
 
 
 class Event:
-    """Is complete for whoever asks. Within `polling`, the host asks until it is, and so waits."""
+    """A stand-in for a GPU event, which is always complete when queried.
+
+    Within `polling` the host would query until it is, so a query is recorded as a wait.
+    """
 
     device = DEVICE
     is_polled = False
@@ -87,6 +92,7 @@ class Event:
 
 @contextmanager
 def polling() -> Iterator[None]:
+    """Record every query of an event in this context as a wait of the host."""
     Event.is_polled = True
     try:
         yield
@@ -95,7 +101,7 @@ def polling() -> Iterator[None]:
 
 
 class Nccl:
-    """In place of `ProcessGroupNCCL`: an operation runs in a stream of its own, behind the present one.
+    """A stand-in for `ProcessGroupNCCL`, whose operations run in its own stream, after the current stream's work.
 
     Attributes:
         ranks: of its members, in the job; empty for all.
@@ -112,7 +118,7 @@ class Nccl:
         self._receives = list[tuple[int, int]]()  # rank and bytes
 
     def launch(self, kind: Kind, name: str, num_bytes: int, senders: Sequence[int] = ()) -> Event:
-        """Returns the work, whose `wait` orders the present stream behind it."""
+        """Record an exchange, and return its work handle, whose `wait` orders the current stream after the exchange."""
         self._stream.wait_stream(current_stream())
         with self._stream:
             TRACE.launch(kind, name, num_bytes, ranks=senders or self.ranks)
@@ -132,7 +138,7 @@ class Nccl:
         self._receives.append((self.ranks[rank], tensors[0].nbytes))
 
     def send(self, tensors: Sequence[torch.Tensor], rank: int, tag: int) -> None:
-        """As much leaves as arrives, at the same time."""
+        """Count only the call: a send is taken to be as large as the receive, and to run at the same time."""
         TRACE.host_calls += 1
 
     def _end_coalescing(self) -> Event:
@@ -140,7 +146,7 @@ class Nccl:
         return self.launch(Kind.SHIFT, "shift", sum(num_bytes for _, num_bytes in self._receives), senders)
 
     def abort(self) -> None:
-        """Nothing is running."""
+        """Do nothing, as no operation is really running."""
 
 
 def _returning(value: Any) -> Callable[..., Any]:
@@ -152,6 +158,7 @@ def _synchronize(*_: object) -> None:
 
 
 def install(per_node: int) -> None:
+    """Patch torch for good, so that the "meta" device is its accelerator, with `per_node` devices."""
     common = {
         "is_available": _returning(True),
         "device_count": _returning(per_node),
@@ -190,7 +197,7 @@ def install(per_node: int) -> None:
 
 
 def replace(owner: object, name: str, value: object) -> None:
-    """Raises AttributeError if there is nothing to replace, as when it has been renamed."""
+    """Replace an existing attribute. Raises AttributeError if it is missing, as when it has been renamed."""
     getattr(owner, name)
     setattr(owner, name, value)
 

@@ -61,7 +61,7 @@ def _shard(model: Any, layout: Layout) -> None:
 
 
 def _clip(parameters: Sequence[nn.Parameter]) -> None:
-    """Experts lie on a mesh of their own."""
+    """Clip the gradients by their total norm, also when the experts lie on a mesh of their own."""
     by_mesh = dict[object, list[Any]]()
     for parameter in parameters:
         by_mesh.setdefault(parameter.device_mesh if isinstance(parameter, DTensor) else None, []).append(parameter)
@@ -87,7 +87,7 @@ def _batch(setup: Setup) -> torch.Tensor:
 
 
 class ModelledDdp:
-    """What DDP does in the last batch of a step: its reducer is C++ that can't run without memory.
+    """A model of DDP's reduction in the last batch of a step. The real reducer is C++ that can't run without memory.
 
     Gradients lie in their buckets, as with `gradient_as_bucket_view`. A full bucket is summed behind the backward pass.
     """
@@ -117,7 +117,10 @@ class ModelledDdp:
 
 
 def _mark_step() -> None:
-    """Python is counted from the second step on: the first one imports modules, and fills caches."""
+    """Mark the beginning of a step in the trace, and count Python calls from the second step on.
+
+    The first step imports modules and fills caches.
+    """
     if any(operation.kind is Kind.STEP for operation in TRACE.operations):
         count_calls(TRACE)
     TRACE.launch(Kind.STEP, Kind.STEP)
@@ -159,7 +162,10 @@ def _record_job(setup: Setup, numerics: str, recorder: KernelRecorder) -> None:
 
 
 def _record_and_play(setup: Setup, conditions: Mapping[str, Speeds], contender: str) -> dict[str, Played]:
-    """In a process that does nothing else: its job never ends, as it has no others to end with."""
+    """Record a contender's training, and play the trace back at the speeds of each condition.
+
+    Call it in a process that does nothing else: its job never ends, as there are no other workers to end with.
+    """
     with KernelRecorder(TRACE) as recorder, suppress(Recorded):
         if contender == PLAIN:
             _record_plain(setup)

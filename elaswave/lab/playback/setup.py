@@ -13,7 +13,7 @@ PYTHON_S = SLOW_PYTHON_S / 3  # on a host whose views take a third of that
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Shape:
-    """Of a Llama; with `experts`, each of them has the `inner_width`, and a token goes to the active ones."""
+    """The sizes of a Llama. With `experts`, each expert has the `inner_width`, and a token goes to the active ones."""
 
     width: int
     layers: int
@@ -90,12 +90,12 @@ class Setup:
 
     @property
     def batches_at_once(self) -> int:
-        """Different ones, on all workers."""
+        """The number of different batches that all workers together compute at the same time."""
         return self.workers // (self.tp * self.cp)
 
     @property
     def tokens(self) -> int:
-        """One worker's share of a step."""
+        """The number of tokens in one worker's share of a step."""
         return self.batches * self.batch_size * self.sequence_length // (self.tp * self.cp)
 
 
@@ -105,7 +105,7 @@ def _assumed(value: float, about: str) -> Any:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Speeds:
-    """Of one device and its host; by default what an H200 usually reaches of its data sheet.
+    """The assumed speeds of one device and its host; by default what an H200 usually reaches of its data sheet.
 
     On such a GPU torch computes attention with cuDNN (https://github.com/pytorch/pytorch/pull/162073), but in its
     deterministic mode with FlashAttention-2. Their rates, and those of deterministic FlashAttention-3, are for 8,192
@@ -131,7 +131,7 @@ class Speeds:
     contention: float = _assumed(0.08, "share by which kernels are slower beside an exchange")
 
     def with_equal_attention(self) -> "Speeds":
-        """As if determinism were free."""
+        """Return these speeds with deterministic attention as fast as the usual kernel, as if determinism were free."""
         backward_flops = self.attention_backward_flops
         return replace(self, deterministic_flops=self.attention_flops, deterministic_backward_flops=backward_flops)
 

@@ -1,4 +1,7 @@
-"""All that a host asks of its device and of other hosts, in order: sizes, streams and dependencies, but no times."""
+"""The trace of all that a host asks of its device and of other hosts: order, sizes, streams and dependencies.
+
+A trace has no times.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -28,7 +31,7 @@ ON_HOST = (Kind.WAIT, Kind.AGREEMENT, Kind.HOST_COPY)
 
 
 class Recorded(Exception):
-    """Ends a training, which would otherwise wait for workers that don't exist."""
+    """Raised to end a recorded training, which would otherwise wait for workers that don't exist."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +61,7 @@ class Operation:
 
 @dataclass(slots=True)
 class Trace:
-    """The operations so far; `stream` is the present one."""
+    """The operations recorded so far. `stream` is the current stream."""
 
     operations: list[Operation] = field(default_factory=list)
     stream: int = COMPUTE
@@ -71,10 +74,11 @@ class Trace:
         return len(self._frontiers) - 1
 
     def frontier(self, stream: int) -> Frontier:
-        """What an event waits for that is recorded in a stream now."""
+        """Return the operations that an event would wait for if it were recorded in this stream at this point."""
         return dict(self._frontiers[stream])
 
     def order_after(self, stream: int, frontier: Frontier) -> None:
+        """Make a stream's next operation wait for the operations of `frontier`."""
         known = self._frontiers[stream]
         for other, index in frontier.items():
             known[other] = max(index, known.get(other, index))
@@ -95,7 +99,7 @@ class Trace:
         self._append(kind, name, after, num_bytes, flops, ranks, is_deterministic)
 
     def wait(self, name: str, *frontiers: Frontier) -> None:
-        """The host waits for some events; by default, for the present stream."""
+        """Record that the host waits for the operations of these frontiers; by default, for the current stream."""
         after = [index for frontier in frontiers or [self._frontiers[self.stream]] for index in frontier.values()]
         self._append(Kind.WAIT, name, after)
 
@@ -103,6 +107,7 @@ class Trace:
         self.wait(name, *self._frontiers)
 
     def block_host(self, kind: Kind, name: str, num_bytes: float = 0.0) -> None:
+        """Record an operation that occupies the host itself, such as an agreement or a copy between hosts."""
         self._append(kind, name, [], num_bytes)
 
     def _append(self, kind: Kind, name: str, after: list[int], *work: Any) -> None:

@@ -20,7 +20,10 @@ from elaswave.lab.playback.trace import Recorded
 
 
 class LanguageModel(Llama):
-    """Takes `num_items_in_batch`, so that the Trainer counts tokens as it does for the models of transformers."""
+    """The Llama with the interface that the Trainer expects.
+
+    It takes `num_items_in_batch`, so that the Trainer counts tokens as it does for the models of transformers.
+    """
 
     accepts_loss_kwargs = True
 
@@ -49,7 +52,10 @@ def train(
     steps: int,
     mark_step: Callable[[], None],
 ) -> None:
-    """Every batch is `ids`. Without a job, the stock Trainer runs as if alone: only the model exchanges something."""
+    """Train the model with a Trainer on batches that are all `ids`, and raise `Recorded` after `steps` steps.
+
+    Without a job, the stock Trainer runs as if alone: only the model exchanges something.
+    """
     os.environ["ACCELERATE_TORCH_DEVICE"] = DEVICE.type
     if job is not None:  # it has no launcher, so its size is declared as for a process alone
         for name in ("RANK", "LOCAL_RANK", "WORLD_SIZE"):

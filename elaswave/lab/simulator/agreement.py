@@ -1,4 +1,4 @@
-"""What an agreement of all workers takes, by their number; from `elaswave bench native --measure-agreement`."""
+"""The time of an agreement by the number of workers, as measured by `elaswave bench native --measure-agreement`."""
 
 from elaswave.links.tree import CHILDREN_MAX
 
@@ -7,7 +7,7 @@ PER_WORKER_S = 1.2e-6  # what the first member does for each worker's batch
 
 
 def agreement_s(workers: int, level_s: float = LEVEL_S) -> float:
-    """Processor time along the longest path of the tree, without the network's latency."""
+    """Return the processor seconds of an agreement along the tree's longest path, without network latency."""
     levels = 0
     reached = 1
     while reached < workers:

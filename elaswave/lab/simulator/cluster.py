@@ -26,7 +26,7 @@ BEYOND_LIMIT = f"beyond the supported size of {SUPPORTED_WORKERS:,} workers and 
 
 
 def is_beyond_limit(workers: int, per_node: int) -> bool:
-    """Whether a real job of this size would be refused."""
+    """Return whether a real job of this size would be refused."""
     return bool(why_too_large(math.ceil(workers / per_node), workers))
 
 
@@ -38,7 +38,7 @@ class FailureKind(IntEnum):
 
 
 def _option(default: float, about: str) -> Any:
-    """A field that is an option of `elaswave simulate`, too."""
+    """Return a dataclass field that is also an option of `elaswave simulate`, with `about` as its help text."""
     return field(default=default, metadata={"about": about})
 
 
@@ -86,6 +86,7 @@ class Failure:
 
 
 def failures(cluster: Cluster, hours: float, rng: np.random.Generator) -> tuple[Failure, ...]:
+    """Draw the failures and slow phases that the cluster has within `hours`, and return them in order of time."""
     drawn: list[Failure] = []
     for kind, mtbf_h, num_units, lasts_h in (
         (FailureKind.DOWN, cluster.mtbf_h, cluster.ranks, cluster.repair_h),
@@ -107,7 +108,10 @@ def failures(cluster: Cluster, hours: float, rng: np.random.Generator) -> tuple[
 
 
 def detected_s(kind: FailureKind, timeouts: Timeouts) -> float:
-    """From a failure until the detector tells it, at the pace of heartbeats; raises ElasWaveError if it never does."""
+    """Return the seconds from a failure until the detector reports it, in whole heartbeat intervals.
+
+    Raises ElasWaveError if the detector never does.
+    """
     for beat in range(round(10 * timeouts.suspicion_s / timeouts.heartbeat_s) + 1):
         passed_s = beat * timeouts.heartbeat_s
         if _seen(kind, passed_s, timeouts):
@@ -116,6 +120,7 @@ def detected_s(kind: FailureKind, timeouts: Timeouts) -> float:
 
 
 def _seen(kind: FailureKind, passed_s: float, timeouts: Timeouts) -> bool:
+    """Return whether the detector has noticed a failure of this kind `passed_s` seconds after it happened."""
     if kind is FailureKind.RACK_DOWN:
         patience_s = timeouts.reconnect_s
         standing = examine_node(timeouts, disconnected_s=passed_s, patience_s=patience_s, silence_s=passed_s)
@@ -124,7 +129,7 @@ def _seen(kind: FailureKind, passed_s: float, timeouts: Timeouts) -> bool:
 
 
 class ControlPlane:
-    """All nodes, as the primary sees them, and the newest view."""
+    """The membership of a simulated job: all nodes as the primary sees them, and the newest view."""
 
     def __init__(self, cluster: Cluster, min_workers: int) -> None:
         self._cluster = cluster
@@ -143,6 +148,7 @@ class ControlPlane:
         self.view = self._next(0.0)
 
     def lose(self, ranks: Collection[int], kind: FailureKind, now_s: float) -> View:
+        """Remove the workers of these ranks after a failure, and return the next view."""
         for number in {self._cluster.node_of(rank) for rank in ranks}:
             name = f"node {number}"
             down = kind is FailureKind.RACK_DOWN
@@ -155,6 +161,7 @@ class ControlPlane:
         return self._next(now_s)
 
     def join(self, ranks: Iterable[int], now_s: float) -> View:
+        """Add a new worker for each of these ranks, and return the next view."""
         for rank in ranks:
             self._born[rank] += 1
             name = f"node {self._cluster.node_of(rank)}"
@@ -192,7 +199,7 @@ class ControlPlane:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Moment:
-    """A change of workers, or of their speed; `alive` and `slow` are (ranks,) bool, behind it."""
+    """A change of the workers or of their speed. `alive` and `slow` are (ranks,) bool, and hold after the change."""
 
     at_s: float
     noticed_s: float  # until it was noticed; 0 for joins
@@ -206,7 +213,10 @@ class Moment:
 def moments(
     cluster: Cluster, min_workers: int, copies: int, happenings: Sequence[Failure], hours: float, timeouts: Timeouts
 ) -> Iterator[Moment]:
-    """The changes, with the views of the production membership; what comes back after the end is left out."""
+    """Yield each change that the failures and their repairs cause, with the views of the production membership.
+
+    Repairs after the end of the `hours` are left out.
+    """
     world = ControlPlane(cluster, min_workers)
     everyone = np.arange(cluster.ranks)
     slow_until = np.zeros(cluster.ranks)
@@ -244,7 +254,7 @@ def moments(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SpotCapacity:
-    """Nodes come and go as in a trace whose peak is the whole cluster; `seed` chooses which."""
+    """Spot capacity: nodes come and go as in a trace whose peak is the whole cluster. `seed` chooses the nodes."""
 
     trace: Trace
     has_notice: bool
@@ -255,12 +265,13 @@ class SpotCapacity:
         return len(self.trace.counts) * self.trace.gap_s / HOUR_S
 
     def periods(self, cluster: Cluster) -> Iterator[tuple[float, np.ndarray]]:
-        """Seconds, and the workers that are there during them, (ranks,) bool."""
+        """Yield the seconds of each period of the trace, and the workers that are present in it, (ranks,) bool."""
         nodes = np.arange(cluster.ranks) // cluster.per_node
         for period in self.trace.periods(int(nodes[-1]) + 1, self.seed):
             yield period.ticks * self.trace.gap_s, np.isin(nodes, [*period.machines])
 
     def moments(self, cluster: Cluster, copies: int, timeouts: Timeouts) -> Iterator[Moment]:
+        """Yield the change of workers at the beginning of each period of the trace."""
         before = np.ones(cluster.ranks, bool)
         at_s = 0.0
         for seconds, alive in self.periods(cluster):
@@ -280,7 +291,10 @@ class SpotCapacity:
 
 
 def _state_lost(cluster: Cluster, copies: int, alive: np.ndarray, hit: Sequence[int]) -> bool:
-    """Whether all holders of some shard are lost at once; copies lie on other nodes."""
+    """Return whether the failure of the ranks `hit` destroys some shard together with all its snapshots.
+
+    Snapshots lie on other nodes than their shard.
+    """
     if len({cluster.node_of(rank) for rank in hit}) <= copies and len(hit) < int(alive.sum()):
         return False
     ranks = np.flatnonzero(alive)

@@ -1,4 +1,4 @@
-"""A job's life among failures, under a virtual clock: what every policy gets done, and what it loses."""
+"""Simulates a job with failures under a virtual clock, and reports the goodput and lost work of every policy."""
 
 import io
 import math
@@ -37,7 +37,7 @@ FIXED_SIZE = "fixed size"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PolicyCosts:
-    """What a policy pays beside its plan."""
+    """The costs of a policy that its plan doesn't show: pauses, lost work and agreements."""
 
     source: str
     change_s: float = 1.0  # from the detection of a loss until the next step
@@ -82,7 +82,11 @@ COSTS: Mapping[str, PolicyCosts] = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SimulatedJob:
-    """`step_s`: of the full grid under the job's schedule, with our plan. Writing checkpoints costs nothing."""
+    """A job to simulate: its work, step time, checkpoint interval and snapshots.
+
+    `step_s` is the time of a step on the full grid, under the job's schedule and with our plan. Writing checkpoints
+    costs nothing.
+    """
 
     work: SimulatedWork
     step_s: float
@@ -93,7 +97,7 @@ class SimulatedJob:
 
 @dataclass(slots=True)
 class Account:
-    """What became of a policy's time."""
+    """The totals of one policy in one simulated run: useful work, repeated work, pauses and failures."""
 
     done_s: float = 0.0  # of the full grid, for what was committed and kept
     again_s: float = 0.0  # the same for what was computed and lost
@@ -104,7 +108,7 @@ class Account:
     computed_s: float = 0.0  # of all workers together, at their nominal clock; also what was lost
 
     def energy_j(self, clocks: ClockProfile, devices_per_worker: int = 1) -> float:
-        """What the devices took: static power as long as they are there, dynamic power while they compute.
+        """Return the joules that the devices used: static power while present, and dynamic power while computing.
 
         P = Ps + Pd at the nominal clock, as in `planner.frequency`; a device that is down takes nothing.
         """
@@ -121,7 +125,10 @@ def live(
     costs: Mapping[str, PolicyCosts] = COSTS,
     reached: Callable[[float], None] = lambda hours: None,
 ) -> dict[str, Account]:
-    """Let all policies live through the same failures, ascending; `reached` is told the hours simulated so far."""
+    """Simulate all policies under the same failures, and return each policy's account.
+
+    The failures must be in order of time. `reached` is called with the hours simulated so far.
+    """
     everyone = np.ones(cluster.ranks, bool)
     nobody = np.zeros(cluster.ranks, bool)
     periods = Periods(job.work)
@@ -157,7 +164,10 @@ def live(
 
 
 def _fixed_size(cluster: Cluster, job: SimulatedJob, spot: SpotCapacity) -> Account:
-    """A job that restarts whenever it has its workers again; each of them does as much as in the full grid."""
+    """Return the account of a job of the best fixed size, which restarts whenever it has enough workers again.
+
+    Each of its workers does as much as in the full grid.
+    """
     capacity = [(seconds, int(alive.sum())) for seconds, alive in spot.periods(cluster)]
     restart_s = COSTS["restart"].change_s
     fixed = best_fixed_size(capacity, lambda size: job.checkpoint_s, restart_s, has_notice=spot.has_notice)
@@ -172,6 +182,8 @@ def _fixed_size(cluster: Cluster, job: SimulatedJob, spot: SpotCapacity) -> Acco
 
 
 class _Life:
+    """One policy's run through the simulation, which keeps its `account` as workers fail and come back."""
+
     def __init__(
         self, name: str, costs: PolicyCosts, job: SimulatedJob, cluster: Cluster, periods: Periods, unit_s: float
     ) -> None:
@@ -188,12 +200,14 @@ class _Life:
         self._used = self._busy = np.zeros(cluster.ranks, bool)
 
     def enter(self, at_s: float, alive: np.ndarray, slow: np.ndarray) -> None:
+        """Resume work at `at_s` with these workers, and compute the time of their step."""
         self._from_s = at_s
         self._used = alive
         self._busy = busy(self._name, self._job.work, alive)
         self._step_s = self._slowed(alive, slow) + self._costs.agreements * agreement_s(int(alive.sum()))
 
     def pass_through(self, moment: Moment) -> None:
+        """Work until a change of the workers, then account for the pause and the lost work that it causes."""
         self.work_until(moment.at_s)
         if moment.lost and bool((self._busy & ~moment.alive).any()):
             self._lose(moment)
@@ -207,7 +221,7 @@ class _Life:
         self._stop(join_s if joined and not waits else 0.0, alive, moment.slow & alive)
 
     def work_until(self, at_s: float) -> None:
-        """Take steps; the last one may be open."""
+        """Account for the work and the checkpoints until `at_s`. The last step may be unfinished."""
         passed_s = max(0.0, at_s - self._from_s)
         if math.isinf(self._step_s):
             self.account.stopped_s += passed_s
@@ -221,6 +235,7 @@ class _Life:
         self._from_s = max(self._from_s, at_s)
 
     def _lose(self, moment: Moment) -> None:
+        """Account for a failure of busy workers: the lost work, a fallback to a checkpoint if needed, and the pause."""
         account = self.account
         job = self._job
         account.losses += 1
@@ -247,7 +262,7 @@ class _Life:
         self.enter(self._from_s + pause_s, alive, slow)
 
     def _slowed(self, alive: np.ndarray, slow: np.ndarray) -> float:
-        """Seconds of a step: a slow worker delays everyone, unless it is left out."""
+        """Return the seconds of a step. A slow worker delays everyone, unless the policy leaves it out."""
         if alive.sum() < self._job.min_workers:
             return math.inf
         full_s = self._periods.of(self._name, alive) * self._unit_s
@@ -276,7 +291,7 @@ JOULE_PER_KWH = 3.6e6
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Study:
-    """What is simulated; `reached` is told how many hours of the life on hand have been."""
+    """The settings of a simulation over several seeds. `reached` is called with the current run's hours so far."""
 
     cluster: Cluster
     job: Callable[[Cluster], SimulatedJob]
@@ -289,7 +304,7 @@ class Study:
     reached: Callable[[float], None] = lambda hours: None
 
     def lives(self, cluster: Cluster | None = None) -> list[dict[str, Account]]:
-        """By seed and policy what became of the time; the same for the same seed."""
+        """Simulate one run per seed, and return each run's accounts by policy. The same seed gives the same run."""
         where = cluster or self.cluster
         job = self.job(where)
         hours = 24 * self.days
@@ -300,7 +315,7 @@ class Study:
         return [live(where, job, each, hours, self.timeouts, reached=self.reached) for each in drawn]
 
     def row(self, accounts: Sequence[Account]) -> dict[str, float]:
-        """One policy, the mean of its lives; shares are of the wall time of the full grid."""
+        """Return one policy's figures, averaged over its runs. Shares are of the wall time of the full grid."""
         wall_s = self.days * 24 * HOUR_S
         shares = [account.done_s / wall_s for account in accounts]
         energy_kwh = mean(
@@ -320,12 +335,13 @@ class Study:
 
 
 def summary(study: Study, lives: Sequence[Mapping[str, Account]]) -> dict[str, dict[str, float]]:
+    """Return each policy's figures over all runs, the policy with the highest goodput first."""
     rows = {name: study.row([each[name] for each in lives]) for name in lives[0]}
     return dict(sorted(rows.items(), key=lambda item: -item[1]["goodput"]))
 
 
 def report_of(study: Study, settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Everything that a page about the study shows, in plain values, which are `report.json` as they stand."""
+    """Run the study and its sweeps, and return all that the report shows, as the plain values of `report.json`."""
     lives = study.lives()
     return {
         "settings": dict(settings),
@@ -344,7 +360,7 @@ def report_of(study: Study, settings: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _sweep(study: Study, name: str, values: Iterable[Any]) -> list[dict[str, Any]]:
-    """Goodput by policy, where the cluster has each of these values instead of its own."""
+    """Return the goodput by policy for each of these values of the cluster's field `name`."""
     points = []
     for value in values:
         cluster = replace(study.cluster, **{name: value})
@@ -356,6 +372,7 @@ def _sweep(study: Study, name: str, values: Iterable[Any]) -> list[dict[str, Any
 
 
 def _sizes(study: Study) -> list[int]:
+    """Return the cluster sizes of the sweep, ascending: fractions in whole pipelines, then the size asked for."""
     whole = study.job(study.cluster).work.stages
     ranks = study.cluster.ranks
     smaller = {round(ranks * share) // whole * whole for share in SIZES[:-1]} - {0}
@@ -391,6 +408,7 @@ def _table(title: str, columns: Sequence[str], rows: Iterable[Sequence[str]], ju
 
 
 def page(report: Mapping[str, Any]) -> str:
+    """Return the HTML page of a report from `report_of`."""
     cluster = report["cluster"]
     policies = report["policies"]
     best = next(iter(policies))

@@ -20,7 +20,7 @@ Ops = Sequence[Sequence[Op]]  # per member its operations in order
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Overheads:
-    """What a cluster takes besides computing, in units of the profile's costs."""
+    """The times that a cluster needs besides computing, in units of the profile's costs."""
 
     message: float = 0.0  # from the end of an operation until what it gives is at another worker
     update: float = 0.0  # from the last gradient to the new weights: reduction, optimizer, gathering
@@ -29,7 +29,7 @@ class Overheads:
 def step_time(
     plan: Plan, profile: Profile, parallelism: Parallelism, machine: Overheads = Overheads(), *, staggered: bool = False
 ) -> float:
-    """Of a plan's steps in the long run, under a virtual clock.
+    """Return the steady-state time of a step of the plan, under a virtual clock.
 
     `staggered`: members wait only for those with whom they share gradients before they begin the next step.
     """
@@ -45,12 +45,12 @@ def step_time(
 
 
 def throughput(plan: Plan, config: Config, profile: Profile, *, staggered: bool = False) -> float:
-    """Samples per unit of the profile's costs; messages and updates take no time."""
+    """Return the plan's samples per unit of the profile's costs. Messages and updates take no time."""
     return config.training.train_batch_size / step_time(plan, profile, config.parallelism, staggered=staggered)
 
 
 def _ends(plan: Plan, ops: Ops, total: Sequence[float], message: float, begins: Sequence[float]) -> list[float]:
-    """When each member ends, if it may begin at these times."""
+    """Return the time at which each member ends its operations, if the members start at the times `begins`."""
     legs = {task.micro_batch: len(task.legs) for task in plan.tasks}
     done: dict[tuple[str, int, int], float] = {}  # by kind, micro-batch and leg
     waiting: dict[tuple[str, int, int], int] = {}
@@ -79,7 +79,7 @@ def _ends(plan: Plan, ops: Ops, total: Sequence[float], message: float, begins: 
 
 
 def after_sharing(plan: Plan, ends: Sequence[float]) -> list[float]:
-    """When all have ended who share a gradient with each member."""
+    """Return for each member the time at which it and all members that share a gradient with it have ended."""
     together = list(ends)
     for bucket in plan.buckets:
         latest = max((ends[member] for member in bucket.members), default=0.0)
@@ -102,7 +102,7 @@ class Grid:
         return self.replicas * self.stages
 
     def config(self, schedule: Schedule, *, fluid: bool = True) -> Config:
-        """Settings of a job on this grid; micro-batches of one sample."""
+        """Return the config of a job on this grid, with micro-batches of one sample."""
         training = {"train_batch_size": self.micro_batches, "micro_batch_size": 1}
         parallelism = {"stages": self.stages, "schedule": schedule, "fluid": fluid}
         return from_mapping({"training": training, "parallelism": parallelism})
@@ -112,7 +112,7 @@ class Grid:
         return Profile(costs=(1.0,) * self.layers, unit_elements=(1,) * self.layers, users=users)
 
     def view(self, lost: Iterable[int] = (), epoch: int = 1) -> View:
-        """All ranks but those that are lost, each a failure domain of its own."""
+        """Return a view of all ranks except the `lost` ones, each in a failure domain of its own."""
         gone = set(lost)
         members = [
             ViewMember(rank=rank, worker_id=f"w{rank}", node_id=f"n{rank}", host_id=f"n{rank}", pid=1)
@@ -128,7 +128,7 @@ PAPER = Grid(replicas=2, stages=6, layers=36, micro_batches=32)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PolicyOutcome:
-    """A policy after a loss."""
+    """The throughput of a policy after a failure."""
 
     throughput: float  # samples per unit of cost; 0 where it cannot go on
     of_healthy: float  # as a share of the full grid under the same schedule
@@ -138,7 +138,7 @@ class PolicyOutcome:
 def compare(
     grid: Grid, lost: Iterable[int], schedule: Schedule, policies: Mapping[str, Policy] = POLICIES
 ) -> dict[str, PolicyOutcome]:
-    """What each policy does with what is left of a grid.
+    """Return each policy's throughput on the grid after the ranks `lost` have failed.
 
     Policies that need another schedule have that, and are compared with its healthy throughput.
     """

@@ -30,16 +30,20 @@ class Cuts:
         return int(self.begins[-1])
 
     def position(self, micro_batch: int) -> int:
-        """A micro-batch's position in assignment order: its id, or the bit-reversed order if cuts differ."""
+        """Return a micro-batch's position in assignment order: its id, or in bit-reversed order if cuts differ."""
         return micro_batch if len(self.bounds) == 1 else reversed_position(micro_batch, self.num_micro_batches)
 
     def of(self, position: int) -> tuple[int, ...]:
+        """Return the layer bounds of the micro-batch at this position in assignment order."""
         return tuple(self.bounds[int(np.searchsorted(self.begins, position, side="right")) - 1].tolist())
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class ScalePlan:
-    """In each stage, the micro-batch at position q is computed by member q modulo the number of members."""
+    """A plan for very many workers, held as arrays.
+
+    In each stage, the micro-batch at position q is computed by member q modulo the number of members.
+    """
 
     members: tuple[np.ndarray, ...]  # per stage, the ranks of its members, ascending int64; may be empty
     cuts: Cuts
@@ -49,7 +53,7 @@ class ScalePlan:
     reason: str
 
     def legs(self, micro_batch: int) -> tuple[tuple[int, int, int], ...]:
-        """The legs of a micro-batch: (rank, start, stop), in order of layers."""
+        """Return the legs of a micro-batch as (rank, start, stop), in order of layers."""
         position = self.cuts.position(micro_batch)
         members = self.members
         way = path_through(self.cuts.of(position), len(members))
@@ -108,14 +112,14 @@ def plan_at_scale(
 
 
 def fluid_cuts(costs: Sequence[float], capacities: Sequence[float], num_micro_batches: int) -> Cuts:
-    """The cuts of `graph.fluid`, with equal ones grouped."""
+    """Return the same per-micro-batch cuts as the planner's `plan.fluid_cuts`, with equal cuts grouped."""
     low, num_high = fractions(costs, capacities, num_micro_batches)
     begins = np.array(sorted({0, *num_high.tolist()} - {num_micro_batches}), np.int64)
     return Cuts(bounds=low + (begins[:, None] < num_high), begins=np.append(begins, num_micro_batches))
 
 
 def loads_of(cuts: Cuts, costs: Sequence[float], counts: np.ndarray) -> np.ndarray:
-    """Work of the busiest member of each stage in a step, (P,), in units of the costs.
+    """Return the work of each stage's busiest member in a step, (P,), in units of the costs.
 
     Of the positions below x, member j of n has x // n, and one more if j < x % n. So the work of a stage's members
     changes only at those remainders of the positions where the cuts change.
@@ -129,17 +133,21 @@ def loads_of(cuts: Cuts, costs: Sequence[float], counts: np.ndarray) -> np.ndarr
 
 
 def bound(costs: Sequence[float], num_members: int, num_micro_batches: int) -> float:
+    """Return the work of each member in a step if all work were shared evenly, which no plan can beat."""
     return PASSES * sum(costs) * num_micro_batches / num_members
 
 
 def drop_replicas(alive: np.ndarray, num_stages: int, costs: Sequence[float], num_micro_batches: int) -> float:
-    """Work of the busiest member if every pipeline with a lost worker stops, as with torchft; infinite if all do."""
+    """Return the busiest member's work if every pipeline with a failed worker stops, as with torchft.
+
+    The result is infinite if all pipelines stop.
+    """
     pipelines = int(_whole(alive, num_stages).sum())
     return PASSES * _slowest(costs, num_stages) * math.ceil(num_micro_batches / pipelines) if pipelines else math.inf
 
 
 def reversed_position(number: int, count: int) -> int:
-    """Position of a number among 0 .. count - 1 when they are sorted by their reversed binary digits.
+    """Return the position of a number among 0 .. count - 1 when they are sorted by their reversed binary digits.
 
     It counts, for each digit that is 1, the numbers with equal lower digits and a 0 in that place.
     """
@@ -152,12 +160,13 @@ def reversed_position(number: int, count: int) -> int:
 
 
 def _work(cuts: Cuts, costs: Sequence[float], num_stages: int) -> np.ndarray:
-    """The costs of the layers of each stage under each cut, (K, P)."""
+    """Return the total cost of each stage's layers under each cut, (K, P)."""
     total = np.array(list(accumulate(costs, initial=0.0)))
     return np.diff(total[cuts.bounds], axis=1).reshape(len(cuts.bounds), -1, num_stages).sum(axis=1)
 
 
 def _buckets(profile: Profile, cuts: Cuts, num_stages: int) -> tuple[tuple[tuple[int, ...], tuple[int, ...]], ...]:
+    """Group the model's units by the stages that hold them under any cut; return (units, stages) for each group."""
     edges = np.zeros((num_stages, profile.num_layers + 1), np.int64)
     for chunk, bounds in enumerate(pairwise(cuts.bounds.T)):
         np.add.at(edges[chunk % num_stages], bounds[0], 1)
@@ -178,13 +187,13 @@ class SimulatedWork:
     schedule: Schedule
 
     def filling(self, depth: int, schedule: Schedule) -> float:
-        """What filling and draining a pipeline of equal stages adds to the load of its members."""
+        """Return the time that filling and draining a pipeline of equal stages adds to the load of its members."""
         turns = 1 if schedule is Schedule.SPLIT else 2  # forwards, then gradients of inputs
         return turns * sum(self.profile.costs) * (depth - 1) / depth
 
 
 def elaswave(work: SimulatedWork, alive: np.ndarray) -> float:
-    """Time of a step in the production planner's plan; infinite with nobody left."""
+    """Return the time of a step under the production planner's plan; infinite if no worker is left."""
     if not alive.any():
         return math.inf
     plan = plan_at_scale(alive, work.stages, work.profile, work.micro_batches)
@@ -193,7 +202,10 @@ def elaswave(work: SimulatedWork, alive: np.ndarray) -> float:
 
 
 def oobleck(work: SimulatedWork, alive: np.ndarray) -> float:
-    """The same in Oobleck's pipelines from templates of at most two sizes, each with its own share of the batch."""
+    """Return the time of a step in Oobleck's pipelines; infinite if no template fits.
+
+    The pipelines come from templates of at most two sizes, and each has its own share of the batch.
+    """
     count = int(alive.sum())
     for pipelines in range(math.ceil(count / work.stages), 0, -1):
         small, larger = divmod(count, pipelines)
@@ -205,7 +217,7 @@ def oobleck(work: SimulatedWork, alive: np.ndarray) -> float:
 
 
 def busy(policy: str, work: SimulatedWork, alive: np.ndarray) -> np.ndarray:
-    """Whose loss interrupts a step, (ranks,) bool: all but those that a policy lets idle."""
+    """Return the workers whose failure interrupts a step, (ranks,) bool: all but those that the policy leaves idle."""
     if policy == "torchft":
         whole = _whole(alive, work.stages)
         return np.append(np.repeat(whole, work.stages), np.zeros(len(alive) - len(whole) * work.stages, bool))
@@ -227,17 +239,20 @@ TIMES: Mapping[str, Callable[[SimulatedWork, np.ndarray], float]] = {
 
 @dataclass(slots=True)
 class Periods:
+    """A cache of step times, by policy and surviving workers."""
+
     work: SimulatedWork
     _cache: dict[tuple[str, bytes], float] = field(default_factory=dict)
 
     def of(self, policy: str, alive: np.ndarray) -> float:
-        """Time of a step under a policy with these workers, (ranks,) bool; infinite if it cannot go on."""
+        """Return the time of a step under a policy with these workers, (ranks,) bool; infinite if it cannot go on."""
         key = (policy, self._key(policy, alive))
         if key not in self._cache:
             self._cache[key] = TIMES[policy](self.work, alive)
         return self._cache[key]
 
     def _key(self, policy: str, alive: np.ndarray) -> bytes:
+        """Return a cache key of the only counts of workers that the policy's step time depends on."""
         if policy == "elaswave":
             return np.array([alive[stage :: self.work.stages].sum() for stage in range(self.work.stages)]).tobytes()
         if policy == "torchft":
@@ -246,11 +261,12 @@ class Periods:
 
 
 def _whole(alive: np.ndarray, stages: int) -> np.ndarray:
-    """Which replicas lack nobody, (D,) bool; ranks beyond a full grid are in none."""
+    """Return which replicas have all their workers, (D,) bool. Ranks beyond a full grid belong to no replica."""
     return np.logical_and.reduce(alive[: len(alive) // stages * stages].reshape(-1, stages), axis=1)
 
 
 def _replicas(work: SimulatedWork, replicas: int) -> float:
+    """Return the time of a step that so many complete replicas share; infinite if there are none."""
     if not replicas:
         return math.inf
     busiest = PASSES * _slowest(work.profile.costs, work.stages) * math.ceil(work.micro_batches / replicas)
@@ -258,11 +274,15 @@ def _replicas(work: SimulatedWork, replicas: int) -> float:
 
 
 def _slowest(costs: Sequence[float], depth: int) -> float:
+    """Return the cost of the slowest stage in the best cut into `depth` stages."""
     return max(sum(costs[start:stop]) for start, stop in pairwise(cut(costs, [1.0] * depth)))
 
 
 def _templates(work: SimulatedWork, pipelines: Mapping[int, int]) -> float:
-    """When the last pipeline ends, if each micro-batch goes to the one that would end first with it."""
+    """Return when the last pipeline ends, if each micro-batch goes to the pipeline that would end first with it.
+
+    `pipelines` maps a depth to the number of pipelines of that depth.
+    """
     rows = [
         (PASSES * _slowest(work.profile.costs, depth), work.filling(depth, work.schedule), count)
         for depth, count in pipelines.items()
